@@ -1,33 +1,15 @@
-#![doc = include_str!("../docs/architecture.md")]
-#![deny(unsafe_op_in_unsafe_fn)]
+//! A strongly consistent key-value store with etcd's v3 API, as a library.
+//!
+//! [`Server`] runs a member inside a program, and [`Config`] holds its settings. Any client of etcd
+//! connects to it. [`pb`] has the messages and the gRPC clients of the API.
+//!
+//! The parts of a member are packages of their own, such as `fated-core`; `docs/architecture.md`
+//! lists them.
 
-pub mod api;
-pub mod apply;
-pub mod auth;
-pub mod backend;
-pub mod bolt;
-pub mod host;
-pub mod kernel;
-pub mod lease;
-pub mod membership;
-pub mod mvcc;
-pub mod node;
-pub mod pb;
-pub mod proxy;
-pub mod raft;
-pub mod reactor;
-pub mod v2;
-pub mod wal;
-pub mod watch;
+mod compat;
 
+#[doc(hidden)]
+pub use compat::*;
+pub use fated_proto as pb;
 #[cfg(feature = "server")]
-pub mod cli;
-#[cfg(all(feature = "server", any(test, feature = "fuzz")))]
-pub mod fuzz;
-#[cfg(feature = "server")]
-pub mod net;
-#[cfg(feature = "server")]
-pub mod tls;
-
-#[cfg(feature = "server")]
-pub use cli::server::{Config, Server, ServerError};
+pub use fated_server::{Config, Server, ServerError};

@@ -8,11 +8,12 @@ mod view;
 use std::{collections::BTreeMap, ops::ControlFlow, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     backend::{Backend, Bucket, Memory, ReadSnapshot, WriteBatch},
-    host::{executor::Executor, lmdb::Lmdb},
+    host::executor::Executor,
     kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, EntryId, LogIndex, SnapshotId, Term},
 };
+use fated_lmdb::Lmdb;
 use proptest::{collection::vec, prelude::*, sample::Index};
 use tempfile::TempDir;
 

@@ -217,11 +217,11 @@ fn float_literals(source: &Source) -> impl Iterator<Item = usize> + '_ {
 
 #[test]
 fn the_reactor_has_one_await() {
-    let code = source::blank(&text_of("src/reactor.rs").expect("the reactor is text"));
+    let code = source::blank(&text_of("src/core/reactor.rs").expect("the reactor is text"));
     assert_eq!(
         code.matches(".await").count(),
         1,
-        "src/reactor.rs waits in one place only: a second one would be a second schedule"
+        "src/core/reactor.rs waits in one place only: a second one would be a second schedule"
     );
 }
 
@@ -243,7 +243,7 @@ fn only_one_module_is_system_specific() {
     for source in sources("src/") {
         // `supervisor.rs` uses abstract sockets for systemd, which exist only on Linux. LMDB writes
         // its files in native byte order.
-        let excused = ["src/host/tokio/supervisor.rs", "src/host/lmdb/pages.rs"];
+        let excused = ["src/server/host/supervisor.rs", "src/lmdb/pages.rs"];
         let excused = excused.contains(&&*source.path);
         if source.module() != "host/platform" && !excused {
             let found = words.iter().flat_map(|word| source.words(word));
@@ -252,7 +252,7 @@ fn only_one_module_is_system_specific() {
     }
     verdict(
         "What only some machines have is used where all have to run.",
-        "Put it into `src/host/platform/linux.rs`, and its twin into `portable.rs`.",
+        "Put it into `src/platform/linux.rs`, and its twin into `portable.rs`.",
         &broken,
     );
 }
@@ -551,7 +551,7 @@ fn the_scan_finds_the_expected_code() {
     in_test[text.find("#[cfg").expect("is there")..text.find("match").expect("is there")]
         .fill(true);
     let source = Source {
-        path: "src/node/x.rs".to_owned(),
+        path: "src/core/node/x.rs".to_owned(),
         text: text.to_owned(),
         code,
         in_test,
@@ -575,7 +575,7 @@ fn the_scan_finds_the_expected_code() {
     let floats: Vec<String> = float_literals(&source).map(|at| source.place(at)).collect();
     assert_eq!(
         floats,
-        ["src/node/x.rs:8"],
+        ["src/core/node/x.rs:8"],
         "a field of a tuple is no float"
     );
     assert_eq!(source.module(), "node");

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     kernel::{ClusterId, EntryId, LogIndex, MemberId, SegmentId, Term},
     raft::{Entry, EntryKind, HardState},
     wal::{Encoder, Record, Recovery, parse_segment_name, segment_name},

@@ -11,7 +11,7 @@
 //! - A biased plan is the plan of its seed with some fields drawn differently. Without the mutant
 //!   it passes, which `cargo sim mutants --clean` verifies.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use crate::{
     observe::Violation,

@@ -8,17 +8,17 @@ pub mod trace;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     kernel::{Digest, EntryId, LogIndex, MemberId, SegmentId, Term},
     node::{
         Node,
         wire::{self, Frame},
     },
-    pb::fated::command::{Command, command},
     raft::{Body, ConfState, Entry, EntryKind, Message, Role},
     wal::Recovery,
     watch,
 };
+use fated_proto::fated::command::{Command, command};
 use prost::Message as _;
 
 use self::roster::Roster;

@@ -16,7 +16,7 @@ pub mod shrink;
 pub mod stalls;
 pub mod watching;
 
-use fated::kernel::{Entropy, limits};
+use fated_core::kernel::{Entropy, limits};
 use serde::{Deserialize, Serialize};
 
 use self::{

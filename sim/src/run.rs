@@ -13,10 +13,8 @@ use std::{
     time::{Duration, Instant as RealInstant},
 };
 
-use fated::{
-    kernel::{ApiError, Entropy, Request, Response, mutant},
-    pb::etcdserverpb as rpc,
-};
+use fated_core::kernel::{ApiError, Entropy, Request, Response, mutant};
+use fated_proto::etcdserverpb as rpc;
 use madsim::{
     runtime::{Handle, Runtime},
     task::NodeId,

@@ -35,7 +35,7 @@ pub mod work;
 
 use std::{collections::VecDeque, sync::Arc, task::Waker};
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, ClusterId, Effect, Entropy, Event, Instant, IoQueue, LinkId, MemberId},
     node::Node,
     raft::Entry,
@@ -402,7 +402,7 @@ impl World {
         let count = member
             .inbox
             .len()
-            .min(fated::bound!(limits::EVENTS_PER_STEP_MAX));
+            .min(fated_core::bound!(limits::EVENTS_PER_STEP_MAX));
         events.extend(member.inbox.drain(..count));
         member.calls.on_turn(events);
         self.count_crowd(at);

@@ -1,6 +1,6 @@
 //! The `fated` server.
 
-use fated::host::tokio::{
+use fated_server::host::{
     signal,
     supervisor::{Supervisor, VARIABLES},
 };
@@ -28,8 +28,8 @@ fn main() -> std::process::ExitCode {
         eprintln!("fated: cannot install handlers of signals: {error}");
         return std::process::ExitCode::FAILURE;
     }
-    match fated::cli::proxy::is_asked(std::env::args_os().nth(1).as_deref()) {
-        true => fated::cli::proxy::main(&supervisor),
-        false => fated::cli::server::main(&supervisor),
+    match fated_cli::proxy::is_asked(std::env::args_os().nth(1).as_deref()) {
+        true => fated_cli::proxy::main(&supervisor),
+        false => fated_server::startup::main(&supervisor),
     }
 }

@@ -2,6 +2,6 @@
 
 fn main() -> std::process::ExitCode {
     // On failure, signals keep their default actions.
-    let _ = fated::host::tokio::signal::ignore_unused();
-    fated::cli::ctl::main()
+    let _ = fated_server::host::signal::ignore_unused();
+    fated_cli::ctl::main()
 }

@@ -270,7 +270,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::net::Dialer;
+    use crate::Dialer;
 
     fn rules(variables: &[(&str, &str)]) -> Option<ProxyRules> {
         ProxyRules::from_variables(|name| {

@@ -10,15 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::{
+use fated_core::{
     kernel::{Instant, TokenDigest, limits},
     mutant,
-    pb::etcdserverpb::{
-        RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op, response_op,
-    },
 };
+use fated_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op, response_op,
+};
+use prost::Message;
 
 const AGE_MAX: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
 

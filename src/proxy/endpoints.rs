@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use crate::kernel::{Entropy, Instant};
+use fated_core::kernel::{Entropy, Instant};
 
 /// Addresses of the members, and the current one.
 #[derive(Debug)]

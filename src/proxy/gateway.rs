@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
+use fated_core::{
     kernel::{
         Entropy, Fault, Instant, LinkId,
         effect::{Caller, LogLevel, LogLine},

@@ -3,6 +3,18 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant, RangeChunk,
+    RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem, StreamRequest,
+    effect::{Caller, LogLevel, LogLine},
+    metric::MetricReport,
+};
+use fated_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, MemberListRequest, RangeRequest, ResponseHeader,
+    range_request::{SortOrder, SortTarget},
+    watch_request::RequestUnion,
+};
+
 use super::{
     ProxyEffect, ProxyEvent, ProxySettings,
     cache::{self, Cache, Span},
@@ -14,20 +26,6 @@ use super::{
     registration::ProxyRegistrationState,
     renewals::Renewals,
     watches::{Watches, holder_of},
-};
-use crate::{
-    kernel::{
-        ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant,
-        RangeChunk, RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem,
-        StreamRequest,
-        effect::{Caller, LogLevel, LogLine},
-        metric::MetricReport,
-    },
-    pb::etcdserverpb::{
-        LeaseKeepAliveRequest, MemberListRequest, RangeRequest, ResponseHeader,
-        range_request::{SortOrder, SortTarget},
-        watch_request::RequestUnion,
-    },
 };
 
 /// State machine of the gRPC proxy.

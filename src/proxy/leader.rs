@@ -9,11 +9,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use fated_core::kernel::{ApiError, Credentials, Instant, StreamId, StreamItem};
+use fated_proto::etcdserverpb::WatchCreateRequest;
+
 use super::{Failure, ProxyEffect, endpoints::Endpoints, grpc_proxy::Out};
-use crate::{
-    kernel::{ApiError, Credentials, Instant, StreamId, StreamItem},
-    pb::etcdserverpb::WatchCreateRequest,
-};
 
 /// ID of the watch. Sources have IDs from 1.
 pub(super) const LEADER_SOURCE: StreamId = StreamId::ZERO;

@@ -1,13 +1,12 @@
 //! Member lists for clients. They contain the proxies, so that clients do not bypass them.
 
-use super::Member;
-use crate::{
-    kernel::Response,
-    pb::{
-        etcdserverpb::{MemberListResponse, RangeResponse, ResponseHeader},
-        mvccpb::KeyValue,
-    },
+use fated_core::kernel::Response;
+use fated_proto::{
+    etcdserverpb::{MemberListResponse, RangeResponse, ResponseHeader},
+    mvccpb::KeyValue,
 };
+
+use super::Member;
 
 /// Returns a list that contains only this proxy.
 pub(super) fn alone(member: &Member, header: &ResponseHeader) -> Response {

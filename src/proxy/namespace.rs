@@ -3,16 +3,13 @@
 //! Invariant: no request accesses a key outside of the prefix, and no response contains the prefix.
 
 use bytes::{Bytes, BytesMut};
-
-use crate::{
-    kernel::{Request, Response},
-    pb::{
-        etcdserverpb::{
-            RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
-            request_op, response_op,
-        },
-        mvccpb::KeyValue,
+use fated_core::kernel::{Request, Response};
+use fated_proto::{
+    etcdserverpb::{
+        RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
+        request_op, response_op,
     },
+    mvccpb::KeyValue,
 };
 
 /// Prefix of all keys. Empty without a namespace.

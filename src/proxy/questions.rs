@@ -7,15 +7,16 @@ use std::{
     time::Duration,
 };
 
-use super::{Failure, ProxyEffect, cache, endpoints::Endpoints, grpc_proxy::Out, renewals};
-use crate::{
+use fated_core::{
     kernel::{
         ApiError, CallId, Credentials, Instant, Load, RangeChunk, RangeChunkResponse, Request,
         Response,
     },
     mutant,
-    pb::etcdserverpb::MemberListRequest,
 };
+use fated_proto::etcdserverpb::MemberListRequest;
+
+use super::{Failure, ProxyEffect, cache, endpoints::Endpoints, grpc_proxy::Out, renewals};
 
 /// Time during which a request is repeated while no member responds.
 const TIMEOUT: Duration = Duration::from_secs(5);

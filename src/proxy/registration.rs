@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use fated_core::kernel::{ApiError, Instant, Request, Response};
+use fated_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest};
+
 use super::Registration;
-use crate::{
-    kernel::{ApiError, Instant, Request, Response},
-    pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest},
-};
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);

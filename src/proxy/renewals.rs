@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::kernel::{CallId, TokenDigest};
+use fated_core::kernel::{CallId, TokenDigest};
 
 /// Token digest of the client, and ID of the lease.
 pub(super) type Key = (Option<TokenDigest>, i64);

@@ -12,13 +12,13 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::Out};
-use crate::{
+use fated_core::{
     kernel::{Credentials, Instant, StreamId, TokenDigest, WatchId},
     mutant,
-    pb::etcdserverpb::{WatchCreateRequest, WatchResponse},
 };
+use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+
+use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::Out};
 
 /// Interval at which idle sources request their progress, so that another member can continue from
 /// there after a compaction.

@@ -5,15 +5,16 @@ use std::{
     sync::Arc,
 };
 
-use super::sources::Topic;
-use crate::{
+use fated_core::{
     kernel::{Credentials, StreamId, WatchId, limits},
     mutant,
-    pb::{
-        etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse},
-        mvccpb::{Event, event::EventType},
-    },
 };
+use fated_proto::{
+    etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse},
+    mvccpb::{Event, event::EventType},
+};
+
+use super::sources::Topic;
 
 /// A watch stream of a client.
 #[derive(Debug)]

@@ -3,19 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fated_core::kernel::{Identity, Instant, LinkId, StreamItem, StreamRequest, TokenDigest};
+use fated_proto::{
+    etcdserverpb::{
+        PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
+        WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+    },
+    mvccpb::{Event as KeyEvent, KeyValue},
+};
 
 use super::*;
-use crate::{
-    kernel::{Identity, Instant, LinkId, StreamItem, StreamRequest, TokenDigest},
-    pb::{
-        etcdserverpb::{
-            PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
-            WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-            watch_request::RequestUnion,
-        },
-        mvccpb::{Event as KeyEvent, KeyValue},
-    },
-};
 
 fn settings() -> ProxySettings {
     ProxySettings {

@@ -12,6 +12,17 @@ use std::{
     time::Duration,
 };
 
+use fated_core::{
+    kernel::{
+        ApiError, Credentials, Identity, Instant, StreamId, StreamItem, TokenDigest, WatchId,
+        limits,
+    },
+    mutant,
+};
+use fated_proto::etcdserverpb::{
+    ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+    watch_create_request::FilterType, watch_request::RequestUnion,
+};
 use prost::Message;
 
 use super::{
@@ -20,17 +31,6 @@ use super::{
     grpc_proxy::Out,
     sources::{Source, Sources, Topic, WatchKey},
     streams::{Stream, Watch, chosen, empty_watch_response, progress, refused},
-};
-use crate::{
-    kernel::{
-        ApiError, Credentials, Identity, Instant, StreamId, StreamItem, TokenDigest, WatchId,
-        limits,
-    },
-    mutant,
-    pb::etcdserverpb::{
-        ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
-        watch_create_request::FilterType, watch_request::RequestUnion,
-    },
 };
 
 /// Pause before the progress of a stream's sources is requested again.

@@ -6,8 +6,12 @@ use std::{
     time::Duration,
 };
 
+use fated_core::kernel::limits;
 use rustls::{ClientConnection, StreamOwned, pki_types::ServerName};
-use tokio::{net::TcpStream, net::UnixStream, time::timeout};
+use tokio::{
+    net::{TcpStream, UnixStream},
+    time::timeout,
+};
 use tokio_rustls::TlsConnector;
 
 use super::{
@@ -17,7 +21,6 @@ use super::{
     state::Tls,
     stream::Stream,
 };
-use crate::kernel::limits;
 
 const TIMEOUT: Duration = Duration::from_secs(limits::TLS_HANDSHAKE_SECONDS_MAX);
 

@@ -88,7 +88,7 @@ mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
 
     use super::*;
-    use crate::tls::made::{DAY, params};
+    use crate::made::{DAY, params};
 
     fn made(ends: SystemTime) -> CertificateDer<'static> {
         let mut params: CertificateParams = params(ends);

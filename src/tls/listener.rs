@@ -14,6 +14,8 @@ use std::{
     time::Duration,
 };
 
+use fated_core::kernel::limits;
+use fated_net::TcpListener;
 use rustls::server::Acceptor;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -34,7 +36,6 @@ use super::{
     state::{Party, Shared, Tls},
     stream::Stream,
 };
-use crate::{kernel::limits, net::TcpListener};
 
 const TIMEOUT: Duration = Duration::from_secs(limits::TLS_HANDSHAKE_SECONDS_MAX);
 /// Time limit for the first byte of a client on a port that accepts connections with and without

@@ -7,10 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fated_core::kernel::{effect::LogLevel, limits};
 use serde_json::{Value, json};
 
 use super::certificate::ClientCertificate;
-use crate::kernel::{effect::LogLevel, limits};
 
 /// Writes a log line.
 pub type Write = Arc<dyn Fn(LogLevel, &str, &[(&str, Value)]) + Send + Sync>;

@@ -1,23 +1,21 @@
 //! The `Exchange` trait, and the requests and decoders that all exchanges share.
 
 use bytes::Bytes;
+use fated_core::kernel::{ApiError, Request, Response};
+use fated_proto::{
+    etcdserverpb::{
+        Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+        compare::{CompareTarget, TargetUnion},
+        request_op, response_op,
+    },
+    fated::v2::{Head, Node},
+    mvccpb::KeyValue,
+};
 use prost::Message;
 
 use super::{
     Error, layout,
     tree::{Look, View},
-};
-use crate::{
-    kernel::{ApiError, Request, Response},
-    pb::{
-        etcdserverpb::{
-            Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-            compare::{CompareTarget, TargetUnion},
-            request_op, response_op,
-        },
-        fated::v2::{Head, Node},
-        mvccpb::KeyValue,
-    },
 };
 
 /// Next step of an exchange.

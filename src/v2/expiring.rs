@@ -6,6 +6,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use fated_core::{
+    kernel::{ApiError, Response, limits},
+    mutant,
+};
+use fated_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnResponse},
+    fated::v2::{Node, event::Action},
+};
 
 use super::{
     Exchange, Failure, Path, Turn,
@@ -13,14 +21,6 @@ use super::{
     layout,
     tree::{self, Look, View},
     writing::Batch,
-};
-use crate::{
-    kernel::{ApiError, Response, limits},
-    mutant,
-    pb::{
-        etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnResponse},
-        fated::v2::{Node, event::Action},
-    },
 };
 
 /// Maximum number of nodes that one transaction expires. Each takes five operations.

@@ -5,19 +5,17 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use fated_core::kernel::{ApiError, Request, Response};
+use fated_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    fated::v2::{Node, Shown},
+};
 
 use super::{
     Exchange, Failure, Path, Turn,
     exchange::{decoded, look_ops, range_at, range_op, reads, txn_of},
     layout,
     tree::{Look, View, show},
-};
-use crate::{
-    kernel::{ApiError, Request, Response},
-    pb::{
-        etcdserverpb::{RangeRequest, RangeResponse},
-        fated::v2::{Node, Shown},
-    },
 };
 
 /// Maximum number of nodes in a page.

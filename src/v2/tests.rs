@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fated_core::{
+    check,
+    kernel::{ApiError, Request, Response, limits},
+};
+use fated_proto::{
+    etcdserverpb::{
+        RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnResponse,
+        compare::TargetUnion, request_op, response_op,
+    },
+    fated::v2::{Event, event::Action},
+    mvccpb::KeyValue,
+};
 use prost::Message;
 
 use super::*;
-use crate::{
-    api::check,
-    kernel::{ApiError, Request, Response, limits},
-    pb::{
-        etcdserverpb::{
-            RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnResponse,
-            compare::TargetUnion, request_op, response_op,
-        },
-        fated::v2::{Event, event::Action},
-        mvccpb::KeyValue,
-    },
-};
 
 const NOW: i64 = 1_800_000_000_000_000_000;
 const SECOND: i64 = 1_000_000_000;

@@ -5,12 +5,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fated_core::mutant;
+use fated_proto::fated::v2::{Event, Node, Shown, event::Action};
 
 use super::{Code, Error, Path, layout};
-use crate::{
-    mutant,
-    pb::fated::v2::{Event, Node, Shown, event::Action},
-};
 
 /// Earliest expiration time, the year 2000, in nanoseconds since 1970. A node created with an
 /// earlier one does not expire, as in etcd.

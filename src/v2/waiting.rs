@@ -5,19 +5,18 @@
 //! events, hidden nodes below the path do not match, and the removal of a directory matches only
 //! paths below it.
 
+use bytes::Bytes;
+use fated_core::kernel::{ApiError, Request, Response, limits};
+use fated_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    fated::v2::{Event, Head, event::Action},
+};
+
 use super::{
     Code, Error, Exchange, Failure, Path, Turn,
     exchange::{decoded, get, range_at, range_op, reads, txn_of},
     layout,
 };
-use crate::{
-    kernel::{ApiError, Request, Response, limits},
-    pb::{
-        etcdserverpb::{RangeRequest, RangeResponse},
-        fated::v2::{Event, Head, event::Action},
-    },
-};
-use bytes::Bytes;
 
 /// Maximum number of events in a page.
 const PAGE_EVENTS: i64 = 50;

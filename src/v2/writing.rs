@@ -10,6 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use fated_core::{
+    kernel::{ApiError, Request, Response, limits},
+    mutant,
+};
+use fated_proto::{
+    etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op},
+    fated::v2::{Event, Head},
+};
 use prost::Message;
 
 use super::{
@@ -17,16 +25,6 @@ use super::{
     exchange::{look_ops, reads, txn_of, written_by},
     layout,
     tree::{Change, Look, View},
-};
-use crate::{
-    kernel::{ApiError, Request, Response, limits},
-    mutant,
-    pb::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op,
-        },
-        fated::v2::{Event, Head},
-    },
 };
 
 /// Maximum number of reads for the writes of a transaction. The first write is exempt.

@@ -1,7 +1,7 @@
 //! Individual backend tests: file size, defragmentation, damaged snapshots, concurrent I/O queues,
 //! and crashes of the memory backend.
 
-use fated::{
+use fated_core::{
     backend::View,
     kernel::{IoQueue, SegmentId},
 };

@@ -4,22 +4,22 @@
 use std::{ops::ControlFlow, time::Duration};
 
 use bytes::Bytes;
-use fated::{
+use fated::pb::{
+    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest},
+    fated::command::{Command, command::Body},
+};
+use fated_core::{
     apply::StateMachine,
     backend::{Backend, Bucket, Memory, ReadSnapshot},
-    host::lmdb::Lmdb,
     kernel::{BackendSize, EntryId, Instant, LogIndex, Term},
     mvcc::SliceMax,
     node::{
         DefragmentRules,
         applier::{compaction::quarters_max, waste::Waste},
     },
-    pb::{
-        etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest},
-        fated::command::{Command, command::Body},
-    },
     raft::{Entry, EntryKind},
 };
+use fated_lmdb::Lmdb;
 use prost::Message;
 
 /// Maximum file size, in percent of the live data in full pages. Live data are the current records

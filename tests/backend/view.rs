@@ -1,7 +1,7 @@
 //! Compares the view with a model, for both backends, and tests the memory backend with enough keys
 //! to split its tables.
 
-use fated::backend::View;
+use fated_core::backend::View;
 
 use super::*;
 

@@ -12,16 +12,19 @@ mod usage;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{Args as Flags, ValueEnum};
-use fated::{
-    cli::server::{args::Args, boot, config::ServerConfig, security::Secured},
-    host::tokio::{
+use fated_core::{
+    kernel::{Fault, effect::LogLevel},
+    reactor,
+};
+use fated_server::{
+    config::{ServerConfig, args::Args, security::Secured},
+    host::{
         TokioHost, events,
         links::{Identity, Links},
         log::{Log, LogFormat, LogOutput},
         metrics::Metrics,
     },
-    kernel::{Fault, effect::LogLevel},
-    reactor,
+    startup::boot,
 };
 use prometheus::Registry;
 use tempfile::TempDir;

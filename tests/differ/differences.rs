@@ -1,10 +1,8 @@
 //! Intended differences between fated and the newest etcd. Each has a reason and must occur in a
 //! long run. Differences from older versions of etcd are in `older`.
 
-use fated::{
-    api::check,
-    pb::etcdserverpb::{MemberAddRequest, RangeRequest, TxnRequest, request_op::Request},
-};
+use fated::pb::etcdserverpb::{MemberAddRequest, RangeRequest, TxnRequest, request_op::Request};
+use fated_core::check;
 
 use crate::{
     ask::{Ask, Reply},

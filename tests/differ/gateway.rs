@@ -9,7 +9,8 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fated::{api::gateway_path, pb};
+use fated::pb;
+use fated_server::api::gateway_path;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use prost::Message;

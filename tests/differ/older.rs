@@ -6,13 +6,11 @@
 
 use std::{path::Path, process::Command};
 
-use fated::{
-    api::check,
-    pb::etcdserverpb::{
-        RangeRequest, RequestOp, WatchCreateRequest, WatchRequest,
-        downgrade_request::DowngradeAction, request_op::Request, watch_request::RequestUnion,
-    },
+use fated::pb::etcdserverpb::{
+    RangeRequest, RequestOp, WatchCreateRequest, WatchRequest, downgrade_request::DowngradeAction,
+    request_op::Request, watch_request::RequestUnion,
 };
+use fated_core::check;
 
 use crate::{
     ask::{Answer, Ask, Refusal, Reply},

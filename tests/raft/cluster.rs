@@ -6,12 +6,16 @@
 
 use std::collections::BTreeSet;
 
-use fated::kernel::{Entropy, LogIndex, MemberId, ReadId};
-use fated::raft::{ChangeKind, ConfChange, ConfState, Config, Raft, Role, Transition};
+use fated_core::{
+    kernel::{Entropy, LogIndex, MemberId, ReadId},
+    raft::{ChangeKind, ConfChange, ConfState, Config, Raft, Role, Transition},
+};
 use proptest::prelude::*;
 
-use super::observer::Observer;
-use super::world::{Disk, Member, State, World};
+use super::{
+    observer::Observer,
+    world::{Disk, Member, State, World},
+};
 
 const MEMBERS_MAX: u64 = 6;
 

@@ -2,10 +2,12 @@
 //! messages with small random numbers, of which many are nearly valid, to members in all roles.
 
 use bytes::Bytes;
-use fated::kernel::{Entropy, EntryId, LogIndex, MemberId, ReadId, Term};
-use fated::raft::{
-    Body, ConfState, Config, Entry, EntryKind, LEAVE_JOINT, Message, Raft, Recovered, Role,
-    SnapshotMeta,
+use fated_core::{
+    kernel::{Entropy, EntryId, LogIndex, MemberId, ReadId, Term},
+    raft::{
+        Body, ConfState, Config, Entry, EntryKind, LEAVE_JOINT, Message, Raft, Recovered, Role,
+        SnapshotMeta,
+    },
 };
 use proptest::prelude::*;
 

@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::kernel::{EntryId, LogIndex, MemberId, ReadId, Term};
-use fated::raft::{Body, ConfState, Entry, EntryKind, Message, Role, quorum};
+use fated_core::{
+    kernel::{EntryId, LogIndex, MemberId, ReadId, Term},
+    raft::{Body, ConfState, Entry, EntryKind, Message, Role, quorum},
+};
 
 use super::world::World;
 

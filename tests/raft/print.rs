@@ -2,9 +2,11 @@
 
 use std::fmt::Write as _;
 
-use fated::kernel::{EntryId, MemberId};
-use fated::raft::{
-    Body, ChangeKind, ConfChange, ConfState, Entry, EntryKind, HardState, LEAVE_JOINT, Message,
+use fated_core::{
+    kernel::{EntryId, MemberId},
+    raft::{
+        Body, ChangeKind, ConfChange, ConfState, Entry, EntryKind, HardState, LEAVE_JOINT, Message,
+    },
 };
 
 use super::world::APPLICATION_FORMAT;

@@ -7,19 +7,25 @@
 //! entries for `apply`. `stabilize` runs all of them until nothing is left. See `Script::execute`
 //! for the commands.
 
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
-
-use bytes::Bytes;
-use fated::kernel::{EntryId, LogIndex, MemberId, ReadId, Term};
-use fated::raft::{
-    ChangeKind, ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, Output, Raft,
-    Role, Transition,
+use std::{
+    fmt::Write as _,
+    path::{Path, PathBuf},
 };
 
-use super::observer::Observer;
-use super::print::{show_conf, show_entries, show_entry, show_hard_state, show_id, show_message};
-use super::world::{APPLICATION_FORMAT, Disk, State, World};
+use bytes::Bytes;
+use fated_core::{
+    kernel::{EntryId, LogIndex, MemberId, ReadId, Term},
+    raft::{
+        ChangeKind, ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, Output,
+        Raft, Role, Transition,
+    },
+};
+
+use super::{
+    observer::Observer,
+    print::{show_conf, show_entries, show_entry, show_hard_state, show_id, show_message},
+    world::{APPLICATION_FORMAT, Disk, State, World},
+};
 
 #[test]
 fn scripts_print_what_they_expect() {

@@ -7,10 +7,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use fated::kernel::{Digest, Entropy, EntryId, LogIndex, MemberId, ReadId, Term};
-use fated::raft::{
-    Body, ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, Output, Raft,
-    ReadState, Recovered, SnapshotMeta,
+use fated_core::{
+    kernel::{Digest, Entropy, EntryId, LogIndex, MemberId, ReadId, Term},
+    raft::{
+        Body, ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, Output, Raft,
+        ReadState, Recovered, SnapshotMeta,
+    },
 };
 
 /// Marks a configuration change in a format that only the application knows.
@@ -399,7 +401,11 @@ impl World {
     }
 
     /// Proposes a text.
-    pub fn propose(&mut self, id: MemberId, text: &str) -> Result<(), fated::raft::ProposeError> {
+    pub fn propose(
+        &mut self,
+        id: MemberId,
+        text: &str,
+    ) -> Result<(), fated_core::raft::ProposeError> {
         self.raft(id)
             .propose(Bytes::copy_from_slice(text.as_bytes()))
     }

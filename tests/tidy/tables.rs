@@ -116,15 +116,15 @@ pub const CORE_BANNED: &[&str] = &[
 
 /// Exceptions for the core: file, word, reason.
 pub const CORE_EXCUSED: &[(&str, &str, &str)] = &[
-    ("src/backend/memory.rs", "RwLock",
+    ("src/core/backend/memory.rs", "RwLock",
      "the handle outlives the node, as a disk does; a queue writes while the node reads"),
-    ("src/kernel/mutant.rs", "thread_local!",
+    ("src/core/kernel/mutant.rs", "thread_local!",
      "one run is one thread; only simulation builds have it, and it is set before a run"),
-    ("src/kernel/mutant.rs", "cell", "see above"),
-    ("src/kernel/bound.rs", "thread_local!", "as for planted bugs"),
-    ("src/kernel/bound.rs", "cell", "see above"),
-    ("src/kernel/bound.rs", "RefCell", "see above"),
-    ("src/kernel/effect.rs", "panic::Location",
+    ("src/core/kernel/mutant.rs", "cell", "see above"),
+    ("src/core/kernel/bound.rs", "thread_local!", "as for planted bugs"),
+    ("src/core/kernel/bound.rs", "cell", "see above"),
+    ("src/core/kernel/bound.rs", "RefCell", "see above"),
+    ("src/core/kernel/effect.rs", "panic::Location",
      "where a line of the log was written is a constant"),
 ];
 
@@ -170,5 +170,5 @@ pub const FUNCTION_LINES_MAX: usize = 90;
 
 /// Files that may have longer lines, with the reason.
 pub const LONG_LINES: &[(&str, &str)] = &[
-    ("src/cli/server/flags.rs", "one flag a line: the table is read as columns"),
+    ("src/server/config/flags.rs", "one flag a line: the table is read as columns"),
 ];

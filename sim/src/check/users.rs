@@ -6,14 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::{
-    kernel::{Identity, Request},
-    pb::{
-        etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op},
-        fated::{
-            auth::{AuthCommand, auth_command::Action},
-            command::{Command, command::Body},
-        },
+use fated_core::kernel::{Identity, Request};
+use fated_proto::{
+    etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op},
+    fated::{
+        auth::{AuthCommand, auth_command::Action},
+        command::{Command, command::Body},
     },
 };
 
@@ -193,7 +191,7 @@ impl Users {
             Body::Txn(request) => key_accesses(&Request::Txn(request.clone())),
             _ => return Some(true),
         };
-        let identity = fated::apply::identity_of(command);
+        let identity = fated_core::apply::identity_of(command);
         match self.allow(&identity, &[]) && self.is_root(&identity) {
             true => Some(true),
             false => needs.map(|needs| self.allow(&identity, &needs)),

@@ -13,6 +13,7 @@ use std::{
 };
 
 use clap::Args;
+use fated_core::kernel::Entropy;
 use fated_sim::{
     mutants::{self, ASSERTION, Check, Planted},
     observe::trace::Keep,
@@ -21,7 +22,6 @@ use fated_sim::{
 use serde_json::{Value, json};
 
 use super::{Outcome, Place, plan_text, report::Tally, shrink::Limits, shrink_mutants};
-use fated::kernel::Entropy;
 
 mod blind;
 

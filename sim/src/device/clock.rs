@@ -2,7 +2,7 @@
 //!
 //! Invariant: the monotonic time never goes back. Only the wall time may.
 
-use fated::kernel::{Instant, WallTime};
+use fated_core::kernel::{Instant, WallTime};
 
 /// Wall time at the start of the simulation, in nanoseconds since 1970.
 const WALL_EPOCH_NANOS: u64 = 1_700_000_000_000_000_000;
@@ -92,8 +92,9 @@ impl Clock {
 
 #[cfg(test)]
 mod tests {
+    use fated_core::kernel::{Entropy, Instant};
+
     use super::Clock;
-    use fated::kernel::{Entropy, Instant};
 
     /// Goal: a timer never fires early, and less than one microsecond late. Method: converts times
     /// in both directions with random rates and jumps.

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
+use fated_core::{
     kernel::{DiskError, DiskErrorKind, Entropy, SegmentId},
     wal::{SECTOR_BYTES, parse_segment_name},
 };

@@ -15,11 +15,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     backend::{Backend, Bucket, Contents, Extent, Memory, ReadSnapshot, Visit, WriteBatch},
-    host::lmdb::{Lmdb, LmdbSnapshot},
     kernel::{BackendSize, DiskError, EntryId, SnapshotId},
 };
+use fated_lmdb::{Lmdb, LmdbSnapshot};
 
 /// Number of runs of this process, which makes their directories unique.
 static RUNS: AtomicU64 = AtomicU64::new(0);
@@ -328,8 +328,9 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use fated_core::kernel::{LogIndex, Term};
+
     use super::*;
-    use fated::kernel::{LogIndex, Term};
 
     fn batch(index: u64) -> WriteBatch {
         let mut batch = WriteBatch::default();

@@ -1,6 +1,6 @@
 //! Planted bugs in admission control.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},

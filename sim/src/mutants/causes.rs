@@ -1,6 +1,8 @@
 //! Planted bugs similar to real ones that remained undetected for long, because no run reached
 //! them, runs reached them too rarely, or no check covered them.
 
+use fated_core::kernel::Entropy;
+
 use super::{
     Check::{self, Holds},
     Planted, biased,
@@ -13,7 +15,6 @@ use crate::plan::{
     membership::{MemberChange, MemberStep, MembershipPlan},
     script::{Step, What},
 };
-use fated::kernel::Entropy;
 
 const STORED: Check = Holds("what is stored is what the log says");
 const HEADER: Check = Holds("an answer names its member and its term");

@@ -2,7 +2,7 @@
 //! such pairs to plans without other faults, so the pair causes every violation, and `cargo sim
 //! mutants --shrink` can check that both faults are needed.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},

@@ -1,6 +1,6 @@
 //! Planted bugs in how members detect that the machine of a peer has disappeared or returned.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},

@@ -1,6 +1,6 @@
 //! Planted bugs in the handling of the space quota.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},

@@ -1,6 +1,6 @@
 //! Planted bugs in members whose disk stalls, and in the responses of new members without data.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},

@@ -1,6 +1,6 @@
 //! Planted bugs in authentication and permissions.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use fated::{
+use fated_core::{
     kernel::{EntryId, LogIndex, MemberId},
     membership::Cluster,
     node::Node,

@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use fated::{
+use fated_core::{
     kernel::{
         Digest, DiskError, DiskOp, DiskOutcome, Effect, Event, Instant, LinkOp, LogIndex, MemberId,
         Response, StreamItem, Term, trace::TraceLine,

@@ -1,6 +1,6 @@
 //! Random choices that plans and devices share.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 /// Returns a number from `low` to `high`. Each doubling of `low` is equally likely, so small
 /// numbers are as likely as large ones. `low` must not be zero.

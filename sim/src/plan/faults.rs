@@ -1,7 +1,7 @@
 //! Kinds of faults, and the schedule of a plan. Each class of faults is enabled in half of the
 //! seeds, with a random intensity.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{ClusterPlan, draw, stalls};

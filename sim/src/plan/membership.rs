@@ -4,7 +4,7 @@
 //! A step refers to members by a number, which is taken modulo the number of candidates at that
 //! time.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{ClockPlan, ClusterPlan, draw};

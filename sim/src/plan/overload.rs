@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use fated::{
+use fated_core::{
     kernel::{Entropy, bound, limits},
     mvcc::Part,
     node::{NodeConfig, frontend::AdmissionLimits},

@@ -1,6 +1,6 @@
 //! Selects the clients that connect to members through a proxy or a gateway.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 use super::{

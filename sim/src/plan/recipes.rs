@@ -2,7 +2,7 @@
 //!
 //! They are derived from regular plans, which do not change. The `--recipes` flag selects them.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{

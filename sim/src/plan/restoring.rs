@@ -1,7 +1,7 @@
 //! Final phase of some runs: a majority of the members is restored from a backup, while the others
 //! continue with their current data.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{Plan, draw, overload::OverloadPlan};

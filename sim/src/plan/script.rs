@@ -1,6 +1,6 @@
 //! Steps of the clients. They are drawn before the run, so that a plan can be shrunk.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 mod classes;
@@ -174,7 +174,7 @@ pub fn draw_v2(entropy: &mut Entropy) -> V2Step {
 
 #[cfg(test)]
 mod tests {
-    use fated::kernel::Entropy;
+    use fated_core::kernel::Entropy;
 
     use super::{STEPS_MIN, What, draw};
 

@@ -1,6 +1,6 @@
 //! Disks that stall for longer than any client or member waits.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use crate::plan::{
     ClusterPlan, draw,

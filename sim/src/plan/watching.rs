@@ -1,6 +1,6 @@
 //! Properties of the watchers, drawn before the run.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::draw;

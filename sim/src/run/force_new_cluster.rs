@@ -8,12 +8,10 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    kernel::{ApiError, CallId, LogIndex, Request, Response},
-    pb::{
-        etcdserverpb as rpc,
-        fated::command::{Command, command::Body},
-    },
+use fated_core::kernel::{ApiError, CallId, LogIndex, Request, Response};
+use fated_proto::{
+    etcdserverpb as rpc,
+    fated::command::{Command, command::Body},
 };
 use prost::Message as _;
 

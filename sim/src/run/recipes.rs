@@ -1,6 +1,6 @@
 //! Final check of the recipes: no keys of ended processes remain, and no queue item is lost.
 
-use fated::kernel::Response;
+use fated_core::kernel::Response;
 
 use super::Runner;
 use crate::{

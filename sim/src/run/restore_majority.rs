@@ -5,11 +5,11 @@
 //! The restored members have a separate log and therefore a separate observer. The checked client
 //! history ends before this phase.
 
-use fated::{
+use fated_core::{
     backend::ReadSnapshot,
     kernel::{Request, Response},
-    pb::etcdserverpb as rpc,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use super::{Answer, Runner};
 use crate::{plan::restoring::RestoreMajority, world::World};

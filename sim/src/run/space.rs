@@ -1,8 +1,8 @@
 //! Final phase of a run with a quota: compacts the history and checks that members with free space
 //! accept writes again.
 
-use fated::kernel::Request;
-use fated::pb::etcdserverpb as rpc;
+use fated_core::kernel::Request;
+use fated_proto::etcdserverpb as rpc;
 
 use super::Runner;
 use crate::world::World;

@@ -1,8 +1,8 @@
 //! Final phase of a run with downgrades: checks that the cluster reaches the target version of the
 //! last downgrade, and the server version after the downgrade is cancelled.
 
-use fated::kernel::{Request, Response};
-use fated::pb::etcdserverpb::{self as rpc, downgrade_request::DowngradeAction};
+use fated_core::kernel::{Request, Response};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
 use super::{Answer, Asked, Runner};
 use crate::world::work::downgrades::{GUARANTEE, levels};

@@ -1,6 +1,6 @@
 //! Finishes the client scripts and checks properties that span many requests.
 
-use fated::kernel::{LogIndex, Response};
+use fated_core::kernel::{LogIndex, Response};
 
 use super::{Runner, TIMEOUT_NANOS};
 use crate::{

@@ -7,7 +7,7 @@
 //! - A member halts only because of an injected fault of its own disk, on request, or because it
 //!   was removed.
 
-use fated::{
+use fated_core::{
     host::executor::Executor,
     kernel::{DiskError, DiskErrorKind, Entropy, Fault, SegmentId},
     mutant,

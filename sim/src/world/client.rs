@@ -6,10 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    kernel::{ApiError, CallId, Credentials, Event, Identity, Request, Response},
-    proxy::ProxyEvent,
-};
+use fated_core::kernel::{ApiError, CallId, Credentials, Event, Identity, Request, Response};
+use fated_proxy::ProxyEvent;
 
 pub use crate::world::work::requests::name;
 use crate::{

@@ -1,6 +1,6 @@
 //! Checks the clock differences that members report.
 
-use fated::kernel::effect::LogLine;
+use fated_core::kernel::effect::LogLine;
 
 use crate::{
     observe::Violation,

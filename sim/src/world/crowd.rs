@@ -10,11 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
+use fated_core::{
     kernel::{CallId, Event, Request},
     node::{Node, frontend::Crowd},
-    pb::etcdserverpb::alarm_request::AlarmAction,
 };
+use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 use prost::Message as _;
 
 use super::World;

@@ -4,10 +4,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use fated::{
-    kernel::{Instant, LinkId},
-    proxy::{Gateway, GatewayEffect, GatewayEvent, Target},
-};
+use fated_core::kernel::{Instant, LinkId};
+use fated_proxy::{Gateway, GatewayEffect, GatewayEvent, Target};
 
 use crate::{observe::Violation, plan::Plan, world::World};
 

@@ -7,7 +7,7 @@ use std::{
     task::Poll,
 };
 
-use fated::{
+use fated_core::{
     host::port::Host,
     kernel::{Effect, Event, Instant, WallTime},
     node::Node,

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use fated::{
+use fated_core::{
     backend::Bucket,
     kernel::{
         DiskError, DiskErrorKind, DiskOp, DiskOutcome, Entropy, Event, IoQueue, SegmentId, Ticket,

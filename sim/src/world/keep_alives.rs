@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use fated_core::kernel::{Event, StreamId, StreamItem};
+
 use crate::{observe::Violation, world::World};
-use fated::kernel::{Event, StreamId, StreamItem};
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.
 const FIRST: u64 = 1 << 30;

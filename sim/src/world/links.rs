@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     kernel::{ClusterId, Entropy, Event, LinkId, LinkOp, MemberId},
     node::wire as frames,
-    pb::fated::peer::peer_message::Body,
 };
+use fated_proto::fated::peer::peer_message::Body;
 
 use crate::{
     plan::{NetworkPlan, draw},

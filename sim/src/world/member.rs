@@ -5,7 +5,7 @@ use std::{
     task::Waker,
 };
 
-use fated::{
+use fated_core::{
     backend::{Backend, ReadSnapshot},
     host::executor::Executor,
     kernel::{BackendSize, ClusterId, Entropy, Event, Instant, IoQueue, MemberId, SegmentId},

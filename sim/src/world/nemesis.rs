@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::backend::ReadSnapshot;
-use fated::kernel::{ApiError, CallId, EntryId, Event, MemberId, Request, Response, Signal};
-use fated::pb::etcdserverpb as rpc;
+use fated_core::{
+    backend::ReadSnapshot,
+    kernel::{ApiError, CallId, EntryId, Event, MemberId, Request, Response, Signal},
+};
+use fated_proto::etcdserverpb as rpc;
 
 use crate::{
     device::disk::Disk,

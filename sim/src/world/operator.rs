@@ -14,12 +14,12 @@ mod wrong;
 
 use std::collections::VecDeque;
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, CallId, Entropy, EntryId, MemberId, Request},
     membership::Member as Listed,
     node::InitialMember,
-    pb::etcdserverpb as rpc,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use crate::{
     plan::{

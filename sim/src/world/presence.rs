@@ -17,13 +17,11 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    kernel::{
-        ApiError, CallId, MemberId, Request, Response,
-        metric::{Metric, MetricValue},
-    },
-    pb::etcdserverpb as rpc,
+use fated_core::kernel::{
+    ApiError, CallId, MemberId, Request, Response,
+    metric::{Metric, MetricValue},
 };
+use fated_proto::etcdserverpb as rpc;
 
 use crate::{
     observe::Violation,

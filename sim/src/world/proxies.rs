@@ -9,14 +9,14 @@ use std::{
     ops::Bound,
 };
 
-use fated::{
-    kernel::{
-        ApiError, CallId, Credentials, Effect, Event, Instant, Request, Response, StreamId,
-        StreamItem, StreamRequest,
-    },
-    pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request},
-    proxy::{Failure, Proxy, ProxyEffect, ProxyEvent, ProxySettings},
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Effect, Event, Instant, Request, Response, StreamId, StreamItem,
+    StreamRequest,
 };
+use fated_proto::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request,
+};
+use fated_proxy::{Failure, Proxy, ProxyEffect, ProxyEvent, ProxySettings};
 
 use crate::{
     observe::Violation,

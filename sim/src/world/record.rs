@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, Request, Response},
-    pb::{
-        etcdserverpb as rpc,
-        fated::command::{Command, LeaseRevoke, command},
-        mvccpb,
-    },
     raft::{Entry, EntryKind},
+};
+use fated_proto::{
+    etcdserverpb as rpc,
+    fated::command::{Command, LeaseRevoke, command},
+    mvccpb,
 };
 use prost::Message;
 

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     apply::import::Import,
     backend::{Backend, Bucket, Contents, ReadSnapshot, WriteBatch},
     kernel::DiskError,

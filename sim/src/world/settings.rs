@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use fated::node::{DefragmentRules, InitialMember, Node, NodeConfig, maintenance::AutoCompaction};
+use fated_core::node::{
+    DefragmentRules, InitialMember, Node, NodeConfig, maintenance::AutoCompaction,
+};
 
 use super::{World, member::initial_id};
 use crate::{

@@ -3,10 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::{
-    pb::fated::command::{Command, command::Body},
-    raft::{Entry, EntryKind},
-};
+use fated_core::raft::{Entry, EntryKind};
+use fated_proto::fated::command::{Command, command::Body};
 use prost::Message;
 
 use crate::{

@@ -13,15 +13,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     kernel::MemberId,
     node::{
         Node,
         wire::{self, Frame},
     },
-    pb::fated::peer::peer_message::Body,
     raft::{ProgressState, ProgressView, Role},
 };
+use fated_proto::fated::peer::peer_message::Body;
 
 use crate::{
     device::store::Store,

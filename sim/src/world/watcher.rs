@@ -7,6 +7,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use fated_core::kernel::{Credentials, Entropy, Event, StreamId, StreamItem, StreamRequest};
+use fated_proto::{etcdserverpb as rpc, mvccpb};
+use fated_proxy::ProxyEvent;
+
 use crate::{
     check::history as h,
     observe::Violation,
@@ -20,11 +24,6 @@ use crate::{
         record,
         work::requests::{OBJECTS, name, prefix_range_end},
     },
-};
-use fated::{
-    kernel::{Credentials, Entropy, Event, StreamId, StreamItem, StreamRequest},
-    pb::{etcdserverpb as rpc, mvccpb},
-    proxy::ProxyEvent,
 };
 
 /// First client number of watchers in the history.

@@ -15,7 +15,7 @@ use std::{
     fmt::Debug,
 };
 
-use fated::kernel::{Identity, Request, Response, SnapshotId};
+use fated_core::kernel::{Identity, Request, Response, SnapshotId};
 
 use crate::{
     counters::Counters,

@@ -7,18 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use tonic::Status;
-
-use super::{
-    Context,
-    client::{Client, with_command_timeout},
-    failure::Failure,
-    kv::bytes,
-    password,
-    print::{AuthStatusOutput, RoleDetails, Roles, Said, UserDetails, Users, say},
-    range::{from_key, prefix_end},
-};
-use crate::pb::{
+use fated_proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
         AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
@@ -31,6 +20,17 @@ use crate::pb::{
         AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest,
         AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse,
     },
+};
+use tonic::Status;
+
+use super::{
+    Context,
+    client::{Client, with_command_timeout},
+    failure::Failure,
+    kv::bytes,
+    password,
+    print::{AuthStatusOutput, RoleDetails, Roles, Said, UserDetails, Users, say},
+    range::{from_key, prefix_end},
 };
 
 const ROOT: &str = "root";

@@ -8,6 +8,10 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use fated_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+};
 use indicatif::ProgressBar;
 use tokio::{
     sync::{Mutex as Turn, mpsc},
@@ -23,14 +27,7 @@ use super::{
     print::say,
     range::with_prefix,
 };
-use crate::{
-    cli::progress,
-    pb::etcdserverpb::{
-        CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
-        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse,
-    },
-};
+use crate::progress;
 
 const PERF_TIME: Duration = Duration::from_secs(60);
 const PERF_KEY_BYTES: usize = 256;

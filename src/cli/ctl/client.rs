@@ -16,6 +16,8 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 pub use super::credentials::Login;
+use fated_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+
 use super::{
     credentials::{Credentials, is_token_refused, value_of},
     dial::{Dialer, Refusal},
@@ -23,7 +25,6 @@ use super::{
     flags::Global,
     outage::OutageReport,
 };
-use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const SENT_BYTES_MAX: usize = 2 * 1024 * 1024;

@@ -14,30 +14,28 @@ use std::{
     time::Duration,
 };
 
+use fated_net::Socket;
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::UnixStream,
-    time::timeout,
-};
+use tokio::{net::UnixStream, time::timeout};
 use tonic::transport::{Channel, Endpoint};
 
 use self::refusal::GivenFiles;
 pub use self::refusal::Refusal;
+use fated_core::kernel::effect::LogLevel;
+use fated_net as net;
+use fated_net::ProxyRules;
+use fated_server::startup::names;
+use fated_tls as tls;
+use fated_tls::{
+    Party, Protocol, Tls,
+    settings::{KeyPair, Settings},
+};
+
 use super::{
     failure::Failure,
     flags::Global,
     target::{Place, Target},
-};
-use crate::{
-    cli::server::names,
-    kernel::effect::LogLevel,
-    net::{self, ProxyRules},
-    tls::{
-        self, Party, Protocol, Tls,
-        settings::{KeyPair, Settings},
-    },
 };
 
 /// Pause between two rounds over all endpoints.
@@ -45,10 +43,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Minimum interval between pings. Servers close connections with more frequent ones. Go's clients
 /// have the same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
-
-/// Byte stream of a connection, with or without TLS.
-pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 /// Connects to the endpoints of a cluster.
 pub struct Dialer {

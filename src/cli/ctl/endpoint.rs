@@ -3,6 +3,11 @@
 use std::time::Instant;
 
 use clap::{Args, Subcommand};
+use fated_proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, HashKvRequest,
+    MemberListRequest, MemberListResponse, RangeRequest, RangeResponse, StatusRequest,
+    StatusResponse,
+};
 use tonic::Code;
 
 use super::{
@@ -12,11 +17,6 @@ use super::{
     flags::number,
     go,
     print::{EndpointHash, EndpointStatus, Health, say},
-};
-use crate::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, HashKvRequest,
-    MemberListRequest, MemberListResponse, RangeRequest, RangeResponse, StatusRequest,
-    StatusResponse,
 };
 
 /// Endpoint related commands

@@ -3,6 +3,10 @@
 
 use std::time::Duration;
 
+use fated_proto::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    watch_request::RequestUnion,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -10,10 +14,6 @@ use tonic::{Code, Status, Streaming};
 use super::{
     client::{Client, named, refusal_of},
     outage::OutageReport,
-};
-use crate::pb::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-    watch_request::RequestUnion,
 };
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
@@ -161,14 +161,6 @@ fn is_temporary_failure(status: &Status) -> bool {
         status.code(),
         Code::Unavailable | Code::Internal | Code::Unknown
     )
-}
-
-impl From<RequestUnion> for WatchRequest {
-    fn from(request: RequestUnion) -> Self {
-        Self {
-            request_union: Some(request),
-        }
-    }
 }
 
 /// Returns the reason why the server cancelled a watch.

@@ -12,12 +12,10 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
     parser::ValueSource,
 };
+use fated_core::kernel::redact::{REDACTED, redact_url};
+use fated_server::config::values::{is_path, parse_bool, parse_duration};
 
 use super::{failure::Failure, go};
-use crate::{
-    cli::server::values::{is_path, parse_bool, parse_duration},
-    kernel::redact::{REDACTED, redact_url},
-};
 
 const PREFIX: &str = "ETCDCTL_";
 /// Variables that the command `watch` reads.

@@ -4,6 +4,11 @@ use std::{ffi::OsString, io::Read, os::unix::ffi::OsStringExt, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
+use fated_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
+    range_request::{SortOrder, SortTarget},
+};
 use prost::Message;
 use tonic::Status;
 
@@ -15,11 +20,6 @@ use super::{
     go,
     print::{Form, say},
     range::{from_key, with_prefix},
-};
-use crate::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
-    range_request::{SortOrder, SortTarget},
 };
 
 const PREFIX_AND_FROM_KEY_TEXT: &str =

@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use fated_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
+};
 use tonic::{Code, Status};
 
 use super::{
@@ -13,10 +17,6 @@ use super::{
     go,
     outage::OutageReport,
     print::{Form, Leases, Renewed, Said, TimeToLive, say},
-};
-use crate::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
 };
 
 /// Pause after a failed renewal.

@@ -1,6 +1,11 @@
 //! `alarm`, `move-leader` and `downgrade`: commands for the whole cluster.
 
 use clap::Subcommand;
+use fated_proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, DowngradeRequest, DowngradeResponse, MoveLeaderRequest,
+    MoveLeaderResponse, StatusRequest, StatusResponse, alarm_request::AlarmAction,
+    downgrade_request::DowngradeAction,
+};
 
 use super::{
     Context,
@@ -8,11 +13,6 @@ use super::{
     failure::Failure,
     go,
     print::{Alarms, Said},
-};
-use crate::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, DowngradeRequest, DowngradeResponse, MoveLeaderRequest,
-    MoveLeaderResponse, StatusRequest, StatusResponse, alarm_request::AlarmAction,
-    downgrade_request::DowngradeAction,
 };
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";

@@ -1,6 +1,12 @@
 //! `member`: commands that list and change the members of the cluster.
 
 use clap::{Args, Subcommand};
+use fated_proto::etcdserverpb::{
+    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
+};
+use fated_server::config::urls::Url;
 
 use super::{
     Context,
@@ -8,14 +14,6 @@ use super::{
     go,
     kv::is_serializable,
     print::{Form, Members, Said, say},
-};
-use crate::{
-    cli::server::urls::Url,
-    pb::etcdserverpb::{
-        MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-        MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-        MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
-    },
 };
 
 /// Membership related commands

@@ -10,6 +10,13 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
+use fated_proto::{
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+        TxnRequest, TxnResponse, WatchCreateRequest, request_op::Request,
+    },
+    mvccpb::event::EventType,
+};
 
 use super::{
     Context,
@@ -19,13 +26,6 @@ use super::{
     flags::{Global, number},
     print::say,
     range::with_prefix,
-};
-use crate::pb::{
-    etcdserverpb::{
-        DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-        TxnRequest, TxnResponse, WatchCreateRequest, request_op::Request,
-    },
-    mvccpb::event::EventType,
 };
 
 /// Maximum number of keys in a read.

@@ -9,17 +9,17 @@ mod auth;
 mod check;
 mod client;
 mod credentials;
-pub(in crate::cli) mod dial;
+pub(crate) mod dial;
 mod endpoint;
 mod events;
-pub(in crate::cli) mod failure;
-pub(in crate::cli) mod flags;
-pub(in crate::cli) mod go;
+pub(crate) mod failure;
+pub(crate) mod flags;
+pub(crate) mod go;
 mod kv;
 mod lease;
 mod maintenance;
 mod member;
-pub(in crate::cli) mod metrics;
+pub(crate) mod metrics;
 mod mirror;
 mod outage;
 mod password;
@@ -28,7 +28,7 @@ mod range;
 mod relocation;
 mod session;
 mod snapshot;
-pub(in crate::cli) mod subcommands;
+pub(crate) mod subcommands;
 mod target;
 mod top;
 mod txn;
@@ -47,6 +47,8 @@ use clap::{
     CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind, parser::ValueSource,
 };
 use clap_complete::Shell;
+use fated_core::kernel::redact::{redact, without_user_info};
+use fated_server::{config::ETCD_VERSION, startup::srv};
 use prost::Message;
 
 use self::{
@@ -56,11 +58,7 @@ use self::{
     print::{Printer, emit, say},
     subcommands::CommandLine,
 };
-use super::{
-    server::{config::ETCD_VERSION, srv},
-    utl,
-};
-use crate::kernel::redact::{redact, without_user_info};
+use super::utl;
 
 const NAME: &str = "fatedctl";
 /// Name under which the program reports the compatible version of etcd. Scripts derive the

@@ -6,6 +6,17 @@ use std::{ffi::OsString, io::ErrorKind, os::unix::process::ExitStatusExt};
 
 use bytes::Bytes;
 use clap::Args;
+use fated_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
+        ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
+        compare::{CompareTarget, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+    mvccpb::{KeyValue, event::EventType},
+};
 use tokio::{
     process::Command,
     signal::unix::{SignalKind, signal},
@@ -15,17 +26,6 @@ use tokio::{
 use super::{
     Context, client::Client, events::Events, failure::Failure, flags::number, go, kv::bytes, lease,
     range::prefix_end,
-};
-use crate::pb::{
-    etcdserverpb::{
-        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
-        RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
-        compare::{CompareTarget, TargetUnion},
-        range_request::{SortOrder, SortTarget},
-        request_op::Request,
-        response_op::Response,
-    },
-    mvccpb::{KeyValue, event::EventType},
 };
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -121,7 +121,7 @@ impl Session {
             loop {
                 let response = events.next().await?;
                 let is_gone =
-                    |event: &crate::pb::mvccpb::Event| event.r#type() == EventType::Delete;
+                    |event: &fated_proto::mvccpb::Event| event.r#type() == EventType::Delete;
                 // A cancelled watch may have missed the deletion, so read again.
                 if response.canceled || response.events.iter().any(is_gone) {
                     break;
@@ -177,14 +177,6 @@ fn created_at(key: Bytes, revision: i64) -> Compare {
         key,
         target_union: Some(TargetUnion::CreateRevision(revision)),
         ..Default::default()
-    }
-}
-
-impl From<Request> for RequestOp {
-    fn from(request: Request) -> Self {
-        Self {
-            request: Some(request),
-        }
     }
 }
 
@@ -369,7 +361,7 @@ async fn observe(context: &Context, session: &Session, prefix: &Bytes) -> Result
                         return Err(Failure::error("elect: observer lost"));
                     }
                     let is_put =
-                        |event: &&crate::pb::mvccpb::Event| event.r#type() == EventType::Put;
+                        |event: &&fated_proto::mvccpb::Event| event.r#type() == EventType::Put;
                     if let Some(event) = response.events.iter().find(is_put) {
                         header = response.header.unwrap_or_default();
                         break event.kv.clone().unwrap_or_default();

@@ -9,12 +9,10 @@ use std::{
 };
 
 use clap::Subcommand;
+use fated_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 use super::{Context, client::Client, failure::Failure, go, print::say};
-use crate::{
-    cli::progress,
-    pb::etcdserverpb::{SnapshotRequest, SnapshotResponse},
-};
+use crate::progress;
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
 const SECTOR: u64 = 512;

@@ -10,6 +10,14 @@ use std::{
 };
 
 use clap::Args;
+use fated_proto::{
+    etcdserverpb::{
+        LeaseLeasesRequest, LeaseLeasesResponse, MemberListRequest, MemberListResponse,
+        StatusRequest, StatusResponse,
+    },
+    fated::inspect::{PrefixesRequest, PrefixesResponse},
+};
+use fated_server::size_text;
 
 use super::{
     Context,
@@ -19,16 +27,7 @@ use super::{
     metrics::Metrics,
     print::emit,
 };
-use crate::{
-    cli::{size_text, table::table},
-    pb::{
-        etcdserverpb::{
-            LeaseLeasesRequest, LeaseLeasesResponse, MemberListRequest, MemberListResponse,
-            StatusRequest, StatusResponse,
-        },
-        fated::inspect::{PrefixesRequest, PrefixesResponse},
-    },
-};
+use crate::table::table;
 
 const PREFIXES: &str = "/fated.inspect.Inspect/Prefixes";
 /// Minimum interval between counts of keys, because a member has to visit each key.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand};
+use fated_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op::Request};
 
 use super::{
     Context,
@@ -16,7 +17,6 @@ use super::{
     print::say,
     words,
 };
-use crate::pb::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op::Request};
 
 /// Txn processes all the requests in one transaction
 ///

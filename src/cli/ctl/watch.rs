@@ -4,6 +4,7 @@ use std::{env, ffi::OsString, os::unix::ffi::OsStringExt};
 
 use bytes::Bytes;
 use clap::{Args, Parser};
+use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
@@ -22,7 +23,6 @@ use super::{
     range::with_prefix,
     words,
 };
-use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 /// Watches events stream on keys or prefixes
 ///

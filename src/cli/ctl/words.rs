@@ -1,12 +1,12 @@
 //! Splits input lines of `txn` and `watch` into words, and parses comparisons of a transaction.
 
 use bytes::Bytes;
-
-use super::{failure::Failure, go};
-use crate::pb::etcdserverpb::{
+use fated_proto::etcdserverpb::{
     Compare,
     compare::{CompareResult, CompareTarget, TargetUnion},
 };
+
+use super::{failure::Failure, go};
 
 /// Splits a line into words. Quotes keep spaces, and Go's escapes apply within double quotes.
 pub fn split(line: &str) -> Result<Vec<Vec<u8>>, Failure> {

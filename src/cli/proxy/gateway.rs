@@ -8,6 +8,17 @@ use std::{
 };
 
 use clap::Args;
+use fated_core::{
+    host::port::Host,
+    kernel::{Event, Fault, Instant, LinkId, WallTime},
+    reactor,
+};
+use fated_net::{Dialer, ListenOptions, TcpListener};
+use fated_proxy::{Gateway, GatewayEffect, GatewayEvent, Target};
+use fated_server::{
+    host::{clock::Clock, events, log::Log, signal, supervisor::Supervisor},
+    startup::srv::ClientTarget,
+};
 use serde_json::json;
 use tokio::{
     io::copy_bidirectional,
@@ -16,17 +27,7 @@ use tokio::{
 };
 
 use super::endpoints;
-use crate::{
-    cli::{ctl::flags::duration, server::srv::ClientTarget},
-    host::{
-        port::Host,
-        tokio::{clock::Clock, events, log::Log, signal, supervisor::Supervisor},
-    },
-    kernel::{Event, Fault, Instant, LinkId, WallTime},
-    net::{Dialer, ListenOptions, TcpListener},
-    proxy::{Gateway, GatewayEffect, GatewayEvent, Target},
-    reactor,
-};
+use crate::ctl::flags::duration;
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

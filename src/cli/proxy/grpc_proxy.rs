@@ -3,6 +3,22 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use fated_core::{kernel::Fault, reactor};
+use fated_net::{ListenOptions, TcpListener};
+use fated_platform as platform;
+use fated_proxy::{Proxy, ProxySettings};
+use fated_server::{
+    api::{
+        Handle,
+        handle::ApiLimits,
+        login::Shown,
+        metrics::{Detail, Instruments},
+        serve::{Listener, Service, Traffic},
+    },
+    config::ETCD_VERSION,
+    host::{events, log::Log, signal, supervisor::Supervisor},
+};
+use fated_tls::{Bound, Tls};
 use prometheus::Registry;
 use serde_json::json;
 use tokio::{
@@ -17,30 +33,9 @@ use super::{
     registration,
     upstream::{Members, Upstream},
 };
-use crate::{
-    api::{
-        Handle,
-        handle::ApiLimits,
-        login::Shown,
-        metrics::{Detail, Instruments},
-        serve::{Listener, Service, Traffic},
-    },
-    cli::{
-        ctl::{
-            dial::Dialer,
-            flags::{Global, duration},
-        },
-        server::config::ETCD_VERSION,
-    },
-    host::{
-        platform,
-        tokio::{events, log::Log, signal, supervisor::Supervisor},
-    },
-    kernel::Fault,
-    net::{ListenOptions, TcpListener},
-    proxy::{Proxy, ProxySettings},
-    reactor,
-    tls::{Bound, Tls},
+use crate::ctl::{
+    dial::Dialer,
+    flags::{Global, duration},
 };
 
 /// Time for clients to receive pending responses during shutdown.
@@ -181,7 +176,7 @@ impl Start {
         }
         match self.cert.is_empty() {
             true => Ok(()),
-            false => crate::tls::check_nameless(self.cert.as_ref()),
+            false => fated_tls::check_nameless(self.cert.as_ref()),
         }
     }
 

@@ -1,20 +1,20 @@
 //! Host that runs a proxy on the event loop, between clients and members.
 
+use fated_core::{
+    host::port::Host,
+    kernel::{Effect, Event, Instant, WallTime, limits},
+};
+use fated_proxy::{ProxyEffect, ProxyEvent};
+use fated_server::{
+    api::Handle,
+    host::{clock::Clock, log::Log, supervisor::Supervisor},
+};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::upstream::Upstream;
-use crate::{
-    api::Handle,
-    host::{
-        port::Host,
-        tokio::{clock::Clock, log::Log, supervisor::Supervisor},
-    },
-    kernel::{Effect, Event, Instant, WallTime, limits},
-    proxy::{ProxyEffect, ProxyEvent},
-};
 
-/// Passes events of clients and members to a [`crate::proxy::Proxy`] and executes its effects.
+/// Passes events of clients and members to a [`fated_proxy::Proxy`] and executes its effects.
 pub(super) struct ProxyHost {
     clock: Clock,
     clients: UnboundedReceiver<Event>,

@@ -10,21 +10,19 @@ mod upstream;
 use std::{env, ffi::OsStr, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
-use serde_json::json;
-
-use super::{
-    ctl::{
-        flags::{as_etcdctl, told},
-        subcommands::CommandLine,
-    },
-    server::srv,
-};
-use crate::{
-    host::tokio::{
+use fated_core::kernel::{Fault, effect::LogLevel, redact::without_user_info};
+use fated_server::{
+    host::{
         log::{Log, LogFormat, LogOutput},
         supervisor::Supervisor,
     },
-    kernel::{Fault, effect::LogLevel, redact::without_user_info},
+    startup::srv,
+};
+use serde_json::json;
+
+use super::ctl::{
+    flags::{as_etcdctl, told},
+    subcommands::CommandLine,
 };
 
 /// Runs a proxy in front of the members of a cluster
@@ -103,7 +101,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    super::server::start::raise_file_limit();
+    fated_server::startup::start::raise_file_limit();
     let ended = match asked {
         Command::Gateway {
             command: Gateway::Start(start),

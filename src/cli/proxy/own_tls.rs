@@ -3,14 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::{
-    cli::server::security,
-    host::tokio::log::Log,
-    tls::{
-        OwnMade, Party, Tls, ciphers,
-        settings::{KeyPair, Protocol, Settings},
-    },
+use fated_server::{config::security, host::log::Log};
+use fated_tls::{
+    OwnMade, Party, Tls, ciphers,
+    settings::{KeyPair, Protocol, Settings},
 };
 
 #[derive(Args, Clone, Debug)]

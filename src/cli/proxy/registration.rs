@@ -1,12 +1,9 @@
 //! Record by which proxies find each other, in the format of etcd's `naming` package.
 
 use bytes::Bytes;
+use fated_proto::mvccpb::KeyValue;
+use fated_proxy::{Member, Registration};
 use serde_json::{Value, json};
-
-use crate::{
-    pb::mvccpb::KeyValue,
-    proxy::{Member, Registration},
-};
 
 /// Returns the name of this machine. Empty if it has none.
 fn hostname() -> String {

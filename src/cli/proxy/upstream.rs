@@ -9,6 +9,13 @@ use std::{
     },
 };
 
+use fated_core::kernel::{ApiError, CallId, Credentials, Identity, Request, Response, StreamId};
+use fated_proto::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    watch_request::RequestUnion,
+};
+use fated_proxy::{Failure, ProxyEvent};
+use fated_server::api::{behind::Behind, login::Shown, status};
 use futures_util::future::BoxFuture;
 use http::{Request as HttpRequest, Response as HttpResponse, uri::PathAndQuery};
 use http_body_util::{BodyExt, Full, Limited};
@@ -25,16 +32,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
 
-use crate::{
-    api::{behind::Behind, login::Shown, status},
-    cli::ctl::{dial::Dialer, flags::Global, metrics},
-    kernel::{ApiError, CallId, Credentials, Identity, Request, Response, StreamId},
-    pb::etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
-    },
-    proxy::{Failure, ProxyEvent},
-};
+use crate::ctl::{dial::Dialer, flags::Global, metrics};
 
 /// Maximum size of a request body that is forwarded without decoding. Members have their own
 /// limits.
@@ -399,7 +397,7 @@ async fn renew(
     members: &Members,
     member: &Member,
     credentials: &Credentials,
-    message: crate::pb::etcdserverpb::LeaseKeepAliveRequest,
+    message: fated_proto::etcdserverpb::LeaseKeepAliveRequest,
 ) -> Result<Response, Failure> {
     let id = message.id;
     let messages = tokio_stream::once(message);
@@ -412,7 +410,7 @@ async fn renew(
     let answers = answers.map_err(|status| failure(&status))?;
     match answers.into_inner().next().await {
         Some(Ok(answer)) => {
-            let answer: crate::pb::etcdserverpb::LeaseKeepAliveResponse = answer;
+            let answer: fated_proto::etcdserverpb::LeaseKeepAliveResponse = answer;
             assert_eq!(answer.id, id, "a stream answers what was asked on it");
             Ok(Response::LeaseKeepAlive(answer))
         }

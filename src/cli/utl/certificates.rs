@@ -16,6 +16,11 @@ use std::{
 };
 
 use clap::{Args, value_parser};
+use fated_tls::{
+    key::fault_of,
+    made::{DAY, certificate_error, names, params},
+    pem::PemFile,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth},
@@ -30,11 +35,6 @@ use x509_parser::{
 };
 
 use self::secret::Secret;
-use crate::tls::{
-    key::fault_of,
-    made::{DAY, certificate_error, names, params},
-    pem::PemFile,
-};
 
 /// Validity of a CA in years. It has to be installed on each machine by hand, so it outlasts the
 /// certificates that it signs.

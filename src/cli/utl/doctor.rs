@@ -3,20 +3,15 @@
 use std::{fmt::Display, path::Path, time::Duration};
 
 use clap::Args;
+use fated_core::{apply::StateMachine, backend::Backend, kernel::MemberId, wal::Recovered};
+use fated_lmdb::Lmdb;
+use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
+use fated_server::{
+    size_text,
+    startup::data_dir::{etcd_data_error, find_etcd_data, has_member},
+};
 
 use super::stopped::{Place, Stopped};
-use crate::{
-    apply::StateMachine,
-    backend::Backend,
-    cli::{
-        server::data_dir::{etcd_data_error, find_etcd_data, has_member},
-        size_text,
-    },
-    host::lmdb::Lmdb,
-    kernel::MemberId,
-    pb::etcdserverpb::{AlarmType, RangeRequest},
-    wal::Recovered,
-};
 
 /// Percentage of data in a store below which a defragmentation is recommended.
 const USED_MIN_PERCENT: u64 = 50;
@@ -49,7 +44,7 @@ impl Doctor {
     pub fn run(&self, patient: Duration) -> Result<(), String> {
         let directory = &self.place.data_dir;
         println!("{}", directory.display());
-        let text = |fault: crate::kernel::Fault| fault.to_string();
+        let text = |fault: fated_core::kernel::Fault| fault.to_string();
         if !has_member(directory).map_err(text)? {
             return Err(match find_etcd_data(directory).map_err(text)? {
                 Some(found) => etcd_data_error(directory, &found, ""),

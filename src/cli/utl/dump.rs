@@ -11,16 +11,16 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::Args;
-use prost_reflect::DynamicMessage;
-use serde_json::{Value, json};
-
-use super::stopped::{Place, Stopped};
-use crate::{
-    api::descriptors::POOL,
+use fated_core::{
     backend::{Backend, Bucket, ReadSnapshot},
     mvcc,
     raft::EntryKind,
 };
+use fated_server::api::descriptors::POOL;
+use prost_reflect::DynamicMessage;
+use serde_json::{Value, json};
+
+use super::stopped::{Place, Stopped};
 
 /// Fields that are never printed.
 const SECRET: [&str; 4] = ["password", "hashedPassword", "token", "tokens"];

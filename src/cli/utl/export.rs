@@ -8,15 +8,15 @@ use std::{
 };
 
 use clap::Args;
+use fated_core::{
+    apply::export::{self, Layout},
+    backend::{Backend, ReadSnapshot, stream::read_chunk},
+};
+use fated_lmdb::sync_path;
 use sha2::{Digest, Sha256};
 
 use super::stopped::{Place, Stopped};
-use crate::{
-    apply::export::{self, Layout},
-    backend::{Backend, ReadSnapshot, stream::read_chunk},
-    cli::progress,
-    host::lmdb::sync_path,
-};
+use crate::progress;
 
 const CHUNK_BYTES: usize = 1 << 20;
 

@@ -7,14 +7,14 @@ use std::{
     path::Path,
 };
 
+use fated_core::{
+    backend::stream::MAGIC,
+    bolt::{Damage, Reader, Source},
+};
 use indicatif::ProgressBar;
 use sha2::{Digest, Sha256};
 
-use crate::{
-    backend::stream::MAGIC,
-    bolt::{Damage, Reader, Source},
-    cli::{ctl::go::file_error, progress},
-};
+use crate::{ctl::go::file_error, progress};
 
 const DIGEST_BYTES: u64 = 32;
 /// Length unit of saved data in bytes. A remainder shows that a checksum follows.

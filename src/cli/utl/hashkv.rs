@@ -7,6 +7,12 @@ use std::{
 };
 
 use clap::Args;
+use fated_core::{
+    apply::{StateMachine, import::Import},
+    mvcc::HashResult,
+};
+use fated_lmdb::Lmdb;
+use fated_server::host::wal::create_private;
 
 use super::{
     Form,
@@ -14,12 +20,7 @@ use super::{
     restore::each_batch,
     stopped::{Place, Stopped},
 };
-use crate::{
-    apply::{StateMachine, import::Import},
-    cli::table::table,
-    host::{lmdb::Lmdb, tokio::wal::create_private},
-    mvcc::HashResult,
-};
+use crate::table::table;
 
 const SLICE: usize = 10_000;
 
@@ -56,7 +57,7 @@ impl HashKv {
     }
 
     fn of(&self, machine: &StateMachine<Lmdb>) -> Result<HashResult, String> {
-        let told = |error: crate::mvcc::ReadError| format!("mvcc: {error}; see --rev");
+        let told = |error: fated_core::mvcc::ReadError| format!("mvcc: {error}; see --rev");
         let mut hash = machine.store().hash_kv(self.rev).map_err(told)?;
         loop {
             let step = hash.step(machine.store(), machine.view(), SLICE);

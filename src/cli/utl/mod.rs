@@ -22,17 +22,15 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use clap_complete::Shell;
+use fated_core::kernel::redact::redact;
+use fated_server::config::{ETCD_VERSION, values::parse_duration};
 
 use self::stopped::{Place, Stopped};
-use super::{
-    ctl::{
-        failure::Failure,
-        flags::{as_etcdctl, told},
-        subcommands::CommandLine,
-    },
-    server::{config::ETCD_VERSION, values::parse_duration},
+use super::ctl::{
+    failure::Failure,
+    flags::{as_etcdctl, told},
+    subcommands::CommandLine,
 };
-use crate::kernel::redact::redact;
 
 /// Works on snapshots and data directories, without a server.
 #[derive(Parser, Debug)]
@@ -228,7 +226,7 @@ pub fn main() -> ExitCode {
             Ok(())
         }
         Command::Man { directory } => clap_mangen::generate_to(Arguments::command(), &directory)
-            .and_then(|()| super::server::manual::write(&directory))
+            .and_then(|()| fated_server::config::manual::write(&directory))
             .map_err(|error| format!("{}: {error}", directory.display())),
         Command::Version => {
             println!("fatedutl version: {}", env!("CARGO_PKG_VERSION"));
@@ -281,7 +279,7 @@ fn defragment(place: &Place, patient: Duration) -> Result<(), String> {
     eprintln!(
         "finished defragmenting directory {}; the store now takes {}",
         place.data_dir.display(),
-        super::size_text(size.file_bytes)
+        fated_server::size_text(size.file_bytes)
     );
     Ok(())
 }

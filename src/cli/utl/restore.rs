@@ -9,31 +9,29 @@ use std::{
 };
 
 use clap::Args;
-
-use super::{
-    file::{self, Saved},
-    one_file,
-};
-use crate::{
+use fated_core::{
     apply::{InitialMember, StateMachine, import::Import},
     backend::{WriteBatch, stream::Decoder},
-    cli::{
-        ctl::{failure::Failure, go::parse_uint},
-        server::boot::members_of,
-    },
-    host::{
-        lmdb::{Lmdb, sync_path},
-        tokio::{
-            io_queues::IoWorker,
-            metrics::Metrics,
-            wal::{SegmentWorker, WalDir, WalWriter, create_private},
-        },
-    },
     kernel::{ClusterId, DiskOp, MemberId, limits},
     membership::{parse_initial_cluster, restored_cluster_id, verify_advertised, verify_local},
     raft::HardState,
     wal::{Encoder, Record},
 };
+use fated_lmdb::{Lmdb, sync_path};
+use fated_server::{
+    host::{
+        io_queues::IoWorker,
+        metrics::Metrics,
+        wal::{SegmentWorker, WalDir, WalWriter, create_private},
+    },
+    startup::boot::members_of,
+};
+
+use super::{
+    file::{self, Saved},
+    one_file,
+};
+use crate::ctl::{failure::Failure, go::parse_uint};
 
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -156,7 +154,7 @@ impl Restore {
     }
 
     fn identity(&self) -> Result<Identity, String> {
-        let text = |error: crate::membership::BootstrapError| error.to_string();
+        let text = |error: fated_core::membership::BootstrapError| error.to_string();
         let initial = parse_initial_cluster(&self.initial_cluster).map_err(text)?;
         verify_local(&initial, &self.name).map_err(text)?;
         let advertised = self.initial_advertise_peer_urls.split(',');

@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow, path::Path};
 
+use fated_core::mvcc;
+use fated_server::size_text;
 use serde_json::json;
 
 use super::{
     Form,
     file::{self, Saved},
 };
-use crate::{
-    cli::{size_text, table::table},
-    mvcc,
-};
+use crate::table::table;
 
 /// Summary of a snapshot.
 pub struct Status {

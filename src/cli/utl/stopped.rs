@@ -7,17 +7,16 @@ use std::{
 };
 
 use clap::Args;
-
-use crate::{
+use fated_core::{
     apply::StateMachine,
-    cli::server::data_dir::{etcd_data_error, find_etcd_data, has_member},
-    host::{
-        lmdb::Lmdb,
-        tokio::{lock::DirLock, wal::WalDir},
-    },
     kernel::{self, Fault},
     node::boot::recover,
     wal::Recovered,
+};
+use fated_lmdb::Lmdb;
+use fated_server::{
+    host::{lock::DirLock, wal::WalDir},
+    startup::data_dir::{etcd_data_error, find_etcd_data, has_member},
 };
 
 /// Interval between attempts to lock a directory that another process uses.

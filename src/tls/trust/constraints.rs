@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::tls::der::{Elements, tag};
+use crate::der::{Elements, tag};
 
 /// Maximum number of name comparisons in one handshake. A certificate can have thousands of names,
 /// and a CA thousands of constraints.

@@ -3,7 +3,7 @@
 use x509_parser::{certificate::X509Certificate, x509::X509Version};
 
 use super::constraints::{Constraints, Names};
-use crate::tls::der::{Elements, tag, unsigned};
+use crate::der::{Elements, tag, unsigned};
 
 /// An encoded object identifier.
 pub type ObjectId<'a> = &'a [u8];

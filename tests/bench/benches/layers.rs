@@ -7,7 +7,12 @@ use std::{collections::BTreeMap, hint::black_box};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use fated::{
+use fated::pb::{
+    etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
+    fated::command::command::Body,
+    mvccpb::{Event, KeyValue},
+};
+use fated_core::{
     apply::StateMachine,
     backend::{Memory, View},
     kernel::{
@@ -16,11 +21,6 @@ use fated::{
     },
     mvcc::{RangeQuery, Store},
     node::mail::encode_command,
-    pb::{
-        etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
-        fated::command::command::Body,
-        mvccpb::{Event, KeyValue},
-    },
     raft::{self, ConfState, Entry, EntryKind, Message, Raft},
     wal::{Encoder, Record},
     watch::{History, Hub, Settings},
@@ -244,7 +244,7 @@ impl History for Revision {
         0
     }
 
-    fn at(&self, _: &[u8], _: i64) -> Result<Option<KeyValue>, fated::kernel::DiskError> {
+    fn at(&self, _: &[u8], _: i64) -> Result<Option<KeyValue>, fated_core::kernel::DiskError> {
         Ok(None)
     }
 
@@ -254,7 +254,7 @@ impl History for Revision {
         _: i64,
         _: usize,
         _: usize,
-    ) -> Result<fated::watch::Replay, fated::kernel::DiskError> {
+    ) -> Result<fated_core::watch::Replay, fated_core::kernel::DiskError> {
         Ok((Vec::new(), from))
     }
 }

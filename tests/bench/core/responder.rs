@@ -6,15 +6,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated::{
-    host::tokio::Answers,
-    kernel::{
-        ApiError, CallId, Credentials, Event, Request, Response, Signal, StreamId, StreamItem,
-    },
-    pb::etcdserverpb::{
-        PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Operated,
-    },
+use fated::pb::etcdserverpb::{
+    PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Operated,
 };
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Event, Request, Response, Signal, StreamId, StreamItem,
+};
+use fated_server::host::Answers;
 use hdrhistogram::Histogram;
 use prometheus::Registry;
 use tokio::sync::mpsc::UnboundedSender;

@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::super::inject_frequent_faults;
 use crate::plan::{

@@ -1,6 +1,6 @@
 //! Biases for bugs in a single module. Without the planted bug, they break no guarantee.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use crate::{
     mutants::{consensus::biases as raft, inject_frequent_faults, state::biases as state},

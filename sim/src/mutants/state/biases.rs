@@ -1,6 +1,6 @@
 //! Biases for bugs in the replicated state. Without the planted bug, they break no guarantee.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use crate::{
     mutants::inject_frequent_faults,

@@ -2,7 +2,7 @@
 //! disks, moving partitions, oscillating clocks, slow links, and crashes at points that are rarely
 //! reached.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{DiskFault, Fault, FaultKind, Part, Point, Shape, Target};
 use crate::plan::{ClusterPlan, draw};

@@ -1,7 +1,7 @@
 //! Machines that disappear without closing their connections, because their power or network fails.
 //! Their connections never report an error, not even after the machine is back at its address.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{Fault, FaultKind, Shape, Target};
 use crate::plan::{ClusterPlan, draw};

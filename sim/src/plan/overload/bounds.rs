@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use crate::plan::draw;
 
@@ -76,11 +76,8 @@ mod tests {
         CALLS_MAX RANGE_FIRST_KEYS RANGE_FIRST_BYTES RANGE_PART_KEYS RANGE_PART_BYTES \
         LARGE_READS_MAX LARGE_READS_BYTES_MAX SMALL_READ_KEYS LARGE_READ_BYTES RANGE_PIECE_BYTES \
         VITAL_CALLS_MAX PROPOSAL_BYTES_MAX FRAME_BYTES_MAX LEASE_TTL_SECONDS_MAX \
-        CLIENT_UNSENT_BYTES_MAX CLIENT_STALLED_ANSWERS_MAX CALLS_AT_A_TIME \
         CLIENT_ANSWERS_MAX CLIENT_ANSWERS_MIN \
-        CLIENT_UNREAD_BYTES_MAX CLIENT_DEFERRED_BYTES_MAX DEFERRED_BYTES_MAX \
-        CLIENT_DEFERRED_BYTES_MIN DEFERRED_CALL_BYTES HEADER_FIELDS_BYTES_MAX \
-        HEADER_FIELDS_MAX HEADER_BLOCK_BYTES_MAX UNREAD_BODY_BYTES_MAX \
+        UNREAD_BODY_BYTES_MAX \
         UNREAD_BODY_SECONDS_MAX \
         COMPRESSED_ANSWER_BYTES_MAX \
         COMPRESSION_SLICE_BYTES TLS_HANDSHAKES_MAX TLS_HANDSHAKE_SECONDS_MAX \
@@ -93,7 +90,7 @@ mod tests {
     #[test]
     fn every_limit_is_drawn_or_listed() {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let text = fs::read_to_string(here.join("../src/kernel/limits.rs")).unwrap();
+        let text = fs::read_to_string(here.join("../src/core/kernel/limits.rs")).unwrap();
         let names = text.lines().filter_map(|line| {
             let rest = line.strip_prefix("pub const ")?;
             Some(rest.split_once(':')?.0)

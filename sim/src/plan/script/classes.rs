@@ -1,6 +1,6 @@
 //! Classes of client steps, and how the steps of each class are drawn.
 
-use fated::kernel::Entropy;
+use fated_core::kernel::Entropy;
 
 use super::{
     Condition, KubeStep, LeaseStep, LockStep, LookStep, MaintenanceStep, Naming, Of, Part,

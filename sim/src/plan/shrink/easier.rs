@@ -1,12 +1,13 @@
 //! Passes that simplify a plan without removing its steps: fewer members, a reliable network, fast
 //! disks, large limits, shorter pauses, and crashes at exact points instead of given times.
 
+use fated_core::kernel::limits;
+
 use super::{Shrink, Size};
 use crate::plan::{
     HostilePlan, MaintenancePlan, NetworkPlan, Plan, WatchLimits,
     faults::{Fault, FaultKind, Point, Target},
 };
-use fated::kernel::limits;
 
 /// Number of steps up to which it is not worth searching for exact crash points.
 const EXACT_CRASH_OPERATIONS_ABOVE: usize = 4;

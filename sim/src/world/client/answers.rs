@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     backend::Backend,
     kernel::{ApiError, CallId, LogIndex, MemberId, Request, Response},
     node::Node,
-    pb::{etcdserverpb as rpc, fated::audit::RevisionResponse},
 };
+use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionResponse};
 
 use crate::{
     device::store::Store,

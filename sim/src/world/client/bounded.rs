@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fated::{kernel::LogIndex, node::Node};
+use fated_core::{kernel::LogIndex, node::Node};
 
 use crate::{
     device::store::Store,

@@ -7,11 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
+use fated_core::{
     backend::ReadSnapshot,
     kernel::{CallId, Request},
     node::Node,
-    pb::etcdserverpb::{self as rpc, AlarmType, request_op::Request as Operation},
+};
+use fated_proto::{
+    etcdserverpb as rpc,
+    etcdserverpb::{AlarmType, request_op::Request as Operation},
 };
 
 use crate::{device::store::Store, observe::Violation, world::World};

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    api::check,
+use fated_core::{
+    check,
     kernel::{ApiError, Request, Response, error::Code, limits},
-    pb::etcdserverpb as rpc,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use super::{Client, Script};
 use crate::{
@@ -178,7 +178,7 @@ impl Client {
         self.revision = self.revision.max(revision_of(header));
     }
 
-    fn record_pair_revisions(&mut self, pairs: &[fated::pb::mvccpb::KeyValue]) {
+    fn record_pair_revisions(&mut self, pairs: &[fated_proto::mvccpb::KeyValue]) {
         for pair in pairs {
             if let Some(key) = number_of(&pair.key) {
                 self.seen.insert(key, pair.mod_revision);

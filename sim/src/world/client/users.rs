@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fated::kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Request, Response};
+use fated_core::kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Request, Response};
 
 use super::Clients;
 use crate::{

@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, CallId, Identity, Request, Response},
     node::Node,
-    pb::etcdserverpb as rpc,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use crate::{device::store::Store, observe::Violation, world::World};
 

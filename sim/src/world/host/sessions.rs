@@ -14,12 +14,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, CallId, IoQueue, LeaseId, Request, Response},
     node::Node,
-    pb::etcdserverpb as rpc,
     raft::Role,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use crate::{
     device::store::Store,

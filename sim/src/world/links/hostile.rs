@@ -4,7 +4,7 @@
 //! which must tolerate them.
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     host::wire::{self, HEADER_BYTES, Handshake, Header, Heard, Verdict},
     kernel::limits,
 };

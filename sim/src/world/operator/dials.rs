@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
+use fated_core::{
     kernel::{EntryId, MemberId, Request, Term},
     node::Node,
-    pb::etcdserverpb as rpc,
     raft::Role,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use crate::{
     device::store::Store,

@@ -1,11 +1,11 @@
 //! Sends invalid membership changes and checks that they are rejected, that valid ones are
 //! accepted, and that the member list is always valid.
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, CallId, Request},
     membership::Member,
-    pb::etcdserverpb as rpc,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use super::{Goal, url_of};
 use crate::{observe::Violation, plan::membership::WrongChange, world::World};

@@ -12,19 +12,19 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
-use fated::{
+use fated_core::{
     backend::{Extent, ReadSnapshot},
     kernel::{EntryId, LeaseId, LogIndex, MemberId, store::Bucket},
     node::Node,
-    pb::{
-        etcdserverpb::AlarmType,
-        fated::{
-            audit::RevisionResponse,
-            command::{Command, command::Body},
-        },
-        mvccpb,
-    },
     raft::{Entry, EntryKind},
+};
+use fated_proto::{
+    etcdserverpb::AlarmType,
+    fated::{
+        audit::RevisionResponse,
+        command::{Command, command::Body},
+    },
+    mvccpb,
 };
 use prost::Message as _;
 

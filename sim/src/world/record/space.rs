@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fated::pb::{
+use fated_proto::{
     etcdserverpb::{AlarmType, alarm_request::AlarmAction},
     fated::command::command::Body,
 };

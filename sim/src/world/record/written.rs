@@ -1,15 +1,13 @@
 //! Computes the writer of each revision from the committed log: the expected prefix of its records,
 //! and the expected response of a member.
 
-use fated::{
-    apply::identity_of,
-    pb::{
-        fated::{
-            audit::{RevisionResponse, Writer},
-            command::{Command, command::Body},
-        },
-        mvccpb::event::EventType,
+use fated_core::apply::identity_of;
+use fated_proto::{
+    fated::{
+        audit::{RevisionResponse, Writer},
+        command::{Command, command::Body},
     },
+    mvccpb::event::EventType,
 };
 use prost::{Message as _, encoding::encode_varint};
 use prost_types::Timestamp;

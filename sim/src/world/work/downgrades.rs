@@ -3,10 +3,8 @@
 //! At any time, the cluster version is that of the servers or one minor version below, and the
 //! target is always the version below. The expected final version is checked at the end of a run.
 
-use fated::{
-    kernel::{Request, Response},
-    pb::etcdserverpb::{self as rpc, downgrade_request::DowngradeAction},
-};
+use fated_core::kernel::{Request, Response};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
 use super::{Context, Job, Turn, answer};
 use crate::world::client::Outcome;

@@ -4,13 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    kernel::{Request, Response},
-    pb::{
-        etcdserverpb::{self as rpc, compare::TargetUnion},
-        mvccpb::KeyValue,
-    },
-};
+use fated_core::kernel::{Request, Response};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion, mvccpb::KeyValue};
 
 use super::{
     Context, Job, Turn, answer, leases,

@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    kernel::{ApiError, Request, Response},
-    pb::etcdserverpb as rpc,
-};
+use fated_core::kernel::{ApiError, Request, Response};
+use fated_proto::etcdserverpb as rpc;
 
 use super::{
     Context, Job, Turn, answer,

@@ -7,10 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    kernel::{Request, Response},
-    pb::etcdserverpb::{self as rpc, compare::TargetUnion},
-};
+use fated_core::kernel::{Request, Response};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
     Context, Job, Shared, Turn, answer,

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     backend::stream::Decoder,
     kernel::{Request, Response, SnapshotId, StoreCursor, Writes, store::Bucket},
-    pb::{etcdserverpb as rpc, fated::audit::RevisionRequest},
 };
+use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionRequest};
 
 use super::{Context, Job, Turn, answer, downgrades::Downgrade, restoring};
 use crate::{

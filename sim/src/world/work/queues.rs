@@ -3,10 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use fated::{
-    kernel::{Request, Response},
-    pb::etcdserverpb::{self as rpc, compare::TargetUnion},
-};
+use fated_core::kernel::{Request, Response};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
     Context, Job, Turn, answer,

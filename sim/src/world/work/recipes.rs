@@ -9,10 +9,8 @@
 
 use std::{fmt, future::Future, pin::Pin, task::Poll};
 
-use fated::{
-    kernel::{Request, Response},
-    pb::etcdserverpb::{self as rpc, compare::TargetUnion},
-};
+use fated_core::kernel::{Request, Response};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
     Context, Job, Turn,

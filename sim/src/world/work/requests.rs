@@ -1,10 +1,8 @@
 //! Builds client requests. Every write contains a unique value, range end or comparison key, so
 //! that each log entry can be assigned to its operation.
 
-use fated::{
-    kernel::Request,
-    pb::etcdserverpb::{self as rpc, compare::TargetUnion},
-};
+use fated_core::kernel::Request;
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 use prost::Message;
 
 use crate::plan::draw;

@@ -2,7 +2,7 @@
 //! The result must equal the store loaded directly from the snapshot.
 
 use bytes::Bytes;
-use fated::{
+use fated_core::{
     apply::{StateMachine, export::Export, import::Import},
     backend::{Backend, Memory, stream::Decoder},
     bolt::{Reader, Source},

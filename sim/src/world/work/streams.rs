@@ -1,11 +1,11 @@
 //! Reads ranges in chunks while other clients write. The combined result must equal that of a
 //! single read at the start of the stream, and is recorded as such in the history.
 
-use fated::{
-    api::check::chunks::{Chunks, Sent},
+use fated_core::{
+    check::chunks::{Chunks, Sent},
     kernel::{Request, Response},
-    pb::etcdserverpb as rpc,
 };
+use fated_proto::etcdserverpb as rpc;
 
 use super::{Context, Job, Turn, answer};
 use crate::world::client::Outcome;
@@ -41,7 +41,7 @@ struct Stream {
     /// State of the production code that requests the chunks. `None` after the end of the stream.
     chunks: Option<Chunks>,
     called: Option<u64>,
-    kvs: Vec<fated::pb::mvccpb::KeyValue>,
+    kvs: Vec<fated_proto::mvccpb::KeyValue>,
     waits: bool,
 }
 

@@ -3,13 +3,11 @@
 //! All responses are recorded. They are checked at the end of the run, when the log shows the order
 //! of the changes: see `model`.
 
-use fated::{
-    kernel::{ApiError, Request, Response},
-    pb::etcdserverpb::{compare::TargetUnion, request_op},
-    v2::{
-        Condition, Error, Exchange, Expiring, Failure, Found, Kind, Path, Reading, Turn as Next,
-        Waited, Waiting, Write, Writing, Written,
-    },
+use fated_core::kernel::{ApiError, Request, Response};
+use fated_proto::etcdserverpb::{compare::TargetUnion, request_op};
+use fated_v2::{
+    Condition, Error, Exchange, Expiring, Failure, Found, Kind, Path, Reading, Turn as Next,
+    Waited, Waiting, Write, Writing, Written,
 };
 
 use super::{
@@ -31,7 +29,7 @@ use check::{Answer, Asked};
 pub use check::{Change, GUARANTEE, Trees};
 
 /// Common key prefix of all records of the tree.
-pub use fated::v2::layout::PREFIX;
+pub use fated_v2::layout::PREFIX;
 
 /// Number of events kept in the history. Small, so that events are dropped during a run.
 const HISTORY: u64 = 40;

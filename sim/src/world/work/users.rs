@@ -4,13 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fated::{
-    kernel::{AuthRequest, AuthResponse, Identity, Login, Request, Response, TokenDigest},
-    pb::{
-        authpb::Permission,
-        etcdserverpb::{self as rpc, request_op},
-    },
+use fated_core::kernel::{
+    AuthRequest, AuthResponse, Identity, Login, Request, Response, TokenDigest,
 };
+use fated_proto::{authpb::Permission, etcdserverpb as rpc, etcdserverpb::request_op};
 
 use super::{
     Context, Job, Turn, answer,

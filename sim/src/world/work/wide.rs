@@ -2,18 +2,18 @@
 //! operations: nested ones, ones that read old revisions, and ones with operations in both
 //! branches.
 
-use fated::{
-    kernel::Request,
-    pb::etcdserverpb::{self as rpc, compare::TargetUnion},
-};
+use fated_core::kernel::Request;
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
     Context, Job, Once, Turn,
     requests::{self, Author, name},
     streams,
 };
-use crate::plan::script::{Condition, LookStep, Of, Part, WideStep};
-use crate::world::client::Outcome;
+use crate::{
+    plan::script::{Condition, LookStep, Of, Part, WideStep},
+    world::client::Outcome,
+};
 
 /// Creates the job of a filtered read.
 pub(super) fn look(step: &LookStep) -> Box<dyn Job> {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use fated_core::host::wire::Handshake;
+use fated_tls::Protocol;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
@@ -12,7 +14,6 @@ use super::{
     handshake::{Mismatch, verify},
     refusal::Refusal,
 };
-use crate::{host::wire::Handshake, tls::Protocol};
 
 /// Timeout of each probe.
 const LIMIT: Duration = Duration::from_secs(1);

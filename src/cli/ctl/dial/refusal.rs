@@ -2,8 +2,9 @@
 
 use std::{error::Error, fmt, io, time::Duration};
 
+use fated_tls as tls;
+
 use super::handshake::Mismatch;
-use crate::tls;
 
 const SILENCE_REMEDY: &str =
     "check that the member runs and that no firewall drops its packets, or raise --dial-timeout";

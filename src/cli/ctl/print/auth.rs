@@ -1,18 +1,16 @@
 //! Output of users and roles.
 
+use fated_proto::{
+    authpb::{Permission, permission::Type},
+    etcdserverpb::{
+        AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserGetResponse,
+        AuthUserListResponse,
+    },
+};
 use prost::Message;
 
 use super::{Answer, Printer, lines::Lines};
-use crate::{
-    cli::ctl::{go, range::prefix_end},
-    pb::{
-        authpb::{Permission, permission::Type},
-        etcdserverpb::{
-            AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserGetResponse,
-            AuthUserListResponse,
-        },
-    },
-};
+use crate::ctl::{go, range::prefix_end};
 
 const ROOT: &str = "root";
 

@@ -2,15 +2,14 @@
 
 use std::fmt::Write;
 
+use fated_proto::etcdserverpb::{
+    AlarmResponse, AlarmType, HashKvResponse, MemberListResponse, StatusResponse,
+};
+use fated_server::size_text;
 use prost::Message;
 
 use super::{Answer, Printer, json, lines::Lines};
-use crate::{
-    cli::{size_text, table::table},
-    pb::etcdserverpb::{
-        AlarmResponse, AlarmType, HashKvResponse, MemberListResponse, StatusResponse,
-    },
-};
+use crate::table::table;
 
 /// List of all members.
 #[derive(Debug)]
@@ -18,7 +17,7 @@ pub struct Members(pub MemberListResponse);
 
 impl Members {
     fn rows(&self) -> Vec<Vec<String>> {
-        let row = |member: &crate::pb::etcdserverpb::Member| {
+        let row = |member: &fated_proto::etcdserverpb::Member| {
             let status = if member.name.is_empty() {
                 "unstarted"
             } else {

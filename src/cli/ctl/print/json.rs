@@ -4,10 +4,12 @@
 use std::fmt::Write;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use fated_proto::etcdserverpb::ResponseHeader;
+use fated_server::api::descriptors::POOL;
 use prost::Message;
 use prost_reflect::{DynamicMessage, ReflectMessage, Value};
 
-use crate::{api::descriptors::POOL, cli::ctl::go, pb::etcdserverpb::ResponseHeader};
+use crate::ctl::go;
 
 /// Encodes a message of the API. `name` is its name without the package.
 pub fn message(name: &str, message: &impl Message) -> String {
@@ -119,11 +121,12 @@ fn value(value_of: &Value, hex: bool, text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::pb::{
+    use fated_proto::{
         etcdserverpb::{Member, MemberListResponse, RangeResponse},
         mvccpb::KeyValue,
     };
+
+    use super::*;
 
     #[test]
     fn messages_are_written_as_go_does() {

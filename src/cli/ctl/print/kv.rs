@@ -2,16 +2,16 @@
 
 use std::fmt::Write;
 
-use prost::Message;
-
-use super::{Answer, Printer, json, lines::Lines};
-use crate::pb::{
+use fated_proto::{
     etcdserverpb::{
         DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse, WatchResponse,
         response_op::Response,
     },
     mvccpb::{KeyValue, event::EventType},
 };
+use prost::Message;
+
+use super::{Answer, Printer, json, lines::Lines};
 
 /// Appends key and value, each on its own line.
 fn pair(printer: &Printer, pair: &KeyValue, out: &mut Vec<u8>) {

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
+use fated_proto::etcdserverpb::{
+    LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse,
+};
 use prost::Message;
 
 use super::{Answer, Printer, json, lines::Lines};
-use crate::pb::etcdserverpb::{
-    LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse,
-};
 
 /// Response to the renewal of a lease.
 #[derive(Debug)]

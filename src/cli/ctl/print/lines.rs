@@ -2,10 +2,9 @@
 
 use std::fmt::{Display, Write};
 
-use crate::{
-    cli::ctl::go,
-    pb::{etcdserverpb::ResponseHeader, mvccpb::KeyValue},
-};
+use fated_proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};
+
+use crate::ctl::go;
 
 /// Text of the output, to which lines are appended.
 #[derive(Debug)]

@@ -22,8 +22,9 @@ pub use self::{
     kv::type_name as event_type,
     lease::{Leases, Renewed, TimeToLive},
 };
+use fated_proto::etcdserverpb::LeaseRevokeResponse;
+
 use super::{failure::Failure, flags::Global};
-use crate::pb::etcdserverpb::LeaseRevokeResponse;
 
 /// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

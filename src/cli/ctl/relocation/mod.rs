@@ -19,6 +19,11 @@ use std::{
 };
 
 use clap::Args;
+use fated_proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, AlarmType, AuthStatusRequest, AuthStatusResponse,
+    CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, RangeRequest,
+    RangeResponse, StatusRequest, StatusResponse, alarm_request::AlarmAction,
+};
 use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -36,14 +41,7 @@ use super::{
     session::termination_signal,
     snapshot,
 };
-use crate::{
-    cli::progress,
-    pb::etcdserverpb::{
-        AlarmRequest, AlarmResponse, AlarmType, AuthStatusRequest, AuthStatusResponse,
-        CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, RangeRequest,
-        RangeResponse, StatusRequest, StatusResponse, alarm_request::AlarmAction,
-    },
-};
+use crate::progress;
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const HASH: &str = "/etcdserverpb.Maintenance/HashKV";

@@ -16,25 +16,23 @@ use std::{
 };
 
 use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse,
+        WatchCreateRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::{Event, event::EventType},
+};
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use tonic::{Code, Status};
 
 use super::{leases::Leases, revision};
-use crate::{
-    cli::ctl::{
-        client::Client,
-        events::{Events, reason},
-        failure::Failure,
-    },
-    pb::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse,
-            WatchCreateRequest,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            request_op::Request,
-        },
-        mvccpb::{Event, event::EventType},
-    },
+use crate::ctl::{
+    client::Client,
+    events::{Events, reason},
+    failure::Failure,
 };
 
 /// Maximum number of transactions in flight. Some servers process the requests of a connection in
@@ -350,8 +348,9 @@ fn unchanged_since(event: &Event) -> Compare {
 
 #[cfg(test)]
 mod tests {
+    use fated_proto::mvccpb::KeyValue;
+
     use super::*;
-    use crate::pb::mvccpb::KeyValue;
 
     fn event(kind: EventType, key: &'static str, revision: i64, before: i64) -> Event {
         let pair = |revision| KeyValue {

@@ -12,13 +12,10 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use fated_net::Dialer;
+use fated_server::startup::names;
+use fated_tls::{Party, Tls, settings::Settings};
 use serde_json::{Value, json};
-
-use crate::{
-    cli::server::names,
-    net::Dialer,
-    tls::{Party, Tls, settings::Settings},
-};
 
 /// Directory in each pod with the credentials of its service account.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

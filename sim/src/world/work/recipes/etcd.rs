@@ -9,14 +9,11 @@
 
 use std::{future::Future, ops::Add, task::Poll, time::Duration};
 
-use fated::{
+use fated_core::{
     kernel::{ApiError, Request, Response, StreamId, StreamItem, error::Code},
     mutant,
-    pb::{
-        etcdserverpb::{self as rpc, compare::TargetUnion},
-        mvccpb,
-    },
 };
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion, mvccpb};
 
 use super::{
     super::requests::{compare, prefix_range_end, range, txn_of},

@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated::{
-    kernel::StreamId,
-    pb::{etcdserverpb as rpc, mvccpb},
-};
+use fated_core::kernel::StreamId;
+use fated_proto::{etcdserverpb as rpc, mvccpb};
 
 use super::{
     super::{Context, Shared},

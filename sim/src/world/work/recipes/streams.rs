@@ -3,10 +3,8 @@
 
 use std::collections::VecDeque;
 
-use fated::{
-    kernel::{ApiError, Credentials, Event, StreamId, StreamItem, StreamRequest},
-    pb::etcdserverpb as rpc,
-};
+use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem, StreamRequest};
+use fated_proto::etcdserverpb as rpc;
 
 use super::facts::{Create, Facts};
 use crate::world::World;

@@ -12,7 +12,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use fated::kernel::Request;
+use fated_core::kernel::Request;
 
 use super::facts::{Facts, Told};
 use crate::world::client::Outcome;

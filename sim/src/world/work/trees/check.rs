@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use fated::{
-    pb::fated::v2::{Event, Head, Node as Record, Shown, event::Action},
-    v2::{Error, Found, Listed, Path, Waited, Write, Written, layout},
-};
+use fated_proto::fated::v2::{Event, Head, Node as Record, Shown, event::Action};
+use fated_v2::{Error, Found, Listed, Path, Waited, Write, Written, layout};
 use prost::Message;
 
 use super::{
@@ -129,7 +127,7 @@ impl Trees {
                     None => replay.records.remove(key),
                 };
             }
-            events.sort_by_key(fated::v2::index_of);
+            events.sort_by_key(fated_v2::index_of);
             self.check_events(&mut replay, asked, &events)?;
         }
         if let Some((index, _)) = self.answers.range(replay.tree.index + 1..).next() {
@@ -270,7 +268,7 @@ impl Replay {
                 nodes.insert(text(path.bytes()), node_of(&record));
             } else if key.starts_with(layout::EVENTS.as_bytes()) {
                 let event = Event::decode(&value[..]).map_err(|error| error.to_string())?;
-                events.push(fated::v2::index_of(&event));
+                events.push(fated_v2::index_of(&event));
             } else if key == layout::HEAD.as_bytes() {
                 let head = Head::decode(&value[..]).map_err(|error| error.to_string())?;
                 same(&self.tree.index, &head.index)?;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use fated::v2::{Kind, Write};
+use fated_v2::{Kind, Write};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -103,7 +103,7 @@ impl Tree {
         let mut path = text(write.path.bytes());
         let index = self.index;
         let found = self.get(&path).cloned();
-        let believed = |node: &Node, condition: &fated::v2::Condition| match node.value.is_some()
+        let believed = |node: &Node, condition: &fated_v2::Condition| match node.value.is_some()
             && condition.index != 0
             && condition.index != node.modified
         {

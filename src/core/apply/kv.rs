@@ -1,0 +1,387 @@
+//! Put, DeleteRange, Range and Compact.
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{
+        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+        PutResponse, RangeRequest, RangeResponse, ResponseHeader,
+        range_request::{SortOrder, SortTarget},
+    },
+    mvccpb::{Event, KeyValue},
+};
+
+use super::{ApplyError, Notice, StateMachine, order};
+use crate::{
+    backend::Backend,
+    kernel::{ApiError, EncodedRange, LeaseId, RangeChunk, RangeChunkResponse, Response},
+    lease::Lessor,
+    mutant,
+    mvcc::{Part, RangeQuery, RangeResult, RangeWalk, Store, Walked, WriteTxn},
+};
+
+/// Returns a header with only the revision. The responding member fills in the other fields.
+pub fn header(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    })
+}
+
+/// Returns the store query for an API range request.
+pub fn query(request: &RangeRequest, limit: usize) -> RangeQuery<'_> {
+    RangeQuery {
+        key: &request.key,
+        range_end: &request.range_end,
+        revision: request.revision,
+        limit,
+        count_only: request.count_only,
+        // Keys come from the index alone, unless values decide the order.
+        keys_only: request.keys_only
+            && (request.sort_target() != SortTarget::Value
+                || mutant!("keys-only-sorts-empty-values")),
+        uncounted: false,
+    }
+}
+
+impl<B: Backend> StateMachine<B> {
+    pub(super) fn put(
+        &mut self,
+        request: PutRequest,
+        revisions: &mut Vec<(i64, Vec<Event>)>,
+    ) -> Result<PutResponse, ApplyError> {
+        check_lease(&self.lessor, &request)?;
+        let mut txn = self.store.write(&mut self.view);
+        check_previous(&txn, &request)?;
+        let response = put_in(&mut txn, &mut self.lessor, request)?;
+        commit(txn, revisions);
+        Ok(response)
+    }
+
+    pub(super) fn delete_range(
+        &mut self,
+        request: &DeleteRangeRequest,
+        revisions: &mut Vec<(i64, Vec<Event>)>,
+    ) -> Result<DeleteRangeResponse, ApplyError> {
+        if mutant!("delete-in-several-revisions") {
+            return self.delete_one_by_one(request, revisions);
+        }
+        let mut txn = self.store.write(&mut self.view);
+        let response = delete_in(&mut txn, &mut self.lessor, request)?;
+        commit(txn, revisions);
+        Ok(response)
+    }
+
+    /// Serves a Range from the current state.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
+        range_of(request, |query| Ok(self.store.range(&self.view, query)?))
+    }
+
+    /// Starts a stepwise read of a range that may be large.
+    pub fn range_walk(&self, request: &RangeRequest) -> Result<RangeWalk, ApplyError> {
+        Ok(self.store.walk(&query(request, limit_of(request)))?)
+    }
+
+    /// Returns true if the walk is known to read at most `keys` keys.
+    pub fn walk_is_within(&self, walk: &RangeWalk, keys: usize) -> bool {
+        walk.is_within(keys, &self.store)
+    }
+
+    /// Reads the next part of the walk. Returns true if more parts remain.
+    pub fn walk_on(&self, walk: &mut RangeWalk, part: Part) -> Result<bool, ApplyError> {
+        Ok(walk.step(&self.store, &self.view, part)?)
+    }
+
+    /// Returns the response to a finished walk. The records stay encoded unless they must be sorted
+    /// or filtered.
+    pub fn range_answer(&self, request: &RangeRequest, walk: RangeWalk) -> Response {
+        let walked = walk.finish(&self.store);
+        // A range that sorts by value reads values even if they are not returned. A plain range has
+        // no such order.
+        if order::is_plain(request) {
+            return Response::EncodedRange(encoded_answer(request, walked));
+        }
+        let result = RangeResult {
+            kvs: EncodedRange::records(walked.parts),
+            count: walked.count,
+            revision: walked.revision,
+        };
+        Response::Range(answer_of(request, result))
+    }
+
+    /// Serves one chunk of a RangeStream. The first chunk pins the revision.
+    pub fn range_chunk(&self, chunk: &RangeChunk) -> Result<RangeChunkResponse, ApplyError> {
+        let mut request = chunk.request.clone();
+        // Chunks are ordered by key. The API layer rejects other orders. A sort target without an
+        // order would sort only within each chunk and so yield a wrong start key for the next one.
+        request.sort_order = SortOrder::None as i32;
+        request.sort_target = SortTarget::Key as i32;
+        let current = self.store.revision();
+        let revision = if request.revision > 0 {
+            request.revision
+        } else {
+            current
+        };
+        if chunk.after.is_some() {
+            request.revision = revision;
+        }
+        if request.count_only {
+            let mut response = self.range(&request)?;
+            response.kvs.clear();
+            return Ok(RangeChunkResponse {
+                response,
+                revision,
+                last: true,
+            });
+        }
+        if let Some(after) = &chunk.after {
+            // The smallest key greater than the last one sent.
+            let mut next = Vec::with_capacity(after.len() + 1);
+            next.extend_from_slice(after);
+            next.push(0);
+            request.key = next.into();
+        }
+        // Counting the whole range for every chunk would make a long stream quadratic.
+        let whole = (chunk.request.key.clone(), request.range_end.clone());
+        let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
+        let wanted = request.limit;
+        request.limit = if wanted > 0 {
+            wanted.min(keys_max)
+        } else {
+            keys_max
+        };
+        let read = |query: &RangeQuery<'_>| {
+            let query = RangeQuery {
+                uncounted: true,
+                ..*query
+            };
+            Ok(self.store.range(&self.view, &query)?)
+        };
+        let mut response = range_of(&request, read)?;
+        let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
+        let last = !response.more || (wanted > 0 && sent >= wanted);
+        response.count = 0;
+        if last {
+            let count = self.store.count(&whole.0, &whole.1, revision)?;
+            response.count = i64::try_from(count).unwrap_or(i64::MAX);
+        }
+        Ok(RangeChunkResponse {
+            response,
+            revision,
+            last,
+        })
+    }
+
+    pub(super) fn compact(
+        &mut self,
+        request: &CompactionRequest,
+        notices: &mut Vec<Notice>,
+    ) -> Result<CompactionResponse, ApplyError> {
+        self.store.compact(&mut self.view, request.revision)?;
+        notices.push(Notice::Compacted {
+            revision: request.revision,
+            physical: request.physical,
+        });
+        Ok(CompactionResponse {
+            header: header(self.store.revision()),
+        })
+    }
+}
+
+/// Finishes a transaction and appends its events if it changed anything.
+pub(super) fn commit<B: Backend>(txn: WriteTxn<'_, B>, revisions: &mut Vec<(i64, Vec<Event>)>) {
+    let committed = txn.finish();
+    if !committed.events.is_empty() {
+        revisions.push((committed.revision, committed.events));
+    }
+}
+
+/// Rejects a put with a lease that does not exist.
+pub(super) fn check_lease(lessor: &Lessor, request: &PutRequest) -> Result<(), ApiError> {
+    let lease = LeaseId::new(request.lease);
+    if lease.is_none() || lessor.exists(lease) {
+        Ok(())
+    } else {
+        Err(ApiError::LeaseNotFound)
+    }
+}
+
+/// Rejects `ignore_value` and `ignore_lease` if the key does not exist.
+fn check_previous<B: Backend>(txn: &WriteTxn<'_, B>, request: &PutRequest) -> Result<(), ApiError> {
+    let needed = request.ignore_value || request.ignore_lease;
+    if needed && txn.meta(&request.key).is_none() {
+        return Err(ApiError::KeyNotFound);
+    }
+    Ok(())
+}
+
+/// Performs the check of `check_previous` on the store, before a transaction has begun.
+pub(super) fn check_previous_in_store(store: &Store, request: &PutRequest) -> Result<(), ApiError> {
+    let needed = request.ignore_value || request.ignore_lease;
+    if needed && store.meta(&request.key).is_none() {
+        return Err(ApiError::KeyNotFound);
+    }
+    Ok(())
+}
+
+/// Puts a key within a transaction whose checks have passed.
+pub(super) fn put_in<B: Backend>(
+    txn: &mut WriteTxn<'_, B>,
+    lessor: &mut Lessor,
+    request: PutRequest,
+) -> Result<PutResponse, ApplyError> {
+    let needs_previous = request.prev_kv || request.ignore_value || request.ignore_lease;
+    let previous = if needs_previous {
+        txn.get(&request.key)?
+    } else {
+        None
+    };
+    let mut value = request.value;
+    let mut lease = LeaseId::new(request.lease);
+    if let Some(previous) = &previous {
+        if request.ignore_value && !mutant!("ignore-value-ignored") {
+            value = previous.value.clone();
+        }
+        if request.ignore_lease && !mutant!("ignore-lease-ignored") {
+            lease = LeaseId::new(previous.lease);
+        }
+    }
+    // A transaction may delete a key before a put of the same key with `ignore_value` or
+    // `ignore_lease`. The checks passed earlier, so the put proceeds with an empty value or no
+    // lease.
+    if !(lease.is_none() && mutant!("overwritten-key-keeps-lease")) {
+        lessor.detach(&request.key);
+    }
+    if !lease.is_none() {
+        // Copied because the bytes of the request are a slice of a whole log frame.
+        lessor.attach(lease, Bytes::copy_from_slice(&request.key))?;
+    }
+    let key = request.key.clone();
+    txn.put(request.key, value, lease.get());
+    let previous = match mutant!("previous-pair-of-the-new-revision") {
+        true => txn.get(&key)?,
+        false => previous,
+    };
+    Ok(PutResponse {
+        header: header(txn.revision_seen()),
+        prev_kv: if request.prev_kv { previous } else { None },
+    })
+}
+
+/// Deletes a range within a transaction.
+pub(super) fn delete_in<B: Backend>(
+    txn: &mut WriteTxn<'_, B>,
+    lessor: &mut Lessor,
+    request: &DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, ApplyError> {
+    let mut previous = Vec::new();
+    if request.prev_kv {
+        let query = RangeQuery {
+            key: &request.key,
+            range_end: &request.range_end,
+            ..RangeQuery::default()
+        };
+        previous = txn.range(&query)?.kvs;
+    }
+    let deleted = txn.delete_range(&request.key, &request.range_end);
+    for key in &deleted {
+        if request.range_end.is_empty() || !mutant!("lease-lists-deleted-keys") {
+            lessor.detach(key);
+        }
+    }
+    Ok(DeleteRangeResponse {
+        header: header(txn.revision_seen()),
+        deleted: i64::try_from(deleted.len()).unwrap_or(i64::MAX),
+        prev_kvs: previous,
+    })
+}
+
+/// Serves a Range with the records that `read` returns: filters, sorts, truncates and strips them
+/// as etcd does.
+pub(super) fn range_of(
+    request: &RangeRequest,
+    read: impl Fn(&RangeQuery<'_>) -> Result<RangeResult, ApplyError>,
+) -> Result<RangeResponse, ApplyError> {
+    let result = read(&query(request, limit_of(request)))?;
+    Ok(answer_of(request, result))
+}
+
+/// Returns true if a Range may return many records and needs neither sorting nor filtering.
+pub(super) fn is_encoded(request: &RangeRequest) -> bool {
+    !request.range_end.is_empty() && !request.count_only && order::is_plain(request)
+}
+
+/// Serves a Range for which [`is_encoded`] is true. The records stay encoded.
+pub(super) fn encoded_of(
+    request: &RangeRequest,
+    read: impl Fn(&RangeQuery<'_>) -> Result<Walked, ApplyError>,
+) -> Result<EncodedRange, ApplyError> {
+    let walked = read(&query(request, limit_of(request)))?;
+    Ok(encoded_answer(request, walked))
+}
+
+/// Returns the number of records to read. Zero means all.
+fn limit_of(request: &RangeRequest) -> usize {
+    let wanted = usize::try_from(request.limit).unwrap_or(0);
+    // A read in key order without filters can stop early. One extra record shows whether more
+    // exist.
+    let by_key = order::reads_by_key(request) || mutant!("limit-before-sort");
+    let early = by_key && !order::has_filters(request);
+    if early && wanted > 0 {
+        wanted.saturating_add(1)
+    } else {
+        0
+    }
+}
+
+/// Filters, sorts, truncates and strips the records that were read.
+fn answer_of(request: &RangeRequest, result: RangeResult) -> RangeResponse {
+    let mut kvs = result.kvs;
+    order::filter(&mut kvs, request);
+    order::sort(&mut kvs, request);
+    let (mut answer, keys) = frame_of(request, kvs.len(), result.count, result.revision);
+    kvs.truncate(keys);
+    if request.keys_only {
+        kvs.iter_mut().for_each(strip_value);
+    }
+    answer.kvs = kvs;
+    answer
+}
+
+/// Returns the response for records that need neither filters nor sorting. Only truncates them.
+fn encoded_answer(request: &RangeRequest, walked: Walked) -> EncodedRange {
+    let (rest, keys) = frame_of(request, walked.records, walked.count, walked.revision);
+    let parts = walked.parts;
+    let mut answer = EncodedRange { rest, parts };
+    (keys..walked.records).for_each(|_| answer.pop());
+    answer
+}
+
+/// Returns a response without records for `found` records, and the number of records to keep.
+fn frame_of(
+    request: &RangeRequest,
+    found: usize,
+    count: u64,
+    revision: i64,
+) -> (RangeResponse, usize) {
+    let wanted = usize::try_from(request.limit).unwrap_or(0);
+    let more = match mutant!("more-at-the-exact-limit") {
+        true => wanted > 0 && found >= wanted,
+        false => wanted > 0 && found > wanted,
+    };
+    let keys = if more { wanted } else { found };
+    let count = match mutant!("count-of-what-is-returned") {
+        true if wanted > 0 => found.min(wanted) as u64,
+        true | false => count,
+    };
+    let answer = RangeResponse {
+        header: header(revision),
+        kvs: Vec::new(),
+        more,
+        count: i64::try_from(count).unwrap_or(i64::MAX),
+    };
+    (answer, keys)
+}
+
+fn strip_value(kv: &mut KeyValue) {
+    kv.value = Bytes::new();
+}

@@ -1,0 +1,483 @@
+//! The replicated state machine: takes a command and returns a result and events. Only this module
+//! combines the domains store, leases, members and alarms.
+//!
+//! Invariants:
+//! - Equal states and equal entries give equal states, results and state hashes, on every member.
+//! - The effects of an entry and its id are in the same write batch.
+//! - A result depends only on the state and the entry, not on a clock or a local setting.
+
+pub(crate) mod alarm;
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod cost;
+pub mod export;
+pub(crate) mod history;
+pub(crate) mod identity;
+pub mod import;
+mod inspect;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod order;
+mod planted;
+pub(crate) mod result;
+mod rights;
+pub(crate) mod txn;
+mod writer;
+
+use std::{fmt, ops::ControlFlow, sync::Arc};
+
+use bytes::Bytes;
+use prost::Message;
+
+pub use alarm::Alarms;
+pub use cluster::InitialMember;
+pub use identity::identity_of;
+pub use result::{Applied, ApplyError, Notice, Origin, settle};
+
+use fated_proto::{
+    etcdserverpb::AlarmType,
+    fated::command::{Command, command::Body},
+    mvccpb::{Event, KeyValue},
+};
+
+use crate::{
+    auth::AuthStore,
+    backend::{Backend, Bucket, View, WriteBatch},
+    kernel::{
+        ApiError, Digest, DiskError, EntryId, Fault, Instant, LeaseId, LogIndex, MemberId,
+        RequestId, Response,
+    },
+    lease::Lessor,
+    membership::Cluster,
+    mutant,
+    mvcc::{SliceMax, Sliced, Store},
+    raft::{ConfChange, ConfState, Entry, EntryKind, SnapshotMeta},
+};
+
+/// Replicated state of one member, on top of its view of the backend.
+pub struct StateMachine<B: Backend> {
+    pub(crate) view: View<B>,
+    pub(crate) store: Store,
+    pub(crate) lessor: Lessor,
+    pub(crate) cluster: Cluster,
+    pub(crate) alarms: Alarms,
+    pub(crate) auth: AuthStore,
+    applied: EntryId,
+    hash: Digest,
+    min_ttl_seconds: i64,
+}
+
+impl<B: Backend> fmt::Debug for StateMachine<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateMachine")
+            .field("applied", &self.applied)
+            .field("revision", &self.store.revision())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<B: Backend> StateMachine<B> {
+    /// Loads the state from the backend.
+    pub fn load(backend: B, min_ttl_seconds: i64) -> Result<Self, Fault> {
+        let view = View::new(backend)?;
+        Self::from_view(view, min_ttl_seconds)
+    }
+
+    fn from_view(view: View<B>, min_ttl_seconds: i64) -> Result<Self, Fault> {
+        let mut lessor = Lessor::load(&view, min_ttl_seconds)?;
+        let (store, leases) = Store::load_with_leases(&view)?;
+        for (key, lease) in leases {
+            lessor.attach(LeaseId::new(lease), key).map_err(|_| {
+                Fault::State(format!(
+                    "a key belongs to lease {lease:x}, which does not exist: the store contradicts \
+                     itself; restore a backup, or remove the data directory and let the member \
+                     join again"
+                ))
+            })?;
+        }
+        let base = crate::backend::ReadSnapshot::consistent(view.base())?;
+        let hash = crate::backend::ReadSnapshot::state_hash(view.base())?;
+        // Makes the hashes differ between members that restored different snapshots.
+        let hash = match view.get(Bucket::Meta, Bucket::RESTORED_KEY)? {
+            _ if base != EntryId::ZERO => Digest::resume(hash),
+            Some(restored) => {
+                let mut digest = Digest::EMPTY;
+                digest.bytes(&restored);
+                digest
+            }
+            None => Digest::EMPTY,
+        };
+        Ok(Self {
+            store,
+            lessor,
+            cluster: Cluster::load(&view)?,
+            alarms: Alarms::load(&view)?,
+            auth: AuthStore::load(&view)?,
+            applied: base,
+            hash,
+            min_ttl_seconds,
+            view,
+        })
+    }
+
+    /// Reloads the state from the backend after a snapshot was installed.
+    pub fn reload(&mut self) -> Result<(), Fault> {
+        let view = View::new(self.view.backend().clone())?;
+        let fresh = Self::from_view(view, self.min_ttl_seconds)?;
+        let before = std::mem::replace(self, fresh);
+        if mutant!("leases-of-before-the-image") {
+            self.lessor = before.lessor;
+        }
+        Ok(())
+    }
+
+    /// Returns the id of the last applied entry.
+    pub fn applied(&self) -> EntryId {
+        self.applied
+    }
+
+    /// Returns the running hash of all applied entries. Equal on all members at equal indexes.
+    pub fn state_hash(&self) -> u64 {
+        self.hash.value()
+    }
+
+    /// Returns the key-value store, for reads.
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Returns the view of the backend, for reads.
+    pub fn view(&self) -> &View<B> {
+        &self.view
+    }
+
+    /// Applies the next entry. `now` only starts the expiry of leases on a leader.
+    pub fn apply(&mut self, entry: &Entry, now: Instant) -> Result<Applied, Fault> {
+        assert_eq!(
+            entry.id.index,
+            self.applied.index.next(),
+            "entries are applied in order"
+        );
+        let mut applied = Applied {
+            id: entry.id,
+            origin: None,
+            op: None,
+            result: Err(ApiError::Stopped),
+            revisions: Vec::new(),
+            conf_change: None,
+            notices: Vec::new(),
+        };
+        let changes = entry.kind == EntryKind::ConfChange;
+        let before = changes.then(|| self.conf_state());
+        match entry.kind {
+            EntryKind::Normal if entry.data.is_empty() => {}
+            EntryKind::Normal | EntryKind::Auth => {
+                self.apply_command(&entry.data, now, &mut applied)?;
+            }
+            EntryKind::ConfChange => self.apply_conf_change(&entry.data, &mut applied)?,
+        }
+        if let (Some(change), Some(before)) = (&applied.conf_change, &before) {
+            self.reconfigure(before, change);
+        }
+        self.applied = entry.id;
+        self.fold(&applied);
+        self.view.advance(entry.id, self.hash.value());
+        Ok(applied)
+    }
+
+    fn apply_command(
+        &mut self,
+        data: &Bytes,
+        now: Instant,
+        applied: &mut Applied,
+    ) -> Result<(), Fault> {
+        let mut command = Command::decode(data.clone()).map_err(|error| {
+            Fault::State(format!(
+                "entry {} of the log cannot be decoded ({error}); it was written by a newer \
+                 version: start that version again, or restore a backup",
+                applied.id.index
+            ))
+        })?;
+        applied.origin = Some(Origin {
+            proposer: MemberId::new(command.proposer),
+            request: RequestId::new(command.request_id),
+        });
+        applied.op = command.body.as_ref().map(op_name);
+        let outcome = match command.body.take() {
+            Some(body) => {
+                let permitted = self.permitted(&body);
+                match permitted.and_then(|()| self.authorize_command(&command, &body)) {
+                    Ok(()) => {
+                        self.record_writer(&command, &body);
+                        self.run(body, now, applied)
+                    }
+                    Err(error) => Err(error.into()),
+                }
+            }
+            None => Err(ApiError::NotCapable.into()),
+        };
+        applied.result = settle(outcome)?;
+        Ok(())
+    }
+
+    /// Rejects commands that a raised alarm forbids.
+    fn permitted(&self, body: &Body) -> Result<(), ApiError> {
+        let grows = match body {
+            Body::Put(_) | Body::LeaseGrant(_) => true,
+            Body::Txn(txn) => cost::txn(txn) > 0,
+            Body::DeleteRange(_) => mutant!("no-space-refuses-deletes"),
+            Body::Compact(_)
+            | Body::LeaseRevoke(_)
+            | Body::LeaseCheckpoint(_)
+            | Body::Alarm(_)
+            | Body::MemberPublish(_)
+            | Body::ClusterVersion(_)
+            | Body::MembersSettled(_)
+            | Body::Downgrade(_)
+            | Body::Auth(_) => false,
+        };
+        let changes_data = match body {
+            Body::Put(_)
+            | Body::LeaseGrant(_)
+            | Body::Txn(_)
+            | Body::DeleteRange(_)
+            | Body::Compact(_)
+            | Body::LeaseRevoke(_) => true,
+            Body::LeaseCheckpoint(_)
+            | Body::Alarm(_)
+            | Body::MemberPublish(_)
+            | Body::ClusterVersion(_)
+            | Body::MembersSettled(_)
+            | Body::Downgrade(_)
+            | Body::Auth(_) => false,
+        };
+        if changes_data && self.alarms.any(AlarmType::Corrupt) {
+            return Err(ApiError::Corrupt);
+        }
+        let full_here = || self.view.overlay_bytes() > 4096;
+        if grows && mutant!("quota-decided-when-applied") && full_here() {
+            return Err(ApiError::NoSpace);
+        }
+        if grows && self.alarms.any(AlarmType::Nospace) {
+            return Err(ApiError::NoSpace);
+        }
+        Ok(())
+    }
+
+    fn run(
+        &mut self,
+        body: Body,
+        now: Instant,
+        applied: &mut Applied,
+    ) -> Result<Response, ApplyError> {
+        let grant_index = applied.id.index;
+        let Applied {
+            revisions,
+            notices,
+            origin,
+            ..
+        } = applied;
+        Ok(match body {
+            Body::Put(request) => Response::Put(self.put(request, revisions)?),
+            Body::DeleteRange(request) => {
+                Response::DeleteRange(self.delete_range(&request, revisions)?)
+            }
+            Body::Txn(request) => txn::answered(self.txn(request, revisions)?),
+            Body::Compact(request) => Response::Compact(self.compact(&request, notices)?),
+            Body::LeaseGrant(request) => {
+                Response::LeaseGrant(self.lease_grant(&request, grant_index, now, notices)?)
+            }
+            Body::LeaseRevoke(request) => {
+                Response::LeaseRevoke(self.lease_revoke(&request, revisions, notices)?)
+            }
+            Body::LeaseCheckpoint(request) => {
+                self.lease_checkpoint(&request, notices);
+                Response::Health
+            }
+            Body::Alarm(request) => {
+                let request_id = origin.map_or(RequestId::ZERO, |origin| origin.request);
+                Response::Alarm(self.alarm(&request, request_id, notices))
+            }
+            Body::MemberPublish(request) => {
+                self.member_publish(&request, notices)?;
+                Response::Health
+            }
+            Body::MembersSettled(request) => {
+                let up_to = LogIndex::new(request.index);
+                self.cluster.acknowledge(&mut self.view, up_to);
+                notices.push(Notice::RemovalsAcknowledged { up_to });
+                Response::Health
+            }
+            Body::ClusterVersion(request) => {
+                self.set_cluster_version(&request.version, notices)?;
+                Response::Health
+            }
+            Body::Downgrade(request) => Response::Downgrade(self.downgrade(&request, notices)?),
+            Body::Auth(command) => {
+                notices.extend(auth::notice_of(&command));
+                Response::Auth(self.change_auth(command, grant_index)?)
+            }
+        })
+    }
+
+    /// Adds the effects of an entry to the running hash: position, result, records and revisions.
+    fn fold(&mut self, applied: &Applied) {
+        let hash = &mut self.hash;
+        hash.number(applied.id.term.get());
+        hash.number(applied.id.index.get());
+        hash.number(match &applied.result {
+            Ok(_) => 0,
+            Err(error) => u64::from(error.number()),
+        });
+        for (revision, events) in &applied.revisions {
+            hash.number(revision.cast_unsigned());
+            events.iter().for_each(|event| fold_event(hash, event));
+        }
+        if !applied.notices.is_empty() {
+            hash.number(self.store.compact_revision().cast_unsigned());
+            cluster::fold(hash, &self.cluster);
+            hash.number(self.alarms.fingerprint());
+        }
+        if let Some(written) = self.auth.take_written() {
+            hash.number(written);
+        }
+    }
+}
+
+/// Returns the name of a command in etcd's metrics.
+fn op_name(body: &Body) -> &'static str {
+    match body {
+        Body::Put(_) => "Put",
+        Body::DeleteRange(_) => "DeleteRange",
+        Body::Txn(_) => "Txn",
+        Body::Compact(_) => "Compaction",
+        Body::LeaseGrant(_) => "LeaseGrant",
+        Body::LeaseRevoke(_) => "LeaseRevoke",
+        Body::LeaseCheckpoint(_) => "LeaseCheckpoint",
+        Body::Alarm(_) => "Alarm",
+        Body::MemberPublish(_) => "ClusterMemberAttrSet",
+        Body::ClusterVersion(_) => "ClusterVersionSet",
+        Body::Downgrade(_) => "DowngradeInfoSet",
+        Body::MembersSettled(_) => "MembersSettled",
+        Body::Auth(command) => auth::op_name(command),
+    }
+}
+
+fn fold_event(hash: &mut Digest, event: &Event) {
+    hash.number(u64::from(event.r#type.cast_unsigned()));
+    if let Some(kv) = &event.kv {
+        let KeyValue {
+            key,
+            create_revision,
+            mod_revision,
+            version,
+            value,
+            lease,
+        } = kv;
+        hash.bytes(key);
+        hash.bytes(value);
+        for number in [create_revision, mod_revision, version, lease] {
+            hash.number(number.cast_unsigned());
+        }
+    }
+}
+
+/// Accessors and maintenance for the node.
+impl<B: Backend> StateMachine<B> {
+    /// Returns the voters and learners as of the last applied entry.
+    pub fn conf_state(&self) -> ConfState {
+        self.cluster.conf_state()
+    }
+
+    /// Stores the configuration that results from a change, in the write batch of its entry.
+    fn reconfigure(&mut self, before: &ConfState, change: &ConfChange) {
+        // Raft computes the same step. A change that it rejects has no effect here either.
+        if let Ok(next) = before.changed(change) {
+            self.cluster.set_conf_state(&mut self.view, &next);
+        }
+    }
+
+    /// Returns the index of the last applied entry.
+    pub fn applied_index(&self) -> LogIndex {
+        self.applied.index
+    }
+
+    /// Returns the metadata of a snapshot of the current state.
+    pub fn snapshot_meta(&self) -> SnapshotMeta {
+        SnapshotMeta {
+            id: self.applied,
+            conf_state: self.conf_state(),
+        }
+    }
+
+    /// Closes the open write batch and returns it for the commit to disk.
+    pub fn cut(&mut self) -> Option<Arc<WriteBatch>> {
+        self.view.cut()
+    }
+
+    /// Drops the oldest pending batch after it became durable.
+    pub fn committed(&mut self) -> Result<(), DiskError> {
+        self.view.committed()
+    }
+
+    /// Switches reads to the current backend after it was rewritten.
+    pub fn refresh(&mut self) -> Result<(), DiskError> {
+        self.view.refresh()
+    }
+
+    /// Commits the open batch immediately. Only for the start, when nothing else uses the backend.
+    pub fn commit_now(&mut self) -> Result<(), DiskError> {
+        if let Some(batch) = self.view.cut() {
+            self.view.backend().commit(&batch)?;
+            self.view.committed()?;
+        }
+        Ok(())
+    }
+
+    /// Continues a running compaction by one slice.
+    pub fn compact_slice(&mut self, max: SliceMax) -> Sliced {
+        self.store.compact_slice(&mut self.view, max)
+    }
+
+    /// Returns the leases.
+    pub fn lessor(&self) -> &Lessor {
+        &self.lessor
+    }
+
+    /// Returns the leases for the leader's expiry timers. Callers must not change replicated state.
+    pub fn lessor_mut(&mut self) -> &mut Lessor {
+        &mut self.lessor
+    }
+
+    /// Returns the raised alarms.
+    pub fn alarms(&self) -> &Alarms {
+        &self.alarms
+    }
+
+    /// Returns the users, roles and tokens.
+    pub fn auth(&self) -> &AuthStore {
+        &self.auth
+    }
+
+    /// Returns the member set.
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// Returns the CRC-32C of every bucket except `meta`, for the Hash call.
+    pub fn hash_backend(&self) -> Result<u32, DiskError> {
+        let mut hash = 0;
+        for bucket in Bucket::ALL {
+            if bucket == Bucket::Meta {
+                continue;
+            }
+            hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
+            self.view.range(bucket, &[], None, &mut |key, value| {
+                hash = crc32c::crc32c_append(hash, key);
+                hash = crc32c::crc32c_append(hash, value);
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(hash)
+    }
+}

@@ -1,0 +1,344 @@
+//! Authorization of requests at one position of the log, from users and roles on one side and keys
+//! and leases on the other.
+//!
+//! Invariants: every request is checked where it takes effect, which is on apply for a write and in
+//! the reading step for a read. A transaction needs the permissions for both of its branches,
+//! because the response shows the caller which one ran.
+
+use fated_proto::{
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+        alarm_request::AlarmAction, request_op::Request as Operation,
+    },
+    fated::command::{Command, command::Body},
+};
+
+use super::{StateMachine, identity::identity_of};
+use crate::{
+    auth::User,
+    backend::Backend,
+    kernel::{Access, ApiError, AuthRequest, Identity, LeaseId, Request},
+    lease::Lessor,
+    mutant,
+};
+
+/// Permissions of one client.
+enum Rights<'a> {
+    /// All permissions: authentication is disabled, or the caller is the member itself.
+    All,
+    /// Permissions of a user.
+    Of(Caller<'a>),
+}
+
+/// The caller of a request.
+struct Caller<'a> {
+    lessor: &'a Lessor,
+    /// User name. `None` without credentials.
+    name: Option<&'a str>,
+    /// Stored user. `None` if no user of this name exists.
+    user: Option<&'a User>,
+    /// Whether the token was signed before the last change of users or roles.
+    stale: bool,
+}
+
+type Verdict = Result<(), ApiError>;
+
+impl<B: Backend> StateMachine<B> {
+    /// Returns an error if the client may not make this request now.
+    pub fn admits(&self, identity: &Identity, request: &Request) -> Verdict {
+        if !self.auth.is_enabled() {
+            return Ok(());
+        }
+        let access = match request {
+            Request::Alarm(alarm) if alarm.action() == AlarmAction::Get => Access::User,
+            Request::Alarm(_) => Access::Root,
+            // As in etcd, an unauthorized caller gets a permission error, which hides which methods
+            // exist.
+            Request::Invalid(ApiError::UnknownMethod, request) => request.kind().access,
+            request => request.kind().access,
+        };
+        if access == Access::Anybody {
+            return Ok(());
+        }
+        let Rights::Of(caller) = self.rights(identity)? else {
+            return Ok(());
+        };
+        match access {
+            Access::Anybody => Ok(()),
+            Access::User => caller.known(),
+            Access::Root => caller.root(),
+            Access::Content => caller.content(request),
+        }
+    }
+
+    /// Returns an error if the client may not read this range.
+    pub fn admits_range(&self, identity: &Identity, range: &RangeRequest) -> Verdict {
+        match self.rights(identity)? {
+            Rights::All => Ok(()),
+            Rights::Of(caller) => caller.read(&range.key, &range.range_end),
+        }
+    }
+
+    /// Returns an error if the client may not watch this range.
+    pub fn admits_watch(&self, identity: &Identity, create: &WatchCreateRequest) -> Verdict {
+        match self.rights(identity)? {
+            Rights::All => Ok(()),
+            // An empty key selects the range from the first key.
+            Rights::Of(caller) if create.key.is_empty() => caller.read(b"\0", &create.range_end),
+            Rights::Of(caller) => caller.read(&create.key, &create.range_end),
+        }
+    }
+
+    /// Returns an error if the caller of a command may not execute it.
+    pub(super) fn authorize_command(&self, command: &Command, body: &Body) -> Verdict {
+        // Request id zero marks a proposal that a member made for the cluster.
+        if !self.auth.is_enabled() || command.request_id == 0 {
+            return Ok(());
+        }
+        let identity = identity_of(command);
+        let caller = match self.rights(&identity) {
+            Ok(Rights::All) => return Ok(()),
+            Ok(Rights::Of(caller)) => Ok(caller),
+            Err(error) => Err(error),
+        };
+        match body {
+            Body::Put(request) => caller.and_then(|caller| caller.put(request)),
+            Body::DeleteRange(request) => caller.and_then(|caller| caller.delete(request)),
+            Body::Txn(request) => caller.and_then(|caller| caller.txn(request)),
+            Body::LeaseRevoke(request) if !request.expired => {
+                let caller = caller?;
+                let mut ids = request.ids.iter();
+                ids.try_for_each(|id| caller.change_lease(*id))
+            }
+            Body::LeaseGrant(_) => caller.and_then(|caller| caller.known()),
+            Body::Compact(_) | Body::Alarm(_) | Body::Downgrade(_) => {
+                caller.and_then(|caller| caller.root())
+            }
+            Body::Auth(request) if super::auth::is_client_command(request) => {
+                caller.and_then(|caller| caller.root())
+            }
+            Body::LeaseRevoke(_)
+            | Body::LeaseCheckpoint(_)
+            | Body::MemberPublish(_)
+            | Body::ClusterVersion(_)
+            | Body::MembersSettled(_)
+            | Body::Auth(_) => Ok(()),
+        }
+    }
+
+    fn rights<'a>(&'a self, identity: &'a Identity) -> Result<Rights<'a>, ApiError> {
+        if !self.auth.is_enabled() {
+            return Ok(Rights::All);
+        }
+        let mut stale = false;
+        let name = match identity {
+            Identity::Member => return Ok(Rights::All),
+            Identity::Nobody => None,
+            Identity::Forged => return Err(ApiError::InvalidAuthToken),
+            Identity::Token(digest) => {
+                let holder = self.auth.holder(digest);
+                Some(holder.ok_or(ApiError::InvalidAuthToken)?)
+            }
+            Identity::Signed { user, revision } => {
+                stale = *revision < self.auth.revision() && !mutant!("stale-token-still-works");
+                Some(&**user)
+            }
+            Identity::Certificate(name) => Some(&**name),
+        };
+        Ok(Rights::Of(Caller {
+            lessor: &self.lessor,
+            name,
+            user: name.and_then(|name| self.auth.user(name)),
+            stale,
+        }))
+    }
+}
+
+impl Caller<'_> {
+    fn known(&self) -> Verdict {
+        self.name.map(|_| ()).ok_or(ApiError::UserEmpty)
+    }
+
+    fn fresh(&self) -> Verdict {
+        match self.stale {
+            true => Err(ApiError::AuthOldRevision),
+            false => self.known(),
+        }
+    }
+
+    fn root(&self) -> Verdict {
+        self.fresh()?;
+        match self.user {
+            None => Err(ApiError::UserNotFound),
+            Some(user) if user.is_root() => Ok(()),
+            Some(_) => Err(ApiError::PermissionDenied),
+        }
+    }
+
+    fn is_root(&self) -> bool {
+        self.root().is_ok()
+    }
+
+    fn keys(&self, may: impl FnOnce(&User) -> bool) -> Verdict {
+        self.fresh()?;
+        match self.user {
+            Some(user) if user.is_root() || may(user) => Ok(()),
+            Some(_) | None => Err(ApiError::PermissionDenied),
+        }
+    }
+
+    fn read(&self, key: &[u8], range_end: &[u8]) -> Verdict {
+        self.keys(|user| user.permissions().may_read(key, range_end))
+    }
+
+    fn write(&self, key: &[u8], range_end: &[u8]) -> Verdict {
+        self.keys(|user| user.permissions().may_write(key, range_end))
+    }
+
+    fn put(&self, request: &PutRequest) -> Verdict {
+        self.write(&request.key, &[])?;
+        // Attaching a key to a lease requires the permission to revoke the lease.
+        self.write_lease(LeaseId::new(request.lease))?;
+        match request.prev_kv && !mutant!("previous-pair-shown-to-writers") {
+            true => self.read(&request.key, &[]),
+            false => Ok(()),
+        }
+    }
+
+    fn delete(&self, request: &DeleteRangeRequest) -> Verdict {
+        self.write(&request.key, &request.range_end)?;
+        match request.prev_kv {
+            true => self.read(&request.key, &request.range_end),
+            false => Ok(()),
+        }
+    }
+
+    fn txn(&self, request: &TxnRequest) -> Verdict {
+        for compare in &request.compare {
+            self.read(&compare.key, &compare.range_end)?;
+        }
+        self.operations(&request.success)?;
+        match mutant!("else-branch-not-checked") {
+            true => Ok(()),
+            false => self.operations(&request.failure),
+        }
+    }
+
+    fn operations(&self, operations: &[RequestOp]) -> Verdict {
+        operations
+            .iter()
+            .try_for_each(|operation| match &operation.request {
+                Some(Operation::RequestRange(range)) => self.read(&range.key, &range.range_end),
+                Some(Operation::RequestPut(put)) => self.put(put),
+                Some(Operation::RequestDeleteRange(delete)) => self.delete(delete),
+                Some(Operation::RequestTxn(_)) if mutant!("nested-txn-not-checked") => Ok(()),
+                Some(Operation::RequestTxn(nested)) => self.txn(nested),
+                None => Ok(()),
+            })
+    }
+
+    /// Returns an error if the user may not write every key of the lease.
+    fn write_lease(&self, lease: LeaseId) -> Verdict {
+        if self.is_root() {
+            return Ok(());
+        }
+        let mut keys = self.lessor.keys(lease);
+        keys.try_for_each(|key| self.write(key, &[]))
+    }
+
+    /// Returns an error if the user may not revoke or renew the lease.
+    fn change_lease(&self, lease: i64) -> Verdict {
+        self.known()?;
+        self.write_lease(LeaseId::new(lease))
+    }
+
+    /// Returns an error if the user may not read every key of the lease.
+    fn read_lease(&self, lease: LeaseId) -> Verdict {
+        if self.is_root() {
+            return Ok(());
+        }
+        let mut keys = self.lessor.keys(lease);
+        keys.try_for_each(|key| self.read(key, &[]))
+    }
+
+    /// Checks requests whose permission depends on their content.
+    fn content(&self, request: &Request) -> Verdict {
+        match request {
+            Request::Range(range) => self.read(&range.key, &range.range_end),
+            Request::RangeChunk(chunk) => self.read(&chunk.request.key, &chunk.request.range_end),
+            Request::Put(request) => self.put(request),
+            Request::DeleteRange(request) => self.delete(request),
+            Request::Txn(request) => self.txn(request),
+            Request::LeaseRevoke(request) => self.change_lease(request.id),
+            Request::LeaseKeepAlive(request) => self.change_lease(request.id),
+            // The remaining time of a lease is public, the names of its keys are not.
+            Request::LeaseTimeToLive(request) if !request.keys => self.known(),
+            Request::LeaseTimeToLive(request) => {
+                self.known()?;
+                self.read_lease(LeaseId::new(request.id))
+            }
+            Request::LeaseLeases(_) => {
+                self.known()?;
+                let mut leases = self.lessor.list().into_iter();
+                leases.try_for_each(|lease| self.read_lease(lease))
+            }
+            Request::Auth(request) => self.check_self_lookup(request),
+            Request::Compact(_)
+            | Request::LeaseGrant(_)
+            | Request::MemberList(_)
+            | Request::MemberAdd(_)
+            | Request::MemberRemove(_)
+            | Request::MemberUpdate(_)
+            | Request::MemberPromote(_)
+            | Request::Alarm(_)
+            | Request::Status(_)
+            | Request::Defragment(_)
+            | Request::Hash(_)
+            | Request::HashKv(_)
+            | Request::MoveLeader(_)
+            | Request::Downgrade(_)
+            | Request::Revision(_)
+            | Request::Prefixes(_)
+            | Request::SnapshotOpen
+            | Request::SnapshotRead { .. }
+            | Request::SnapshotClose { .. }
+            | Request::Invalid(..)
+            | Request::Health
+            | Request::Metrics => unreachable!("the kind of such a request decides"),
+        }
+    }
+
+    /// Allows users to read themselves and their own roles, and every caller without an invalid
+    /// token to read whether authentication is enabled.
+    fn check_self_lookup(&self, request: &AuthRequest) -> Verdict {
+        let own = match request {
+            // A caller without credentials may request the user with the empty name, which does not
+            // exist.
+            AuthRequest::UserGet(request) => self.name.unwrap_or_default() == request.name,
+            AuthRequest::RoleGet(request) => {
+                self.user.is_some_and(|user| user.has_role(&request.role))
+            }
+            AuthRequest::Status(_) => true,
+            AuthRequest::Enable(_)
+            | AuthRequest::Disable(_)
+            | AuthRequest::UserAdd(_)
+            | AuthRequest::UserList(_)
+            | AuthRequest::UserDelete(_)
+            | AuthRequest::UserChangePassword(_)
+            | AuthRequest::UserGrantRole(_)
+            | AuthRequest::UserRevokeRole(_)
+            | AuthRequest::RoleAdd(_)
+            | AuthRequest::RoleList(_)
+            | AuthRequest::RoleDelete(_)
+            | AuthRequest::RoleGrantPermission(_)
+            | AuthRequest::RoleRevokePermission(_)
+            | AuthRequest::Password { .. }
+            | AuthRequest::Holder(_)
+            | AuthRequest::Login(_) => false,
+        };
+        match own {
+            true => Ok(()),
+            false => self.root(),
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Records the author of each revision, taken from the header of the command.
+
+use fated_proto::fated::{
+    audit::{RevisionRequest, RevisionResponse, Writer},
+    command::{Command, command::Body},
+};
+use prost_types::Timestamp;
+
+use super::{ApplyError, StateMachine, identity::identity_of, kv::header};
+use crate::{backend::Backend, kernel::Identity};
+
+impl<B: Backend> StateMachine<B> {
+    /// Returns the author of a revision and the keys that it changed.
+    pub fn written(&self, request: &RevisionRequest) -> Result<RevisionResponse, ApplyError> {
+        let found = self.store.written(&self.view, request.revision)?;
+        Ok(RevisionResponse {
+            header: header(self.store.revision()),
+            ..found
+        })
+    }
+
+    /// Sets the author for the revisions of this command.
+    pub(super) fn record_writer(&mut self, command: &Command, body: &Body) {
+        let writer = (command.written_at != 0).then(|| Writer {
+            time: Some(time_of(command.written_at)),
+            user: self.user_of(&identity_of(command)),
+            lease_expired: matches!(body, Body::LeaseRevoke(revoke) if revoke.expired),
+        });
+        self.store.written_by(writer.as_ref());
+    }
+
+    fn user_of(&self, identity: &Identity) -> String {
+        match identity {
+            Identity::Nobody | Identity::Forged | Identity::Member => String::new(),
+            Identity::Token(token) => self.auth.holder(token).unwrap_or_default().to_owned(),
+            Identity::Signed { user, .. } | Identity::Certificate(user) => user.to_string(),
+        }
+    }
+}
+
+fn time_of(millis: i64) -> Timestamp {
+    let nanos = millis.rem_euclid(1000) * 1_000_000;
+    Timestamp {
+        seconds: millis.div_euclid(1000),
+        nanos: i32::try_from(nanos).expect("less than a second"),
+    }
+}

@@ -1,0 +1,202 @@
+//! Tests merged permissions against the union of the grants, and the rules of the auth store.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use fated_proto::{
+    authpb::{Permission, UserAddOptions, permission::Type},
+    etcdserverpb::AuthUserAddRequest,
+};
+
+use super::{AuthStore, Permissions, ROOT};
+use crate::{
+    backend::{Memory, View},
+    kernel::{ApiError, Entropy, LogIndex, Login, TokenDigest},
+};
+
+fn grant(kind: Type, key: &'static str, range_end: &'static str) -> Permission {
+    Permission {
+        perm_type: kind as i32,
+        key: Bytes::from_static(key.as_bytes()),
+        range_end: Bytes::from_static(range_end.as_bytes()),
+    }
+}
+
+/// Returns the bounds of a range as comparable keys. A single key ends at its successor, and an
+/// open end is greater than all keys.
+fn line(key: &str, range_end: &str) -> (Vec<u8>, Vec<u8>) {
+    let from = key.as_bytes().to_vec();
+    let end = match range_end {
+        "" => [key.as_bytes(), b"\0"].concat(),
+        "\0" => vec![0xff; 4],
+        end => end.as_bytes().to_vec(),
+    };
+    (from, end)
+}
+
+/// Goal: merged permissions cover a request exactly if every part of it is granted. Method: splits
+/// the key space at all bounds that occur and checks each part separately.
+#[test]
+fn merged_ranges_cover_what_their_union_covers() {
+    const KEYS: [&str; 9] = ["a", "a\0", "aa", "ab", "b", "b\0", "ba", "c", "d"];
+    const ENDS: [&str; 11] = ["", "\0", "a", "a\0", "aa", "ab", "b", "ba", "c", "d", "e"];
+    let mut entropy = Entropy::from_seed(7);
+    let mut pick = |choices: &'static [&'static str]| {
+        let at = entropy.below(choices.len() as u64);
+        choices[usize::try_from(at).unwrap()]
+    };
+    let mut covered = 0;
+    for _ in 0..20_000 {
+        let grants: Vec<(&str, &str)> = (0..4)
+            .map(|_| (pick(&KEYS), pick(&ENDS)))
+            .filter(|(key, end)| end.is_empty() || *end == "\0" || key < end)
+            .collect();
+        let stored: Vec<Permission> = grants
+            .iter()
+            .map(|(key, end)| grant(Type::Read, key, end))
+            .collect();
+        let permissions = Permissions::merged(stored.iter());
+        let (key, range_end) = (pick(&KEYS), pick(&ENDS));
+        let (from, end) = line(key, range_end);
+        // A range whose end is not greater than its start needs only its first key.
+        let end = if end <= from { line(key, "").1 } else { end };
+        let lines: Vec<_> = grants.iter().map(|(key, end)| line(key, end)).collect();
+        let mut cuts: BTreeSet<&Vec<u8>> = lines.iter().flat_map(|(a, b)| [a, b]).collect();
+        cuts.insert(&from);
+        let pieces = cuts.into_iter().filter(|cut| **cut >= from && **cut < end);
+        let all = pieces
+            .into_iter()
+            .all(|cut| lines.iter().any(|(a, b)| a <= cut && cut < b));
+        let found = permissions.may_read(key.as_bytes(), range_end.as_bytes());
+        assert_eq!(found, all, "{grants:?} and {key:?}..{range_end:?}");
+        assert!(!permissions.may_write(key.as_bytes(), range_end.as_bytes()));
+        covered += u32::from(all);
+    }
+    assert!((2000..18_000).contains(&covered), "{covered}");
+}
+
+fn view() -> View<Memory> {
+    View::new(Memory::default()).unwrap()
+}
+
+fn user(name: &str) -> AuthUserAddRequest {
+    AuthUserAddRequest {
+        name: name.to_owned(),
+        hashed_password: format!("hash of {name}"),
+        ..Default::default()
+    }
+}
+
+fn login(user: &str, token: u8, revision: u64) -> Login {
+    Login {
+        user: user.to_owned(),
+        token: TokenDigest::new([token; 16]),
+        revision,
+    }
+}
+
+/// Returns a store with the users `root` and `a`, where `a` may read `k`.
+fn begun() -> (AuthStore, View<Memory>) {
+    let mut view = view();
+    let mut store = AuthStore::load(&view).unwrap();
+    assert!(!store.is_used());
+    store.add_user(&mut view, user(ROOT)).unwrap();
+    store.add_user(&mut view, user("a")).unwrap();
+    store.add_role(&mut view, "r".to_owned()).unwrap();
+    let permission = Some(grant(Type::Read, "k", ""));
+    store.grant_permission(&mut view, "r", permission).unwrap();
+    store.grant_role(&mut view, "a", "r").unwrap();
+    (store, view)
+}
+
+#[test]
+fn auth_requires_the_root_user() {
+    let (mut store, mut view) = begun();
+    assert_eq!(store.enable(&mut view), Err(ApiError::RootRoleNotExist));
+    store.grant_role(&mut view, ROOT, ROOT).unwrap();
+    store.enable(&mut view).unwrap();
+    for refused in [
+        store.delete_user(&mut view, ROOT),
+        store.revoke_role(&mut view, ROOT, ROOT),
+        store.delete_role(&mut view, ROOT),
+    ] {
+        assert_eq!(refused, Err(ApiError::InvalidAuthMgmt));
+    }
+    store.check();
+}
+
+/// Goal: a reload restores the whole store, including tokens and merged permissions.
+#[test]
+fn a_reload_restores_the_auth_store() {
+    let (mut store, mut view) = begun();
+    store.grant_role(&mut view, ROOT, ROOT).unwrap();
+    store.enable(&mut view).unwrap();
+    let revision = store.revision();
+    store
+        .login(&mut view, login("a", 1, revision), LogIndex::new(9))
+        .unwrap();
+    store.take_written().unwrap();
+    assert_eq!(AuthStore::load(&view).unwrap(), store);
+    assert_eq!(store.holder(&TokenDigest::new([1; 16])), Some("a"));
+    assert!(store.user("a").unwrap().permissions().may_read(b"k", b""));
+}
+
+/// Goal: a token is removed with its user, password or enabled authentication, and changes of roles
+/// take effect immediately.
+#[test]
+fn a_token_ends_with_its_user_or_password() {
+    let (mut store, mut view) = begun();
+    let early = login("a", 1, store.revision());
+    let refused = store.login(&mut view, early, LogIndex::new(1));
+    assert_eq!(refused, Err(ApiError::AuthNotEnabled));
+    store.grant_role(&mut view, ROOT, ROOT).unwrap();
+    store.enable(&mut view).unwrap();
+    let old = login("a", 1, store.revision() - 1);
+    let refused = store.login(&mut view, old, LogIndex::new(1));
+    assert_eq!(refused, Err(ApiError::AuthOldRevision));
+    let tokens = |store: &AuthStore| store.tokens().count();
+    for (index, change) in [
+        AuthStore::delete_user as fn(&mut AuthStore, &mut View<Memory>, &str) -> _,
+        |store, view, name| store.change_password(view, name, Some(Bytes::from_static(b"new"))),
+        |store, view, _| {
+            store.disable(view);
+            store.enable(view)
+        },
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        if store.user("a").is_none() {
+            store.add_user(&mut view, user("a")).unwrap();
+        }
+        let next = login("a", 1, store.revision());
+        let index = LogIndex::new(10 + index as u64);
+        store.login(&mut view, next, index).unwrap();
+        assert_eq!(tokens(&store), 1);
+        change(&mut store, &mut view, "a").unwrap();
+        assert_eq!(tokens(&store), 0);
+        store.check();
+    }
+    assert!(!store.user("a").unwrap().permissions().may_read(b"k", b""));
+    store.grant_role(&mut view, "a", "r").unwrap();
+    assert!(store.user("a").unwrap().permissions().may_read(b"k", b""));
+    store.delete_role(&mut view, "r").unwrap();
+    assert!(!store.user("a").unwrap().permissions().may_read(b"k", b""));
+}
+
+#[test]
+fn a_user_without_password_cannot_log_in() {
+    let (mut store, mut view) = begun();
+    let options = Some(UserAddOptions { no_password: true });
+    let bare = AuthUserAddRequest {
+        options,
+        ..user("c")
+    };
+    store.add_user(&mut view, bare).unwrap();
+    assert_eq!(store.user("c").unwrap().password(), None);
+    store.grant_role(&mut view, ROOT, ROOT).unwrap();
+    store.enable(&mut view).unwrap();
+    let revision = store.revision();
+    let refused = store.login(&mut view, login("c", 1, revision), LogIndex::new(1));
+    assert_eq!(refused, Err(ApiError::AuthFailed));
+}

@@ -1,0 +1,155 @@
+//! Removes secrets from texts before they are logged, returned as an error or printed.
+//!
+//! Passwords in URLs and private keys in PEM format are recognized anywhere in a text. Invariant: a
+//! text without either is returned unchanged.
+
+use std::borrow::Cow;
+
+/// Replacement for a secret.
+pub const REDACTED: &str = "***";
+
+const SCHEME_SEPARATOR: &str = "://";
+const PEM_BEGIN: &str = "-----BEGIN ";
+const PEM_END: &str = "-----END ";
+const PEM_DASHES: &str = "-----";
+
+/// Replaces the user information of each URL in a text, and each private key in PEM format.
+pub fn redact(text: &str) -> Cow<'_, str> {
+    match text.contains(PEM_BEGIN) {
+        true => Cow::Owned(redact_urls(&redact_keys(text)).into_owned()),
+        false => redact_urls(text),
+    }
+}
+
+/// Replaces the user information of a text that is a single URL or address, with or without a
+/// scheme. Unlike [`redact`], it also hides passwords with characters that make the URL invalid.
+pub fn redact_url(url: &str) -> Cow<'_, str> {
+    let Some(at) = url.rfind('@') else {
+        return redact(url);
+    };
+    let start = url
+        .find(SCHEME_SEPARATOR)
+        .filter(|start| *start < at)
+        .map_or(0, |start| start + SCHEME_SEPARATOR.len());
+    Cow::Owned(format!("{}{REDACTED}{}", &url[..start], &url[at..]))
+}
+
+/// Removes the user information of an address, which neither members nor clients use.
+pub fn without_user_info(url: &str) -> String {
+    match url.rfind('@') {
+        Some(at) if !url.starts_with("unix") => {
+            let start = url.find(SCHEME_SEPARATOR).filter(|start| *start < at);
+            let start = start.map_or(0, |start| start + SCHEME_SEPARATOR.len());
+            format!("{}{}", &url[..start], &url[at + 1..])
+        }
+        Some(_) | None => url.to_owned(),
+    }
+}
+
+fn redact_urls(text: &str) -> Cow<'_, str> {
+    if !text.contains('@') {
+        return Cow::Borrowed(text);
+    }
+    let mut shown = String::new();
+    let mut rest = text;
+    while let Some(start) = rest.find(SCHEME_SEPARATOR) {
+        let (before, after) = rest.split_at(start + SCHEME_SEPARATOR.len());
+        shown.push_str(before);
+        let end = after.find(char::is_whitespace).unwrap_or(after.len());
+        let end = after[..end].find(SCHEME_SEPARATOR).unwrap_or(end);
+        rest = match after[..end].rfind('@') {
+            Some(at) => {
+                shown.push_str(REDACTED);
+                &after[at..]
+            }
+            None => after,
+        };
+    }
+    match shown.is_empty() {
+        true => Cow::Borrowed(text),
+        false => Cow::Owned(shown + rest),
+    }
+}
+
+/// Replaces private keys in PEM format. A key without an end marker extends to the end of the text.
+fn redact_keys(text: &str) -> String {
+    let mut shown = String::new();
+    let mut rest = text;
+    while let Some(start) = rest.find(PEM_BEGIN) {
+        let (before, block) = rest.split_at(start);
+        let label_end = block[PEM_BEGIN.len()..].find(PEM_DASHES);
+        let body = label_end.map_or(PEM_BEGIN.len(), |end| {
+            PEM_BEGIN.len() + end + PEM_DASHES.len()
+        });
+        shown.push_str(before);
+        shown.push_str(&block[..body]);
+        rest = &block[body..];
+        if label_end.is_none() || block[..body].contains("KEY") {
+            shown.push_str(REDACTED);
+            rest = rest.find(PEM_END).map_or("", |end| &rest[end..]);
+        }
+    }
+    shown + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{redact, redact_url, without_user_info};
+
+    #[test]
+    fn passwords_in_urls_are_hidden() {
+        for (text, shown) in [
+            ("http://a:1,http://b:2", "http://a:1,http://b:2"),
+            ("mail me@x", "mail me@x"),
+            ("http://a:1 mail me@x", "http://a:1 mail me@x"),
+            ("http://u:p@a:1", "http://***@a:1"),
+            (
+                "http://a:1,m=https://u:p@b:2,c",
+                "http://a:1,m=https://***@b:2,c",
+            ),
+            (
+                "{\"url\":\"http://u:p@q@a:1\"} x@y",
+                "{\"url\":\"http://***@a:1\"} x@y",
+            ),
+            ("http://u:p/w#@a:1 refused", "http://***@a:1 refused"),
+        ] {
+            assert_eq!(redact(text), shown);
+        }
+    }
+
+    #[test]
+    fn redact_url_hides_any_password() {
+        for (text, shown) in [
+            ("a:1", "a:1"),
+            ("u:p w@a:1", "***@a:1"),
+            ("http://u:p w://x@a:1", "http://***@a:1"),
+            ("u:p@a:1://", "***@a:1://"),
+        ] {
+            assert_eq!(redact_url(text), shown);
+        }
+    }
+
+    #[test]
+    fn user_info_is_removed() {
+        for (text, clean) in [
+            ("http://u:p@a:1", "http://a:1"),
+            ("u:p@a:1", "a:1"),
+            ("unix:///run/a@b.sock", "unix:///run/a@b.sock"),
+            ("http://a:1", "http://a:1"),
+        ] {
+            assert_eq!(without_user_info(text), clean);
+        }
+    }
+
+    #[test]
+    fn only_private_keys_are_hidden() {
+        let key = "a -----BEGIN EC PRIVATE KEY-----\nMHc=\n-----END EC PRIVATE KEY----- b";
+        let shown = "a -----BEGIN EC PRIVATE KEY-----***-----END EC PRIVATE KEY----- b";
+        assert_eq!(redact(key), shown);
+        for cut in ["-----BEGIN PRIVATE KEY-----MHc=", "-----BEGIN MHc="] {
+            assert!(!redact(cut).contains("MHc"), "{cut}");
+        }
+        let certificate = "-----BEGIN CERTIFICATE-----\nMII=\n-----END CERTIFICATE-----";
+        assert_eq!(redact(certificate), certificate);
+    }
+}

@@ -1,0 +1,220 @@
+//! Client requests, and the properties of each kind of request.
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb as messages,
+    fated::{audit::RevisionRequest, inspect::PrefixesRequest},
+};
+
+use super::{ApiError, AuthRequest, SnapshotId, StoreCursor};
+
+/// A client request with a single response.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Request {
+    Range(messages::RangeRequest),
+    /// Reads one chunk of a RangeStream.
+    RangeChunk(RangeChunk),
+    Put(messages::PutRequest),
+    DeleteRange(messages::DeleteRangeRequest),
+    Txn(messages::TxnRequest),
+    Compact(messages::CompactionRequest),
+    LeaseGrant(messages::LeaseGrantRequest),
+    LeaseRevoke(messages::LeaseRevokeRequest),
+    LeaseKeepAlive(messages::LeaseKeepAliveRequest),
+    LeaseTimeToLive(messages::LeaseTimeToLiveRequest),
+    LeaseLeases(messages::LeaseLeasesRequest),
+    MemberList(messages::MemberListRequest),
+    MemberAdd(messages::MemberAddRequest),
+    MemberRemove(messages::MemberRemoveRequest),
+    MemberUpdate(messages::MemberUpdateRequest),
+    MemberPromote(messages::MemberPromoteRequest),
+    Alarm(messages::AlarmRequest),
+    Status(messages::StatusRequest),
+    Defragment(messages::DefragmentRequest),
+    Hash(messages::HashRequest),
+    HashKv(messages::HashKvRequest),
+    MoveLeader(messages::MoveLeaderRequest),
+    Downgrade(messages::DowngradeRequest),
+    /// Returns the author of a revision.
+    Revision(RevisionRequest),
+    /// Returns the number of keys below each prefix.
+    Prefixes(PrefixesRequest),
+    /// Reads or changes users and roles.
+    Auth(AuthRequest),
+    /// Pins the current state and returns the id of the snapshot.
+    SnapshotOpen,
+    /// Reads the next chunk of a pinned snapshot.
+    SnapshotRead {
+        id: SnapshotId,
+        cursor: Option<StoreCursor>,
+    },
+    /// Releases a pinned snapshot.
+    SnapshotClose {
+        id: SnapshotId,
+    },
+    /// A request that the API layer found invalid. The member returns this error unless it rejects
+    /// the request for another reason first: it is a learner, or there is no leader although the
+    /// client requires one.
+    Invalid(ApiError, Box<Request>),
+    /// Checks whether this member can serve linearizable requests, for health checks.
+    Health,
+    /// Returns the metrics of the member, for `/metrics`.
+    Metrics,
+}
+
+/// One chunk of a RangeStream. The API layer requests one chunk at a time, so that a slow client
+/// occupies the memory of only one chunk.
+#[derive(Clone, PartialEq, Debug)]
+pub struct RangeChunk {
+    /// Request of the client. After the first chunk, its revision is set to that of the first
+    /// response.
+    pub request: messages::RangeRequest,
+    /// Last key of the previous chunk, or `None` for the first chunk.
+    pub after: Option<Bytes>,
+    /// Maximum number of keys in the chunk.
+    pub keys_max: u64,
+}
+
+/// Properties of a kind of request. [`Request::kind`] has one row for each kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Kind {
+    /// Load class of the request.
+    pub load: Load,
+    /// gRPC path, or `None` for parts of streams and internal requests.
+    pub rpc: Option<&'static str>,
+    /// Name in etcd's request duration metric.
+    pub timed: Option<&'static str>,
+    /// Permission required while authentication is enabled.
+    pub access: Access,
+    /// Whether learners serve the request.
+    pub by_learners: bool,
+    /// Whether the response depends on this member's data, so that the request waits until there
+    /// are any.
+    pub shows_state: bool,
+}
+
+/// The load class of a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Load {
+    /// Renews a lease, or reads the status of the member or maintains it.
+    Vital,
+    /// Reads the store.
+    Read,
+    /// Writes through the log.
+    Write,
+}
+
+/// The permission required for a request while authentication is enabled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// No permission. Also used for requests that only this member makes.
+    Anybody,
+    /// Any authenticated user.
+    User,
+    /// The role `root`.
+    Root,
+    /// Depends on the content of the request, such as its keys.
+    Content,
+}
+
+const fn part(load: Load) -> Kind {
+    Kind {
+        load,
+        rpc: None,
+        timed: None,
+        access: Access::Content,
+        by_learners: false,
+        shows_state: true,
+    }
+}
+
+const fn rpc(load: Load, rpc: &'static str) -> Kind {
+    Kind {
+        rpc: Some(rpc),
+        ..part(load)
+    }
+}
+
+impl Kind {
+    const fn timed(self, name: &'static str) -> Self {
+        Self {
+            timed: Some(name),
+            ..self
+        }
+    }
+
+    const fn open_to(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
+    const fn by_learners(self) -> Self {
+        Self {
+            by_learners: true,
+            ..self
+        }
+    }
+
+    const fn without_state(self) -> Self {
+        Self {
+            shows_state: false,
+            ..self
+        }
+    }
+}
+
+impl Request {
+    /// Returns the properties of the request that do not depend on its content.
+    pub fn kind(&self) -> Kind {
+        use Access::{Anybody, Root, User};
+        use Load::{Read, Vital, Write};
+        match self {
+            Self::Range(_) => rpc(Read, "/etcdserverpb.KV/Range").timed("Range"),
+            Self::RangeChunk(_) => part(Read),
+            Self::Put(_) => rpc(Write, "/etcdserverpb.KV/Put").timed("Put"),
+            Self::DeleteRange(_) => rpc(Write, "/etcdserverpb.KV/DeleteRange").timed("DeleteRange"),
+            Self::Txn(_) => rpc(Write, "/etcdserverpb.KV/Txn").timed("Txn"),
+            Self::Compact(_) => rpc(Write, "/etcdserverpb.KV/Compact")
+                .timed("Compaction")
+                .open_to(Root),
+            Self::LeaseGrant(_) => rpc(Write, "/etcdserverpb.Lease/LeaseGrant")
+                .timed("LeaseGrant")
+                .open_to(User),
+            Self::LeaseRevoke(_) => {
+                rpc(Write, "/etcdserverpb.Lease/LeaseRevoke").timed("LeaseRevoke")
+            }
+            Self::LeaseKeepAlive(_) => part(Vital),
+            Self::LeaseTimeToLive(_) => rpc(Vital, "/etcdserverpb.Lease/LeaseTimeToLive"),
+            Self::LeaseLeases(_) => rpc(Read, "/etcdserverpb.Lease/LeaseLeases"),
+            Self::MemberList(_) => rpc(Vital, "/etcdserverpb.Cluster/MemberList").open_to(User),
+            Self::MemberAdd(_) => rpc(Vital, "/etcdserverpb.Cluster/MemberAdd").open_to(Root),
+            Self::MemberRemove(_) => rpc(Vital, "/etcdserverpb.Cluster/MemberRemove").open_to(Root),
+            Self::MemberUpdate(_) => rpc(Vital, "/etcdserverpb.Cluster/MemberUpdate").open_to(Root),
+            Self::MemberPromote(_) => rpc(Vital, "/etcdserverpb.Cluster/MemberPromote")
+                .timed("MemberPromote")
+                .open_to(Root),
+            Self::Alarm(_) => rpc(Write, "/etcdserverpb.Maintenance/Alarm").timed("Alarm"),
+            Self::Status(_) => rpc(Vital, "/etcdserverpb.Maintenance/Status")
+                .by_learners()
+                .open_to(User),
+            Self::Defragment(_) => rpc(Vital, "/etcdserverpb.Maintenance/Defragment").open_to(Root),
+            Self::Hash(_) => rpc(Read, "/etcdserverpb.Maintenance/Hash").open_to(Root),
+            Self::HashKv(_) => rpc(Read, "/etcdserverpb.Maintenance/HashKV").open_to(Root),
+            Self::MoveLeader(_) => rpc(Vital, "/etcdserverpb.Maintenance/MoveLeader")
+                .without_state()
+                .open_to(Root),
+            Self::Downgrade(_) => rpc(Vital, "/etcdserverpb.Maintenance/Downgrade").open_to(Root),
+            Self::Revision(_) => rpc(Read, "/fated.audit.Audit/Revision").open_to(Root),
+            Self::Prefixes(_) => rpc(Read, "/fated.inspect.Inspect/Prefixes").open_to(Root),
+            Self::Auth(request) => request.kind(),
+            Self::SnapshotOpen => part(Read).by_learners().open_to(Root),
+            // The permission was checked when the snapshot was opened.
+            Self::SnapshotRead { .. } => part(Read).by_learners().without_state().open_to(Anybody),
+            Self::SnapshotClose { .. } => {
+                part(Vital).by_learners().without_state().open_to(Anybody)
+            }
+            Self::Health | Self::Metrics => part(Vital).by_learners().open_to(Anybody),
+            // The response only contains the error.
+            Self::Invalid(..) => part(Vital).open_to(Anybody),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Reads at a revision. The index determines which keys exist, and the view provides their records.
+
+use std::{fmt, ops::ControlFlow};
+
+use fated_proto::mvccpb::KeyValue;
+
+use super::{
+    key::KeyRange,
+    key_index::KeyMeta,
+    read_many::{self, Wanted},
+    record,
+    revision::RecordKey,
+    store::Store,
+};
+use crate::{
+    backend::{Backend, Bucket, View},
+    kernel::DiskError,
+    mutant,
+};
+
+/// Reason why a read was rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReadError {
+    /// The revision is below the compact revision.
+    Compacted,
+    /// The revision is above the current one.
+    FutureRevision,
+    /// The backend failed. The member must stop.
+    Disk(DiskError),
+}
+
+/// Parameters of a range read.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct RangeQuery<'a> {
+    /// Single key, or first key of the range.
+    pub key: &'a [u8],
+    /// End of the range as in etcd: empty for a single key, a zero byte for all keys from `key` on.
+    pub range_end: &'a [u8],
+    /// Revision to read. Zero or less for the current one.
+    pub revision: i64,
+    /// Maximum number of records, or zero for no limit.
+    pub limit: usize,
+    /// Whether to return only the number of keys.
+    pub count_only: bool,
+    /// Whether to omit the values. In this case, only the records of keys with a lease are read
+    /// from the backend.
+    pub keys_only: bool,
+    /// Whether to stop counting at the limit. `count` is then the number of returned records.
+    pub uncounted: bool,
+}
+
+/// Result of a range read.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct RangeResult {
+    /// Records in key order.
+    pub kvs: Vec<KeyValue>,
+    /// Number of keys in the range at that revision, regardless of the limit.
+    pub count: u64,
+    /// Store revision at the time of the read.
+    pub revision: i64,
+}
+
+impl Store {
+    /// Reads a range. Accesses only the records it returns.
+    pub fn range<B: Backend>(
+        &self,
+        view: &View<B>,
+        query: &RangeQuery<'_>,
+    ) -> Result<RangeResult, ReadError> {
+        self.range_seen_at(view, query, self.revision)
+    }
+
+    /// Returns the number of keys of a range at a revision. Zero or less selects the current
+    /// revision.
+    pub fn count(&self, key: &[u8], range_end: &[u8], revision: i64) -> Result<u64, ReadError> {
+        let at = self.readable(revision, self.revision)?;
+        Ok(self.index.count(KeyRange::new(key, range_end), at))
+    }
+
+    /// Reads one key at a revision. Zero or less selects the current revision.
+    pub fn get<B: Backend>(
+        &self,
+        view: &View<B>,
+        key: &[u8],
+        revision: i64,
+    ) -> Result<Option<KeyValue>, ReadError> {
+        let at = self.readable(revision, self.revision)?;
+        match self.index.at(key, at) {
+            Some(meta) => Ok(Some(fetch(view, key, meta)?)),
+            None => Ok(None),
+        }
+    }
+
+    /// Reads a range with `current` as the current revision. Within a write transaction that made
+    /// changes, it is one above the store revision.
+    pub(super) fn range_seen_at<B: Backend>(
+        &self,
+        view: &View<B>,
+        query: &RangeQuery<'_>,
+        current: i64,
+    ) -> Result<RangeResult, ReadError> {
+        let at = self.readable(query.revision, current)?;
+        let range = KeyRange::new(query.key, query.range_end);
+        let mut result = RangeResult {
+            kvs: Vec::new(),
+            count: 0,
+            revision: current,
+        };
+        if query.count_only {
+            let at = if mutant!("count-of-now") { current } else { at };
+            result.count = self.index.count(range, at);
+            return Ok(result);
+        }
+        let limit = if query.limit == 0 {
+            usize::MAX
+        } else {
+            query.limit
+        };
+        let (mut wanted, mut more) = (Vec::new(), false);
+        self.index.visit(range, at, |key, meta| {
+            if wanted.len() == limit {
+                more = true;
+                return ControlFlow::Break(());
+            }
+            wanted.push(Wanted { key, meta });
+            ControlFlow::Continue(())
+        });
+        result.kvs = match (query.keys_only, &wanted[..]) {
+            (true, _) => read_many::read_keys(view, &wanted)?,
+            (false, [one]) => vec![fetch(view, one.key, one.meta)?],
+            (false, _) => read_many::read(view, &wanted)?,
+        };
+        result.count = match more && !query.uncounted {
+            true => self.index.count(range, at),
+            false => result.kvs.len() as u64,
+        };
+        Ok(result)
+    }
+
+    /// Returns the main revision to read, or an error if it is not readable.
+    pub(super) fn readable(&self, revision: i64, current: i64) -> Result<i64, ReadError> {
+        if revision > current && !mutant!("future-revision-served") {
+            return Err(ReadError::FutureRevision);
+        }
+        let at = if revision <= 0 { current } else { revision };
+        if at < self.readable_from() && !mutant!("compacted-revision-served") {
+            return Err(ReadError::Compacted);
+        }
+        Ok(at)
+    }
+
+    /// Returns the oldest readable revision.
+    pub fn readable_from(&self) -> i64 {
+        match mutant!("answers-by-how-far-compaction-got") {
+            true => self.finished,
+            false => self.compacted,
+        }
+    }
+}
+
+/// Reads the record of an index entry. The index was built from the records, so a missing record is
+/// corruption.
+pub(super) fn fetch<B: Backend>(
+    view: &View<B>,
+    key: &[u8],
+    meta: KeyMeta,
+) -> Result<KeyValue, DiskError> {
+    let revision = meta.revision();
+    let stored = RecordKey::put(revision).encode();
+    let Some(bytes) = view.get(Bucket::Key, stored.as_slice())? else {
+        return Err(read_many::gone(revision));
+    };
+    Wanted { key, meta }.check(&bytes)?;
+    record::decode(bytes)
+}
+
+impl From<DiskError> for ReadError {
+    fn from(error: DiskError) -> Self {
+        Self::Disk(error)
+    }
+}
+
+impl fmt::Display for ReadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Compacted => f.write_str("required revision has been compacted"),
+            Self::FutureRevision => f.write_str("required revision is a future revision"),
+            Self::Disk(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for ReadError {}

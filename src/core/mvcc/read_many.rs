@@ -1,0 +1,249 @@
+//! Reads the records of many keys.
+//!
+//! The index returns revisions, and records are stored in revision order. So the revisions are
+//! sorted first. Records with nearby revisions are read by one scan, which costs a fraction of
+//! separate lookups. The others are looked up in an order in which the pages of the previous lookup
+//! are still cached. In a large range whose keys were written in key order, nearly all revisions
+//! are close to each other.
+//!
+//! Invariant: every record is compared with the index entry of its key before it is used.
+
+use std::{cmp::Ordering, ops::ControlFlow};
+
+use fated_proto::mvccpb::KeyValue;
+use prost::encoding::{self, WireType};
+
+use super::{
+    key_index::KeyMeta,
+    record::{self, Header},
+    revision::{RecordKey, Revision, corrupt},
+    store::after,
+    writer,
+};
+use crate::{
+    backend::{Backend, Bucket, View},
+    kernel::{DiskError, EncodedRange, order::compare},
+    mutant,
+};
+
+/// Largest distance between two revisions that are read by the same scan.
+const SCAN_DISTANCE_MAX: i64 = 4;
+/// Minimum number of records for which a scan is cheaper than separate lookups.
+const SCAN_RECORDS_MIN: usize = 4;
+/// Number of unrelated records that a scan skips before it stops, because a lookup is then cheaper.
+/// A single revision may have many records.
+const SKIPPED_RECORDS_MAX: usize = 8;
+
+/// Maximum number of records read together. Limits the memory for their sorted revisions.
+pub(super) const TOGETHER_MAX: usize = 1000;
+
+/// Key with the metadata of the record to read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wanted<'i> {
+    pub key: &'i [u8],
+    pub meta: KeyMeta,
+}
+
+impl Wanted<'_> {
+    /// Appends the encoded `KeyValue` without its value.
+    fn encode_without_value(&self, lease: i64, out: &mut Vec<u8>) {
+        encoding::encode_key(1, WireType::LengthDelimited, out);
+        encoding::encode_varint(self.key.len() as u64, out);
+        out.extend_from_slice(self.key);
+        let KeyMeta {
+            create,
+            modified,
+            version,
+            ..
+        } = self.meta;
+        for (tag, number) in [(2, create), (3, modified), (4, version), (6, lease)] {
+            if number != 0 {
+                encoding::int64::encode(tag, &number, out);
+            }
+        }
+    }
+
+    /// Returns the header of a record, or an error if the record does not match the index entry.
+    pub fn check<'r>(&self, stored: &'r [u8]) -> Result<Header<'r>, DiskError> {
+        let header = record::header(stored)?;
+        let told = (header.created, header.modified, header.version);
+        let known = (self.meta.create, self.meta.modified, self.meta.version);
+        match told == known && compare(header.key, self.key).is_eq() {
+            true => Ok(header),
+            false => Err(of_another(self.meta.revision())),
+        }
+    }
+}
+
+/// Reads the records in the given order. Up to `TOGETHER_MAX` records share one buffer.
+pub(super) fn read<B: Backend>(
+    view: &View<B>,
+    wanted: &[Wanted<'_>],
+) -> Result<Vec<KeyValue>, DiskError> {
+    let mut parts = Vec::with_capacity(wanted.len().div_ceil(TOGETHER_MAX));
+    for some in wanted.chunks(TOGETHER_MAX) {
+        let (part, _) = append(some, &find(view, some)?, usize::MAX)?;
+        parts.push(part.into());
+    }
+    Ok(EncodedRange::records(parts))
+}
+
+/// Encodes records as part of a response until it has `bytes_max` bytes. Returns the part and the
+/// number of its records.
+pub(super) fn append(
+    wanted: &[Wanted<'_>],
+    stored: &[&[u8]],
+    bytes_max: usize,
+) -> Result<(Vec<u8>, usize), DiskError> {
+    let (mut bytes, mut taken) = (0, 0);
+    while taken < stored.len() && bytes < bytes_max {
+        bytes += EncodedRange::appended_bytes(writer::plain(stored[taken]));
+        taken += 1;
+    }
+    let mut part = Vec::with_capacity(bytes);
+    for (wanted, stored) in wanted.iter().zip(stored).take(taken) {
+        wanted.check(stored)?;
+        EncodedRange::append(&mut part, writer::plain(stored));
+    }
+    Ok((part, taken))
+}
+
+/// Returns keys without their values, in the order given.
+pub(super) fn read_keys<B: Backend>(
+    view: &View<B>,
+    wanted: &[Wanted<'_>],
+) -> Result<Vec<KeyValue>, DiskError> {
+    let mut parts = Vec::with_capacity(wanted.len().div_ceil(TOGETHER_MAX));
+    for some in wanted.chunks(TOGETHER_MAX) {
+        let (part, _) = append_keys(view, some, usize::MAX)?;
+        parts.push(part.into());
+    }
+    Ok(EncodedRange::records(parts))
+}
+
+/// Appends keys without their values to a part of a response until the part has `bytes_max` bytes.
+/// Returns the part and the number of its keys.
+///
+/// The index contains everything but the lease id. So only the records of keys with a lease are
+/// read, and a range of keys without leases needs no access to the backend.
+pub(super) fn append_keys<B: Backend>(
+    view: &View<B>,
+    wanted: &[Wanted<'_>],
+    bytes_max: usize,
+) -> Result<(Vec<u8>, usize), DiskError> {
+    let has_lease =
+        |wanted: &&Wanted<'_>| wanted.meta.has_lease && !mutant!("keys-only-range-without-leases");
+    let leased: Vec<Wanted<'_>> = wanted.iter().filter(has_lease).copied().collect();
+    let mut records = find(view, &leased)?.into_iter();
+    let (mut part, mut record, mut taken) = (Vec::new(), Vec::new(), 0);
+    for wanted in wanted {
+        if part.len() >= bytes_max {
+            break;
+        }
+        let lease = match has_lease(&wanted) {
+            true => {
+                let stored = records.next().expect("find returns a record for each key");
+                wanted.check(stored)?.lease
+            }
+            false => 0,
+        };
+        record.clear();
+        wanted.encode_without_value(lease, &mut record);
+        EncodedRange::append(&mut part, &record);
+        taken += 1;
+    }
+    Ok((part, taken))
+}
+
+/// Returns references to the stored records in the given order.
+pub(super) fn find<'v, B: Backend>(
+    view: &'v View<B>,
+    wanted: &[Wanted<'_>],
+) -> Result<Vec<&'v [u8]>, DiskError> {
+    let mut order: Vec<RequestedRecord> = wanted
+        .iter()
+        .enumerate()
+        .map(|(place, wanted)| (wanted.meta.revision(), place))
+        .collect();
+    order.sort_unstable();
+    let mut found: Vec<&[u8]> = vec![&[]; order.len()];
+    let mut rest = &order[..];
+    while let Some(((revision, place), behind)) = rest.split_first() {
+        let run = scan_length(rest);
+        if run < SCAN_RECORDS_MIN {
+            let key = RecordKey::put(*revision).encode();
+            let stored = view.find(Bucket::Key, key.as_slice())?;
+            found[*place] = stored.ok_or_else(|| gone(*revision))?;
+            rest = behind;
+        } else {
+            let met = walk(view, &rest[..run], &mut found)?;
+            rest = &rest[met..];
+        }
+    }
+    Ok(found)
+}
+
+/// Revision, and the position of its record among the requested ones.
+type RequestedRecord = (Revision, usize);
+
+/// Returns the number of records at the beginning of `rest` that are each close to the previous
+/// one.
+fn scan_length(rest: &[RequestedRecord]) -> usize {
+    let pairs = rest.windows(2);
+    let near = pairs.take_while(|pair| pair[1].0.main - pair[0].0.main <= SCAN_DISTANCE_MAX);
+    1 + near.count()
+}
+
+/// Scans records that are close to each other. Returns the number of records found, at least one.
+/// The caller looks up the others.
+fn walk<'v, B: Backend>(
+    view: &'v View<B>,
+    run: &[RequestedRecord],
+    found: &mut [&'v [u8]],
+) -> Result<usize, DiskError> {
+    let (first, last) = (run[0].0, run[run.len() - 1].0);
+    let from = RecordKey::put(first).encode();
+    let to = RecordKey::put(after(last)).encode();
+    let (mut met, mut passed, mut next) = (0, 0, from);
+    view.range(
+        Bucket::Key,
+        from.as_slice(),
+        Some(to.as_slice()),
+        &mut |key, value| match compare(key, next.as_slice()) {
+            Ordering::Less => {
+                passed += 1;
+                match passed > SKIPPED_RECORDS_MAX {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                }
+            }
+            Ordering::Equal => {
+                found[run[met].1] = value;
+                met += 1;
+                passed = 0;
+                match run.get(met) {
+                    Some((revision, _)) => {
+                        next = RecordKey::put(*revision).encode();
+                        ControlFlow::Continue(())
+                    }
+                    None => ControlFlow::Break(()),
+                }
+            }
+            Ordering::Greater => ControlFlow::Break(()),
+        },
+    )?;
+    match met {
+        0 => Err(gone(first)),
+        _ => Ok(met),
+    }
+}
+
+/// Returns the error for a missing record. The index was built from the records, so this is
+/// corruption.
+pub(super) fn gone(revision: Revision) -> DiskError {
+    corrupt(format!("record of {revision:?} is gone"))
+}
+
+fn of_another(revision: Revision) -> DiskError {
+    corrupt(format!("record of {revision:?} is another's"))
+}

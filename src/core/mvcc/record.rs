@@ -1,0 +1,241 @@
+//! Encoding of the records in bucket `Key`: protobuf `KeyValue` as in etcd, optionally preceded by
+//! the writer of the revision. A tombstone contains only its key.
+
+use bytes::{Bytes, BytesMut};
+use fated_proto::mvccpb::KeyValue;
+use prost::{
+    DecodeError, Message,
+    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+};
+
+use super::{
+    revision::{RecordKey, corrupt},
+    writer,
+};
+use crate::kernel::DiskError;
+
+/// Record without its value, for the index and filters. The value is skipped and not copied.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(super) struct Header<'a> {
+    /// Key of the record.
+    pub key: &'a [u8],
+    /// Create revision.
+    pub created: i64,
+    /// Main revision of this change.
+    pub modified: i64,
+    /// Number of puts since the key was created, including this one.
+    pub version: i64,
+    /// Id of the attached lease, or zero.
+    pub lease: i64,
+}
+
+/// Size of a chunk in bytes.
+const PIECE_BYTES: usize = 64 * 1024;
+/// Size in bytes above which a record gets a separate allocation.
+const SHARED_BYTES_MAX: usize = PIECE_BYTES / 16;
+
+/// Allocates encoded records from shared chunks. A chunk is freed together with its last record.
+/// The records of a batch are written and freed together, so separate allocations would only cause
+/// additional cache misses.
+#[derive(Default, Debug)]
+pub(super) struct RecordBuffer {
+    /// Unused rest of the current chunk.
+    rest: BytesMut,
+}
+
+impl RecordBuffer {
+    /// Encodes a put. Returns the encoded record key, and the record preceded by `writer`.
+    pub fn record(&mut self, at: RecordKey, writer: &[u8], kv: &KeyValue) -> (Bytes, Bytes) {
+        let at = at.encode();
+        let (at, record_bytes) = (at.as_slice(), writer.len() + kv.encoded_len());
+        if record_bytes > SHARED_BYTES_MAX {
+            return (Bytes::copy_from_slice(at), encode(writer, kv));
+        }
+        if self.rest.capacity() < at.len() + record_bytes {
+            self.rest = BytesMut::with_capacity(PIECE_BYTES);
+        }
+        self.rest.extend_from_slice(at);
+        self.rest.extend_from_slice(writer);
+        kv.encode_raw(&mut self.rest);
+        let mut both = self.rest.split().freeze();
+        (both.split_to(at.len()), both)
+    }
+}
+
+/// Encodes a put, preceded by `writer`.
+pub(super) fn encode(writer: &[u8], kv: &KeyValue) -> Bytes {
+    let mut record = Vec::with_capacity(writer.len() + kv.encoded_len());
+    record.extend_from_slice(writer);
+    kv.encode_raw(&mut record);
+    record.into()
+}
+
+/// Encodes a deletion, preceded by `writer`.
+pub(super) fn encode_tombstone(writer: &[u8], key: &Bytes) -> Bytes {
+    let kv = KeyValue {
+        key: key.clone(),
+        ..KeyValue::default()
+    };
+    encode(writer, &kv)
+}
+
+/// Decodes a whole record. Key and value share the memory of `record`.
+pub(super) fn decode(record: Bytes) -> Result<KeyValue, DiskError> {
+    KeyValue::decode(record).map_err(broken)
+}
+
+/// Decodes a record without its value.
+pub(super) fn header(record: &[u8]) -> Result<Header<'_>, DiskError> {
+    parse(writer::plain(record)).map_err(broken)
+}
+
+fn parse(mut rest: &[u8]) -> Result<Header<'_>, DecodeError> {
+    let mut header = Header::default();
+    while let [tag, behind @ ..] = rest {
+        // Fast path for fields with a one-byte tag and a short encoding. Everything else uses the
+        // general decoder.
+        match (tag, behind) {
+            (0x0a, [len @ 0..0x80, behind @ ..]) if usize::from(*len) <= behind.len() => {
+                (header.key, rest) = behind.split_at(usize::from(*len));
+                continue;
+            }
+            (0x10 | 0x18 | 0x20, _) if let Some((number, behind)) = short_varint(behind) => {
+                match tag {
+                    0x10 => header.created = number,
+                    0x18 => header.modified = number,
+                    _ => header.version = number,
+                }
+                rest = behind;
+                continue;
+            }
+            (0x2a, _)
+                if let Some((len, behind)) = short_varint(behind)
+                    && let Ok(len) = usize::try_from(len)
+                    && let Some((_, behind)) = behind.split_at_checked(len) =>
+            {
+                rest = behind;
+                continue;
+            }
+            (_, _) => {}
+        }
+        let (field, wire) = decode_key(&mut rest)?;
+        match (field, wire) {
+            (1, WireType::LengthDelimited) => {
+                let len = decode_varint(&mut rest)?;
+                let whole = rest;
+                let at = usize::try_from(len)
+                    .ok()
+                    .filter(|len| *len <= whole.len())
+                    .ok_or_else(invalid_record_error)?;
+                (header.key, rest) = whole.split_at(at);
+            }
+            (2, WireType::Varint) => header.created = decode_varint(&mut rest)? as i64,
+            (3, WireType::Varint) => header.modified = decode_varint(&mut rest)? as i64,
+            (4, WireType::Varint) => header.version = decode_varint(&mut rest)? as i64,
+            (6, WireType::Varint) => header.lease = decode_varint(&mut rest)? as i64,
+            (1..=4 | 6, _) => return Err(invalid_record_error()),
+            (5, wire) if wire != WireType::LengthDelimited => return Err(invalid_record_error()),
+            _ => skip_field(wire, field, &mut rest, DecodeContext::default())?,
+        }
+    }
+    Ok(header)
+}
+
+/// Decodes a varint of at most eight bytes. Returns it with the remaining bytes, or `None` if it is
+/// longer or fewer than eight bytes remain.
+#[inline(always)]
+fn short_varint(bytes: &[u8]) -> Option<(i64, &[u8])> {
+    const LAST: u64 = 0x8080_8080_8080_8080;
+    let word = u64::from_le_bytes(*bytes.first_chunk()?);
+    let ends = !word & LAST;
+    if ends == 0 {
+        return None;
+    }
+    let len = ends.trailing_zeros() as usize / 8 + 1;
+    // Joins the lower seven bits of each byte, pairwise in three steps.
+    let bits = word & (ends ^ (ends - 1)) & !LAST;
+    let bits = (bits & 0x007f_007f_007f_007f) | ((bits & 0x7f00_7f00_7f00_7f00) >> 1);
+    let bits = (bits & 0x0000_3fff_0000_3fff) | ((bits & 0x3fff_0000_3fff_0000) >> 2);
+    let bits = (bits & 0x0fff_ffff) | ((bits & 0x0fff_ffff_0000_0000) >> 4);
+    Some((bits.cast_signed(), &bytes[len..]))
+}
+
+/// Returns the general decoder's error for an invalid record.
+fn invalid_record_error() -> DecodeError {
+    decode_varint(&mut &[0x80u8][..]).expect_err("a varint that never ends")
+}
+
+fn broken(error: DecodeError) -> DiskError {
+    corrupt(format!("key-value record does not decode: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::{super::revision::Revision, *};
+
+    proptest! {
+        // Goal: the fast header parser and the generated decoder agree on every valid and damaged
+        // record.
+        #[test]
+        fn header_agrees_with_the_whole_record(
+            key in prop::collection::vec(any::<u8>(), 0..200),
+            value in prop::collection::vec(any::<u8>(), 0..200),
+            numbers in any::<[(i64, u8); 4]>(),
+            flip in prop::option::of((any::<prop::sample::Index>(), any::<u8>())),
+        ) {
+            // Numbers with encodings of every length.
+            let numbers = numbers.map(|(number, shift)| number >> (shift % 64));
+            let [create_revision, mod_revision, version, lease] = numbers;
+            let kv = KeyValue {
+                key: key.into(), create_revision, mod_revision, version, value: value.into(), lease,
+            };
+            let mut bytes = encode(&[], &kv).to_vec();
+            if let Some((at, byte)) = flip && !bytes.is_empty() {
+                let at = at.index(bytes.len());
+                bytes[at] = byte;
+            }
+            let whole = decode(bytes.clone().into());
+            let quick = header(&bytes);
+            prop_assert_eq!(quick.is_ok(), whole.is_ok());
+            if let (Ok(whole), Ok(quick)) = (whole, quick) {
+                prop_assert_eq!(&whole.key[..], quick.key);
+                prop_assert_eq!(whole.create_revision, quick.created);
+                prop_assert_eq!(whole.mod_revision, quick.modified);
+                prop_assert_eq!(whole.version, quick.version);
+                prop_assert_eq!(whole.lease, quick.lease);
+            }
+        }
+    }
+
+    // Goal: a record in a shared chunk equals a separately encoded one, for every length and
+    // position.
+    #[test]
+    fn buffered_records_equal_single_ones() {
+        let mut buffer = RecordBuffer::default();
+        let mut written = Vec::new();
+        for main in 1..400 {
+            let kv = KeyValue {
+                key: Bytes::from_static(b"key"),
+                mod_revision: main,
+                value: vec![main as u8; (main as usize * 37) % (SHARED_BYTES_MAX + 200)].into(),
+                ..KeyValue::default()
+            };
+            let at = RecordKey::put(Revision::new(main, 0));
+            let writer = &[0x7a, 1, 0][..(main as usize % 2) * 3];
+            written.push((buffer.record(at, writer, &kv), at, writer, kv));
+        }
+        for ((key, record), at, writer, kv) in written {
+            assert_eq!(key, at.encode().to_bytes());
+            assert_eq!(record, encode(writer, &kv));
+            assert_eq!(writer::plain(&record), encode(&[], &kv));
+        }
+    }
+
+    #[test]
+    fn a_tombstone_holds_its_key_only() {
+        let record = encode_tombstone(&[], &Bytes::from_static(b"ab"));
+        assert_eq!(&record[..], b"\x0a\x02ab");
+    }
+}

@@ -1,0 +1,180 @@
+//! Write transactions. All changes of a transaction have the same main revision and are numbered by
+//! sub-revision.
+//!
+//! Changes are applied to the index and the view immediately, so later operations of the
+//! transaction see them. A transaction cannot be rolled back: everything that can reject it is
+//! checked before its first change. The store revision advances in `finish`, and only if the
+//! transaction changed something.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
+
+use super::{
+    key::KeyRange,
+    key_index::KeyMeta,
+    read::{RangeQuery, RangeResult, ReadError, fetch},
+    record,
+    revision::{RecordKey, Revision},
+    store::Store,
+    walk::Walked,
+};
+use crate::{
+    backend::{Backend, Bucket, View},
+    kernel::DiskError,
+};
+
+/// Open write transaction. Must be finished, otherwise the store panics at its next use.
+#[must_use = "a transaction takes effect when it is finished"]
+pub struct WriteTxn<'a, B: Backend> {
+    store: &'a mut Store,
+    view: &'a mut View<B>,
+    events: Vec<Event>,
+}
+
+/// Result of a transaction.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Committed {
+    /// Store revision after the transaction.
+    pub revision: i64,
+    /// Changes in the order in which they were made. Puts contain the record, deletions only key
+    /// and revision. Empty if nothing changed.
+    pub events: Vec<Event>,
+}
+
+impl Store {
+    /// Opens a write transaction.
+    pub fn write<'a, B: Backend>(&'a mut self, view: &'a mut View<B>) -> WriteTxn<'a, B> {
+        assert!(!self.writing, "a write transaction was not finished");
+        WriteTxn {
+            store: self,
+            view,
+            events: Vec::new(),
+        }
+    }
+}
+
+impl<B: Backend> WriteTxn<'_, B> {
+    /// Sets a key, which must not be empty.
+    pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
+        assert!(
+            !key.is_empty(),
+            "an empty key is refused before it gets here"
+        );
+        let at = self.next();
+        let meta = self.store.index.put(&key, at, lease);
+        let kv = KeyValue {
+            key,
+            create_revision: meta.create,
+            mod_revision: meta.modified,
+            version: meta.version,
+            value,
+            lease,
+        };
+        let store = &mut *self.store;
+        let (stored, record) = store.buffer.record(RecordKey::put(at), &store.writer, &kv);
+        self.view.put(Bucket::Key, stored, record);
+        self.events.push(event(EventType::Put, kv));
+    }
+
+    /// Deletes the existing keys of a range and returns them in key order.
+    pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        let range = KeyRange::new(key, range_end);
+        self.store.index.visit(range, i64::MAX, |key, _| {
+            keys.push(Bytes::copy_from_slice(key));
+            ControlFlow::Continue(())
+        });
+        for key in &keys {
+            self.delete(key);
+        }
+        keys
+    }
+
+    /// Reads a range, including the transaction's own changes.
+    pub fn range(&self, query: &RangeQuery<'_>) -> Result<RangeResult, ReadError> {
+        self.store
+            .range_seen_at(self.view, query, self.revision_seen())
+    }
+
+    /// Reads a range like `range`, but returns encoded records.
+    pub fn walked(&self, query: &RangeQuery<'_>) -> Result<Walked, ReadError> {
+        self.store
+            .walked_seen_at(self.view, query, self.revision_seen())
+    }
+
+    /// Reads the current record of a key.
+    pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, DiskError> {
+        match self.meta(key) {
+            Some(meta) => Ok(Some(fetch(self.view, key, meta)?)),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the current metadata of a key.
+    pub fn meta(&self, key: &[u8]) -> Option<KeyMeta> {
+        self.store.index.latest(key)
+    }
+
+    /// Returns the revision that reads of this transaction see. It is one above the store revision
+    /// once the transaction has changed something.
+    pub fn revision_seen(&self) -> i64 {
+        self.store.revision + i64::from(!self.events.is_empty())
+    }
+
+    /// Returns the changes made so far.
+    pub fn events(&self) -> &[Event] {
+        &self.events
+    }
+
+    /// Finishes the transaction and advances the store revision if something changed.
+    pub fn finish(self) -> Committed {
+        let revision = self.revision_seen();
+        if !self.store.has_writers && !self.store.writer.is_empty() && !self.events.is_empty() {
+            let key = Bytes::from_static(Bucket::WRITERS_KEY);
+            self.view.put(Bucket::Meta, key, Bytes::from_static(b"1"));
+            self.store.has_writers = true;
+        }
+        assert_eq!(
+            self.store.writing,
+            !self.events.is_empty(),
+            "a change makes a transaction unfinished"
+        );
+        self.store.writing = false;
+        self.store.revision = revision;
+        Committed {
+            revision,
+            events: self.events,
+        }
+    }
+
+    fn delete(&mut self, key: &Bytes) {
+        let at = self.next();
+        self.store.index.delete(key, at);
+        let stored = RecordKey::tombstone(at).encode().to_bytes();
+        let record = record::encode_tombstone(&self.store.writer, key);
+        self.view.put(Bucket::Key, stored, record);
+        let kv = KeyValue {
+            key: key.clone(),
+            mod_revision: at.main,
+            ..KeyValue::default()
+        };
+        self.events.push(event(EventType::Delete, kv));
+    }
+
+    /// Returns the revision of the next change and marks the transaction as unfinished.
+    fn next(&mut self) -> Revision {
+        self.store.writing = true;
+        let sub = u32::try_from(self.events.len()).expect("a transaction's changes fit in memory");
+        Revision::new(self.store.revision + 1, sub)
+    }
+}
+
+pub(super) fn event(kind: EventType, kv: KeyValue) -> Event {
+    Event {
+        r#type: kind.into(),
+        kv: Some(kv),
+        prev_kv: None,
+    }
+}

@@ -1,0 +1,282 @@
+//! Rewrites the store without its free pages, on request of a client or automatically if too much
+//! of the file is free.
+//!
+//! The store is rewritten in parts with a pause after each, so that commits and log writes can use
+//! the disk in between. No operation waits for more than one part. An automatic defragmentation
+//! pauses longer. The delay before the next one is a multiple of its duration, so that it uses only
+//! a small share of the disk's time.
+//!
+//! Invariants: at most one defragmentation runs at a time. A snapshot to be installed waits for at
+//! most one part and then ends the defragmentation, because the snapshot replaces the file.
+//! Replaced files are removed once this actor no longer reads them.
+
+use std::time::Duration;
+
+use fated_proto::etcdserverpb::DefragmentResponse;
+
+use super::{Applier, waste::Waste};
+use crate::{
+    backend::Backend,
+    kernel::{
+        ApiError, BackendSize, CallId, Context, DiskError, DiskErrorKind, DiskOp, DiskOutcome,
+        Effect, Fault, Instant, Response, Ticket,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    mutant,
+    node::{
+        DefragmentRules,
+        mail::{FrontendInput, Mail},
+    },
+};
+
+/// Pause after a part, as a multiple of the part's duration. Automatic defragmentations use
+/// `AUTOMATIC_PAUSE_FACTOR`. `PAUSE_MAX` limits both.
+const PAUSE_TIMES: u32 = 1;
+const AUTOMATIC_PAUSE_FACTOR: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// State of the current defragmentation, and of the check for free space.
+#[derive(Debug)]
+pub(super) struct Defragmentation {
+    pub(super) waste: Waste,
+    run: Option<Run>,
+    /// Pending removals of replaced files.
+    removals: Vec<Ticket>,
+}
+
+/// A defragmentation in progress.
+#[derive(Debug)]
+struct Run {
+    /// Call that requested it. `None` if it is automatic.
+    call: Option<CallId>,
+    began: Instant,
+    /// Disk operation of the current part.
+    part: Option<Ticket>,
+    part_began: Instant,
+    /// Start time of the next part.
+    next: Instant,
+}
+
+impl Defragmentation {
+    /// Creates the state without a defragmentation in progress.
+    pub(super) fn new(rules: DefragmentRules) -> Self {
+        Self {
+            waste: Waste::new(rules),
+            run: None,
+            removals: Vec::new(),
+        }
+    }
+
+    /// Returns true if a defragmentation is in progress, including the pauses between its parts.
+    pub(super) fn runs(&self) -> bool {
+        self.run.is_some()
+    }
+
+    /// Returns the time at which `continue_defragmentation` is due.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        match &self.run {
+            Some(run) => run.part.is_none().then_some(run.next),
+            None => self.waste.due(),
+        }
+    }
+
+    fn is_part(&self, ticket: Ticket) -> bool {
+        self.run
+            .as_ref()
+            .is_some_and(|run| run.part == Some(ticket))
+    }
+}
+
+impl<B: Backend> Applier<B> {
+    pub(super) fn on_defragment(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
+        let is_asked_for = |run: &Run| run.call.is_some();
+        if self.defragmentation.run.as_ref().is_some_and(is_asked_for) || self.installing.is_some()
+        {
+            let result = Err(ApiError::TooManyRequests);
+            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            return;
+        }
+        self.cut(cx);
+        match &mut self.defragmentation.run {
+            Some(run) => run.call = Some(call),
+            None => self.begin_defragmentation(Some(call), cx),
+        }
+    }
+
+    fn begin_defragmentation(&mut self, call: Option<CallId>, cx: &mut Context<'_, Mail>) {
+        self.defragmentation.run = Some(Run {
+            call,
+            began: cx.now,
+            part: None,
+            part_began: cx.now,
+            next: cx.now,
+        });
+        self.defragmentation.waste.on_begun();
+        self.log_file("defragmenting", Vec::new(), cx);
+        self.continue_defragmentation(cx);
+    }
+
+    /// Starts a due automatic defragmentation, or the next part of the current one.
+    pub(super) fn continue_defragmentation(&mut self, cx: &mut Context<'_, Mail>) {
+        if self.installing.is_some() && !mutant!("defragmentation-forgets-the-image") {
+            return;
+        }
+        let is_due = self
+            .defragmentation
+            .waste
+            .due()
+            .is_some_and(|due| due <= cx.now);
+        let Some(run) = &mut self.defragmentation.run else {
+            if is_due {
+                self.begin_defragmentation(None, cx);
+            }
+            return;
+        };
+        if run.part.is_some() || run.next > cx.now {
+            return;
+        }
+        let ticket = self.tickets.issue();
+        run.part = Some(ticket);
+        run.part_began = cx.now;
+        let bytes_max = self.defragmentation.waste.rules().part_bytes;
+        let op = DiskOp::Defragment { bytes_max };
+        cx.emit(Effect::Disk { ticket, op });
+    }
+
+    /// Handles the completion of a disk operation of the defragmentation. Returns false for any
+    /// other ticket.
+    pub(super) fn on_defragmentation_done(
+        &mut self,
+        ticket: Ticket,
+        outcome: &Result<DiskOutcome, DiskError>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<bool, Fault> {
+        let removals = self.defragmentation.removals.len();
+        self.defragmentation.removals.retain(|own| *own != ticket);
+        if self.defragmentation.removals.len() < removals {
+            return match outcome {
+                Ok(_) => Ok(true),
+                Err(error) => Err(error.clone().into()),
+            };
+        }
+        if !self.defragmentation.is_part(ticket) {
+            return Ok(false);
+        }
+        match outcome {
+            Ok(DiskOutcome::Backend(size)) => self.on_defragmented(*size, cx)?,
+            Ok(_) => self.on_part_done(cx),
+            Err(error) if error.kind == DiskErrorKind::Full => {
+                // There was not enough space for the copy. The store itself is unchanged.
+                self.log_file(
+                    "failed to defragment",
+                    vec![("error", error.to_string())],
+                    cx,
+                );
+                self.defragmentation.waste.on_no_room(cx.now);
+                self.end_defragmentation(Err(ApiError::NoSpace), cx);
+                self.defragmentation.waste.weigh(self.size, cx.now);
+            }
+            Err(error) => return Err(error.clone().into()),
+        }
+        // A snapshot that arrived meanwhile may have waited for this part only.
+        if !mutant!("defragmentation-forgets-the-image") {
+            self.maybe_install(cx);
+        }
+        Ok(true)
+    }
+
+    fn on_part_done(&mut self, cx: &mut Context<'_, Mail>) {
+        if let Some(run) = &mut self.defragmentation.run {
+            run.part = None;
+            let took = cx.now.since(run.part_began);
+            let times = match run.call {
+                Some(_) => PAUSE_TIMES,
+                None => AUTOMATIC_PAUSE_FACTOR,
+            };
+            run.next = cx.now.after(took.saturating_mul(times).min(PAUSE_MAX));
+        }
+    }
+
+    fn on_defragmented(
+        &mut self,
+        size: BackendSize,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let before = self.size;
+        if size != BackendSize::default() {
+            self.size = size;
+        }
+        self.machine.refresh()?;
+        self.remove_replaced(cx);
+        self.tell_load(cx);
+        let began = self.defragmentation.run.as_ref().map(|run| run.began);
+        let took = began.map_or(Duration::ZERO, |began| cx.now.since(began));
+        let fields = vec![
+            ("db-size-bytes-before", before.file_bytes.to_string()),
+            ("took", format!("{took:?}")),
+        ];
+        self.log_file("finished defragmenting directory", fields, cx);
+        let response = Response::Defragment(DefragmentResponse::default());
+        self.end_defragmentation(Ok(response), cx);
+        let waste = &mut self.defragmentation.waste;
+        waste.on_defragmented(took, self.size, cx.now);
+        Ok(())
+    }
+
+    /// Ends the defragmentation and sends the result to the client that requested it.
+    fn end_defragmentation(
+        &mut self,
+        result: Result<Response, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let run = self.defragmentation.run.take();
+        self.defragmentation.waste.on_begun();
+        if let Some(call) = run.and_then(|run| run.call) {
+            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+        }
+    }
+
+    /// Returns true if the defragmentation does not block the installation of a snapshot. A running
+    /// part blocks it. Between two parts, the defragmentation ends with an error for its client, as
+    /// if it had been requested after the snapshot.
+    pub(super) fn try_abort_for_snapshot(&mut self, cx: &mut Context<'_, Mail>) -> bool {
+        let Some(run) = &self.defragmentation.run else {
+            return true;
+        };
+        if run.part.is_some() || mutant!("defragmentation-forgets-the-image") {
+            return false;
+        }
+        self.end_defragmentation(Err(ApiError::TooManyRequests), cx);
+        true
+    }
+
+    /// Removes the files that this actor no longer reads.
+    pub(super) fn remove_replaced(&mut self, cx: &mut Context<'_, Mail>) {
+        let ticket = self.tickets.issue();
+        self.defragmentation.removals.push(ticket);
+        let op = DiskOp::RemoveReplaced;
+        cx.emit(Effect::Disk { ticket, op });
+    }
+
+    #[track_caller]
+    fn log_file(
+        &self,
+        message: &str,
+        more: Vec<(&'static str, String)>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let mut fields = vec![
+            ("current-db-size-bytes", self.size.file_bytes.to_string()),
+            (
+                "current-db-size-in-use-bytes",
+                self.size.used_bytes.to_string(),
+            ),
+        ];
+        fields.extend(more);
+        cx.emit(Effect::Log(LogLine {
+            level: LogLevel::Info,
+            caller: Caller::here(),
+            message: message.to_owned(),
+            fields,
+        }));
+    }
+}

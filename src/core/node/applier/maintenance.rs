@@ -1,0 +1,74 @@
+//! Reports the load and the space usage of the applier, and handles downgrade requests.
+
+use fated_proto::{
+    etcdserverpb::{DowngradeRequest, downgrade_request::DowngradeAction},
+    fated::command::{DowngradeSet, command::Body},
+};
+
+use super::Applier;
+use crate::{
+    backend::Backend,
+    kernel::{
+        CallId, Context, Effect, Instant, Response,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    node::mail::{FrontendInput, Mail},
+};
+
+impl<B: Backend> Applier<B> {
+    /// Returns the used space in bytes: the used pages, and the changes that are not committed yet.
+    pub fn live_bytes(&self) -> u64 {
+        self.size.used_bytes + self.machine.view().overlay_bytes() as u64
+    }
+
+    /// Returns the start time of the oldest commit in progress.
+    pub fn commits_since(&self) -> Option<Instant> {
+        self.commits.front().map(|commit| commit.began)
+    }
+
+    /// Sends the backlog and the space usage of this member to admission.
+    pub fn tell_load(&self, cx: &mut Context<'_, Mail>) {
+        cx.tell(Mail::Frontend(FrontendInput::Load {
+            applied: self.machine.applied_index(),
+            committed: self.committed,
+            overlay_bytes: self.machine.view().overlay_bytes(),
+            live_bytes: self.live_bytes(),
+        }));
+    }
+
+    /// Handles a downgrade request behind the read barrier. Changes of the downgrade state are
+    /// proposed.
+    pub(super) fn on_downgrade(
+        &self,
+        call: CallId,
+        request: DowngradeRequest,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let set = |enabled, version| FrontendInput::Decided {
+            call,
+            body: Body::Downgrade(DowngradeSet { enabled, version }),
+        };
+        let answer = |result| FrontendInput::Answer { call, result };
+        let done = Ok(Response::Downgrade(self.machine.downgrade_response()));
+        let valid = self.machine.validate_downgrade(&request.version);
+        let input = match (request.action(), valid) {
+            (DowngradeAction::Validate | DowngradeAction::Enable, Err(error)) => answer(Err(error)),
+            (DowngradeAction::Validate, Ok(_)) => answer(done),
+            (DowngradeAction::Enable, Ok(target)) => set(true, target.to_string()),
+            (DowngradeAction::Cancel, _) if self.machine.cluster().downgrade().is_some() => {
+                set(false, String::new())
+            }
+            (DowngradeAction::Cancel, _) => {
+                // As in etcd, the client gets a success response, and only the log mentions it.
+                cx.emit(Effect::Log(LogLine {
+                    level: LogLevel::Warn,
+                    caller: Caller::here(),
+                    message: "no downgrade to cancel".to_owned(),
+                    fields: Vec::new(),
+                }));
+                answer(done)
+            }
+        };
+        cx.tell(Mail::Frontend(input));
+    }
+}

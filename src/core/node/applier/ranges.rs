@@ -1,0 +1,165 @@
+//! Reads large ranges in parts and alternates between them, so that they block neither writes nor
+//! each other.
+//!
+//! Two operations are not divided and delay other work, as in etcd: a range within a transaction,
+//! because the whole transaction is served at one position of the log, and sorting a response.
+//!
+//! Invariants: all parts of a range are read at the revision of the first one. A compaction does
+//! not remove records that a range in progress still reads. If the collected records exceed
+//! `RANGES_BYTES_MAX`, only the oldest range continues.
+
+use std::collections::VecDeque;
+
+use fated_proto::etcdserverpb::RangeRequest;
+
+use super::{Applier, Mail};
+use crate::{
+    apply::settle,
+    backend::Backend,
+    bound,
+    kernel::{CallId, Context, Fault, Identity},
+    mvcc::{Part, RangeWalk},
+    node::mail::FrontendInput,
+};
+
+/// Ranges in progress.
+#[derive(Debug)]
+pub(super) struct Ranges {
+    /// Size of the first part, if the range is known to have no more keys than that.
+    first: Part,
+    /// Size of all other parts.
+    part: Part,
+    tasks: VecDeque<Task>,
+    /// Number of calls and entries handled since the last part was read.
+    others: usize,
+}
+
+#[derive(Debug)]
+struct Task {
+    call: CallId,
+    identity: Identity,
+    request: RangeRequest,
+    walk: RangeWalk,
+}
+
+impl Ranges {
+    pub fn new(first: Part, part: Part) -> Self {
+        let tasks = VecDeque::new();
+        Self {
+            first,
+            part,
+            tasks,
+            others: 0,
+        }
+    }
+
+    /// Counts calls or entries that were handled.
+    pub fn beside(&mut self, others: usize) {
+        self.others = self.others.saturating_add(others);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
+    /// Returns true if a range in progress reads records that a compaction to this revision
+    /// removes.
+    pub fn reads_below(&self, compacted: i64) -> bool {
+        let below = |task: &Task| task.walk.revision() < compacted;
+        self.tasks.iter().any(below)
+    }
+
+    fn bytes(&self) -> usize {
+        self.tasks.iter().map(|task| task.walk.bytes()).sum()
+    }
+}
+
+impl<B: Backend> Applier<B> {
+    /// Starts a range. A small one is completed at once.
+    pub(super) fn start_range(
+        &mut self,
+        call: CallId,
+        identity: Identity,
+        request: RangeRequest,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        match settle(self.machine.range_walk(&request))? {
+            Ok(walk) => {
+                let first = self.ranges.first;
+                let part = match self.machine.walk_is_within(&walk, first.keys_max) {
+                    true => first,
+                    false => self.ranges.part,
+                };
+                let task = Task {
+                    call,
+                    identity,
+                    request,
+                    walk,
+                };
+                self.range_part(task, part, cx)
+            }
+            Err(error) => {
+                let result = Err(error);
+                self.metrics.on_read(&result, true);
+                cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+                Ok(())
+            }
+        }
+    }
+
+    /// Continues with the ranges in progress. The number of parts grows with the number of calls
+    /// and entries handled since the last time, and is at least one.
+    pub(super) fn continue_ranges(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+        if self.installing.is_some() {
+            return Ok(());
+        }
+        let others = std::mem::take(&mut self.ranges.others);
+        let parts = 1 + others / bound!(limits::CALLS_PER_RANGE_PART);
+        for _ in 0..parts.min(bound!(limits::RANGE_PARTS_MAX)) {
+            match self.ranges.tasks.pop_front() {
+                Some(task) => self.range_part(task, self.ranges.part, cx)?,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn range_part(
+        &mut self,
+        mut task: Task,
+        part: Part,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let step = self.machine.walk_on(&mut task.walk, part);
+        let result = match settle(step)? {
+            Ok(true) => {
+                // If too much is collected, only the oldest range continues until it is complete.
+                let crowded =
+                    self.ranges.bytes() + task.walk.bytes() >= bound!(limits::RANGES_BYTES_MAX);
+                match crowded {
+                    true => self.ranges.tasks.push_front(task),
+                    false => self.ranges.tasks.push_back(task),
+                }
+                return Ok(());
+            }
+            // Permissions may have changed since the range started.
+            Ok(false) => self
+                .machine
+                .admits_range(&task.identity, &task.request)
+                .map(|()| self.machine.range_answer(&task.request, task.walk)),
+            Err(error) => Err(error),
+        };
+        let call = task.call;
+        self.metrics.on_read(&result, true);
+        cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+        Ok(())
+    }
+
+    /// Restarts every range in progress, because the state was replaced.
+    pub(super) fn restart_ranges(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+        for task in std::mem::take(&mut self.ranges.tasks) {
+            self.start_range(task.call, task.identity, task.request, cx)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,526 @@
+//! The actor around the raft core. It passes ticks, messages and proposals to raft, and converts
+//! raft's output into mail.
+//!
+//! Inputs: `ConsensusInput`. Timers: one tick per heartbeat interval.
+//! Invariants: raft's own (`Raft::check`), and `applied <= min(committed, durable)`.
+//!
+//! Output is taken once the mailbox is empty. All input of one step therefore results in one
+//! append, one message per peer and one write to the log.
+
+mod stall;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+
+pub use self::stall::DiskStalls;
+use fated_proto::{
+    etcdserverpb::MoveLeaderResponse,
+    fated::command::{MembersSettled, command::Body},
+};
+
+use self::stall::Search;
+use super::{
+    NodeConfig, force_new_cluster,
+    mail::{
+        Append, ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, JournalInput,
+        LeasesInput, Mail, MaintenanceInput, PeersInput, RaftStatus, SnapshotsInput, TokensInput,
+        WatchesInput, encode_command,
+    },
+};
+use crate::{
+    kernel::{
+        ApiError, CallId, Context, Effect, Instant, LogIndex, MemberId, RequestId, Response,
+        SnapshotId, Term,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    mutant,
+    raft::{EntryKind, ProposeError, Raft, Role, RoleChange},
+};
+
+/// The actor around the raft core.
+#[derive(Debug)]
+pub struct Consensus {
+    raft: Raft,
+    heartbeat: Duration,
+    election: Duration,
+    next_tick: Instant,
+    late_heartbeats: u64,
+    /// The MoveLeader call that waits for its leadership transfer.
+    moving: Option<Moving>,
+    /// Snapshot accepted by raft and not yet recorded in the log.
+    restoring: Option<SnapshotId>,
+    shown: Option<RoleChange>,
+    /// Latest member removal that the remaining members may not have committed durably.
+    unacknowledged: Option<LogIndex>,
+    /// Term and removal index for which the leader last proposed `MembersSettled`.
+    settling: Option<(Term, LogIndex)>,
+    /// Configuration change that forces a new cluster. Proposed once this member is leader.
+    new_cluster: Option<Bytes>,
+    /// Learner status last sent to the frontend.
+    told_learner: Option<bool>,
+    /// Search for a leadership transferee. Set while this leader's disk is stalled.
+    search: Option<Search>,
+}
+
+#[derive(Debug)]
+struct Moving {
+    call: CallId,
+    to: MemberId,
+    deadline: Instant,
+}
+
+impl Consensus {
+    /// Creates the actor around a raft core.
+    pub fn new(raft: Raft, config: &NodeConfig) -> Self {
+        let new_cluster = raft
+            .is_forced()
+            .then(|| force_new_cluster::proposal(raft.id()));
+        Self {
+            raft,
+            heartbeat: config.heartbeat,
+            election: config.election,
+            next_tick: Instant::ZERO,
+            late_heartbeats: 0,
+            moving: None,
+            restoring: None,
+            shown: None,
+            unacknowledged: None,
+            settling: None,
+            new_cluster,
+            told_learner: None,
+            search: None,
+        }
+    }
+
+    /// Returns the raft core, read-only.
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Returns the number of heartbeat rounds since boot that a busy event loop delayed by more
+    /// than one interval.
+    pub fn late_heartbeats(&self) -> u64 {
+        self.late_heartbeats
+    }
+
+    /// Returns raft's current term, leader, commit index and learner status.
+    pub fn status(&self) -> RaftStatus {
+        RaftStatus {
+            term: self.raft.term(),
+            leader: self.raft.leader(),
+            committed: self.raft.committed(),
+            is_learner: self.raft.is_learner(),
+        }
+    }
+
+    /// Starts the tick timer. A single voter campaigns at once instead of waiting for an election
+    /// timeout.
+    pub fn start(&mut self, advance_ticks: u32, cx: &mut Context<'_, Mail>) {
+        self.next_tick = cx.now.after(self.heartbeat);
+        self.report_learner_role(cx);
+        for _ in 0..advance_ticks {
+            self.raft.tick();
+        }
+        let conf = self.raft.conf_state();
+        if conf.voters.len() == 1 && conf.voters_outgoing.is_empty() && !self.raft.is_learner() {
+            self.raft.campaign();
+        }
+    }
+
+    /// Handles one input.
+    pub fn on_input(&mut self, input: ConsensusInput, cx: &mut Context<'_, Mail>) {
+        match input {
+            ConsensusInput::Step(message) => self.raft.step(message),
+            ConsensusInput::Propose {
+                request,
+                data,
+                kind,
+            } => {
+                let outcome = match kind {
+                    // Raft would drop a configuration change that is proposed during another one.
+                    // The frontend retries it later.
+                    EntryKind::ConfChange if self.raft.is_changing() => Err(ProposeError::Changing),
+                    EntryKind::ConfChange => self.raft.propose_conf_change(data.clone()),
+                    EntryKind::Normal => self.raft.propose(data.clone()),
+                    EntryKind::Auth => self.raft.propose_auth(data.clone()),
+                };
+                if let Err(error) = outcome {
+                    let error = match error {
+                        ProposeError::NoLeader => ApiError::NoLeader,
+                        ProposeError::Transferring => ApiError::LeaderChanged,
+                        ProposeError::Overloaded => ApiError::TooManyRequests,
+                        ProposeError::Changing => ApiError::Unhealthy,
+                    };
+                    cx.tell(Mail::Frontend(FrontendInput::Refused {
+                        request,
+                        data,
+                        kind,
+                        error,
+                    }));
+                }
+            }
+            ConsensusInput::ProposeAsLeader { term, data } => {
+                if self.raft.role() == Role::Leader && self.raft.term() == term {
+                    // A rejection is ignored because the sender proposes again later.
+                    let _ = self.raft.propose(data);
+                }
+            }
+            ConsensusInput::ReadIndex { id } => {
+                if self.raft.read_index(id).is_err() {
+                    cx.tell(Mail::Frontend(FrontendInput::ReadRefused { id }));
+                }
+            }
+            ConsensusInput::Durable(id) => self.raft.on_durable(id),
+            ConsensusInput::Applied { index } => self.raft.on_applied(index),
+            ConsensusInput::ConfChange(change) => {
+                let conf_state = self.raft.apply_conf_change(&change);
+                if change.forces_new_cluster() {
+                    cx.tell(Mail::Frontend(FrontendInput::NewClusterForced));
+                }
+                self.report_learner_role(cx);
+                cx.tell(Mail::Integrity(IntegrityInput::Voters(conf_state)));
+            }
+            ConsensusInput::UnacknowledgedRemoval { removal } => self.unacknowledged = removal,
+            ConsensusInput::HandOver => self.transfer_before_stop(cx),
+            ConsensusInput::Compact { snapshot, compact } => self.compact(snapshot, compact, cx),
+            ConsensusInput::Restore {
+                snapshot,
+                meta,
+                from,
+                term,
+            } => {
+                if self.raft.restore(meta, from, term) {
+                    self.restoring = Some(snapshot);
+                } else {
+                    cx.tell(Mail::Snapshots(SnapshotsInput::Stale { snapshot }));
+                }
+            }
+            ConsensusInput::Unreachable { peer } => self.raft.report_unreachable(peer),
+            ConsensusInput::SnapshotDone { peer, index, ok } => {
+                self.raft.report_snapshot(peer, index, ok);
+            }
+            ConsensusInput::Status { call } => {
+                let raft = self.status();
+                cx.tell(Mail::Applier(ApplierInput::Status { call, raft }));
+            }
+            ConsensusInput::MoveLeader { call, to } => self.move_leader(call, to, cx),
+            ConsensusInput::Reconfigure(mut wanted) => {
+                if self.raft.role() == Role::Leader {
+                    let progress = self.raft.progress().map(|(id, view)| {
+                        match view.learner && mutant!("learner-ready-by-what-was-sent") {
+                            true => (id, view.next),
+                            false => (id, view.matched),
+                        }
+                    });
+                    wanted.matched = Some(progress.collect());
+                }
+                cx.tell(Mail::Applier(ApplierInput::Reconfigure(wanted)));
+            }
+        }
+    }
+
+    fn report_learner_role(&mut self, cx: &mut Context<'_, Mail>) {
+        let learner = self.raft.is_learner();
+        if self.told_learner.replace(learner) != Some(learner) {
+            cx.tell(Mail::Frontend(FrontendInput::Learner(learner)));
+        }
+    }
+
+    /// Records a snapshot of the backend in the log and discards the log entries before it.
+    fn compact(
+        &mut self,
+        snapshot: crate::raft::SnapshotMeta,
+        compact: LogIndex,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        // A backend commit that started before a snapshot was received may end after it. The log
+        // then already starts behind that snapshot, and the snapshot record must not move
+        // backwards.
+        if snapshot.id.index < self.raft.first().index {
+            return;
+        }
+        let compact = compact.min(self.raft.applied());
+        // etcd's texts. Its test suites and operators match them.
+        log_index(
+            "saved snapshot to disk",
+            "snapshot-index",
+            snapshot.id.index,
+            cx,
+        );
+        if compact > self.raft.first().index {
+            self.raft.compact(compact);
+            log_index("compacted Raft logs", "compact-index", compact, cx);
+        }
+        cx.tell(Mail::Journal(JournalInput::Snapshot {
+            meta: snapshot,
+            keep_after: self.raft.first().index,
+            then: Vec::new(),
+        }));
+    }
+
+    /// Transfers leadership to the active voter with the longest log, before this member stops.
+    fn transfer_before_stop(&mut self, cx: &mut Context<'_, Mail>) {
+        let own = self.raft.id();
+        let voters = &self.raft.conf_state().voters;
+        let transferee = self
+            .raft
+            .progress()
+            .filter(|(id, view)| *id != own && voters.contains(id) && view.recent_active)
+            .max_by_key(|(id, view)| (view.matched, std::cmp::Reverse(*id)))
+            .map(|(id, _)| id);
+        match transferee {
+            Some(transferee) => self.raft.transfer_leadership(transferee),
+            None => cx.tell(Mail::Frontend(FrontendInput::NoTransferee)),
+        }
+    }
+
+    fn move_leader(&mut self, call: CallId, to: MemberId, cx: &mut Context<'_, Mail>) {
+        let error = if self.raft.role() != Role::Leader {
+            Some(ApiError::NotLeader)
+        } else if !self.raft.conf_state().voters.contains(&to) {
+            Some(ApiError::BadLeaderTransferee)
+        } else {
+            None
+        };
+        if let Some(error) = error {
+            cx.tell(Mail::Frontend(FrontendInput::Answer {
+                call,
+                result: Err(error),
+            }));
+            return;
+        }
+        if self.raft.leader() == Some(to) {
+            cx.tell(Mail::Frontend(moved(call)));
+            return;
+        }
+        if let Some(earlier) = self.moving.take()
+            && !mutant!("second-move-silences-the-first")
+        {
+            let result = Err(ApiError::Timeout);
+            cx.tell(Mail::Frontend(FrontendInput::Answer {
+                call: earlier.call,
+                result,
+            }));
+        }
+        self.raft.transfer_leadership(to);
+        // Raft aborts a transfer after one election timeout. The call fails after two.
+        let deadline = cx.now.after(self.election.saturating_mul(2));
+        self.moving = Some(Moving { call, to, deadline });
+    }
+
+    /// Returns the time of the next tick.
+    pub fn deadline(&self) -> Option<Instant> {
+        Some(self.next_tick)
+    }
+
+    /// Ticks raft once, even after a long stall. Time in which this member could not send
+    /// heartbeats must not count towards the timeouts of the others.
+    pub fn on_deadline(&mut self, disk: DiskStalls, cx: &mut Context<'_, Mail>) {
+        let late = cx.now.since(self.next_tick) > self.heartbeat;
+        self.late_heartbeats += u64::from(late && self.raft.role() == Role::Leader);
+        self.next_tick = cx.now.after(self.heartbeat);
+        self.raft.tick();
+        self.check_disk_stall(disk, cx);
+        cx.tell(Mail::Integrity(IntegrityInput::Tick));
+        let silent = self.silent();
+        cx.tell(Mail::Maintenance(MaintenanceInput::Tick { silent }));
+        if let Some(moving) = self.moving.take_if(|moving| moving.deadline <= cx.now) {
+            let result = Err(ApiError::Timeout);
+            cx.tell(Mail::Frontend(FrontendInput::Answer {
+                call: moving.call,
+                result,
+            }));
+        }
+    }
+
+    /// Returns the members that did not respond to this leader since its last quorum check. Empty
+    /// on other members.
+    fn silent(&self) -> BTreeSet<MemberId> {
+        if self.raft.role() != Role::Leader {
+            return BTreeSet::new();
+        }
+        let own = self.raft.id();
+        let progress = self.raft.progress();
+        progress
+            .filter(|(id, view)| *id != own && !view.recent_active)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// Converts raft's output into mail. Called when the mailbox is empty. Returns true if there
+    /// was any output.
+    pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
+        self.propose_new_cluster();
+        self.propose_members_settled();
+        self.continue_search(cx);
+        if !self.raft.has_output() {
+            return false;
+        }
+        let mut output = self.raft.take_output();
+        if let Some(role) = output.role.take() {
+            self.on_role(role, cx);
+        }
+        for message in output.messages {
+            cx.tell(Mail::Peers(PeersInput::Raft(message)));
+        }
+        let mut then: Vec<Mail> = Vec::with_capacity(output.after_append.len() + 1);
+        for message in output.after_append {
+            let mail = Mail::Peers(PeersInput::Raft(message));
+            match mutant!("ack-before-sync") {
+                true => cx.tell(mail),
+                false => then.push(mail),
+            }
+        }
+        if let Some(meta) = output.install {
+            self.report_learner_role(cx);
+            let snapshot = self
+                .restoring
+                .take()
+                .expect("raft installs only what was restored");
+            let keep_after = meta.id.index;
+            let install = ApplierInput::Install {
+                id: snapshot,
+                meta: meta.clone(),
+            };
+            cx.tell(Mail::Integrity(IntegrityInput::Voters(
+                meta.conf_state.clone(),
+            )));
+            then.push(Mail::Consensus(ConsensusInput::Durable(meta.id)));
+            let mut behind_record = vec![Mail::Applier(install)];
+            if mutant!("image-installed-before-mark") {
+                behind_record.drain(..).for_each(|mail| cx.tell(mail));
+            }
+            cx.tell(Mail::Journal(JournalInput::Snapshot {
+                meta,
+                keep_after,
+                then: behind_record,
+            }));
+        }
+        if let Some(last) = output.append.last() {
+            let mail = Mail::Consensus(ConsensusInput::Durable(last.id));
+            match mutant!("count-before-sync") {
+                true => cx.tell(mail),
+                false => then.push(mail),
+            }
+        }
+        if !output.append.is_empty() || output.hard_state.is_some() || !then.is_empty() {
+            cx.tell(Mail::Journal(JournalInput::Append(Append {
+                entries: output.append,
+                hard_state: output.hard_state,
+                then,
+            })));
+        }
+        if !output.apply.is_empty() {
+            cx.tell(Mail::Applier(ApplierInput::Apply(output.apply)));
+        }
+        for state in output.read_states {
+            let (id, index) = (state.id, state.index);
+            cx.tell(Mail::Frontend(FrontendInput::ReadState { id, index }));
+        }
+        for peer in output.snapshot_wanted {
+            let term = self.raft.term();
+            cx.tell(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
+        }
+        true
+    }
+
+    /// Proposes a `MembersSettled` entry after a member removal.
+    ///
+    /// A removal takes effect when it is applied, but a member may lose the commit index in a power
+    /// failure and then count the removed member as a voter again. Every member writes the new
+    /// entry together with a commit index behind the removal. Once a majority of the remaining
+    /// members has written it, they never need the removed member again. Only then is the removal
+    /// reported as complete.
+    fn propose_members_settled(&mut self) {
+        let Some(removal) = self.unacknowledged else {
+            return;
+        };
+        let wanted = Some((self.raft.term(), removal));
+        if self.raft.role() != Role::Leader || self.settling == wanted {
+            return;
+        }
+        let index = removal.get();
+        let body = Body::MembersSettled(MembersSettled { index });
+        let data = encode_command(RequestId::ZERO, self.raft.id(), body);
+        if self.raft.propose(data).is_ok() {
+            self.settling = wanted;
+        }
+    }
+
+    /// Proposes the new cluster configuration once all earlier configuration changes are applied,
+    /// so that it overrides them.
+    fn propose_new_cluster(&mut self) {
+        let leads = self.raft.role() == Role::Leader && !self.raft.is_changing();
+        if let Some(data) = self.new_cluster.take_if(|_| leads)
+            && self.raft.propose_conf_change(data.clone()).is_err()
+        {
+            self.new_cluster = Some(data);
+        }
+    }
+
+    fn on_role(&mut self, role: RoleChange, cx: &mut Context<'_, Mail>) {
+        let before = self.shown.replace(role);
+        if before.map(|before| before.leader) != Some(role.leader) {
+            log_leader(before.and_then(|before| before.leader), &role, cx);
+        }
+        if let Some(moving) = self.moving.take() {
+            if role.leader == Some(moving.to) {
+                cx.tell(Mail::Frontend(moved(moving.call)));
+            } else {
+                self.moving = Some(moving);
+            }
+        }
+        cx.tell(Mail::Frontend(FrontendInput::Role(role)));
+        cx.tell(Mail::Leases(LeasesInput::Role(role)));
+        cx.tell(Mail::Maintenance(MaintenanceInput::Role(role)));
+        cx.tell(Mail::Tokens(TokensInput::Role(role)));
+        cx.tell(Mail::Watches(WatchesInput::Role(role)));
+        cx.tell(Mail::Snapshots(SnapshotsInput::Role(role)));
+    }
+
+    /// Asserts every invariant.
+    pub fn check(&self) {
+        self.raft.check();
+    }
+}
+
+fn moved(call: CallId) -> FrontendInput {
+    let response = MoveLeaderResponse { header: None };
+    FrontendInput::Answer {
+        call,
+        result: Ok(Response::MoveLeader(response)),
+    }
+}
+
+#[track_caller]
+fn log_index(message: &str, name: &'static str, index: LogIndex, cx: &mut Context<'_, Mail>) {
+    cx.emit(Effect::Log(LogLine {
+        level: LogLevel::Info,
+        caller: Caller::here(),
+        message: message.to_owned(),
+        fields: vec![(name, index.to_string())],
+    }));
+}
+
+fn log_leader(before: Option<MemberId>, role: &RoleChange, cx: &mut Context<'_, Mail>) {
+    let message = match (before, role.leader) {
+        (_, Some(_)) if role.role == Role::Leader => "became leader",
+        (None, Some(_)) => "elected leader",
+        (Some(_), Some(_)) => "changed leader",
+        (Some(_), None) => "lost leader",
+        // A member that never had a leader has lost none.
+        (None, None) => return,
+    };
+    let name = |id: Option<MemberId>| id.map_or(String::new(), |id| format!("{:x}", id.get()));
+    cx.emit(Effect::Log(LogLine {
+        level: LogLevel::Info,
+        caller: Caller::here(),
+        message: message.to_owned(),
+        fields: vec![
+            ("term", role.term.get().to_string()),
+            ("leader-member-id", name(role.leader)),
+            ("previous-leader-member-id", name(before)),
+        ],
+    }));
+}

@@ -1,0 +1,225 @@
+//! The actor of the lease clock. The leader proposes to revoke expired leases, and records the
+//! remaining time of the others.
+//!
+//! Inputs: `LeasesInput`. Timers: the next expiry, the next checkpoint.
+//! Invariants:
+//! - Only the leader proposes, and only in its own term, so that the clock of a deposed leader
+//!   revokes no lease.
+//! - No lease expires while a renewal that arrived in time is waiting at this member. No lease
+//!   expires while the log write is stalled either, because renewals cannot be confirmed then. The
+//!   time of the stall does not count.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use fated_proto::fated::command::{LeaseCheckpoint, LeaseRemaining, LeaseRevoke, command::Body};
+
+use super::{
+    NodeConfig,
+    mail::{ConsensusInput, LeasesInput, Mail, encode_request},
+    writers::Writers,
+};
+use crate::{
+    apply::StateMachine,
+    backend::Backend,
+    bound,
+    kernel::{Context, Identity, Instant, LeaseId, MemberId, RequestId, Term},
+    lease::Checkpoints,
+    mutant,
+    raft::{EntryKind, Role},
+};
+
+/// The actor of the lease clock.
+#[derive(Debug)]
+pub struct Leases {
+    member: MemberId,
+    election: Duration,
+    /// Term in which this member is the leader.
+    leading: Option<Term>,
+    /// Number of expired leases that this member has proposed to revoke.
+    expired: u64,
+    /// Whether the leader records the remaining time of idle leases.
+    checkpoints: Checkpoints,
+    /// Set while the log write is overdue.
+    held: Option<Held>,
+    pub(super) writers: Writers,
+}
+
+/// Period that does not count towards the expiry of leases.
+#[derive(Clone, Copy, Debug)]
+struct Held {
+    since: Instant,
+    /// Time of the next check of the disk.
+    until: Instant,
+}
+
+/// Renewals that the leader has received but not confirmed yet.
+#[derive(Debug)]
+pub struct PendingRenewals {
+    /// Time since which the log write has made no progress.
+    pub log_waits_since: Option<Instant>,
+    /// Leases for which a renewal is waiting.
+    pub renewed: BTreeSet<LeaseId>,
+}
+
+impl Leases {
+    /// Creates the actor. Leases do not expire until this member is the leader.
+    pub fn new(config: &NodeConfig) -> Self {
+        Self {
+            member: config.member,
+            election: config.election,
+            leading: None,
+            expired: 0,
+            checkpoints: match config.lease_checkpoints {
+                true => Checkpoints::Recorded,
+                false => Checkpoints::Off,
+            },
+            held: None,
+            writers: Writers::default(),
+        }
+    }
+
+    /// Returns the number of expired leases that this member has proposed to revoke.
+    pub fn expired(&self) -> u64 {
+        self.expired
+    }
+
+    /// Handles one input.
+    pub fn on_input<B: Backend>(
+        &mut self,
+        input: LeasesInput,
+        machine: &mut StateMachine<B>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        match input {
+            LeasesInput::Role(role) => {
+                let leading = (role.role == Role::Leader).then_some(role.term);
+                // This includes a second leadership of this member, because another member may have
+                // been leader in between.
+                if mutant!("deposed-leader-ends-leases") && leading.is_none() {
+                    return;
+                }
+                if self.leading != leading {
+                    self.leading = leading;
+                    self.held = None;
+                    machine.lessor_mut().demote();
+                }
+            }
+            // All lease changes of earlier leaders are applied now. Before, revocations and
+            // checkpoints could still be pending.
+            LeasesInput::Term(term) => {
+                if self.leading == Some(term) {
+                    // Clients could not renew leases during the election, so the leases are
+                    // extended by that time.
+                    let checkpoints = match mutant!("checkpoints-without-their-gate") {
+                        true => Checkpoints::Recorded,
+                        false => self.checkpoints,
+                    };
+                    let lessor = machine.lessor_mut();
+                    lessor.promote(cx.now, self.election, checkpoints);
+                }
+            }
+            LeasesInput::Installed => {
+                assert!(
+                    !machine.lessor().leads(),
+                    "a leader never installs a snapshot"
+                );
+            }
+        }
+    }
+
+    /// Returns the time of the next expiry or checkpoint.
+    pub fn deadline<B: Backend>(&self, machine: &StateMachine<B>) -> Option<Instant> {
+        let lessor = machine.lessor();
+        let next = [lessor.next_expiry(), lessor.next_checkpoint()];
+        let next = next.into_iter().flatten().min()?;
+        Some(self.held.map_or(next, |held| held.until.max(next)))
+    }
+
+    /// Proposes the revocations and checkpoints that are due.
+    pub fn on_deadline<B: Backend>(
+        &mut self,
+        pending_renewals: &PendingRenewals,
+        machine: &mut StateMachine<B>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let Some(term) = self.leading else { return };
+        if self.is_held(pending_renewals, cx.now) {
+            return;
+        }
+        let soon = cx.now.after(self.election);
+        let lessor = machine.lessor_mut();
+        if let Some(held) = self.held.take() {
+            lessor.lengthen(cx.now, soon, cx.now.since(held.since));
+        }
+        if !mutant!("lease-ends-beside-its-renewal") {
+            lessor.put_off(cx.now, soon, &pending_renewals.renewed);
+        }
+        let expired = machine
+            .lessor_mut()
+            .take_expired(cx.now, bound!(limits::LEASE_REVOKE_BATCH_MAX));
+        if !expired.is_empty() {
+            self.expired += expired.len() as u64;
+            let ids = expired.iter().map(|lease| lease.id.get()).collect();
+            let grant_indexes = expired
+                .iter()
+                .map(|lease| lease.grant_index.get())
+                .collect();
+            self.propose(
+                term,
+                Body::LeaseRevoke(LeaseRevoke {
+                    ids,
+                    expired: true,
+                    grant_indexes,
+                }),
+                cx,
+            );
+        }
+        let due = machine
+            .lessor_mut()
+            .due_checkpoints(cx.now, bound!(limits::LEASE_REVOKE_BATCH_MAX));
+        if !due.is_empty() {
+            let leases = due
+                .into_iter()
+                .map(|(lease, remaining_ms)| LeaseRemaining {
+                    id: lease.id.get(),
+                    remaining_ms,
+                    grant_index: lease.grant_index.get(),
+                })
+                .collect();
+            self.propose(term, Body::LeaseCheckpoint(LeaseCheckpoint { leases }), cx);
+        }
+    }
+
+    /// Returns true if the log write is overdue, so that renewals may be blocked. Starts or extends
+    /// the period that does not count.
+    fn is_held(&mut self, pending_renewals: &PendingRenewals, now: Instant) -> bool {
+        let long = |since| now.since(since) >= self.election / 2;
+        let held = pending_renewals.log_waits_since.is_some_and(long);
+        if held && !mutant!("leases-end-during-a-stall") {
+            let since = self.held.map_or(now, |held| held.since);
+            let until = now.after(self.election / 8);
+            self.held = Some(Held { since, until });
+            return true;
+        }
+        false
+    }
+
+    /// Proposes a change of leases. No call waits for it, so all such proposals use request id 0.
+    fn propose(&self, term: Term, body: Body, cx: &mut Context<'_, Mail>) {
+        let written_at = self.writers.written_at(cx.wall);
+        let nobody = &Identity::Nobody;
+        let data = encode_request(RequestId::ZERO, self.member, nobody, written_at, body);
+        if mutant!("deposed-leader-ends-leases") {
+            cx.tell(Mail::Consensus(ConsensusInput::Propose {
+                request: RequestId::ZERO,
+                data,
+                kind: EntryKind::Normal,
+            }));
+            return;
+        }
+        cx.tell(Mail::Consensus(ConsensusInput::ProposeAsLeader {
+            term,
+            data,
+        }));
+    }
+}

@@ -1,0 +1,563 @@
+//! Messages between the actors of one node, with one variant per receiver.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use fated_proto::fated::{
+    command,
+    peer::{SnapshotAck, SnapshotChunk},
+};
+
+use crate::{
+    apply,
+    kernel::{
+        ApiError, CallId, Credentials, DiskError, DiskOutcome, EntryId, Identity, LinkId, LogIndex,
+        MemberId, ReadId, Request, RequestId, Response, SnapshotId, StoreCursor, StreamId,
+        StreamRequest, Term, Ticket, TokenDigest,
+    },
+    lease::Reset,
+    mutant,
+    node::reconfigure::{Change, Reconfigure},
+    raft::{self, ConfState, Entry, EntryKind, HardState, RoleChange, SnapshotMeta},
+};
+
+/// Message within a node, by receiver.
+#[derive(Debug)]
+pub enum Mail {
+    Frontend(FrontendInput),
+    Consensus(ConsensusInput),
+    Journal(JournalInput),
+    Applier(ApplierInput),
+    Watches(WatchesInput),
+    Leases(LeasesInput),
+    Peers(PeersInput),
+    Snapshots(SnapshotsInput),
+    Integrity(IntegrityInput),
+    Maintenance(MaintenanceInput),
+    Refusals(RefusalsInput),
+    Tokens(TokensInput),
+}
+
+/// A request with its caller, to be served from local state.
+#[derive(Debug)]
+pub struct Asked {
+    pub call: CallId,
+    /// Identity of the caller. Permissions are checked in the step that reads.
+    pub identity: Identity,
+    pub request: Request,
+}
+
+/// Input of the actor that owns client calls.
+#[derive(Debug)]
+pub enum FrontendInput {
+    Call {
+        call: CallId,
+        credentials: Credentials,
+        request: Request,
+    },
+    Cancel {
+        call: CallId,
+    },
+    /// A call is complete.
+    Answer {
+        call: CallId,
+        result: Result<Response, ApiError>,
+    },
+    /// A proposal of this member was applied.
+    Applied {
+        request: RequestId,
+        index: LogIndex,
+        result: Result<Response, ApiError>,
+    },
+    /// Raft rejected a proposal without appending it.
+    Refused {
+        request: RequestId,
+        data: Bytes,
+        kind: EntryKind,
+        error: ApiError,
+    },
+    /// The read barrier is confirmed. Reads may run once this index is applied.
+    ReadState {
+        id: ReadId,
+        index: LogIndex,
+    },
+    /// The read barrier could not be started.
+    ReadRefused {
+        id: ReadId,
+    },
+    Role(RoleChange),
+    /// Whether this member is a learner.
+    Learner(bool),
+    /// Backlog of the state machine and of the backend, for admission.
+    Load {
+        applied: LogIndex,
+        committed: LogIndex,
+        overlay_bytes: usize,
+        live_bytes: u64,
+    },
+    /// The deletions of a compaction up to `revision` are durable. `current` is the revision of the
+    /// store.
+    CompactionDone {
+        revision: i64,
+        current: i64,
+    },
+    /// A peer forwards a call of its client.
+    PeerCall {
+        from: MemberId,
+        id: u64,
+        request: PeerRequest,
+    },
+    /// A peer replies to a forwarded call.
+    PeerReply {
+        id: u64,
+        result: Result<Response, ApiError>,
+    },
+    /// A link to a peer was opened or closed. Messages in transit may be lost.
+    LinkChanged {
+        peer: MemberId,
+    },
+    /// The state of this member differs from the cluster's.
+    Corrupt,
+    /// The operator stops this member.
+    Terminate,
+    /// This member's name and client URLs are published, so it can serve.
+    Published,
+    /// A renewal must first clear the lease's recorded remaining time through the log.
+    ResetLease {
+        call: CallId,
+        reset: Reset,
+    },
+    /// No voter can take over the leadership.
+    NoTransferee,
+    /// A member change passed the read barrier and can be validated.
+    Reconfigure {
+        call: CallId,
+        change: Change,
+    },
+    /// Result of the validation of a member change, with the change to propose.
+    Reconfigured {
+        call: CallId,
+        outcome: Result<command::ConfChangeCommand, ApiError>,
+    },
+    /// A call was validated behind the read barrier. Its command can be proposed.
+    Decided {
+        call: CallId,
+        body: command::command::Body,
+    },
+    /// The cluster removed this member. `told` is true if a remaining member has confirmed it, and
+    /// false if only the local log contains it.
+    Removed {
+        told: bool,
+    },
+    /// A quorum has acknowledged the removals up to this index.
+    RemovalsAcknowledged {
+        up_to: LogIndex,
+    },
+    /// `Refusals` requests a notification once all entries committed by now are applied.
+    CatchUp,
+    /// The configuration change of `--force-new-cluster` is applied. This member is the only one.
+    NewClusterForced,
+}
+
+/// Request that one member may forward to another for a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerRequest {
+    KeepAlive(fated_proto::etcdserverpb::LeaseKeepAliveRequest),
+    TimeToLive(fated_proto::etcdserverpb::LeaseTimeToLiveRequest),
+    Promote(fated_proto::etcdserverpb::MemberPromoteRequest),
+}
+
+/// Input of the actor around the raft core.
+#[derive(Debug)]
+pub enum ConsensusInput {
+    Step(raft::Message),
+    Propose {
+        request: RequestId,
+        data: Bytes,
+        kind: EntryKind,
+    },
+    /// Proposes only while this member is leader in this term. Otherwise the proposal is dropped.
+    ProposeAsLeader {
+        term: Term,
+        data: Bytes,
+    },
+    ReadIndex {
+        id: ReadId,
+    },
+    /// The log is durable up to this entry.
+    Durable(EntryId),
+    Applied {
+        index: LogIndex,
+    },
+    ConfChange(raft::ConfChange),
+    /// Latest removal that the remaining members may not have committed durably, if any.
+    UnacknowledgedRemoval {
+        removal: Option<LogIndex>,
+    },
+    /// The member stops and transfers leadership to a suitable voter.
+    HandOver,
+    /// The backend holds everything up to `snapshot`. Log entries up to `compact` may be removed.
+    Compact {
+        snapshot: SnapshotMeta,
+        compact: LogIndex,
+    },
+    /// A snapshot up to `meta` is staged.
+    Restore {
+        snapshot: SnapshotId,
+        meta: SnapshotMeta,
+        from: MemberId,
+        term: Term,
+    },
+    Unreachable {
+        peer: MemberId,
+    },
+    SnapshotDone {
+        peer: MemberId,
+        index: LogIndex,
+        ok: bool,
+    },
+    /// A status call. Raft's part of the response is added, then the applier completes it.
+    Status {
+        call: CallId,
+    },
+    MoveLeader {
+        call: CallId,
+        to: MemberId,
+    },
+    /// A member change that needs the progress of all members.
+    Reconfigure(Reconfigure),
+}
+
+/// Input of the actor that owns the log on disk.
+#[derive(Debug)]
+pub enum JournalInput {
+    Append(Append),
+    /// Records a snapshot. The log may then start behind `keep_after`.
+    Snapshot {
+        meta: SnapshotMeta,
+        keep_after: LogIndex,
+        then: Vec<Mail>,
+    },
+    /// Segments whose entries all lie at or before this index may be removed.
+    Remove {
+        keep_after: LogIndex,
+    },
+    Done {
+        ticket: Ticket,
+        outcome: Result<DiskOutcome, DiskError>,
+    },
+}
+
+/// Records to persist, and mail to deliver afterwards.
+#[derive(Debug, Default)]
+pub struct Append {
+    /// Entries for the tail of the log. They replace all entries from the first of their indexes
+    /// on.
+    pub entries: Vec<Entry>,
+    /// Term, vote and commit, if they changed.
+    pub hard_state: Option<HardState>,
+    /// Delivered once everything before it is durable.
+    pub then: Vec<Mail>,
+}
+
+/// Raft's metrics at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct RaftStatus {
+    pub term: Term,
+    pub leader: Option<MemberId>,
+    pub committed: LogIndex,
+    pub is_learner: bool,
+}
+
+/// Input of the actor that owns the state machine.
+#[derive(Debug)]
+pub enum ApplierInput {
+    /// Committed and locally durable entries, in order.
+    Apply(Vec<Entry>),
+    /// Serves these calls once `index` is applied.
+    Read {
+        index: LogIndex,
+        calls: Vec<Asked>,
+    },
+    Status {
+        call: CallId,
+        raft: RaftStatus,
+    },
+    /// Commits the open batch, then pins the committed state under this id.
+    Snapshot {
+        id: SnapshotId,
+    },
+    /// Replaces the state by a sealed snapshot.
+    Install {
+        id: SnapshotId,
+        meta: SnapshotMeta,
+    },
+    Defragment {
+        call: CallId,
+    },
+    Done {
+        ticket: Ticket,
+        outcome: Result<DiskOutcome, DiskError>,
+    },
+    /// The reset that a renewal waited for is applied.
+    FinishReset {
+        call: CallId,
+        reset: Reset,
+    },
+    /// A member change to be validated.
+    Reconfigure(Reconfigure),
+}
+
+/// Input of the actor that owns watch streams.
+#[derive(Debug)]
+pub enum WatchesInput {
+    Opened {
+        stream: StreamId,
+        credentials: Credentials,
+    },
+    Item {
+        stream: StreamId,
+        item: StreamRequest,
+    },
+    Credit {
+        stream: StreamId,
+        bytes: u64,
+    },
+    Closed {
+        stream: StreamId,
+    },
+    LeaderRequired {
+        stream: StreamId,
+    },
+    Revisions(Vec<(i64, Vec<fated_proto::mvccpb::Event>)>),
+    Compacted,
+    /// The store was replaced by a snapshot of this revision. The store itself may have advanced
+    /// since.
+    Installed {
+        revision: i64,
+    },
+    Role(RoleChange),
+    /// Ends every stream, because the member stops or refuses to serve.
+    End(ApiError),
+}
+
+/// Input of the actor that expires and checkpoints leases on the leader.
+#[derive(Debug)]
+pub enum LeasesInput {
+    Role(RoleChange),
+    /// The first entry of this term was applied.
+    Term(Term),
+    /// The whole state was replaced by a snapshot.
+    Installed,
+}
+
+/// Input of the network actor.
+#[derive(Debug)]
+pub enum PeersInput {
+    LinkUp {
+        link: LinkId,
+        peer: MemberId,
+        outgoing: bool,
+    },
+    LinkDown {
+        link: LinkId,
+        reason: String,
+    },
+    Frame {
+        link: LinkId,
+        bytes: Bytes,
+    },
+    Raft(raft::Message),
+    SnapshotChunk {
+        to: MemberId,
+        chunk: SnapshotChunk,
+    },
+    SnapshotAck {
+        to: MemberId,
+        ack: SnapshotAck,
+    },
+    StateHash {
+        index: LogIndex,
+        hash: u64,
+    },
+    Call {
+        to: MemberId,
+        id: u64,
+        request: PeerRequest,
+    },
+    Reply {
+        to: MemberId,
+        id: u64,
+        result: Result<Response, ApiError>,
+    },
+    /// The members with their peer URLs, and the removed members. Sent whenever they may have
+    /// changed.
+    Members {
+        members: Vec<(MemberId, Vec<String>)>,
+        removed: Vec<MemberId>,
+    },
+    /// A member change that needs the list of connected members.
+    Reconfigure(Reconfigure),
+}
+
+/// Input of the actor that transfers snapshots.
+#[derive(Debug)]
+pub enum SnapshotsInput {
+    /// A peer needs a snapshot, because its next entries are no longer in the log.
+    Wanted {
+        peer: MemberId,
+        term: Term,
+    },
+    /// The applier has committed a batch for the snapshot. `meta` describes the content of the
+    /// snapshot.
+    Cut {
+        id: SnapshotId,
+        meta: SnapshotMeta,
+    },
+    Chunk {
+        from: MemberId,
+        chunk: SnapshotChunk,
+    },
+    Ack {
+        from: MemberId,
+        ack: SnapshotAck,
+    },
+    /// The staged snapshot was rejected, because the log is ahead of it.
+    Stale {
+        snapshot: SnapshotId,
+    },
+    /// The staged snapshot is installed.
+    Installed {
+        snapshot: SnapshotId,
+    },
+    Done {
+        ticket: Ticket,
+        outcome: Result<DiskOutcome, DiskError>,
+    },
+    Open {
+        call: CallId,
+    },
+    Read {
+        call: CallId,
+        id: SnapshotId,
+        cursor: Option<StoreCursor>,
+    },
+    Close {
+        call: Option<CallId>,
+        id: SnapshotId,
+    },
+    Role(RoleChange),
+}
+
+/// Input of the actor that compares state hashes.
+#[derive(Debug)]
+pub enum IntegrityInput {
+    Applied {
+        index: LogIndex,
+        hashes: Vec<u64>,
+    },
+    Report {
+        from: MemberId,
+        index: LogIndex,
+        hash: u64,
+    },
+    Voters(ConfState),
+    Installed {
+        index: LogIndex,
+        hash: u64,
+    },
+    Tick,
+}
+
+/// Input of the actor that runs periodic maintenance of the cluster.
+#[derive(Debug)]
+pub enum MaintenanceInput {
+    Role(RoleChange),
+    /// An entry of this term is applied.
+    Term(Term),
+    /// One heartbeat interval has passed. On a leader, `silent` contains the members that did not
+    /// respond recently.
+    Tick {
+        silent: BTreeSet<MemberId>,
+    },
+    /// A client request of this cost, in bytes, exceeded the quota.
+    Refused {
+        cost: u64,
+    },
+    /// The states of the members differ, and no majority has the same state.
+    Divided,
+}
+
+/// Input of the actor that holds requests until their rejection is confirmed.
+#[derive(Debug)]
+pub enum RefusalsInput {
+    /// Everything that was committed at the time of `FrontendInput::CatchUp` is applied, or the
+    /// read barrier failed.
+    CaughtUp(Result<(), ApiError>),
+}
+
+/// Input of the actor that expires unused tokens.
+#[derive(Debug)]
+pub enum TokensInput {
+    Role(RoleChange),
+    /// These tokens were issued, or used at some member.
+    Used(Vec<TokenDigest>),
+    /// The whole state was replaced by a snapshot.
+    Installed,
+}
+
+/// Returns the kind of log entry for a command.
+pub fn entry_kind(body: &command::command::Body) -> EntryKind {
+    match matches!(body, command::command::Body::Auth(_)) {
+        true => EntryKind::Auth,
+        false => EntryKind::Normal,
+    }
+}
+
+/// Encodes a command of the cluster itself for the log, with its header.
+pub fn encode_command(
+    request: RequestId,
+    proposer: MemberId,
+    body: command::command::Body,
+) -> Bytes {
+    encode_request(request, proposer, &Identity::Nobody, 0, body)
+}
+
+/// Encodes a client's command for the log. The header contains the identity of the client, and the
+/// time if it is recorded.
+pub fn encode_request(
+    request: RequestId,
+    proposer: MemberId,
+    identity: &Identity,
+    written_at: i64,
+    mut body: command::command::Body,
+) -> Bytes {
+    if let command::command::Body::Alarm(alarm) = &mut body
+        && mutant!("alarm-outlives-its-member")
+        && alarm.member_id != proposer.get()
+    {
+        alarm.action = 0;
+    }
+    let command = command::Command {
+        request_id: request.get(),
+        proposer: proposer.get(),
+        written_at,
+        body: Some(body),
+        ..apply::identity::command_of(identity)
+    };
+    prost::Message::encode_to_vec(&command).into()
+}
+
+/// Encodes a change of the member set for the log.
+pub fn encode_change(
+    request: RequestId,
+    proposer: MemberId,
+    change: command::ConfChangeCommand,
+) -> Bytes {
+    let command = command::ConfChangeCommand {
+        request_id: request.get(),
+        proposer: proposer.get(),
+        ..change
+    };
+    prost::Message::encode_to_vec(&command).into()
+}

@@ -1,0 +1,255 @@
+//! The actor that proposes periodic maintenance of the cluster: alarms about space and corruption,
+//! automatic compactions, and the cluster version.
+//!
+//! Inputs: `MaintenanceInput`. Timers: the next sample of the automatic compaction.
+//! Invariants: this actor only makes proposals, and changes take effect when the log entry is
+//! applied. No call waits for these proposals, so they use request id 0. Each of them may be
+//! repeated.
+
+pub(crate) mod compaction;
+pub(crate) mod space;
+
+use std::time::Duration;
+
+pub use compaction::AutoCompaction;
+
+use fated_proto::{
+    etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction},
+    fated::command::{ClusterVersion, command::Body},
+};
+
+use self::{compaction::Compactor, space::Space};
+use super::{
+    NodeConfig,
+    applier::Applier,
+    mail::{ConsensusInput, Mail, MaintenanceInput, encode_command},
+};
+use crate::{
+    backend::Backend,
+    kernel::{
+        Context, Effect, Instant, MemberId, RequestId, Term,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    membership::{Cluster, version::Version},
+    mutant,
+    raft::{EntryKind, Role},
+};
+
+/// Interval after which a proposal without effect is repeated.
+const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+
+/// The actor that proposes periodic maintenance.
+#[derive(Debug)]
+pub struct Maintenance {
+    member: MemberId,
+    /// Version of this server.
+    version: Option<Version>,
+    /// Term in which this member is the leader.
+    leading: Option<Term>,
+    space: Space,
+    compactor: Option<Compactor>,
+    /// Whether the states of the members differ and no majority has the same state.
+    divided: bool,
+    /// Earliest time of the next proposal about corruption. `version_next` is the same for the
+    /// cluster version.
+    alarm_next: Instant,
+    version_next: Instant,
+}
+
+impl Maintenance {
+    /// Creates the actor in its initial state.
+    pub fn new(config: &NodeConfig) -> Self {
+        Self {
+            member: config.member,
+            version: config.version.parse().ok(),
+            leading: None,
+            space: Space::new(config),
+            compactor: config.auto_compaction.map(Compactor::new),
+            divided: false,
+            alarm_next: Instant::ZERO,
+            version_next: Instant::ZERO,
+        }
+    }
+
+    /// Handles one input.
+    pub fn on_input<B: Backend>(
+        &mut self,
+        input: MaintenanceInput,
+        applier: &Applier<B>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        match input {
+            MaintenanceInput::Role(role) => {
+                self.leading = (role.role == Role::Leader).then_some(role.term);
+                self.space.clear_silent_members();
+            }
+            MaintenanceInput::Term(term) if self.leading == Some(term) => {
+                self.maybe_propose_first_version(term, applier.machine().cluster(), cx);
+            }
+            MaintenanceInput::Term(_) => {}
+            MaintenanceInput::Refused { cost } => {
+                self.space.on_refused(cost);
+                self.check_space(applier, cx);
+            }
+            MaintenanceInput::Divided => self.divided = true,
+            MaintenanceInput::Tick { silent } => {
+                self.space.update_silent_members(&silent, cx.now);
+                self.check_space(applier, cx);
+                self.check_corruption(applier, cx);
+                self.update_cluster_version(applier.machine().cluster(), cx);
+            }
+        }
+    }
+
+    fn check_space<B: Backend>(&mut self, applier: &Applier<B>, cx: &mut Context<'_, Mail>) {
+        let machine = applier.machine();
+        let wanted = self.space.look(space::Sight {
+            now: cx.now,
+            live_bytes: applier.live_bytes(),
+            alarms: machine.alarms(),
+            cluster: machine.cluster(),
+            leads: self.leading.is_some(),
+        });
+        if let Some(request) = wanted {
+            self.propose_alarm(request, cx);
+        }
+    }
+
+    /// Raises the CORRUPT alarm if no majority of the members has the same state. This blocks
+    /// writes until an operator has decided which state is right. A single corrupt member needs no
+    /// alarm, because it refuses to serve.
+    fn check_corruption<B: Backend>(&mut self, applier: &Applier<B>, cx: &mut Context<'_, Mail>) {
+        if !self.divided || cx.now < self.alarm_next {
+            return;
+        }
+        let alarms = applier.machine().alarms();
+        if alarms.stands(MemberId::ZERO, AlarmType::Corrupt) {
+            self.divided = false;
+            return;
+        }
+        self.alarm_next = cx.now.after(PROPOSE_AGAIN);
+        let request = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: MemberId::ZERO.get(),
+            alarm: AlarmType::Corrupt as i32,
+        };
+        self.propose_alarm(request, cx);
+    }
+
+    /// Proposes the version of a new cluster. This is done by its first leader.
+    fn maybe_propose_first_version(
+        &self,
+        term: Term,
+        cluster: &Cluster,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if cluster.cluster_version().is_none()
+            && let Some(own) = self.version
+        {
+            let version = own.to_string();
+            self.propose_as_leader(term, Body::ClusterVersion(ClusterVersion { version }), cx);
+        }
+    }
+
+    /// Proposes a new cluster version: a lower one for a requested downgrade, and the version of
+    /// this server if there is none.
+    fn update_cluster_version(&mut self, cluster: &Cluster, cx: &mut Context<'_, Mail>) {
+        let (Some(term), Some(own), Some(current)) =
+            (self.leading, self.version, cluster.cluster_version())
+        else {
+            return;
+        };
+        let next = match cluster.downgrade() {
+            Some(_) if mutant!("downgrade-without-effect") => None,
+            None if mutant!("version-stays-low") => None,
+            Some(target) => [current, own]
+                .iter()
+                .all(|from| from.one_below() == Some(target))
+                .then_some(target),
+            None => (current < own.cluster() && current.may_move_to(own)).then(|| own.cluster()),
+        };
+        if let Some(next) = next
+            && cx.now >= self.version_next
+        {
+            self.version_next = cx.now.after(PROPOSE_AGAIN);
+            let version = next.to_string();
+            let fields = vec![("from", current.short()), ("to", next.short())];
+            log(
+                cx,
+                LogLevel::Info,
+                "updating the version of the cluster",
+                fields,
+            );
+            let body = Body::ClusterVersion(ClusterVersion { version });
+            self.propose_as_leader(term, body, cx);
+        }
+    }
+
+    /// Returns the time of the next sample of the automatic compaction.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.compactor.as_ref().map(Compactor::deadline)
+    }
+
+    /// Takes a sample of the revision. The leader also proposes a compaction if one is due.
+    pub fn on_deadline<B: Backend>(&mut self, applier: &Applier<B>, cx: &mut Context<'_, Mail>) {
+        let Some(compactor) = &mut self.compactor else {
+            return;
+        };
+        let leads = self.leading.is_some();
+        let wanted = compactor.sample_if_due(cx.now, applier.machine().store(), leads);
+        let Some(revision) = wanted else { return };
+        let fields = vec![("revision", revision.to_string())];
+        log(cx, LogLevel::Info, "starting auto compaction", fields);
+        let body = Body::Compact(CompactionRequest {
+            revision,
+            physical: false,
+        });
+        if let Some(term) = self.leading {
+            self.propose_as_leader(term, body, cx);
+        }
+    }
+
+    fn propose_alarm(&self, request: AlarmRequest, cx: &mut Context<'_, Mail>) {
+        let (level, message) = match request.action() {
+            AlarmAction::Activate => (LogLevel::Warn, "raising alarm"),
+            AlarmAction::Deactivate | AlarmAction::Get => (LogLevel::Info, "clearing alarm"),
+        };
+        let fields = vec![
+            ("alarm", request.alarm().as_str_name().to_owned()),
+            ("member-id", format!("{:x}", request.member_id)),
+        ];
+        log(cx, level, message, fields);
+        self.propose(Body::Alarm(request), cx);
+    }
+
+    fn propose(&self, body: Body, cx: &mut Context<'_, Mail>) {
+        cx.tell(Mail::Consensus(ConsensusInput::Propose {
+            request: RequestId::ZERO,
+            data: encode_command(RequestId::ZERO, self.member, body),
+            kind: EntryKind::Normal,
+        }));
+    }
+
+    fn propose_as_leader(&self, term: Term, body: Body, cx: &mut Context<'_, Mail>) {
+        let data = encode_command(RequestId::ZERO, self.member, body);
+        cx.tell(Mail::Consensus(ConsensusInput::ProposeAsLeader {
+            term,
+            data,
+        }));
+    }
+}
+
+#[track_caller]
+fn log(
+    cx: &mut Context<'_, Mail>,
+    level: LogLevel,
+    message: &str,
+    fields: Vec<(&'static str, String)>,
+) {
+    cx.emit(Effect::Log(LogLine {
+        level,
+        caller: Caller::here(),
+        message: message.to_owned(),
+        fields,
+    }));
+}

@@ -1,0 +1,178 @@
+//! Decides when the NOSPACE alarm is raised and cleared.
+//!
+//! The limit applies to the used space, not to the size of the file, because free pages are reused.
+//! A member raises its own alarm if a client request does not fit, or if the used space alone
+//! reaches the quota. It clears the alarm once the used space has been low enough for
+//! `ALARM_CLEAR_DELAY`. The required free space covers the largest rejected request and a share of
+//! the quota, so that the alarm is not raised again at once.
+//!
+//! The leader clears the alarm of a member that was removed or is permanently unreachable, based on
+//! the size of its own store.
+//!
+//! After an operator has cleared the alarm of a full store, only a request that does not fit raises
+//! it again, as in etcd.
+//!
+//! Invariant: alarms that were raised by a client call are never cleared automatically.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+
+use fated_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+
+use super::PROPOSE_AGAIN;
+use crate::{
+    apply::Alarms,
+    kernel::{Instant, MemberId},
+    membership::Cluster,
+    mutant,
+    node::NodeConfig,
+};
+
+/// Time for which the used space must be low enough before the alarm is cleared.
+const ALARM_CLEAR_DELAY: Duration = Duration::from_secs(2);
+/// Divisor for the share of the quota that must be free before the alarm is cleared.
+const FREE_SHARE: u64 = 20;
+/// Divisor for the share of the quota that a rejected request can require to be free. Limited
+/// because a request that never fits must not keep the alarm raised forever.
+const REFUSED_SHARE: u64 = 4;
+/// Number of election timeouts without a response after which a member counts as gone.
+const SILENT_ELECTION_TIMEOUTS: u32 = 10;
+
+/// State of the space check.
+#[derive(Debug)]
+pub struct Space {
+    member: MemberId,
+    /// Quota in bytes. Values below one mean no quota.
+    quota_bytes: i64,
+    clears: bool,
+    silence: Duration,
+    /// Whether the alarm has to be raised and is not active yet.
+    raise: bool,
+    /// Cost in bytes of the largest rejected request.
+    refused: u64,
+    low_since: Option<Instant>,
+    /// Whether the alarm of this member was active at the last check.
+    stood: bool,
+    /// Whether an operator has cleared the alarm while the store was full.
+    is_tolerated: bool,
+    /// Last proposed action, and the earliest time to repeat it.
+    proposed: Option<(AlarmAction, Instant)>,
+    /// On a leader, the time since which each silent member has not responded.
+    silent_since: BTreeMap<MemberId, Instant>,
+}
+
+/// Input of a space check.
+#[derive(Debug)]
+pub struct Sight<'a> {
+    /// Current time.
+    pub now: Instant,
+    /// Used space of this member in bytes.
+    pub live_bytes: u64,
+    /// Active alarms.
+    pub alarms: &'a Alarms,
+    /// Members of the cluster.
+    pub cluster: &'a Cluster,
+    /// Whether this member is the leader.
+    pub leads: bool,
+}
+
+impl Space {
+    /// Creates the state without a rejected request.
+    pub fn new(config: &NodeConfig) -> Self {
+        Self {
+            member: config.member,
+            quota_bytes: config.quota_bytes,
+            clears: config.quota_alarm_clears,
+            silence: config.election.saturating_mul(SILENT_ELECTION_TIMEOUTS),
+            raise: false,
+            refused: 0,
+            low_since: None,
+            stood: false,
+            is_tolerated: false,
+            proposed: None,
+            silent_since: BTreeMap::new(),
+        }
+    }
+
+    /// Records a rejected request. `cost` is its size in bytes.
+    pub fn on_refused(&mut self, cost: u64) {
+        self.raise = true;
+        self.refused = self.refused.max(cost);
+    }
+
+    /// Updates the set of members that have not responded to the leader recently.
+    pub fn update_silent_members(&mut self, silent: &BTreeSet<MemberId>, now: Instant) {
+        self.silent_since.retain(|id, _| silent.contains(id));
+        for id in silent {
+            self.silent_since.entry(*id).or_insert(now);
+        }
+    }
+
+    /// Clears the set of silent members. Called at each change of leadership.
+    pub fn clear_silent_members(&mut self) {
+        self.silent_since.clear();
+    }
+
+    /// Returns the change of an alarm to propose now, if any.
+    pub fn look(&mut self, sight: Sight<'_>) -> Option<AlarmRequest> {
+        let quota = u64::try_from(self.quota_bytes).unwrap_or(0);
+        let live = sight.live_bytes;
+        let stands = sight.alarms.stands(self.member, AlarmType::Nospace);
+        let is_low = quota == 0 || live.saturating_add(self.margin(quota)) < quota;
+        let stood = mem::replace(&mut self.stood, stands);
+        self.is_tolerated = !is_low && !stands && (stood || self.is_tolerated);
+        self.raise |= quota > 0 && live >= quota && !self.is_tolerated;
+        if stands || quota == 0 {
+            self.raise = false;
+        } else if !self.raise {
+            self.refused = 0;
+        }
+        let low_since = is_low.then(|| self.low_since.unwrap_or(sight.now));
+        self.low_since = low_since;
+        let request = match low_since {
+            _ if self.raise => Some(self.request(AlarmAction::Activate, self.member)),
+            Some(since) if self.clears && since.after(ALARM_CLEAR_DELAY) <= sight.now => self
+                .member_with_clearable_alarm(&sight)
+                .map(|id| self.request(AlarmAction::Deactivate, id)),
+            Some(_) | None => None,
+        };
+        let action = request.as_ref()?.action();
+        let waits = |(last, again): (AlarmAction, Instant)| last == action && sight.now < again;
+        if self.proposed.is_some_and(waits) {
+            return None;
+        }
+        self.proposed = Some((action, sight.now.after(PROPOSE_AGAIN)));
+        request
+    }
+
+    /// Returns the number of bytes that must be free below the quota before the alarm is cleared.
+    fn margin(&self, quota: u64) -> u64 {
+        let refused = self.refused.min(quota / REFUSED_SHARE);
+        (quota / FREE_SHARE).max(refused)
+    }
+
+    /// Returns a member whose alarm may be cleared by this member.
+    fn member_with_clearable_alarm(&self, sight: &Sight<'_>) -> Option<MemberId> {
+        let gone = |id: &MemberId| {
+            let silent = self.silent_since.get(id);
+            sight.cluster.get(*id).is_none()
+                || silent.is_some_and(|since| since.after(self.silence) <= sight.now)
+        };
+        let raised = sight.alarms.by_members(AlarmType::Nospace);
+        let own = |id: &MemberId| *id == self.member && !mutant!("alarm-never-cleared");
+        raised
+            .into_iter()
+            .find(|id| own(id) || (sight.leads && gone(id)))
+    }
+
+    fn request(&self, action: AlarmAction, member: MemberId) -> AlarmRequest {
+        AlarmRequest {
+            action: action as i32,
+            member_id: member.get(),
+            alarm: AlarmType::Nospace as i32,
+        }
+    }
+}

@@ -1,0 +1,660 @@
+//! The network actor. It sends on one outgoing link per peer, and receives on any link. Links may
+//! lose messages. This actor does not retransmit them: raft and the callers do.
+//!
+//! Inputs: `PeersInput`. Timers: the next dial, repeated notifications of removed members, and
+//! liveness checks of peers.
+//! Invariants: at most one outgoing link or dial per peer, and at most `INCOMING_MAX` incoming
+//! links. No outgoing link to a removed member. Messages of removed members are ignored.
+
+mod clocks;
+mod pulse;
+mod quality;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+pub use self::clocks::ClockDrift;
+use fated_proto::fated::peer::{
+    PeerCall, PeerMessage, PeerReply, Removed, StateHash, peer_call, peer_message::Body, peer_reply,
+};
+
+use self::{pulse::Pulse, quality::ConnectionCounters};
+use super::{
+    mail::{
+        ConsensusInput, FrontendInput, IntegrityInput, Mail, PeerRequest, PeersInput,
+        SnapshotsInput,
+    },
+    wire::{self, Frame},
+};
+use crate::{
+    kernel::{
+        ApiError, Context, Effect, Instant, LinkId, LinkOp, LogIndex, MemberId, Response,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    mutant, raft,
+};
+
+/// Minimum time between two dials. It doubles up to `BACKOFF_MAX` while dials fail.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum number of incoming links per member. A machine that loses power leaves a dead link
+/// behind each time, and a peer that dials again no longer uses its earlier links.
+const INCOMING_MAX: usize = 2;
+
+/// Default election timeout.
+const ELECTION: Duration = Duration::from_secs(1);
+
+/// Interval at which a removed member is notified again.
+const REMIND: Duration = Duration::from_secs(1);
+
+/// The network actor.
+#[derive(Debug)]
+pub struct Peers {
+    member: MemberId,
+    peers: BTreeMap<MemberId, Peer>,
+    incoming: BTreeMap<LinkId, MemberId>,
+    /// Removed members. Their messages are ignored, and they are notified of the removal.
+    removed: BTreeSet<MemberId>,
+    /// Time of the next notification of removed members that are still connected.
+    remind_at: Option<Instant>,
+    next_link: LinkId,
+    election: Duration,
+    /// Interval of the liveness checks. `look_at` is the time of the next one.
+    beat: Duration,
+    look_at: Option<Instant>,
+    looks: u64,
+    pings: u64,
+    /// Detected clock differences that are not logged yet.
+    drifts: Vec<ClockDrift>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    urls: Vec<String>,
+    state: State,
+    dialled_at: Instant,
+    backoff: Duration,
+    /// Time at which the current outgoing link was established.
+    up_since: Option<Instant>,
+    /// Whether the loss of the connection was logged.
+    complained: bool,
+    /// Reason for the end of the last link or dial.
+    last_error: String,
+    /// Time of the last warning about the peer's clock.
+    drift_warned_at: Option<Instant>,
+    pulse: Pulse,
+    quality: ConnectionCounters,
+    /// Last vote request for the peer, and the time it was sent.
+    campaign: Option<(Instant, Bytes)>,
+    /// Feature level of the peer. `None` until it has reported one.
+    level: Option<u32>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum State {
+    Down { dial_at: Instant },
+    Dialing(LinkId),
+    Up(LinkId),
+}
+
+impl Peers {
+    /// Sets the election timeout. It determines when a silent peer is considered lost.
+    #[must_use]
+    pub fn with_election(self, election: Duration) -> Self {
+        Self {
+            election,
+            beat: pulse::beat(election),
+            ..self
+        }
+    }
+
+    /// Creates a network actor without peers.
+    pub fn new(member: MemberId) -> Self {
+        Self {
+            member,
+            peers: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            remind_at: None,
+            next_link: LinkId::ZERO,
+            election: ELECTION,
+            beat: pulse::beat(ELECTION),
+            look_at: None,
+            looks: 0,
+            pings: 0,
+            drifts: Vec::new(),
+        }
+    }
+
+    /// Handles one input.
+    pub fn on_input(&mut self, input: PeersInput, cx: &mut Context<'_, Mail>) {
+        match input {
+            PeersInput::LinkUp {
+                link,
+                peer,
+                outgoing,
+            } => {
+                self.on_link_up(link, peer, outgoing, cx);
+            }
+            PeersInput::LinkDown { link, reason } => self.on_link_down(link, &reason, cx),
+            PeersInput::Frame { link, bytes } => self.on_frame(link, bytes, cx),
+            PeersInput::Raft(message) => {
+                let to = message.to;
+                let bytes = wire::encode_raft(&message);
+                if matches!(
+                    message.body,
+                    raft::Body::PreVote { .. } | raft::Body::Vote { .. }
+                ) && let Some(peer) = self.peers.get_mut(&to)
+                {
+                    peer.campaign = Some((cx.now, bytes.clone()));
+                }
+                if !self.send(to, bytes, cx) {
+                    cx.tell(Mail::Consensus(ConsensusInput::Unreachable { peer: to }));
+                }
+            }
+            PeersInput::SnapshotChunk { to, chunk } => {
+                self.send_body(to, Body::SnapshotChunk(chunk), cx);
+            }
+            PeersInput::SnapshotAck { to, ack } => {
+                self.send_body(to, Body::SnapshotAck(ack), cx);
+            }
+            PeersInput::StateHash { index, hash } => self.broadcast_hash(index, hash, cx),
+            PeersInput::Call { to, id, request } => {
+                let request = match request {
+                    PeerRequest::KeepAlive(request) => peer_call::Request::KeepAlive(request),
+                    PeerRequest::TimeToLive(request) => peer_call::Request::TimeToLive(request),
+                    PeerRequest::Promote(request) => peer_call::Request::Promote(request),
+                };
+                self.send_body(
+                    to,
+                    Body::Call(PeerCall {
+                        id,
+                        request: Some(request),
+                    }),
+                    cx,
+                );
+            }
+            PeersInput::Reply { to, id, result } => {
+                self.send_body(to, Body::Reply(reply_to_wire(id, result)), cx);
+            }
+            PeersInput::Members { members, removed } => {
+                self.removed.extend(removed);
+                self.on_members(members, cx);
+                self.notify_removed_members(cx);
+            }
+            PeersInput::Reconfigure(mut wanted) => {
+                let peers = self.peers.iter();
+                let connected = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
+                wanted.connected = connected.collect();
+                cx.tell(Mail::Consensus(ConsensusInput::Reconfigure(wanted)));
+            }
+        }
+    }
+
+    /// Updates the links for a new member set. Dials new members, and closes the links to removed
+    /// ones.
+    fn on_members(&mut self, members: Vec<(MemberId, Vec<String>)>, cx: &mut Context<'_, Mail>) {
+        let wanted: BTreeMap<_, _> = members
+            .into_iter()
+            .filter(|(id, _)| *id != self.member)
+            .collect();
+        let gone: Vec<_> = self
+            .peers
+            .keys()
+            .filter(|id| !wanted.contains_key(id))
+            .copied()
+            .collect();
+        for id in gone {
+            let peer = self.peers.remove(&id).expect("the key was just seen");
+            if let State::Up(link) | State::Dialing(link) = peer.state {
+                cx.emit(Effect::Link(LinkOp::Close { link }));
+            }
+        }
+        for (id, urls) in wanted {
+            let peer = self.peers.entry(id).or_insert_with(|| Peer {
+                urls: Vec::new(),
+                state: State::Down { dial_at: cx.now },
+                dialled_at: cx.now,
+                backoff: BACKOFF_MIN,
+                up_since: None,
+                complained: false,
+                last_error: String::new(),
+                drift_warned_at: None,
+                pulse: Pulse::default(),
+                quality: ConnectionCounters::default(),
+                campaign: None,
+                level: None,
+            });
+            let linked = matches!(peer.state, State::Up(_));
+            if peer.urls == urls || (linked && mutant!("moved-member-dialled-at-its-old-place")) {
+                continue;
+            }
+            peer.urls = urls;
+            peer.backoff = BACKOFF_MIN;
+            // An existing link stays. Pending and failed dials restart with the new URLs.
+            match peer.state {
+                State::Up(_) => {}
+                State::Down { .. } => peer.state = State::Down { dial_at: cx.now },
+                State::Dialing(link) => {
+                    cx.emit(Effect::Link(LinkOp::Close { link }));
+                    peer.state = State::Down { dial_at: cx.now };
+                }
+            }
+        }
+        self.dial_due(cx);
+    }
+
+    fn dial_due(&mut self, cx: &mut Context<'_, Mail>) {
+        for (id, peer) in &mut self.peers {
+            if let State::Down { dial_at } = peer.state
+                && dial_at <= cx.now
+            {
+                self.next_link = self.next_link.next();
+                // Links dialed by this member have even numbers. The host assigns odd numbers to
+                // accepted links.
+                let link = LinkId::new(self.next_link.get() * 2);
+                peer.state = State::Dialing(link);
+                peer.dialled_at = cx.now;
+                let urls = peer.urls.clone();
+                cx.emit(Effect::Link(LinkOp::Dial {
+                    link,
+                    peer: *id,
+                    urls,
+                }));
+            }
+        }
+    }
+
+    /// Dials a peer at once, because it is known to be running.
+    fn dial_now(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.backoff = BACKOFF_MIN;
+            peer.state = State::Down { dial_at: cx.now };
+        }
+        self.dial_due(cx);
+    }
+
+    fn on_link_up(
+        &mut self,
+        link: LinkId,
+        peer: MemberId,
+        outgoing: bool,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if !outgoing {
+            self.incoming.insert(link, peer);
+            self.close_excess_links(peer, cx);
+            cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
+            self.on_peer_dial(peer, cx);
+            if self.removed.contains(&peer) && !mutant!("removed-member-heard") {
+                send_removal_notice(link, peer, cx);
+                self.remind_at.get_or_insert(cx.now.after(REMIND));
+            }
+            return;
+        }
+        match self.peers.get_mut(&peer) {
+            Some(known) if known.state == State::Dialing(link) => {
+                known.state = State::Up(link);
+                known.backoff = BACKOFF_MIN;
+                known.up_since = Some(cx.now);
+                known.complained = false;
+                known.pulse = Pulse::begin(self.pings + 1);
+                let election = self.election.saturating_mul(2);
+                let campaign = known.campaign.take();
+                let campaign = campaign.filter(|(left, _)| left.after(election) > cx.now);
+                self.look_at.get_or_insert(cx.now.after(self.beat));
+                log(
+                    cx,
+                    LogLevel::Info,
+                    "established TCP streaming connection with remote peer",
+                    peer,
+                    "",
+                );
+                // Resends a recent vote request that could not be delivered. Otherwise members
+                // would wait for another election timeout after a network failure.
+                if let Some((_, bytes)) = campaign {
+                    self.send(peer, bytes, cx);
+                }
+                cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
+                self.ask(peer, cx);
+            }
+            Some(_) | None => cx.emit(Effect::Link(LinkOp::Close { link })),
+        }
+    }
+
+    /// Closes the oldest incoming links of a member that exceed the limit.
+    fn close_excess_links(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
+        let of_it = self.incoming.iter().filter(|(_, peer)| **peer == from);
+        let links: Vec<LinkId> = of_it.map(|(link, _)| *link).collect();
+        for link in links.iter().rev().skip(INCOMING_MAX) {
+            self.incoming.remove(link);
+            cx.emit(Effect::Link(LinkOp::Close { link: *link }));
+        }
+    }
+
+    /// Closes the outgoing link to a peer that no longer responds on it.
+    fn give_up(&mut self, id: MemberId, reason: &str, cx: &mut Context<'_, Mail>) {
+        if let Some(State::Up(link)) = self.peers.get(&id).map(|peer| peer.state) {
+            cx.emit(Effect::Link(LinkOp::Close { link }));
+            self.on_link_down(link, reason, cx);
+        }
+    }
+
+    fn on_link_down(&mut self, link: LinkId, reason: &str, cx: &mut Context<'_, Mail>) {
+        if let Some(peer) = self.incoming.remove(&link) {
+            cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
+            return;
+        }
+        let ours =
+            |peer: &Peer| peer.state == State::Up(link) || peer.state == State::Dialing(link);
+        let Some((id, peer)) = self.peers.iter_mut().find(|(_, peer)| ours(peer)) else {
+            return;
+        };
+        // The jitter prevents that two members dial each other in step forever.
+        let jitter = Duration::from_millis(cx.entropy.below(25));
+        // The backoff starts with the dial, so the time of a dial without a response counts as
+        // well.
+        let dial_at = peer.dialled_at.after(peer.backoff).max(cx.now);
+        peer.state = State::Down {
+            dial_at: dial_at.after(jitter),
+        };
+        let twice = peer.backoff.saturating_mul(2);
+        peer.backoff = match twice > BACKOFF_MAX && mutant!("backoff-grows-for-ever") {
+            true => twice,
+            false => twice.min(BACKOFF_MAX),
+        };
+        if peer.up_since.is_some() {
+            peer.quality.lost += 1;
+            cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer: *id }));
+        }
+        if !mutant!("lost-peers-count-as-healthy") {
+            peer.up_since = None;
+        }
+        let id = *id;
+        reason.clone_into(&mut peer.last_error);
+        if !std::mem::replace(&mut peer.complained, true) {
+            log(
+                cx,
+                LogLevel::Warn,
+                "lost TCP streaming connection with remote peer",
+                id,
+                reason,
+            );
+        }
+        cx.tell(Mail::Consensus(ConsensusInput::Unreachable { peer: id }));
+    }
+
+    fn on_frame(&mut self, link: LinkId, bytes: Bytes, cx: &mut Context<'_, Mail>) {
+        let Some(from) = self.remote_member(link) else {
+            return;
+        };
+        // The remote end of a link is authenticated, so this is the removed member itself.
+        if self.removed.contains(&from) && !mutant!("removed-member-heard") {
+            send_removal_notice(link, from, cx);
+            return;
+        }
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.pulse.on_peer_message();
+        }
+        match wire::decode(bytes) {
+            // Only messages from the remote end of the link to this member are accepted.
+            Some(Frame::Raft(message)) if message.from == from && message.to == self.member => {
+                cx.tell(Mail::Consensus(ConsensusInput::Step(message)));
+            }
+            Some(Frame::Raft(_)) => self.count_invalid_frame(from),
+            Some(Frame::Peer(message)) => match message.body {
+                Some(body @ (Body::Ping(_) | Body::Pong(_))) => {
+                    self.on_ping_or_pong(from, &body, cx);
+                }
+                Some(body) => deliver(self.member, from, body, cx),
+                None => {}
+            },
+            None => {
+                self.count_invalid_frame(from);
+                cx.emit(Effect::Link(LinkOp::Close { link }));
+                if self.incoming.remove(&link).is_none() {
+                    self.on_link_down(link, "an unknown message", cx);
+                }
+                log(
+                    cx,
+                    LogLevel::Warn,
+                    "closed a link that sent an unknown message",
+                    from,
+                    "",
+                );
+            }
+        }
+    }
+
+    fn count_invalid_frame(&mut self, from: MemberId) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.quality.received_failures += 1;
+        }
+    }
+
+    fn send_body(&mut self, to: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
+        self.send(to, wire::encode_peer(&PeerMessage { body: Some(body) }), cx);
+    }
+
+    /// Sends a message if possible. Returns true if there is an outgoing link to the peer.
+    fn send(&mut self, to: MemberId, bytes: Bytes, cx: &mut Context<'_, Mail>) -> bool {
+        if let Some(peer) = self.peers.get_mut(&to)
+            && let State::Up(link) = peer.state
+        {
+            peer.pulse.on_send(bytes.len());
+            cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
+            return true;
+        }
+        if let Some(peer) = self.peers.get_mut(&to) {
+            peer.quality.sent_failures += 1;
+        }
+        // Without an outgoing link, an incoming one is used. A member that has joined or moved can
+        // have an address that this member does not have yet.
+        let mut known = self.incoming.iter().rev();
+        if let Some((link, _)) = known.find(|(_, peer)| **peer == to)
+            && !self.removed.contains(&to)
+        {
+            let link = *link;
+            cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
+        }
+        false
+    }
+
+    /// Notifies removed members that are still connected. This repeats because links may lose
+    /// messages, and a removed member could otherwise wait forever.
+    fn notify_removed_members(&mut self, cx: &mut Context<'_, Mail>) {
+        if mutant!("removed-member-heard") {
+            self.remind_at = None;
+            return;
+        }
+        let removed = &self.removed;
+        let connected = self.incoming.iter();
+        let connected = connected.filter(|(_, peer)| removed.contains(peer));
+        self.remind_at = None;
+        for (link, peer) in connected {
+            send_removal_notice(*link, *peer, cx);
+            self.remind_at = Some(cx.now.after(REMIND));
+        }
+    }
+
+    /// Returns the member at the remote end of an open link.
+    fn remote_member(&self, link: LinkId) -> Option<MemberId> {
+        let dialled = |peer: &Peer| peer.state == State::Up(link);
+        let ours = || self.peers.iter().find(|(_, peer)| dialled(peer));
+        let incoming = self.incoming.get(&link).copied();
+        incoming.or_else(|| ours().map(|(id, _)| *id))
+    }
+
+    fn broadcast_hash(&mut self, index: LogIndex, hash: u64, cx: &mut Context<'_, Mail>) {
+        let body = Body::StateHash(StateHash {
+            index: index.get(),
+            hash,
+        });
+        let frame = wire::encode_peer(&PeerMessage { body: Some(body) });
+        let peers: Vec<_> = self.peers.keys().copied().collect();
+        for peer in peers {
+            self.send(peer, frame.clone(), cx);
+        }
+    }
+
+    /// Returns the members that this one has no connection to, with their peer URLs and the reason
+    /// why the last connection or attempt ended.
+    pub fn unreachable(&self) -> impl Iterator<Item = (MemberId, &[String], &str)> {
+        let peers = self.peers.iter().filter(|(_, peer)| !peer.is_up());
+        peers.map(|(id, peer)| (*id, &peer.urls[..], &peer.last_error[..]))
+    }
+
+    /// Returns the time at which `on_deadline` is due.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.peers
+            .values()
+            .filter_map(|peer| match peer.state {
+                State::Down { dial_at } => Some(dial_at),
+                State::Dialing(_) | State::Up(_) => None,
+            })
+            .chain(self.remind_at)
+            .chain(self.look_at)
+            .min()
+    }
+
+    /// Runs the dials, notifications and liveness checks that are due.
+    pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
+        self.dial_due(cx);
+        if self.remind_at.is_some_and(|at| at <= cx.now) {
+            self.notify_removed_members(cx);
+        }
+        if self.look_at.is_some_and(|at| at <= cx.now) {
+            self.look(cx);
+        }
+    }
+
+    /// Asserts every invariant.
+    pub fn check(&self) {
+        assert!(
+            !self.peers.contains_key(&self.member),
+            "a member has no link to itself"
+        );
+        for id in self.incoming.values() {
+            let of_it = self.incoming.values().filter(|other| *other == id);
+            assert!(of_it.count() <= INCOMING_MAX, "incoming links pile up");
+        }
+    }
+}
+
+impl Peer {
+    fn is_up(&self) -> bool {
+        matches!(self.state, State::Up(_))
+    }
+}
+
+/// Notifies a member of its removal, on its incoming link.
+fn send_removal_notice(link: LinkId, peer: MemberId, cx: &mut Context<'_, Mail>) {
+    let body = Body::Removed(Removed { member: peer.get() });
+    let bytes = wire::encode_peer(&PeerMessage { body: Some(body) });
+    cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
+}
+
+fn deliver(member: MemberId, from: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
+    let mail = match body {
+        Body::Removed(removed) if removed.member == member.get() => {
+            Mail::Frontend(FrontendInput::Removed { told: true })
+        }
+        Body::Removed(_) | Body::Ping(_) | Body::Pong(_) => return,
+        Body::SnapshotChunk(chunk) => Mail::Snapshots(SnapshotsInput::Chunk { from, chunk }),
+        Body::SnapshotAck(ack) => Mail::Snapshots(SnapshotsInput::Ack { from, ack }),
+        Body::StateHash(report) => Mail::Integrity(IntegrityInput::Report {
+            from,
+            index: LogIndex::new(report.index),
+            hash: report.hash,
+        }),
+        Body::Call(call) => {
+            let request = match call.request {
+                Some(peer_call::Request::KeepAlive(request)) => PeerRequest::KeepAlive(request),
+                Some(peer_call::Request::TimeToLive(request)) => PeerRequest::TimeToLive(request),
+                Some(peer_call::Request::Promote(request)) => PeerRequest::Promote(request),
+                None => return,
+            };
+            Mail::Frontend(FrontendInput::PeerCall {
+                from,
+                id: call.id,
+                request,
+            })
+        }
+        Body::Reply(reply) => {
+            let id = reply.id;
+            let Some(result) = reply_from_wire(reply) else {
+                return;
+            };
+            Mail::Frontend(FrontendInput::PeerReply { id, result })
+        }
+    };
+    cx.tell(mail);
+}
+
+fn reply_to_wire(id: u64, result: Result<Response, ApiError>) -> PeerReply {
+    match result {
+        Ok(Response::LeaseKeepAlive(response)) => {
+            let response = Some(peer_reply::Response::KeepAlive(response));
+            PeerReply {
+                id,
+                error: 0,
+                response,
+            }
+        }
+        Ok(Response::LeaseTimeToLive(response)) => {
+            let response = Some(peer_reply::Response::TimeToLive(response));
+            PeerReply {
+                id,
+                error: 0,
+                response,
+            }
+        }
+        Ok(Response::MemberPromote(response)) => {
+            let response = Some(peer_reply::Response::Promote(response));
+            PeerReply {
+                id,
+                error: 0,
+                response,
+            }
+        }
+        Ok(other) => unreachable!("peers are never asked for {other:?}"),
+        Err(error) => PeerReply {
+            id,
+            error: error.number(),
+            response: None,
+        },
+    }
+}
+
+fn reply_from_wire(reply: PeerReply) -> Option<Result<Response, ApiError>> {
+    if reply.error != 0 {
+        // An unknown error number comes from a newer member. The caller may retry after a timeout.
+        return Some(Err(
+            ApiError::from_number(reply.error).unwrap_or(ApiError::Timeout)
+        ));
+    }
+    Some(Ok(match reply.response? {
+        peer_reply::Response::KeepAlive(response) => Response::LeaseKeepAlive(response),
+        peer_reply::Response::TimeToLive(response) => Response::LeaseTimeToLive(response),
+        peer_reply::Response::Promote(response) => Response::MemberPromote(response),
+    }))
+}
+
+#[track_caller]
+fn log(cx: &mut Context<'_, Mail>, level: LogLevel, message: &str, peer: MemberId, reason: &str) {
+    let mut fields = vec![("remote-peer-id", format!("{:x}", peer.get()))];
+    if !reason.is_empty() {
+        fields.push(("error", reason.to_owned()));
+    }
+    cx.emit(Effect::Log(LogLine {
+        level,
+        caller: Caller::here(),
+        message: message.to_owned(),
+        fields,
+    }));
+}

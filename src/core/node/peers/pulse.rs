@@ -1,0 +1,255 @@
+//! Detects peers that no longer respond.
+//!
+//! A machine that loses power or its network does not close its connections, so an open link does
+//! not prove that the peer is running. Four times per election timeout, this member checks whether
+//! each peer has sent anything on any link, and sends a `Ping` to silent ones. After
+//! [`SILENT_CHECKS_MAX`] checks without a message, the link is closed, counted as lost, reported to
+//! raft and dialed again.
+//!
+//! A peer that restarts can open a new link to this member while the outgoing link still leads to
+//! its earlier process. An incoming dial therefore marks the outgoing link as doubted until a later
+//! `Ping` on it is answered. The deadline grows with the number of unacknowledged bytes on the
+//! link.
+//!
+//! Invariant: silence is measured in checks, not in time. After a pause of this member, only one
+//! check has passed, and messages that arrived meanwhile count before the next one.
+
+use std::time::Duration;
+
+use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
+
+use super::{Peer, Peers, State};
+use crate::{
+    kernel::{Context, Instant, MemberId},
+    mutant,
+    node::mail::Mail,
+};
+
+/// Number of liveness checks per election timeout.
+const CHECKS_PER_ELECTION: u32 = 4;
+/// Minimum election timeout for the interval of the checks. A shorter one would make a peer that
+/// pauses briefly appear lost.
+const ELECTION_MIN: Duration = Duration::from_secs(1);
+/// Number of checks without a message after which a peer is considered lost.
+const SILENT_CHECKS_MAX: u32 = 7;
+/// Number of checks without a message after which a `Ping` is sent.
+const QUIET_CHECKS: u32 = 2;
+/// Number of checks after which a doubted link without a `Pong` is closed. This is short because
+/// the peer has just dialed, so it is running and can respond at once.
+const DOUBTED_CHECKS_MAX: u32 = 3;
+/// Number of checks between two `Ping`s that measure the round trip to an active peer.
+const CHECKS_PER_MEASUREMENT: u64 = 16;
+/// Number of bytes that even a slow link transfers between two checks.
+const BYTES_PER_CHECK: u64 = 16 * 1024;
+
+/// Feature level of this version. Level 2 stores the writers of revisions and includes all lower
+/// levels.
+const FEATURE_LEVEL: u32 = 2;
+/// Lowest level that supports users.
+const USERS_LEVEL: u32 = 1;
+
+/// Returns the interval of the liveness checks.
+pub(super) fn beat(election: Duration) -> Duration {
+    election.max(ELECTION_MIN) / CHECKS_PER_ELECTION
+}
+
+/// Liveness of the peer behind an open outgoing link.
+#[derive(Default, Debug)]
+pub(super) struct Pulse {
+    /// Whether the peer has sent anything since the last check.
+    heard: bool,
+    /// Number of consecutive checks without a message.
+    silent: u32,
+    /// Number of the first `Ping` on this link.
+    first: u64,
+    /// Number of the last `Ping`, and the time it was sent.
+    asked: Option<(u64, Instant)>,
+    doubted: Option<SuspectLink>,
+    /// Number of bytes sent on the link that no `Pong` has acknowledged. `behind` counts those sent
+    /// after the last `Ping`.
+    unacknowledged_bytes: u64,
+    behind: u64,
+}
+
+/// State of a link that may lead to an earlier process of the peer.
+#[derive(Debug)]
+struct SuspectLink {
+    /// Number of checks since the link became doubted.
+    check_count: u32,
+    /// First `Ping` whose `Pong` confirms the link. An earlier one may be answered on both links.
+    first: u64,
+}
+
+/// Result of a liveness check.
+enum Look {
+    Well,
+    Ask,
+    Gone(&'static str),
+}
+
+impl Pulse {
+    /// Creates the state of a new link. `first` is the number of the next `Ping`.
+    pub(super) fn begin(first: u64) -> Self {
+        Self {
+            heard: true,
+            first,
+            ..Self::default()
+        }
+    }
+
+    /// Records a message of the peer on any link.
+    pub(super) fn on_peer_message(&mut self) {
+        self.heard = true;
+    }
+
+    /// Counts bytes sent on the link.
+    pub(super) fn on_send(&mut self, bytes: usize) {
+        self.unacknowledged_bytes += bytes as u64;
+        self.behind += bytes as u64;
+    }
+
+    /// Returns true if the peer has been silent long enough to send a `Ping`.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.silent >= QUIET_CHECKS
+    }
+
+    fn look(&mut self, measures: bool) -> Look {
+        self.silent = match std::mem::take(&mut self.heard) {
+            true => 0,
+            false => self.silent + 1,
+        };
+        if self.silent >= SILENT_CHECKS_MAX && !mutant!("silent-links-kept") {
+            return Look::Gone("nothing was heard of the member for too long");
+        }
+        if let Some(doubt) = &mut self.doubted {
+            doubt.check_count += 1;
+            let allowed =
+                u64::from(DOUBTED_CHECKS_MAX) + self.unacknowledged_bytes / BYTES_PER_CHECK;
+            if u64::from(doubt.check_count) >= allowed && !mutant!("links-to-earlier-lives-kept") {
+                return Look::Gone("the member answers on another link only");
+            }
+        }
+        match self.is_quiet() || self.doubted.is_some() || measures {
+            true => Look::Ask,
+            false => Look::Well,
+        }
+    }
+}
+
+impl Peers {
+    /// Returns the members that may not support users: older versions, and members that have not
+    /// reported their level.
+    pub fn without_users(&self) -> impl Iterator<Item = MemberId> {
+        self.below(USERS_LEVEL)
+    }
+
+    /// Returns the members that may not support storing the writers of revisions.
+    pub fn members_without_writers(&self) -> impl Iterator<Item = MemberId> {
+        self.below(FEATURE_LEVEL)
+    }
+
+    fn below(&self, least: u32) -> impl Iterator<Item = MemberId> {
+        let knows = move |peer: &Peer| peer.level.is_some_and(|level| level >= least);
+        let peers = self.peers.iter();
+        peers
+            .filter(move |(_, peer)| !knows(peer))
+            .map(|(id, _)| *id)
+    }
+
+    /// Checks every peer with an outgoing link.
+    pub(super) fn look(&mut self, cx: &mut Context<'_, Mail>) {
+        self.looks += 1;
+        let measures = self.looks.is_multiple_of(CHECKS_PER_MEASUREMENT);
+        let mut found = Vec::new();
+        for (id, peer) in &mut self.peers {
+            if peer.is_up() {
+                found.push((*id, peer.pulse.look(measures)));
+            }
+        }
+        self.look_at = (!found.is_empty()).then(|| cx.now.after(self.beat));
+        for (id, look) in found {
+            match look {
+                Look::Well => {}
+                Look::Ask => self.ask(id, cx),
+                Look::Gone(reason) => self.give_up(id, reason, cx),
+            }
+        }
+    }
+
+    /// Sends a `Ping` on the outgoing link to a peer.
+    pub(super) fn ask(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
+        self.pings += 1;
+        let number = self.pings;
+        let level = FEATURE_LEVEL;
+        self.send_body(id, Body::Ping(Ping { number, level }), cx);
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.pulse.asked = Some((number, cx.now));
+            peer.pulse.behind = 0;
+        }
+    }
+
+    /// Handles an incoming dial of a peer. Its machine may have restarted, so the outgoing link may
+    /// be dead.
+    pub(super) fn on_peer_dial(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        match peer.state {
+            State::Dialing(_) => return,
+            State::Down { .. } => {}
+            State::Up(_) if peer.pulse.is_quiet() && !mutant!("links-to-earlier-lives-kept") => {
+                self.give_up(id, "the member has dialled anew", cx);
+            }
+            State::Up(_) => {
+                let first = self.pings + 1;
+                peer.pulse.doubted.get_or_insert(SuspectLink {
+                    check_count: 0,
+                    first,
+                });
+                return self.ask(id, cx);
+            }
+        }
+        self.dial_now(id, cx);
+    }
+
+    /// Handles a `Ping` or a `Pong`.
+    pub(super) fn on_ping_or_pong(
+        &mut self,
+        from: MemberId,
+        body: &Body,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if let Body::Ping(Ping { level, .. }) | Body::Pong(Pong { level, .. }) = body
+            && let Some(peer) = self.peers.get_mut(&from)
+        {
+            peer.level = Some(*level);
+        }
+        if let Body::Ping(Ping { number, .. }) = body {
+            let pong = Pong {
+                number: *number,
+                level: FEATURE_LEVEL,
+                wall_nanos: cx.wall.as_nanos(),
+            };
+            self.send_body(from, Body::Pong(pong), cx);
+        } else if let Body::Pong(Pong {
+            number, wall_nanos, ..
+        }) = body
+            && let Some(peer) = self.peers.get_mut(&from)
+        {
+            let pulse = &mut peer.pulse;
+            let asked = pulse.asked.take_if(|(asked, _)| asked == number);
+            let first = match &pulse.doubted {
+                Some(doubt) => doubt.first,
+                None => pulse.first,
+            };
+            if (first..=self.pings).contains(number) {
+                pulse.doubted = None;
+                pulse.unacknowledged_bytes = pulse.behind;
+            }
+            if let Some((_, left)) = asked {
+                peer.quality.round_trips.took(cx.now.since(left));
+                self.on_peer_clock(from, *wall_nanos, left, cx);
+            }
+        }
+    }
+}

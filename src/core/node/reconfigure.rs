@@ -1,0 +1,280 @@
+//! Validates changes of the member set before they are proposed.
+//!
+//! The frontend sends a `Reconfigure` through three actors. The network actor adds the connected
+//! members and the time of each connection. On a leader, consensus adds the log progress of each
+//! member. The applier then checks the change against the applied member set with `decide`. All of
+//! this happens in one step, so the state does not change in between.
+//!
+//! Invariant: this validation only provides early errors. The change is validated again when it is
+//! applied, based on replicated state only.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{
+        MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    },
+    fated::command::{ConfChangeCommand, conf_change_command::Kind},
+};
+use prost::Message;
+
+use super::NodeConfig;
+use crate::{
+    kernel::{ApiError, CallId, Instant, LogIndex, MemberId, Request, WallTime},
+    membership::{Cluster, Member, member_id, parse_urls},
+};
+
+/// Minimum share of the leader's log that a learner must have to be promoted, in percent.
+const READY_PERCENT: u64 = 90;
+
+/// Member change requested by a client.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Change {
+    Add(MemberAddRequest),
+    Remove(MemberRemoveRequest),
+    Update(MemberUpdateRequest),
+    Promote(MemberPromoteRequest),
+}
+
+impl Change {
+    /// Returns the member change in a request.
+    pub fn of(request: Request) -> Self {
+        match request {
+            Request::MemberAdd(request) => Self::Add(request),
+            Request::MemberRemove(request) => Self::Remove(request),
+            Request::MemberUpdate(request) => Self::Update(request),
+            Request::MemberPromote(request) => Self::Promote(request),
+            other => unreachable!("no change of the members: {other:?}"),
+        }
+    }
+
+    /// Returns the request for a proposed change, or `None` if only the leader can validate it.
+    pub fn proposed(data: &Bytes) -> Option<Request> {
+        let command = ConfChangeCommand::decode(data.clone()).ok()?;
+        let (id, peer_ur_ls) = (command.member_id, command.peer_urls);
+        match Kind::try_from(command.kind).ok()? {
+            kind @ (Kind::AddVoter | Kind::AddLearner) => {
+                Some(Request::MemberAdd(MemberAddRequest {
+                    peer_ur_ls,
+                    is_learner: kind == Kind::AddLearner,
+                }))
+            }
+            Kind::Remove => Some(Request::MemberRemove(MemberRemoveRequest { id })),
+            Kind::Update => {
+                let request = MemberUpdateRequest { id, peer_ur_ls };
+                Some(Request::MemberUpdate(request))
+            }
+            Kind::Promote | Kind::ForceNewCluster => None,
+        }
+    }
+}
+
+/// A member change that is being validated, with the data collected so far.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Reconfigure {
+    /// Call that requested the change.
+    pub call: CallId,
+    /// Requested change.
+    pub change: Change,
+    /// Members to which this one is connected, with the time of each connection.
+    pub connected: BTreeMap<MemberId, Instant>,
+    /// On a leader, the last durable log index of each member.
+    pub matched: Option<BTreeMap<MemberId, LogIndex>>,
+}
+
+impl Reconfigure {
+    /// Creates the state without collected data.
+    pub fn new(call: CallId, change: Change) -> Self {
+        Self {
+            call,
+            change,
+            connected: BTreeMap::new(),
+            matched: None,
+        }
+    }
+}
+
+/// Settings of this member for member changes. They affect only its proposals, not the application
+/// of entries.
+#[derive(Clone, Debug)]
+pub struct Rules {
+    member: MemberId,
+    strict: bool,
+    learners_max: usize,
+    health_interval: Duration,
+    joint: bool,
+}
+
+impl Rules {
+    /// Returns the rules from a configuration.
+    pub fn new(config: &NodeConfig) -> Self {
+        Self {
+            member: config.member,
+            strict: config.strict_reconfig,
+            learners_max: config.learners_max,
+            health_interval: config.health_interval,
+            joint: config.joint_changes,
+        }
+    }
+
+    /// Returns the command to propose for a change, or the reason to reject it. The checks run in
+    /// etcd's order.
+    pub fn decide(
+        &self,
+        wanted: Reconfigure,
+        cluster: &Cluster,
+        now: Instant,
+        wall: WallTime,
+    ) -> Result<ConfChangeCommand, ApiError> {
+        let Reconfigure {
+            change,
+            connected,
+            matched,
+            ..
+        } = wanted;
+        match change {
+            Change::Add(request) => self.add(&request, cluster, &connected, now, wall),
+            Change::Remove(request) => self.remove(&request, cluster, &connected, now),
+            Change::Update(request) => update(&request, cluster),
+            Change::Promote(request) => self.promote(&request, cluster, matched.as_ref()),
+        }
+    }
+
+    fn add(
+        &self,
+        request: &MemberAddRequest,
+        cluster: &Cluster,
+        connected: &BTreeMap<MemberId, Instant>,
+        now: Instant,
+        wall: WallTime,
+    ) -> Result<ConfChangeCommand, ApiError> {
+        let urls = parse_urls(&request.peer_ur_ls).map_err(|_| ApiError::MemberBadUrls)?;
+        let member = Member {
+            id: fresh_id(&urls, cluster, wall),
+            peer_urls: urls,
+            learner: request.is_learner,
+            ..Member::default()
+        };
+        if self.strict {
+            cluster.strict_add(&member)?;
+            let voters = self.voters(cluster);
+            // The new member is part of the quorum but is not running yet.
+            let quorum = voters.len().div_ceil(2) + 1;
+            let single = voters.len() == 1;
+            if !single && self.healthy(&voters, connected, now) < quorum {
+                return Err(ApiError::Unhealthy);
+            }
+        }
+        cluster.validate_add(&member, self.learners_max)?;
+        Ok(ConfChangeCommand {
+            kind: match member.learner {
+                true => Kind::AddLearner,
+                false => Kind::AddVoter,
+            } as i32,
+            member_id: member.id.get(),
+            peer_urls: member.peer_urls,
+            joint: self.joint && !member.learner,
+            ..ConfChangeCommand::default()
+        })
+    }
+
+    fn remove(
+        &self,
+        request: &MemberRemoveRequest,
+        cluster: &Cluster,
+        connected: &BTreeMap<MemberId, Instant>,
+        now: Instant,
+    ) -> Result<ConfChangeCommand, ApiError> {
+        let id = MemberId::new(request.id);
+        if self.strict {
+            cluster.strict_remove(id)?;
+            let votes = cluster.get(id).is_some_and(|member| !member.learner);
+            // The removal of a disconnected member does not reduce the number of healthy ones.
+            let is_up = id == self.member || connected.contains_key(&id);
+            let voters = self.voters(cluster);
+            let staying = self.healthy(&voters, connected, now).saturating_sub(1);
+            if votes && is_up && staying < 1 + (voters.len() - 1) / 2 {
+                return Err(ApiError::Unhealthy);
+            }
+        }
+        cluster.validate_remove(id)?;
+        Ok(command(Kind::Remove, id))
+    }
+
+    fn promote(
+        &self,
+        request: &MemberPromoteRequest,
+        cluster: &Cluster,
+        matched: Option<&BTreeMap<MemberId, LogIndex>>,
+    ) -> Result<ConfChangeCommand, ApiError> {
+        let id = MemberId::new(request.id);
+        let matched = matched.ok_or(ApiError::NotLeader)?;
+        let index = |id| matched.get(&id).map(|index| index.get());
+        let own = index(self.member).ok_or(ApiError::NotLeader)?;
+        let theirs = index(id).ok_or(ApiError::MemberNotFound)?;
+        if u128::from(theirs) * 100 < u128::from(own) * u128::from(READY_PERCENT) {
+            return Err(ApiError::LearnerNotReady);
+        }
+        if self.strict {
+            cluster.strict_promote()?;
+        }
+        cluster.validate_promote(id)?;
+        Ok(ConfChangeCommand {
+            joint: self.joint,
+            ..command(Kind::Promote, id)
+        })
+    }
+
+    fn voters(&self, cluster: &Cluster) -> Vec<MemberId> {
+        let voters = cluster.members().filter(|member| !member.learner);
+        voters.map(|member| member.id).collect()
+    }
+
+    /// Returns the number of healthy members: this one, and those connected for at least
+    /// `health_interval`.
+    fn healthy(
+        &self,
+        members: &[MemberId],
+        connected: &BTreeMap<MemberId, Instant>,
+        now: Instant,
+    ) -> usize {
+        let lasts = |since: &Instant| since.after(self.health_interval) < now;
+        let counts = |id: &&MemberId| **id == self.member || connected.get(id).is_some_and(lasts);
+        members.iter().filter(counts).count()
+    }
+}
+
+fn update(request: &MemberUpdateRequest, cluster: &Cluster) -> Result<ConfChangeCommand, ApiError> {
+    let id = MemberId::new(request.id);
+    if cluster.get(id).is_none() {
+        return Err(ApiError::MemberNotFound);
+    }
+    let urls = parse_urls(&request.peer_ur_ls).map_err(|_| ApiError::MemberBadUrls)?;
+    cluster.validate_update(id, &urls)?;
+    Ok(ConfChangeCommand {
+        peer_urls: urls,
+        ..command(Kind::Update, id)
+    })
+}
+
+/// Returns a new member id, derived from the URLs and the time in seconds. Ids are never reused. If
+/// the id belongs to a removed member, the next second is tried.
+fn fresh_id(urls: &[String], cluster: &Cluster, wall: WallTime) -> MemberId {
+    let mut seconds = wall.as_nanos() / 1_000_000_000;
+    loop {
+        let id = member_id(urls, "", Some(seconds));
+        if !id.is_zero() && !cluster.is_removed(id) {
+            return id;
+        }
+        seconds += 1;
+    }
+}
+
+fn command(kind: Kind, id: MemberId) -> ConfChangeCommand {
+    ConfChangeCommand {
+        kind: kind as i32,
+        member_id: id.get(),
+        ..ConfChangeCommand::default()
+    }
+}

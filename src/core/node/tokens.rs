@@ -1,0 +1,199 @@
+//! Revokes simple tokens that are no longer used.
+//!
+//! The list of tokens is part of the replicated state, so all members have the same tokens. The
+//! time of the last use is not replicated exactly. Each member periodically proposes the tokens
+//! that it has seen in use, and the leader revokes tokens without a reported use.
+//!
+//! Inputs: `TokensInput`, and each use of a token. Timers: the next report of uses, and the expiry
+//! of the oldest token.
+//! Invariants: a token is valid for at least its TTL after its last use, and for at most 1.5 times
+//! its TTL, except for delays by elections and pauses. After a restart or a snapshot, every token
+//! counts as just used.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fated_proto::fated::{
+    auth::{AuthCommand, Tokens as Listed, auth_command::Action},
+    command::command::Body,
+};
+
+use super::{
+    NodeConfig,
+    mail::{ConsensusInput, Mail, TokensInput, encode_command},
+};
+use crate::{
+    auth::AuthStore,
+    kernel::{Context, Identity, Instant, MemberId, RequestId, Term, TokenDigest},
+    raft::{EntryKind, Role},
+};
+
+/// Maximum number of tokens in one log entry.
+const TOKENS_PER_ENTRY_MAX: usize = 1000;
+/// Time for which uses are collected before they are proposed.
+const USE_BATCH_DELAY: Duration = Duration::from_millis(500);
+/// Interval after which a proposal without effect is repeated.
+const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+
+/// Tracks the last use of each token. See the module documentation.
+#[derive(Debug)]
+pub(super) struct Tokens {
+    member: MemberId,
+    time_to_live: Duration,
+    leading: Option<Term>,
+    /// Time of the last recorded use of each token.
+    used: BTreeMap<TokenDigest, Instant>,
+    order: BTreeSet<(Instant, TokenDigest)>,
+    /// Tokens whose use has not been proposed yet.
+    untold: Vec<TokenDigest>,
+    tell_at: Option<Instant>,
+    end_next: Instant,
+}
+
+impl Tokens {
+    pub(super) fn new(config: &NodeConfig, auth: &AuthStore) -> Self {
+        let mut tokens = Self {
+            member: config.member,
+            time_to_live: config.token_time_to_live,
+            leading: None,
+            used: BTreeMap::new(),
+            order: BTreeSet::new(),
+            untold: Vec::new(),
+            tell_at: None,
+            end_next: Instant::ZERO,
+        };
+        tokens.begin_anew(auth, Instant::ZERO);
+        tokens
+    }
+
+    /// Handles one input.
+    pub(super) fn on_input(
+        &mut self,
+        input: TokensInput,
+        auth: &AuthStore,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        match input {
+            TokensInput::Role(role) => {
+                self.leading = (role.role == Role::Leader).then_some(role.term);
+            }
+            TokensInput::Used(tokens) => {
+                for token in tokens {
+                    self.set_used(token, cx.now);
+                }
+            }
+            TokensInput::Installed => self.begin_anew(auth, cx.now),
+        }
+    }
+
+    /// Records the use of a token by a request.
+    pub(super) fn on_use(&mut self, identity: &Identity, now: Instant) {
+        let Identity::Token(token) = identity else {
+            return;
+        };
+        // A token that is missing here was issued a moment ago.
+        let Some(used) = self.used.get(token) else {
+            return;
+        };
+        if used.after(self.time_to_live / 4) <= now {
+            self.set_used(*token, now);
+            self.untold.push(*token);
+            self.tell_at.get_or_insert(now.after(USE_BATCH_DELAY));
+        }
+    }
+
+    fn begin_anew(&mut self, auth: &AuthStore, now: Instant) {
+        self.used.clear();
+        self.order.clear();
+        for token in auth.tokens() {
+            self.set_used(*token, now);
+        }
+    }
+
+    fn set_used(&mut self, token: TokenDigest, now: Instant) {
+        if let Some(before) = self.used.insert(token, now) {
+            self.order.remove(&(before, token));
+        }
+        self.order.insert((now, token));
+    }
+
+    /// Returns the expiry of a token with this last recorded use. Members report uses only every
+    /// quarter of the TTL, so the actual last use can be that much later.
+    fn end_of(&self, used: Instant) -> Instant {
+        used.after(self.time_to_live + self.time_to_live / 4)
+    }
+
+    /// Returns the time at which `on_deadline` is due.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let first = self.order.first().map(|(used, _)| self.end_of(*used));
+        // Other members only remove expired tokens from this table, which is not urgent.
+        let first = first.map(|end| match self.leading {
+            Some(_) => end.max(self.end_next),
+            None => end.after(self.time_to_live),
+        });
+        [self.tell_at, first].into_iter().flatten().min()
+    }
+
+    /// Proposes the collected uses. The leader also proposes to revoke expired tokens.
+    pub(super) fn on_deadline(&mut self, auth: &AuthStore, cx: &mut Context<'_, Mail>) {
+        if self.tell_at.take_if(|at| *at <= cx.now).is_some() {
+            let untold = std::mem::take(&mut self.untold);
+            for tokens in untold.chunks(TOKENS_PER_ENTRY_MAX) {
+                self.propose(Action::TokensUsed(listed(tokens)), cx);
+            }
+        }
+        let mut over = Vec::new();
+        while let Some((used, token)) = self.order.first().copied()
+            && self.end_of(used) <= cx.now
+            && over.len() < TOKENS_PER_ENTRY_MAX
+        {
+            let gone = auth.holder(&token).is_none();
+            if gone {
+                self.order.remove(&(used, token));
+                self.used.remove(&token);
+                continue;
+            }
+            if self.leading.is_none() {
+                // The leader revokes the token if it has expired. This member checks again later.
+                self.set_used(token, cx.now);
+                continue;
+            }
+            over.push((used, token));
+            self.order.remove(&(used, token));
+        }
+        if over.is_empty() {
+            return;
+        }
+        // The tokens stay in the table until their revocation is applied.
+        let tokens: Vec<TokenDigest> = over.iter().map(|(_, token)| *token).collect();
+        self.order.extend(over);
+        self.end_next = cx.now.after(PROPOSE_AGAIN);
+        self.propose(Action::TokensEnded(listed(&tokens)), cx);
+    }
+
+    /// Proposes an entry about tokens. No call waits for it, so all such entries use request id 0.
+    /// Members without support for users never apply them, because they halt at the first entry
+    /// about users.
+    fn propose(&self, action: Action, cx: &mut Context<'_, Mail>) {
+        let body = Body::Auth(AuthCommand {
+            action: Some(action),
+        });
+        cx.tell(Mail::Consensus(ConsensusInput::Propose {
+            request: RequestId::ZERO,
+            data: encode_command(RequestId::ZERO, self.member, body),
+            kind: EntryKind::Auth,
+        }));
+    }
+}
+
+fn listed(tokens: &[TokenDigest]) -> Listed {
+    let tokens = tokens.iter();
+    Listed {
+        tokens: tokens
+            .map(|token| Bytes::copy_from_slice(token.as_bytes()))
+            .collect(),
+    }
+}

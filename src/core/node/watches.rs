@@ -1,0 +1,253 @@
+//! The actor that owns watch streams. It passes new revisions to the hub, lets slow watchers catch
+//! up in slices, and fills in the response headers.
+//!
+//! Inputs: `WatchesInput`. Timers: progress notifications, the next catch-up slice, and the end of
+//! streams that require a leader, including keep-alive streams.
+//! Invariants: those of the hub. Every applied revision reaches the hub once and in order.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use fated_proto::etcdserverpb::{ResponseHeader, WatchResponse, watch_request::RequestUnion};
+
+use super::{
+    NodeConfig,
+    mail::{Mail, WatchesInput},
+};
+use crate::{
+    apply::StateMachine,
+    backend::Backend,
+    kernel::{
+        ApiError, ClusterId, Context, Effect, Fault, Identity, Instant, MemberId, StreamId,
+        StreamItem, StreamRequest, Term, limits,
+    },
+    mutant,
+    raft::RoleChange,
+    watch::{Counters, History, Hub, Settings},
+};
+
+/// Pause between two catch-up slices, in which other work can run.
+const CATCH_UP_PAUSE: Duration = Duration::from_micros(100);
+
+/// The actor that owns watch streams.
+#[derive(Debug)]
+pub struct Watches {
+    hub: Hub,
+    cluster: ClusterId,
+    member: MemberId,
+    term: Term,
+    /// Time after which a stream that requires a leader ends without one. Three election timeouts.
+    leaderless_max: Duration,
+    leaderless_since: Option<Instant>,
+    has_leader: bool,
+    catch_up_at: Option<Instant>,
+    /// Identities of the authenticated streams.
+    identities: BTreeMap<StreamId, Identity>,
+    /// Streams without watches (lease keep-alives) that require a leader.
+    leader_streams: BTreeSet<StreamId>,
+}
+
+impl Watches {
+    /// Creates an actor without streams, at the store's current revision.
+    pub fn new(config: &NodeConfig, store: &dyn History) -> Self {
+        let settings = Settings {
+            progress_interval: config.progress_interval,
+            fragment_bytes: (config.request_bytes_max + limits::REQUEST_OVERHEAD_BYTES)
+                .min(config.fragment_bytes_max),
+            window_bytes: config.stream_window_bytes,
+            windows_bytes_max: config.stream_windows_bytes_max,
+            catchup_revisions: config.catchup_revisions,
+            ..Settings::default()
+        };
+        Self {
+            hub: Hub::new(settings, store),
+            cluster: config.cluster,
+            member: config.member,
+            term: Term::ZERO,
+            leaderless_max: config.election.saturating_mul(3),
+            leaderless_since: None,
+            has_leader: false,
+            catch_up_at: None,
+            identities: BTreeMap::new(),
+            leader_streams: BTreeSet::new(),
+        }
+    }
+
+    /// Handles one input.
+    pub fn on_input<B: Backend>(
+        &mut self,
+        input: WatchesInput,
+        store: &StateMachine<B>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        match input {
+            WatchesInput::Opened {
+                stream,
+                credentials,
+            } => {
+                // The leaderless timer may already have fired, so it would not end this stream
+                // later.
+                if credentials.require_leader && !self.has_leader {
+                    end_without_leader(stream, cx);
+                } else {
+                    self.hub.open(stream, &credentials, cx.now, cx.entropy);
+                    if credentials.identity != Identity::Nobody {
+                        self.identities.insert(stream, credentials.identity);
+                    }
+                }
+            }
+            WatchesInput::Item {
+                stream,
+                item: StreamRequest::Watch(request),
+            } => {
+                let permitted = match &request.request_union {
+                    Some(RequestUnion::CreateRequest(create)) => {
+                        let identity = self.identities.get(&stream).unwrap_or(&Identity::Nobody);
+                        store.admits_watch(identity, create)
+                    }
+                    Some(_) | None => Ok(()),
+                };
+                self.hub.request(stream, request, permitted, store);
+            }
+            WatchesInput::Credit { stream, bytes } => self.hub.credit(stream, bytes),
+            WatchesInput::Closed { stream } => {
+                self.identities.remove(&stream);
+                self.leader_streams.remove(&stream);
+                self.hub.close(stream);
+            }
+            WatchesInput::LeaderRequired { stream } if self.has_leader => {
+                self.leader_streams.insert(stream);
+            }
+            WatchesInput::LeaderRequired { stream } => end_without_leader(stream, cx),
+            WatchesInput::Revisions(revisions) => {
+                for (revision, events) in revisions {
+                    let outcome = self.hub.on_revision(revision, &events, store);
+                    self.halt_on_error(outcome, cx);
+                }
+            }
+            WatchesInput::Compacted => self.hub.on_compacted(store),
+            WatchesInput::Installed { revision } => self.hub.on_installed(revision, store),
+            WatchesInput::Role(role) => self.on_role(role, cx.now),
+            WatchesInput::End(error) => self.hub.cancel_all(error),
+        }
+        if self.hub.wants_catch_up() && self.catch_up_at.is_none() {
+            self.catch_up_at = Some(cx.now);
+        }
+        self.send(cx);
+    }
+
+    fn on_role(&mut self, role: RoleChange, now: Instant) {
+        self.term = role.term;
+        self.has_leader = role.leader.is_some();
+        self.leaderless_since = match role.leader {
+            Some(_) => None,
+            None => Some(self.leaderless_since.unwrap_or(now)),
+        };
+    }
+
+    fn halt_on_error(
+        &mut self,
+        outcome: Result<(), crate::kernel::DiskError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if let Err(error) = outcome {
+            cx.emit(Effect::Halt(Fault::Disk(error)));
+        }
+    }
+
+    /// Sends the output of the hub.
+    fn send(&mut self, cx: &mut Context<'_, Mail>) {
+        // The latest shared response, before and after its header was filled in.
+        let mut shared: Option<(Arc<WatchResponse>, Arc<WatchResponse>)> = None;
+        for (stream, mut item) in self.hub.take_output() {
+            match &mut item {
+                StreamItem::Watch { response, .. } => response.header = self.header(response),
+                StreamItem::Shared { response, .. } => match &shared {
+                    Some((bare, filled)) if Arc::ptr_eq(bare, response) => {
+                        *response = Arc::clone(filled);
+                    }
+                    Some(_) | None => {
+                        let filled = Arc::new(WatchResponse {
+                            header: self.header(response),
+                            ..(**response).clone()
+                        });
+                        let bare = std::mem::replace(response, Arc::clone(&filled));
+                        shared = Some((bare, filled));
+                    }
+                },
+                StreamItem::End(_) => {}
+            }
+            cx.emit(Effect::Stream { stream, item });
+        }
+    }
+
+    fn header(&self, response: &WatchResponse) -> Option<ResponseHeader> {
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        Some(ResponseHeader {
+            cluster_id: self.cluster.get(),
+            member_id: self.member.get(),
+            revision,
+            raft_term: self.term.get(),
+        })
+    }
+
+    /// Returns the time at which `on_deadline` is due.
+    pub fn deadline(&self) -> Option<Instant> {
+        let leaderless = self
+            .leaderless_since
+            .map(|since| since.after(self.leaderless_max));
+        [self.hub.deadline(), self.catch_up_at, leaderless]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Sends progress notifications, runs a catch-up slice, and ends the streams that waited too
+    /// long for a leader.
+    pub fn on_deadline(&mut self, store: &dyn History, cx: &mut Context<'_, Mail>) {
+        if self
+            .hub
+            .deadline()
+            .is_some_and(|deadline| deadline <= cx.now)
+        {
+            self.hub.on_deadline(cx.now, cx.entropy);
+        }
+        if self.catch_up_at.is_some_and(|at| at <= cx.now) {
+            match self.hub.catch_up(store) {
+                Ok(more) => self.catch_up_at = more.then(|| cx.now.after(CATCH_UP_PAUSE)),
+                Err(error) => cx.emit(Effect::Halt(Fault::Disk(error))),
+            }
+        }
+        if self
+            .leaderless_since
+            .is_some_and(|since| since.after(self.leaderless_max) <= cx.now)
+        {
+            self.leaderless_since = None;
+            self.hub.no_leader();
+            if !mutant!("keep-alive-stream-outlives-its-leader") {
+                for stream in std::mem::take(&mut self.leader_streams) {
+                    end_without_leader(stream, cx);
+                }
+            }
+        }
+        self.send(cx);
+    }
+
+    /// Returns the counters of the hub.
+    pub fn counters(&self) -> Counters {
+        self.hub.counters()
+    }
+
+    /// Asserts every invariant.
+    pub fn check(&self) {
+        self.hub.check();
+    }
+}
+
+fn end_without_leader(stream: StreamId, cx: &mut Context<'_, Mail>) {
+    let item = StreamItem::End(ApiError::NoLeader);
+    cx.emit(Effect::Stream { stream, item });
+}

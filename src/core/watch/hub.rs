@@ -1,0 +1,645 @@
+//! Hub of all watches: manages streams, handles requests, sends each applied revision to the synced
+//! watches, and reports progress. The module `catchup` serves the other watches from history.
+//!
+//! Inputs are streams and their requests, credit, every applied revision once and in order,
+//! installed snapshots and deadlines. The output is returned by `take_output`. Each stream has one
+//! progress timer.
+//!
+//! Invariants: `revision` never decreases. Between calls, `ready` contains exactly the streams that
+//! catch-up can serve.
+
+use std::{
+    cmp::max,
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion, mvccpb::Event};
+
+use super::{
+    History, Settings,
+    batch::{Batch, responses},
+    group::Group,
+    stream::{Control, Output, Refusal, Stream},
+    watcher::{Position, Span, WatchKey, Watcher},
+};
+use crate::{
+    bound,
+    kernel::{ApiError, Credentials, DiskError, Entropy, Instant, StreamId, StreamItem, WatchId},
+    mutant,
+};
+
+/// Minimum interval between progress notifications.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Manages all watches of a member.
+#[derive(Debug)]
+pub struct Hub {
+    pub(super) settings: Settings,
+    /// Last revision that was sent to the synced watches.
+    pub(super) revision: i64,
+    pub(super) compact_revision: i64,
+    pub(super) streams: BTreeMap<StreamId, Stream>,
+    pub(super) synced: Group,
+    pub(super) ready: BTreeSet<StreamId>,
+    /// Stream with which the next catch-up slice begins.
+    pub(super) turn: StreamId,
+    pub(super) output: Output,
+    pub(super) events_sent: u64,
+    pub(super) caught_up: u64,
+    fell_behind: u64,
+    set_back: u64,
+    ticks: BTreeSet<(Instant, StreamId)>,
+}
+
+/// Counters of the hub for metrics.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Counters {
+    /// Number of open streams.
+    pub streams: usize,
+    /// Number of watches.
+    pub watchers: usize,
+    /// Number of watches that have to read history.
+    pub watchers_behind: usize,
+    /// Number of responses waiting for a blocked stream.
+    pub answers_waiting: usize,
+    /// Unacknowledged bytes of all streams.
+    pub in_flight: u64,
+    /// Number of events sent since boot.
+    pub events_sent: u64,
+    /// Number of times a watch caught up with the history since boot.
+    pub caught_up: u64,
+    /// Number of times a synced watch fell behind because its stream was blocked, since boot.
+    pub fell_behind: u64,
+    /// Number of times an installed snapshot made a synced watch read history, since boot.
+    pub set_back: u64,
+}
+
+impl Hub {
+    /// Creates a hub without streams at the store's revision.
+    pub fn new(settings: Settings, store: &dyn History) -> Self {
+        Self {
+            settings,
+            revision: store.revision(),
+            compact_revision: store.compact_revision(),
+            streams: BTreeMap::new(),
+            synced: Group::default(),
+            ready: BTreeSet::new(),
+            turn: StreamId::ZERO,
+            output: Output::default(),
+            events_sent: 0,
+            caught_up: 0,
+            fell_behind: 0,
+            set_back: 0,
+            ticks: BTreeSet::new(),
+        }
+    }
+
+    /// Opens a stream.
+    pub fn open(
+        &mut self,
+        stream: StreamId,
+        credentials: &Credentials,
+        now: Instant,
+        entropy: &mut Entropy,
+    ) {
+        let tick_at = self.next_tick(now, entropy);
+        let opened = Stream::new(stream, credentials.require_leader, tick_at);
+        let replaced = self.streams.insert(stream, opened);
+        assert!(replaced.is_none(), "a stream is opened once");
+        self.ticks.insert((tick_at, stream));
+    }
+
+    /// Closes a stream that the client closed or lost. Ignores unknown streams, because the hub may
+    /// have ended them.
+    pub fn close(&mut self, stream: StreamId) {
+        let Some(closed) = self.streams.remove(&stream) else {
+            return;
+        };
+        self.output.in_flight -= closed.in_flight();
+        for (id, watcher) in &closed.watches {
+            self.forget(WatchKey { stream, id: *id }, watcher);
+        }
+        let ticked = self.ticks.remove(&(closed.tick_at, stream));
+        assert!(ticked, "every stream has its tick");
+        self.ready.remove(&stream);
+    }
+
+    /// Handles a request on a stream. `permitted` is the result of the permission check for the
+    /// range of a create request. It is ignored for other requests.
+    pub fn request(
+        &mut self,
+        stream: StreamId,
+        request: rpc::WatchRequest,
+        permitted: Result<(), ApiError>,
+        store: &dyn History,
+    ) {
+        let revision = max(self.revision, store.revision());
+        if !self.streams.contains_key(&stream) {
+            return;
+        }
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => {
+                self.create(stream, &request, permitted, revision);
+            }
+            Some(RequestUnion::CancelRequest(request)) => {
+                let id = WatchId::new(request.watch_id);
+                let key = WatchKey { stream, id };
+                if mutant!("cancelled-watch-goes-on")
+                    || self.drop_watch(key)
+                    || self.drop_ended(key)
+                {
+                    self.answer(stream, Control::Canceled { id, revision });
+                }
+            }
+            Some(RequestUnion::ProgressRequest(_)) if mutant!("progress-of-the-store") => {
+                let id = WatchId::STREAM;
+                self.answer(stream, Control::Progress { id, revision });
+            }
+            Some(RequestUnion::ProgressRequest(_)) => self.answer_progress_request(stream),
+            // Like etcd, ignores requests of an unknown kind.
+            None => {}
+        }
+    }
+
+    /// Records that the client has consumed `bytes` of the stream.
+    pub fn credit(&mut self, stream: StreamId, bytes: u64) {
+        if let Some(found) = self.streams.get_mut(&stream) {
+            found.credit(bytes, &self.settings, &mut self.output);
+            self.settle(stream);
+        }
+    }
+
+    /// Sends the events of an applied revision to the synced watches. Must be called exactly once
+    /// for every revision, in order, after the store has applied it. `events` contains all events
+    /// of the revision.
+    pub fn on_revision(
+        &mut self,
+        revision: i64,
+        events: &[Event],
+        store: &dyn History,
+    ) -> Result<(), DiskError> {
+        assert_eq!(
+            revision,
+            self.revision + 1,
+            "revisions come in order, each once"
+        );
+        assert!(
+            store.revision() >= revision,
+            "the store is never behind the hub"
+        );
+        self.revision = revision;
+        if self.streams.is_empty() {
+            return Ok(());
+        }
+        let mut batch = Batch::new([(revision, events)].into_iter());
+        let mut hits = Vec::new();
+        for (position, item) in batch.items().iter().enumerate() {
+            self.synced
+                .visit(item.key(), &mut |watch| hits.push((watch, position)));
+        }
+        hits.sort_unstable();
+        // A single matching watch gets a separate response.
+        let many = hits.first().map(|hit| hit.0) != hits.last().map(|hit| hit.0)
+            && !mutant!("watch-splits-a-revision");
+        let mut positions = Vec::new();
+        for hits in hits.chunk_by(|left, right| left.0 == right.0) {
+            positions.clear();
+            positions.extend(hits.iter().map(|(_, position)| *position));
+            self.deliver(hits[0].0, &mut batch, (&mut positions, many), store)?;
+        }
+        Ok(())
+    }
+
+    /// Records a compaction. `catch_up` cancels the watches that need compacted revisions.
+    pub fn on_compacted(&mut self, store: &dyn History) {
+        let compacted = store.compact_revision();
+        assert!(
+            compacted >= self.compact_revision,
+            "compaction never goes back"
+        );
+        self.compact_revision = compacted;
+    }
+
+    /// Records that the store was replaced by a newer snapshot at `revision`. Every watch continues
+    /// from its position. Later revisions are still reported by `on_revision`, although the store
+    /// may already contain them.
+    pub fn on_installed(&mut self, revision: i64, store: &dyn History) {
+        assert!(
+            store.revision() >= revision,
+            "the store is never behind its snapshot"
+        );
+        let old = mem::replace(&mut self.revision, revision);
+        assert!(revision >= old, "an installed snapshot is never older");
+        if mutant!("watch-misses-what-an-image-holds") {
+            return;
+        }
+        self.compact_revision = max(self.compact_revision, store.compact_revision());
+        for (stream, found) in &mut self.streams {
+            for (id, watcher) in &mut found.watches {
+                let Position::Synced { from } = watcher.position else {
+                    continue;
+                };
+                let next = match mutant!("watch-starts-over-after-an-image") {
+                    true => from,
+                    false => max(from, old + 1),
+                };
+                if next <= self.revision {
+                    let watch = WatchKey {
+                        stream: *stream,
+                        id: *id,
+                    };
+                    self.synced.remove(&watcher.span, watch);
+                    watcher.position = Position::Behind { next };
+                    found.behind.insert(*id);
+                    self.set_back += 1;
+                }
+            }
+            if found.is_ready() {
+                self.ready.insert(*stream);
+            }
+        }
+    }
+
+    /// Returns the time of the next call of `on_deadline`.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.ticks.first().map(|(at, _)| *at)
+    }
+
+    /// Reports progress on every stream whose tick is due. A watch that received events since its
+    /// last tick is skipped once. A watch that is behind or on a blocked stream waits for the next
+    /// tick.
+    pub fn on_deadline(&mut self, now: Instant, entropy: &mut Entropy) {
+        while let Some((at, stream)) = self.ticks.first().copied() {
+            if at > now {
+                break;
+            }
+            self.ticks.pop_first();
+            let tick_at = self.next_tick(now, entropy);
+            self.ticks.insert((tick_at, stream));
+            let found = self
+                .streams
+                .get_mut(&stream)
+                .expect("ticks name open streams");
+            found.tick_at = tick_at;
+            self.tick(stream);
+        }
+    }
+
+    /// Ends every stream with an error.
+    pub fn cancel_all(&mut self, error: ApiError) {
+        let streams: Vec<StreamId> = self.streams.keys().copied().collect();
+        streams
+            .into_iter()
+            .for_each(|stream| self.end(stream, error));
+    }
+
+    /// Ends the streams that require a leader. Called when there has been no leader for too long.
+    pub fn no_leader(&mut self) {
+        if mutant!("stream-outlives-its-leader") {
+            return;
+        }
+        let wanting = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.require_leader);
+        let wanting: Vec<StreamId> = wanting.map(|(stream, _)| *stream).collect();
+        wanting
+            .into_iter()
+            .for_each(|stream| self.end(stream, ApiError::NoLeader));
+    }
+
+    /// Returns the items to send, in order. Headers contain only the revision. The caller sets the
+    /// other fields.
+    #[must_use]
+    pub fn take_output(&mut self) -> Vec<(StreamId, StreamItem)> {
+        mem::take(&mut self.output.items)
+    }
+
+    /// Returns true if `catch_up` has work to do. Requests, credit and installed snapshots can
+    /// create work, so the caller checks this after each of them.
+    pub fn wants_catch_up(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns the counters for metrics.
+    pub fn counters(&self) -> Counters {
+        let streams = self.streams.values();
+        let zero = Counters {
+            streams: self.streams.len(),
+            in_flight: self.output.in_flight,
+            events_sent: self.events_sent,
+            caught_up: self.caught_up,
+            fell_behind: self.fell_behind,
+            set_back: self.set_back,
+            ..Counters::default()
+        };
+        streams.fold(zero, |sum, stream| Counters {
+            watchers: sum.watchers + stream.watches.len(),
+            watchers_behind: sum.watchers_behind + stream.behind.len(),
+            answers_waiting: sum.answers_waiting + stream.waiting_answers(),
+            ..sum
+        })
+    }
+
+    /// Asserts the hub's invariants.
+    pub fn check(&self) {
+        let counters = self.counters();
+        assert_eq!(
+            self.synced.check(),
+            counters.watchers - counters.watchers_behind
+        );
+        assert_eq!(
+            self.ticks.len(),
+            self.streams.len(),
+            "every stream has one tick"
+        );
+        for (id, stream) in &self.streams {
+            stream.check(self.revision);
+            assert_eq!(stream.is_ready(), self.ready.contains(id));
+            assert!(self.ticks.contains(&(stream.tick_at, *id)));
+        }
+        assert!(self.ready.iter().all(|id| self.streams.contains_key(id)));
+        let in_flight = self.streams.values().map(Stream::in_flight).sum::<u64>();
+        assert_eq!(in_flight, self.output.in_flight, "bytes belong to a stream");
+    }
+
+    fn create(
+        &mut self,
+        stream: StreamId,
+        request: &rpc::WatchCreateRequest,
+        permitted: Result<(), ApiError>,
+        revision: i64,
+    ) {
+        let answer = match self.admit(stream, request, permitted) {
+            Ok((id, span)) => {
+                self.answer(stream, Control::Created { id, revision });
+                // The stream may just have ended because of too many pending responses.
+                if self.streams.contains_key(&stream) {
+                    self.add(WatchKey { stream, id }, request, span, revision);
+                    self.settle(stream);
+                }
+                return;
+            }
+            Err(reason) => Control::Refused { reason, revision },
+        };
+        self.answer(stream, answer);
+    }
+
+    /// Validates a create request, in the same order as etcd.
+    fn admit(
+        &mut self,
+        stream: StreamId,
+        request: &rpc::WatchCreateRequest,
+        permitted: Result<(), ApiError>,
+    ) -> Result<(WatchId, Span), Refusal> {
+        if request.start_revision < 0 {
+            return Err(Refusal::NegativeStart);
+        }
+        permitted.map_err(Refusal::NotPermitted)?;
+        let span = Span::parse(&request.key, &request.range_end).ok_or(Refusal::EmptyRange)?;
+        let stream = self
+            .streams
+            .get_mut(&stream)
+            .expect("the caller looked it up");
+        if stream.watches.len() + stream.ended.len() >= bound!(limits::WATCHES_PER_STREAM_MAX)
+            || stream.key_bytes + span.bytes() > self.settings.key_bytes_max
+        {
+            return Err(Refusal::TooMany);
+        }
+        let id = stream.name(WatchId::new(request.watch_id))?;
+        Ok((id, span))
+    }
+
+    /// Adds a watch. `revision` is the revision in the create response.
+    fn add(
+        &mut self,
+        watch: WatchKey,
+        request: &rpc::WatchCreateRequest,
+        span: Span,
+        revision: i64,
+    ) {
+        assert!(
+            revision >= self.revision,
+            "an answer is never older than the hub"
+        );
+        let start = request.start_revision;
+        let (position, reach) = if start == 0 {
+            (Position::Synced { from: revision + 1 }, revision)
+        } else if start > self.revision
+            || (start == self.revision && mutant!("watch-from-now-takes-now-for-past"))
+        {
+            (Position::Synced { from: start }, start)
+        } else if mutant!("watch-resumes-one-early") {
+            let next = (start - 1).max(1).max(self.compact_revision);
+            (Position::Behind { next }, start)
+        } else {
+            (Position::Behind { next: start }, start)
+        };
+        let stream = self
+            .streams
+            .get_mut(&watch.stream)
+            .expect("the caller looked it up");
+        match position {
+            Position::Synced { .. } => self.synced.insert(&span, watch),
+            Position::Behind { .. } => {
+                stream.behind.insert(watch.id);
+            }
+        }
+        if reach > self.revision {
+            stream.waiting.insert((reach, watch.id));
+        }
+        if request.progress_notify {
+            stream.notified.insert(watch.id);
+        }
+        stream.key_bytes += span.bytes();
+        let watcher = Watcher::new(request, span, position, reach);
+        let replaced = stream.watches.insert(watch.id, watcher);
+        assert!(replaced.is_none(), "the id was free");
+    }
+
+    /// Removes a watch from its stream and all lists. Returns false if there is none. The caller
+    /// sends the response, which also updates `ready`.
+    pub(super) fn drop_watch(&mut self, watch: WatchKey) -> bool {
+        let Some(stream) = self.streams.get_mut(&watch.stream) else {
+            return false;
+        };
+        let Some(watcher) = stream.watches.remove(&watch.id) else {
+            return false;
+        };
+        stream.behind.remove(&watch.id);
+        stream.notified.remove(&watch.id);
+        stream.waiting.remove(&(watcher.reach, watch.id));
+        stream.key_bytes -= watcher.span.bytes();
+        self.forget(watch, &watcher);
+        true
+    }
+
+    /// Frees the id of a watch that was cancelled by a compaction. Returns false if there is none.
+    fn drop_ended(&mut self, watch: WatchKey) -> bool {
+        let stream = self.streams.get_mut(&watch.stream);
+        stream.is_some_and(|stream| stream.ended.remove(&watch.id))
+    }
+
+    fn forget(&mut self, watch: WatchKey, watcher: &Watcher) {
+        match watcher.position {
+            Position::Synced { .. } => self.synced.remove(&watcher.span, watch),
+            Position::Behind { .. } => {}
+        }
+    }
+
+    /// Sends events of the hub's revision to a matching synced watch, or lets the watch fall
+    /// behind. `many` is true if other watches match as well.
+    fn deliver(
+        &mut self,
+        watch: WatchKey,
+        batch: &mut Batch,
+        (positions, many): (&mut Vec<usize>, bool),
+        store: &dyn History,
+    ) -> Result<(), DiskError> {
+        let stream = self
+            .streams
+            .get_mut(&watch.stream)
+            .expect("the group names open streams");
+        let blocked = stream.is_blocked();
+        let watcher = stream
+            .watches
+            .get_mut(&watch.id)
+            .expect("the group names watches");
+        let Position::Synced { from } = watcher.position else {
+            unreachable!("the group holds synced watches");
+        };
+        positions.retain(|position| watcher.wants(&batch.items()[*position].event));
+        let early = from > self.revision && !mutant!("future-watch-hears-the-present");
+        if early || positions.is_empty() {
+            return Ok(());
+        }
+        if blocked && mutant!("blocked-watch-loses-events") {
+            return Ok(());
+        }
+        if blocked {
+            self.synced.remove(&watcher.span, watch);
+            watcher.position = Position::Behind {
+                next: self.revision,
+            };
+            stream.behind.insert(watch.id);
+            self.fell_behind += 1;
+            return Ok(());
+        }
+        if many {
+            let like = (watch.id, &*watcher);
+            let limit = self.settings.fragment_bytes;
+            if let Some(response) = batch.shared(like, positions, self.revision, limit, store)? {
+                watcher.busy = true;
+                self.events_sent += positions.len() as u64;
+                stream.send_shared(watch.id, response, &self.settings, &mut self.output);
+                if stream.is_blocked() {
+                    self.settle(watch.stream);
+                }
+                return Ok(());
+            }
+        }
+        self.send_events(watch, batch, positions, store)?;
+        self.settle(watch.stream);
+        Ok(())
+    }
+
+    /// Sends events of a batch to a watch whose stream is not blocked.
+    pub(super) fn send_events(
+        &mut self,
+        watch: WatchKey,
+        batch: &mut Batch,
+        positions: &[usize],
+        store: &dyn History,
+    ) -> Result<(), DiskError> {
+        let stream = self
+            .streams
+            .get_mut(&watch.stream)
+            .expect("the caller looked it up");
+        assert!(!stream.is_blocked(), "a blocked stream gets no events");
+        let watcher = stream
+            .watches
+            .get_mut(&watch.id)
+            .expect("the caller looked it up");
+        watcher.busy = true;
+        let fragment_bytes = watcher.fragment.then_some(self.settings.fragment_bytes);
+        let events = batch.take(positions, watcher, store)?;
+        self.events_sent += events.len() as u64;
+        for (response, bytes) in responses(watch.id, self.revision, events, fragment_bytes) {
+            stream.send(response, bytes, &self.settings, &mut self.output);
+        }
+        Ok(())
+    }
+
+    /// Sends or queues a response. Ends the stream if too many are queued.
+    pub(super) fn answer(&mut self, stream: StreamId, control: Control) {
+        let found = self
+            .streams
+            .get_mut(&stream)
+            .expect("the caller looked it up");
+        match found.answer(control, &self.settings, &mut self.output) {
+            Ok(()) => self.settle(stream),
+            Err(error) => self.end(stream, error),
+        }
+    }
+
+    /// Replies to a progress request once for the whole stream. Like etcd, ignores the request if a
+    /// watch is behind or has not reached its start, or if the stream has no watches.
+    fn answer_progress_request(&mut self, stream: StreamId) {
+        let revision = self.revision;
+        let found = self
+            .streams
+            .get_mut(&stream)
+            .expect("the caller looked it up");
+        if found.may_tell_progress(revision) {
+            let id = WatchId::STREAM;
+            self.answer(stream, Control::Progress { id, revision });
+        }
+    }
+
+    fn tick(&mut self, stream: StreamId) {
+        let revision = self.revision;
+        let found = self
+            .streams
+            .get_mut(&stream)
+            .expect("ticks name open streams");
+        let mut told = Vec::new();
+        for id in &found.notified {
+            let watcher = found.watches.get_mut(id).expect("lists name watches");
+            if !mem::replace(&mut watcher.busy, false) && watcher.may_tell_progress(revision) {
+                told.push(*id);
+            }
+        }
+        for id in told {
+            let found = self
+                .streams
+                .get(&stream)
+                .expect("progress never ends a stream");
+            if !found.is_blocked() {
+                self.answer(stream, Control::Progress { id, revision });
+            }
+        }
+    }
+
+    fn end(&mut self, stream: StreamId, error: ApiError) {
+        self.close(stream);
+        self.output.items.push((stream, StreamItem::End(error)));
+    }
+
+    /// Updates `ready` after a change of a stream.
+    pub(super) fn settle(&mut self, stream: StreamId) {
+        if self.streams.get(&stream).is_some_and(Stream::is_ready) {
+            self.ready.insert(stream);
+        } else {
+            self.ready.remove(&stream);
+        }
+    }
+
+    fn next_tick(&self, now: Instant, entropy: &mut Entropy) -> Instant {
+        let interval = max(self.settings.progress_interval, PROGRESS_INTERVAL_MIN);
+        let tenth = u64::try_from(interval.as_nanos() / 10).unwrap_or(u64::MAX);
+        now.after(interval)
+            .after(Duration::from_nanos(entropy.below(tenth)))
+    }
+}

@@ -1,0 +1,133 @@
+//! Watches with etcd's semantics, without I/O and clock.
+//!
+//! A `Hub` manages streams, and each stream has watches. A watch is either *synced* and receives
+//! new events directly, or *behind* and reads them from the history. Events are never queued: an
+//! event is sent immediately, or its watch falls behind and reads it from the store later. This
+//! limits the memory that a client can occupy:
+//!
+//! - per watch: one `Watcher`, one entry in the group or in its stream's list, its key and range
+//!   end;
+//! - per stream: `Settings::control_max` small pending responses, `limits::WATCHES_PER_STREAM_MAX`
+//!   watches, `Settings::key_bytes_max` bytes of keys, and less than `Settings::window_bytes` of
+//!   unacknowledged data plus one batch for one watch;
+//! - all streams together: `Settings::windows_bytes_max`, plus `Settings::window_bytes_min` for
+//!   each stream.
+//!
+//! Invariants:
+//! - Every watch has a revision `next`. All its events before `next` were sent, in order and once.
+//! - A watch is synced if and only if `next > Hub::revision`. It has then received all its events.
+//! - A stream that is not blocked has no pending responses. A blocked stream is sent nothing,
+//!   except the remaining parts of a response that was already begun.
+//! - A progress response with revision `r` is created only if `next > r` for every watch it covers.
+
+mod batch;
+mod catchup;
+mod group;
+mod hub;
+mod interval;
+mod stream;
+mod watcher;
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+pub use hub::{Counters, Hub};
+
+use fated_proto::mvccpb::{Event, KeyValue};
+
+use crate::{
+    bound,
+    kernel::{DiskError, limits},
+};
+
+/// Events of whole revisions in order, and the first revision after them.
+pub type Replay = (Vec<(i64, Vec<Event>)>, i64);
+
+/// Read access of the hub to the store.
+pub trait History {
+    /// Returns the revision of the store. The hub's own revision may be lower but never higher.
+    fn revision(&self) -> i64;
+
+    /// Returns the compact revision, which is the oldest readable one.
+    fn compact_revision(&self) -> i64;
+
+    /// Returns the record of a key at `revision`, or `None` if the key did not exist or the
+    /// revision was compacted.
+    fn at(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, DiskError>;
+
+    /// Returns the events of all keys from revision `from` to revision `to`, both included. The
+    /// result contains only whole revisions, at most `revisions_max` of them, and ends once
+    /// `bytes_max` bytes are reached. It covers at least revision `from`, which is never below the
+    /// compact revision.
+    fn events(
+        &self,
+        from: i64,
+        to: i64,
+        revisions_max: usize,
+        bytes_max: usize,
+    ) -> Result<Replay, DiskError>;
+}
+
+/// Limits and intervals of a hub.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Interval between progress notifications. At least 100 ms. Up to a tenth is added at random.
+    pub progress_interval: Duration,
+    /// Size in bytes from which responses are split for watches with `fragment`. Equals the request
+    /// limit plus its overhead.
+    pub fragment_bytes: usize,
+    /// Unacknowledged bytes at which a stream is blocked. It is unblocked once at most half of them
+    /// are left.
+    pub window_bytes: u64,
+    /// Unacknowledged bytes of all streams together at which the window of each stream shrinks to
+    /// `window_bytes_min`.
+    pub windows_bytes_max: u64,
+    /// Window of each stream in bytes while `windows_bytes_max` is reached.
+    pub window_bytes_min: u64,
+    /// Maximum number of pending responses of a blocked stream. The stream ends if there are more.
+    pub control_max: usize,
+    /// Maximum size of the keys and range ends watched by one stream, in bytes. Further watches are
+    /// rejected.
+    pub key_bytes_max: usize,
+    /// Maximum number of revisions that one catch-up slice reads.
+    pub catchup_revisions: usize,
+    /// Size in bytes after which a catch-up slice reads no further revision.
+    pub catchup_bytes: usize,
+    /// Maximum number of watches that one catch-up slice visits.
+    pub catchup_watches: usize,
+    /// Number of events, summed over all watches, after which a catch-up slice serves no further
+    /// watch.
+    pub catchup_events: usize,
+}
+
+impl Settings {
+    /// Returns the window of each stream in bytes, given the unacknowledged bytes of all streams.
+    fn window(&self, in_flight: u64) -> u64 {
+        match in_flight >= self.windows_bytes_max {
+            true => self.window_bytes.min(self.window_bytes_min),
+            false => self.window_bytes,
+        }
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            progress_interval: Duration::from_secs(600),
+            fragment_bytes: limits::REQUEST_BYTES_MAX + limits::REQUEST_OVERHEAD_BYTES,
+            window_bytes: limits::STREAM_WINDOW_BYTES,
+            windows_bytes_max: limits::STREAM_WINDOWS_BYTES_MAX,
+            window_bytes_min: bound!(limits::STREAM_WINDOW_BYTES_MIN),
+            control_max: bound!("watch control_max", 16 * 1024),
+            key_bytes_max: 256 * 1024 * 1024,
+            catchup_revisions: limits::CATCHUP_REVISIONS_MAX,
+            catchup_bytes: bound!("watch catchup_bytes", 1024 * 1024),
+            catchup_watches: bound!("watch catchup_watches", 512),
+            catchup_events: bound!("watch catchup_events", 32 * 1024),
+        }
+    }
+}

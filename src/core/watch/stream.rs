@@ -1,0 +1,364 @@
+//! A single client stream: its watches, its unacknowledged data and its pending responses.
+//!
+//! Invariants: responses are pending only while the stream is blocked. `behind` contains exactly
+//! the watches whose position is `Behind`, `notified` exactly those with progress notifications.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use fated_proto::etcdserverpb as rpc;
+
+use super::{
+    Settings,
+    batch::{header, held_bytes, response_bytes},
+    watcher::{Position, Watcher},
+};
+use crate::{
+    kernel::{ApiError, Instant, StreamId, StreamItem, WatchId},
+    mutant,
+};
+
+/// Output of the hub.
+#[derive(Default, Debug)]
+pub(super) struct Output {
+    /// Items to send, in order.
+    pub items: Vec<(StreamId, StreamItem)>,
+    /// Unacknowledged bytes of all streams.
+    pub in_flight: u64,
+}
+
+/// State of a client stream.
+#[derive(Debug)]
+pub(super) struct Stream {
+    /// Watches of the stream.
+    pub watches: BTreeMap<WatchId, Watcher>,
+    /// Ids of watches that were cancelled by a compaction. As in etcd, each id is in use until the
+    /// client cancels it.
+    pub ended: BTreeSet<WatchId>,
+    /// Watches that have to read history.
+    pub behind: BTreeSet<WatchId>,
+    /// Watches with progress notifications.
+    pub notified: BTreeSet<WatchId>,
+    /// Watches that have not reached their start, sorted by `Watcher::reach`. Outdated entries are
+    /// removed when progress is checked.
+    pub waiting: BTreeSet<(i64, WatchId)>,
+    /// Watch id at which the next catch-up slice begins.
+    pub cursor: WatchId,
+    /// Whether the stream ends when there is no leader.
+    pub require_leader: bool,
+    /// Time of the next progress tick.
+    pub tick_at: Instant,
+    /// Size of the keys and range ends of all watches, in bytes.
+    pub key_bytes: usize,
+    id: StreamId,
+    next_id: i64,
+    in_flight: u64,
+    blocked: bool,
+    control: VecDeque<Control>,
+}
+
+/// Response without events.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Control {
+    /// A watch was created.
+    Created { id: WatchId, revision: i64 },
+    /// A watch could not be created.
+    Refused { reason: Refusal, revision: i64 },
+    /// A watch was cancelled by its client.
+    Canceled { id: WatchId, revision: i64 },
+    /// A watch was cancelled because the revision it needs was compacted.
+    Compacted { id: WatchId, compact_revision: i64 },
+    /// All events up to the revision were sent, to one watch or to all watches of the stream.
+    Progress { id: WatchId, revision: i64 },
+}
+
+/// Reason why a watch cannot be created.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Refusal {
+    /// The start revision is negative.
+    NegativeStart,
+    /// The user has no permission to read the range.
+    NotPermitted(ApiError),
+    /// The range is empty.
+    EmptyRange,
+    /// The watch id is already in use on the stream.
+    DuplicateId,
+    /// The limit of watches or of key bytes of the stream is reached.
+    TooMany,
+}
+
+impl Refusal {
+    /// Returns etcd's text for the reason. Only permission errors contain the gRPC code.
+    fn text(self) -> String {
+        match self {
+            Self::NegativeStart => ApiError::Compacted.text().to_owned(),
+            Self::NotPermitted(error) => {
+                let told = match error {
+                    ApiError::InvalidAuthToken
+                    | ApiError::AuthOldRevision
+                    | ApiError::UserEmpty => error,
+                    _ => ApiError::PermissionDenied,
+                };
+                format!("rpc error: code = {:?} desc = {}", told.code(), told.text())
+            }
+            Self::EmptyRange => "mvcc: watcher range is empty".to_owned(),
+            Self::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream".to_owned(),
+            Self::TooMany => ApiError::TooManyRequests.text().to_owned(),
+        }
+    }
+}
+
+impl Control {
+    fn response(self) -> rpc::WatchResponse {
+        let none = rpc::WatchResponse::default();
+        match self {
+            Self::Created { id, revision } => rpc::WatchResponse {
+                header: Some(header(revision)),
+                watch_id: id.get(),
+                created: true,
+                ..none
+            },
+            Self::Refused { reason, revision } => rpc::WatchResponse {
+                header: Some(header(revision)),
+                watch_id: WatchId::STREAM.get(),
+                created: true,
+                canceled: true,
+                cancel_reason: reason.text(),
+                ..none
+            },
+            Self::Canceled { id, revision } => rpc::WatchResponse {
+                header: Some(header(revision)),
+                watch_id: id.get(),
+                canceled: true,
+                ..none
+            },
+            Self::Compacted {
+                id,
+                compact_revision,
+            } => rpc::WatchResponse {
+                // etcd sends no revision here, and its clients print the value.
+                header: Some(header(0)),
+                watch_id: id.get(),
+                canceled: true,
+                compact_revision,
+                ..none
+            },
+            Self::Progress { id, revision } => rpc::WatchResponse {
+                header: Some(header(revision)),
+                watch_id: id.get(),
+                ..none
+            },
+        }
+    }
+
+    fn is_stream_progress(self) -> bool {
+        matches!(
+            self,
+            Self::Progress {
+                id: WatchId::STREAM,
+                ..
+            }
+        )
+    }
+}
+
+impl Stream {
+    /// Creates a stream without watches.
+    pub fn new(id: StreamId, require_leader: bool, tick_at: Instant) -> Self {
+        Self {
+            watches: BTreeMap::new(),
+            ended: BTreeSet::new(),
+            behind: BTreeSet::new(),
+            notified: BTreeSet::new(),
+            waiting: BTreeSet::new(),
+            cursor: WatchId::new(i64::MIN),
+            require_leader,
+            tick_at,
+            key_bytes: 0,
+            id,
+            next_id: 0,
+            in_flight: 0,
+            blocked: false,
+            control: VecDeque::new(),
+        }
+    }
+
+    /// Returns the id of a new watch: the one chosen by the client, or the next free one if that is
+    /// zero.
+    pub fn name(&mut self, wanted: WatchId) -> Result<WatchId, Refusal> {
+        if wanted.get() != 0 {
+            let taken = self.is_taken(wanted);
+            return (!taken).then_some(wanted).ok_or(Refusal::DuplicateId);
+        }
+        while self.is_taken(WatchId::new(self.next_id)) {
+            self.next_id += 1;
+        }
+        let id = WatchId::new(self.next_id);
+        self.next_id += 1;
+        Ok(id)
+    }
+
+    fn is_taken(&self, id: WatchId) -> bool {
+        self.watches.contains_key(&id) || self.ended.contains(&id)
+    }
+
+    /// Returns the number of unacknowledged bytes.
+    pub fn in_flight(&self) -> u64 {
+        self.in_flight
+    }
+
+    /// Returns true if the client has to consume data before more is sent.
+    pub fn is_blocked(&self) -> bool {
+        self.blocked
+    }
+
+    /// Returns true if catch-up can serve the stream.
+    pub fn is_ready(&self) -> bool {
+        !self.blocked && !self.behind.is_empty()
+    }
+
+    /// Returns the number of pending responses.
+    pub fn waiting_answers(&self) -> usize {
+        self.control.len()
+    }
+
+    /// Sends a response. The stream must not be blocked, except between the parts of a split
+    /// response.
+    pub fn send(
+        &mut self,
+        response: rpc::WatchResponse,
+        bytes: u64,
+        settings: &Settings,
+        output: &mut Output,
+    ) {
+        let bytes = bytes + held_bytes(&response);
+        self.count(bytes, settings, output);
+        let response = Box::new(response);
+        let item = StreamItem::Watch { response, bytes };
+        output.items.push((self.id, item));
+    }
+
+    /// Sends a response that is shared with other watches.
+    pub fn send_shared(
+        &mut self,
+        watch: WatchId,
+        (response, bytes): (Arc<rpc::WatchResponse>, u64),
+        settings: &Settings,
+        output: &mut Output,
+    ) {
+        let bytes = bytes + held_bytes(&response);
+        self.count(bytes, settings, output);
+        let item = StreamItem::Shared {
+            watch,
+            response,
+            bytes,
+        };
+        output.items.push((self.id, item));
+    }
+
+    fn count(&mut self, bytes: u64, settings: &Settings, output: &mut Output) {
+        self.in_flight += bytes;
+        output.in_flight += bytes;
+        self.blocked |= self.in_flight >= settings.window(output.in_flight);
+    }
+
+    /// Sends a response, or queues it while the stream is blocked. Returns an error if too many are
+    /// queued.
+    pub fn answer(
+        &mut self,
+        control: Control,
+        settings: &Settings,
+        output: &mut Output,
+    ) -> Result<(), ApiError> {
+        if !self.blocked {
+            self.send_control(control, settings, output);
+            return Ok(());
+        }
+        if control.is_stream_progress() {
+            // A newer progress response replaces an older one, so only the newest is kept.
+            self.control.retain(|waiting| {
+                !waiting.is_stream_progress() && !mutant!("progress-request-drops-answers")
+            });
+        }
+        if self.control.len() >= settings.control_max {
+            return Err(ApiError::TooManyRequests);
+        }
+        self.control.push_back(control);
+        Ok(())
+    }
+
+    /// Records that the client has consumed `bytes`, and sends pending responses if the window
+    /// permits.
+    pub fn credit(&mut self, bytes: u64, settings: &Settings, output: &mut Output) {
+        let taken = bytes.min(self.in_flight);
+        self.in_flight -= taken;
+        output.in_flight -= taken;
+        // The stream is unblocked only after half of the window is free. Otherwise history would be
+        // read again for each small step.
+        if self.in_flight > settings.window(output.in_flight) / 2 {
+            return;
+        }
+        self.blocked = false;
+        while !self.blocked
+            && let Some(control) = self.control.pop_front()
+        {
+            self.send_control(control, settings, output);
+        }
+    }
+
+    /// Returns true if the stream has watches and all of them have received all events up to the
+    /// revision.
+    pub fn may_tell_progress(&mut self, revision: i64) -> bool {
+        while let Some((reach, id)) = self.waiting.first().copied() {
+            if reach > revision && !mutant!("progress-before-the-start") {
+                return false;
+            }
+            self.waiting.remove(&(reach, id));
+        }
+        let told = self.behind.is_empty() || mutant!("progress-while-behind");
+        !self.watches.is_empty() && told
+    }
+
+    /// Asserts the invariants of the stream.
+    pub fn check(&self, revision: i64) {
+        assert!(
+            self.ended.iter().all(|id| !self.watches.contains_key(id)),
+            "an id stands for one watch"
+        );
+        assert!(
+            self.blocked || self.control.is_empty(),
+            "answers wait only for a reason"
+        );
+        let mut key_bytes = 0;
+        for (id, watcher) in &self.watches {
+            let next = match watcher.position {
+                Position::Synced { .. } => None,
+                Position::Behind { next } => Some(next),
+            };
+            assert!(
+                next.is_none_or(|next| next <= revision),
+                "only the past is read again"
+            );
+            assert_eq!(next.is_some(), self.behind.contains(id));
+            assert_eq!(watcher.progress_notify, self.notified.contains(id));
+            key_bytes += watcher.span.bytes();
+        }
+        assert_eq!(key_bytes, self.key_bytes);
+        let listed = [&self.behind, &self.notified].into_iter().flatten();
+        let listed = listed.chain(self.waiting.iter().map(|(_, id)| id));
+        for id in listed {
+            assert!(
+                self.watches.contains_key(id),
+                "lists name watches that exist"
+            );
+        }
+    }
+
+    fn send_control(&mut self, control: Control, settings: &Settings, output: &mut Output) {
+        let response = control.response();
+        let bytes = response_bytes(&response);
+        self.send(response, bytes, settings, output);
+    }
+}

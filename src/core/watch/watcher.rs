@@ -1,0 +1,163 @@
+//! A single watch: its keys, its options and its position.
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb as rpc,
+    etcdserverpb::watch_create_request::FilterType,
+    mvccpb::{Event, event::EventType},
+};
+
+use crate::{
+    kernel::{StreamId, WatchId},
+    mutant,
+};
+
+/// Identifies a watch among those of all streams.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct WatchKey {
+    /// Stream id.
+    pub stream: StreamId,
+    /// Watch id, unique within the stream.
+    pub id: WatchId,
+}
+
+/// End of a range. The order of the variants matters: every key is less than `Infinite`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum End {
+    /// The range ends before this key.
+    Key(Bytes),
+    /// The range has no end.
+    Infinite,
+}
+
+impl End {
+    /// Returns true if the key is before the end.
+    pub fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Key(end) => *key < end[..],
+            Self::Infinite => true,
+        }
+    }
+}
+
+/// Watched keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Span {
+    /// Single key.
+    Key(Bytes),
+    /// All keys of `[start, end)`.
+    Range { start: Bytes, end: End },
+}
+
+impl Span {
+    /// Parses `key` and `range_end` like etcd. Returns `None` if the range is empty.
+    ///
+    /// Copies the bytes. Those of the request are slices of a network buffer, which would otherwise
+    /// stay in memory as long as the watch.
+    pub fn parse(key: &[u8], range_end: &[u8]) -> Option<Self> {
+        let key = if key.is_empty() { b"\0" } else { key };
+        let start = Bytes::copy_from_slice(key);
+        match range_end {
+            b"" => Some(Self::Key(start)),
+            b"\0" => Some(Self::Range {
+                start,
+                end: End::Infinite,
+            }),
+            end if key < end => Some(Self::Range {
+                start,
+                end: End::Key(Bytes::copy_from_slice(end)),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Returns the size of the keys in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Key(key) => key.len(),
+            Self::Range { start, end } => {
+                start.len()
+                    + match end {
+                        End::Key(end) => end.len(),
+                        End::Infinite => 0,
+                    }
+            }
+        }
+    }
+}
+
+/// Position of a watch in the history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Position {
+    /// All events were sent. The next revision is `from` or the one after the hub's, whichever is
+    /// later.
+    Synced { from: i64 },
+    /// The watch has to read the history from `next` on. Invariant: `next` does not exceed the
+    /// hub's revision.
+    Behind { next: i64 },
+}
+
+/// State of a watch.
+#[derive(Clone, Debug)]
+pub(super) struct Watcher {
+    /// Watched keys.
+    pub span: Span,
+    /// Position in the history.
+    pub position: Position,
+    /// Revision that the hub must reach before progress is reported: the start revision, or the
+    /// revision in the create response if the watch has no start revision.
+    pub reach: i64,
+    /// Whether events contain the previous value of the key.
+    pub prev_kv: bool,
+    /// Whether large responses are split.
+    pub fragment: bool,
+    /// Whether the client has requested progress notifications.
+    pub progress_notify: bool,
+    /// Whether the watch received events since the last progress tick. The next tick then skips it.
+    pub busy: bool,
+    no_put: bool,
+    no_delete: bool,
+}
+
+impl Watcher {
+    /// Creates a watch from a create request.
+    pub fn new(
+        request: &rpc::WatchCreateRequest,
+        span: Span,
+        position: Position,
+        reach: i64,
+    ) -> Self {
+        // Unknown filters are ignored.
+        let has = |filter: FilterType| request.filters.contains(&(filter as i32));
+        Self {
+            span,
+            position,
+            reach,
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+            busy: false,
+            no_put: has(FilterType::Noput),
+            no_delete: has(FilterType::Nodelete),
+        }
+    }
+
+    /// Returns true if the event passes the filters of the watch.
+    pub fn wants(&self, event: &Event) -> bool {
+        match event.r#type() {
+            EventType::Put => !self.no_put || mutant!("watch-filter-ignored"),
+            EventType::Delete => !self.no_delete,
+        }
+    }
+
+    /// Returns true if a progress response with this revision, the hub's, would be correct for the
+    /// watch.
+    pub fn may_tell_progress(&self, revision: i64) -> bool {
+        match self.position {
+            Position::Synced { .. } => {
+                self.reach <= revision || mutant!("progress-before-the-start")
+            }
+            Position::Behind { .. } => mutant!("progress-while-behind"),
+        }
+    }
+}

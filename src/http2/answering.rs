@@ -1,0 +1,189 @@
+//! Sends the response of one stream as its client takes it. Used by the task that serves the
+//! stream.
+//!
+//! Invariant: a stream ends with its complete response, or with a reset if the task is dropped
+//! earlier.
+
+use std::{future::poll_fn, pin::pin, time::Duration};
+
+use bytes::Bytes;
+use http::{HeaderMap, Method, Response, StatusCode, header::CONTENT_LENGTH};
+use http_body_util::BodyExt;
+use hyper::body::Body as _;
+use tokio::time::sleep;
+use tonic::body::Body;
+
+use super::{
+    CallPlan, Reply,
+    frame::Reason,
+    state::{Gone, Shared},
+};
+use crate::framing::is_grpc;
+
+/// Time between a reply and the reset that stops the client from sending the rest of its request.
+/// Clients that receive both at once can report an error instead of the reply, as curl 7.88 does.
+const RESET_DELAY: Duration = Duration::from_millis(100);
+
+/// Sender of the response to one stream. Dropping it resets an unfinished stream.
+pub(super) struct StreamResponder<P: CallPlan> {
+    shared: Shared<P>,
+    stream: u32,
+}
+
+impl<P: CallPlan> StreamResponder<P> {
+    pub fn new(shared: Shared<P>, stream: u32) -> Self {
+        Self { shared, stream }
+    }
+
+    /// Sends the result of a call on the fast path.
+    pub async fn reply(self, reply: Reply) {
+        match reply {
+            Reply::Message(message) => {
+                // Fails only if the stream has been reset.
+                let _ = self.message(message).await;
+            }
+            Reply::Response(response) => self.response(*response, &Method::POST).await,
+        }
+    }
+
+    async fn message(&self, message: Bytes) -> Result<(), Gone> {
+        {
+            let mut state = self.shared.lock();
+            if state.try_put_response(self.stream, &message)? {
+                state.finish(self.stream);
+                return Ok(());
+            }
+        }
+        self.reserve(0).await?;
+        self.shared.lock().put_well_header(self.stream);
+        self.data(message, false).await?;
+        self.reserve(0).await?;
+        let mut state = self.shared.lock();
+        state.put_well_trailers(self.stream);
+        state.finish(self.stream);
+        Ok(())
+    }
+
+    /// Sends any response.
+    pub async fn response(self, response: Response<Body>, method: &Method) {
+        let (mut parts, body) = response.into_parts();
+        let ends = body.is_end_stream() || *method == Method::HEAD;
+        // A client that stops sending its request waits for a complete response of known length, or
+        // else for a reset.
+        if let Some(length) = body.size_hint().exact().filter(|_| !ends)
+            && !is_grpc(&parts.headers)
+        {
+            parts.headers.entry(CONTENT_LENGTH).or_insert(length.into());
+        }
+        let header = self.header(parts.status, &parts.headers, ends).await;
+        let sent = match header {
+            Ok(()) if !ends => self.body(body).await,
+            sent => sent,
+        };
+        if sent.is_ok() && self.shared.lock().awaits_request_end(self.stream) {
+            sleep(RESET_DELAY).await;
+            let mut state = self.shared.lock();
+            state.reset_unread_request(self.stream);
+            state.wake_driver();
+        }
+    }
+
+    async fn body(&self, body: Body) -> Result<(), Gone> {
+        let mut body = pin!(body);
+        while let Some(frame) = body.frame().await {
+            let Ok(frame) = frame else {
+                let mut state = self.shared.lock();
+                state.reset(self.stream, Reason::Internal);
+                return Err(Gone);
+            };
+            match frame.into_data() {
+                Ok(data) => {
+                    let ends = body.is_end_stream();
+                    self.data(data, ends).await?;
+                    if ends {
+                        return Ok(());
+                    }
+                }
+                Err(frame) => {
+                    if let Ok(trailers) = frame.into_trailers() {
+                        return self.trailers(&trailers).await;
+                    }
+                }
+            }
+        }
+        self.data(Bytes::new(), true).await
+    }
+
+    async fn header(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        ends: bool,
+    ) -> Result<(), Gone> {
+        self.reserve(0).await?;
+        let mut state = self.shared.lock();
+        state.put_header(self.stream, status, headers, ends);
+        if ends {
+            state.finish_reply(self.stream);
+        }
+        state.wake_driver();
+        Ok(())
+    }
+
+    async fn data(&self, data: Bytes, ends: bool) -> Result<(), Gone> {
+        send(&self.shared, self.stream, data, ends).await
+    }
+
+    async fn trailers(&self, trailers: &HeaderMap) -> Result<(), Gone> {
+        self.reserve(0).await?;
+        let mut state = self.shared.lock();
+        state.put_trailers(self.stream, trailers);
+        state.finish_reply(self.stream);
+        Ok(())
+    }
+
+    /// Waits until at least one of `bytes` bytes may be sent. Returns how many may be sent.
+    async fn reserve(&self, bytes: usize) -> Result<usize, Gone> {
+        reserve(&self.shared, self.stream, bytes).await
+    }
+}
+
+async fn reserve<P: CallPlan>(
+    shared: &Shared<P>,
+    stream: u32,
+    bytes: usize,
+) -> Result<usize, Gone> {
+    poll_fn(|cx| shared.lock().poll_send_capacity(stream, bytes, cx)).await
+}
+
+/// Sends data as the flow-control windows permit.
+pub(super) async fn send<P: CallPlan>(
+    shared: &Shared<P>,
+    stream: u32,
+    mut data: Bytes,
+    ends: bool,
+) -> Result<(), Gone> {
+    loop {
+        let some = reserve(shared, stream, data.len()).await?;
+        let mut state = shared.lock();
+        let piece = data.split_to(some);
+        let last = data.is_empty();
+        state.put_data(stream, piece, ends && last);
+        if ends && last {
+            state.finish_reply(stream);
+        }
+        state.wake_driver();
+        if last {
+            return Ok(());
+        }
+    }
+}
+
+impl<P: CallPlan> Drop for StreamResponder<P> {
+    fn drop(&mut self) {
+        let mut state = self.shared.lock();
+        if state.streams.contains_key(&self.stream) {
+            state.reset(self.stream, Reason::Internal);
+        }
+    }
+}

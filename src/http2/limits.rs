@@ -1,0 +1,31 @@
+//! Limits on the memory of a connection, each with the effect of reaching it.
+
+/// Bytes of responses buffered for writing to one client. Beyond it, responses are not copied to
+/// the buffer, and new calls are deferred.
+pub const CLIENT_UNSENT_BYTES_MAX: usize = 128 * 1024;
+/// Unary responses that may wait for the flow-control window of one client. Beyond it, new calls
+/// are deferred.
+pub const CLIENT_STALLED_ANSWERS_MAX: usize = 32;
+/// Calls that one connection starts before its task yields. Further calls are deferred to the next
+/// run of the task, when it is known whether the client reads the responses.
+pub const CALLS_AT_A_TIME: usize = 256;
+/// Bytes buffered for writing to one client, including replies to control frames. Beyond it, the
+/// connection is closed with GOAWAY.
+pub const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;
+/// Memory of the deferred calls of one client. Beyond it, the connection is closed with GOAWAY.
+pub const CLIENT_DEFERRED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Memory of the deferred calls of all clients. Beyond it, the limit of each client is
+/// `CLIENT_DEFERRED_BYTES_MIN`, which limits the memory used by clients that do not read.
+pub const DEFERRED_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Memory of deferred calls that each client may always use.
+pub const CLIENT_DEFERRED_BYTES_MIN: usize = 256 * 1024;
+/// Estimated memory of a deferred call without its headers.
+pub const DEFERRED_CALL_BYTES: usize = 512;
+/// Bytes of the header fields of one request, as counted by HTTP/2. Requests with more receive
+/// status 431.
+pub const HEADER_FIELDS_BYTES_MAX: usize = 1024 * 1024;
+/// Number of header fields of one request. Requests with more receive status 431.
+pub const HEADER_FIELDS_MAX: usize = 16 * 1024;
+/// Encoded bytes of a header block. A longer one closes the connection, because later blocks cannot
+/// be decoded without it.
+pub const HEADER_BLOCK_BYTES_MAX: usize = 2 * 1024 * 1024;

@@ -1,0 +1,296 @@
+//! Tests streams whose messages are processed one after the other.
+
+use std::sync::Mutex;
+
+use bytes::BytesMut;
+
+use super::{super::frame::*, raw::*, *};
+
+/// Messages that wait for a response.
+pub type Asked = Arc<Mutex<Vec<(Vec<u8>, Arc<dyn ResponseSink<(), ()>>)>>>;
+
+/// Callbacks that end the open streams.
+pub type Ends = Arc<Mutex<Vec<Arc<dyn StreamCloser<()>>>>>;
+
+/// Handler that echoes each message when the test delivers the response.
+#[derive(Debug)]
+pub struct EchoHandler {
+    _counted: Counted,
+    asked: Asked,
+    ends: Ends,
+    last: Vec<u8>,
+}
+
+impl EchoHandler {
+    pub fn new(waiting: &Arc<AtomicUsize>, asked: &Asked, ends: &Ends) -> Self {
+        Self {
+            _counted: Counted::new(waiting),
+            asked: Arc::clone(asked),
+            ends: Arc::clone(ends),
+            last: Vec::new(),
+        }
+    }
+}
+
+fn trailers(text: &'static str, rest: &[u8]) -> HeaderMap {
+    let mut trailers = HeaderMap::new();
+    trailers.insert("end", http::HeaderValue::from_static(text));
+    trailers.insert("rest", rest.len().into());
+    trailers
+}
+
+impl StreamHandler<String> for EchoHandler {
+    fn bytes_max(&self) -> usize {
+        2_000_000
+    }
+
+    fn begin(&mut self, end: Arc<dyn StreamCloser<()>>) {
+        self.ends.lock().unwrap().push(end);
+    }
+
+    fn fail(&mut self, _: ()) -> HeaderMap {
+        trailers("ended", b"")
+    }
+
+    fn ask(
+        &mut self,
+        message: &[u8],
+        listener: &Arc<dyn ResponseSink<(), ()>>,
+    ) -> Result<(), HeaderMap> {
+        if message == b"refused" {
+            return Err(trailers("refused", b""));
+        }
+        self.last = message.to_vec();
+        let mut asked = self.asked.lock().unwrap();
+        asked.push((message.to_vec(), Arc::clone(listener)));
+        Ok(())
+    }
+
+    fn tell(&mut self, answer: Result<(), ()>, out: &mut BytesMut) -> Result<(), HeaderMap> {
+        out.extend_from_slice(b"what a failure leaves");
+        answer.map_err(|_| trailers("failed", b""))?;
+        out.truncate(out.len() - b"what a failure leaves".len());
+        out.extend_from_slice(&super::framed(&self.last));
+        Ok(())
+    }
+
+    fn end(&mut self, rest: &[u8]) -> HeaderMap {
+        trailers("over", rest)
+    }
+}
+
+impl Raw {
+    /// Waits for the only message being processed.
+    async fn asked(&self) -> (Vec<u8>, Arc<dyn ResponseSink<(), ()>>) {
+        let asked = async {
+            loop {
+                if let Some(asked) = self.echo.asked.lock().unwrap().pop() {
+                    return asked;
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let asked = tokio::time::timeout(TIMEOUT, asked).await;
+        let asked = asked.expect("a question");
+        assert!(self.echo.asked.lock().unwrap().is_empty(), "one at a time");
+        asked
+    }
+
+    /// Waits for this message and responds to it.
+    async fn answers(&self, message: &[u8]) {
+        let (asked, listener) = self.asked().await;
+        assert_eq!(asked, message);
+        listener.on_response(Ok(()));
+    }
+
+    async fn opens(said: &[(u16, u32)]) -> Self {
+        let mut raw = Self::begin(said).await;
+        raw.says(&open(1, "/stream", false)).await;
+        let header = raw.hears().await;
+        assert_eq!((header.kind, header.flags), (HEADERS, END_HEADERS));
+        raw.decoder.read(&header.payload, 1 << 16).unwrap();
+        raw
+    }
+
+    async fn expect_trailers(&mut self, text: &str, rest: usize) {
+        let end = self.hears().await;
+        assert_eq!((end.kind, end.flags), (HEADERS, END_HEADERS | END_STREAM));
+        let fields = self.decoder.read(&end.payload, 1 << 16).unwrap().list;
+        let values = fields.into_iter().map(|field| field.value.unwrap());
+        let expected: Vec<http::HeaderValue> = vec![text.parse().unwrap(), rest.into()];
+        assert_eq!(values.collect::<Vec<_>>(), expected);
+    }
+}
+
+/// Goal: messages are recognized however they are split, and each is processed after the response
+/// to the previous one. Method: three messages and the end of the stream, split at every position,
+/// some in padded frames.
+#[tokio::test]
+async fn messages_are_answered_in_turn() {
+    let messages = [&b"one"[..], b"", b"three"];
+    let words = messages.map(framed).concat();
+    for cut in 0..=words.len() {
+        let mut raw = Raw::opens(&[]).await;
+        raw.says(&frame(DATA, 0, 1, &words[..cut])).await;
+        if cut > framed(b"one").len() {
+            raw.answers(b"one").await;
+            assert_eq!(raw.hears().await, came(DATA, 0, 1, &framed(b"one")));
+        }
+        let padded = [&[2][..], &words[cut..], &[0; 2]].concat();
+        raw.says(&frame(DATA, END_STREAM | PADDED, 1, &padded))
+            .await;
+        let answered = usize::from(cut > framed(b"one").len());
+        for message in &messages[answered..] {
+            raw.answers(message).await;
+            assert_eq!(raw.hears().await, came(DATA, 0, 1, &framed(message)));
+        }
+        raw.expect_trailers("over", 0).await;
+        raw.expect_no_frame().await;
+        raw.wait_for_running_calls(0).await;
+    }
+}
+
+#[tokio::test]
+async fn responses_wait_for_the_send_window() {
+    let mut raw = Raw::opens(&[(setting::INITIAL_WINDOW_SIZE, 10)]).await;
+    let words = [framed(b"first"), framed(b"second")].concat();
+    raw.says(&frame(DATA, END_STREAM, 1, &words)).await;
+    raw.answers(b"first").await;
+    assert_eq!(raw.hears().await, came(DATA, 0, 1, &framed(b"first")));
+    raw.answers(b"second").await;
+    raw.expect_no_frame().await;
+    raw.says(&window(1, 4)).await;
+    assert_eq!(raw.hears().await.payload, framed(b"second")[..4]);
+    raw.says(&window(1, 100)).await;
+    assert_eq!(raw.hears().await.payload, framed(b"second")[4..]);
+    raw.expect_trailers("over", 0).await;
+}
+
+/// Goal: unprocessed messages are limited by the window. A single message may exceed it.
+#[tokio::test]
+async fn unprocessed_messages_occupy_the_window() {
+    let mut raw = Raw::opens(&[]).await;
+    raw.says(&window(1, 1 << 24)).await;
+    raw.says(&window(0, 1 << 24)).await;
+    let long = framed(&[7; 1_500_000]);
+    let mut given = STREAM_WINDOW_BYTES as usize;
+    let mut updates = 0;
+    for piece in long.chunks(16_000) {
+        while given < piece.len() {
+            let more = raw.hears().await;
+            assert_eq!((more.kind, more.stream), (WINDOW_UPDATE, 1));
+            given += u32::from_be_bytes(more.payload[..].try_into().unwrap()) as usize;
+            updates += 1;
+        }
+        given -= piece.len();
+        raw.says(&frame(DATA, 0, 1, piece)).await;
+    }
+    assert!(updates > 0);
+    let (_, listener) = raw.asked().await;
+    // The stream is now processing that message.
+    while given >= 16_000 {
+        given -= 16_000;
+        raw.says(&frame(DATA, 0, 1, &[0; 16_000])).await;
+    }
+    let mut before = 0;
+    loop {
+        raw.says(&frame(PING, 0, 0, b"anythin?")).await;
+        let next = raw.hears().await;
+        if next.kind == PING {
+            break;
+        }
+        assert_eq!(next.kind, WINDOW_UPDATE);
+        before += 1;
+    }
+    assert!(before <= 1, "only what belongs to the long message");
+    listener.on_response(Ok(()));
+    let mut came = 0;
+    while came < long.len() {
+        let next = raw.hears().await;
+        came += if next.kind == DATA {
+            next.payload.len()
+        } else {
+            0
+        };
+    }
+    raw.asked().await; // The next message, which is empty.
+    raw.leaves().await;
+}
+
+/// Goal: a stream ends exactly once, whatever the reason, and its running call is cancelled.
+#[tokio::test]
+async fn streams_end_by_errors_and_by_their_clients() {
+    let mut raw = Raw::opens(&[]).await;
+    let words = [&framed(b"one")[..], &[1, 0, 0, 0, 1, 9]].concat();
+    raw.says(&frame(DATA, 0, 1, &words)).await;
+    raw.answers(b"one").await;
+    assert_eq!(raw.hears().await.kind, DATA);
+    raw.expect_trailers("over", 6).await; // a compressed message
+    raw.expect_reset(1, Reason::NoError).await;
+
+    for (at, (said, text, rest)) in [
+        (framed(b"refused"), "refused", 0),
+        (Bytes::from_static(&[0, 0, 0, 0, 3, 1]), "over", 6), // truncated
+        (Bytes::from_static(&[0, 9, 0, 0, 0, 1]), "over", 6), // too long
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let stream = at as u32 * 2 + 3;
+        raw.says(&open(stream, "/stream", false)).await;
+        let header = raw.hears().await;
+        raw.decoder.read(&header.payload, 1 << 16).unwrap();
+        raw.says(&frame(DATA, END_STREAM, stream, &said)).await;
+        raw.expect_trailers(text, rest).await;
+    }
+    raw.wait_for_running_calls(0).await;
+
+    raw.says(&open(9, "/stream", false)).await;
+    let header = raw.hears().await;
+    raw.decoder.read(&header.payload, 1 << 16).unwrap();
+    let words = [framed(b"one"), framed(b"two")].concat();
+    raw.says(&frame(DATA, 0, 9, &words)).await;
+    let (_, listener) = raw.asked().await;
+    listener.on_response(Err(()));
+    raw.expect_trailers("failed", 0).await;
+    raw.expect_reset(9, Reason::NoError).await;
+
+    raw.says(&open(11, "/stream", false)).await;
+    assert_eq!(raw.hears().await.kind, HEADERS);
+    raw.says(&frame(DATA, 0, 11, &framed(b"one"))).await;
+    let (_, listener) = raw.asked().await;
+    raw.says(&frame(RST_STREAM, 0, 11, &[0, 0, 0, 8])).await;
+    raw.wait_for_running_calls(0).await;
+    listener.on_response(Ok(()));
+    raw.expect_no_frame().await;
+    // Trailers end a stream like its last data. A stream without data is not a stream of messages.
+    raw.says(&open(13, "/stream", false)).await;
+    assert_eq!(raw.hears().await.kind, HEADERS);
+    raw.says(&frame(HEADERS, 5, 13, b"\x00\x01a\x01b")).await;
+    assert_eq!(raw.hears().await.flags, END_HEADERS | END_STREAM);
+    raw.says(&open(15, "/stream", true)).await;
+    assert_eq!(raw.expect_response(15).await, b"");
+    raw.leaves().await;
+}
+
+/// Goal: a stream ends when the member ends it, also while a message is being processed.
+#[tokio::test]
+async fn streams_end_from_outside() {
+    let mut raw = Raw::begin(&[]).await;
+    for (stream, asks) in [(1, false), (3, true)] {
+        raw.says(&open(stream, "/stream", false)).await;
+        let header = raw.hears().await;
+        raw.decoder.read(&header.payload, 1 << 16).unwrap();
+        if asks {
+            raw.says(&frame(DATA, 0, stream, &framed(b"one"))).await;
+            raw.asked().await;
+        }
+        let end = raw.echo.ends.lock().unwrap().pop().unwrap();
+        end.end(());
+        raw.expect_trailers("ended", 0).await;
+        raw.expect_reset(stream, Reason::NoError).await;
+        end.end(()); // no effect on an ended stream
+    }
+    raw.wait_for_running_calls(0).await;
+    raw.leaves().await;
+}

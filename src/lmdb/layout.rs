@@ -1,0 +1,195 @@
+//! File and directory operations in the directory of a store. Renames and removals become durable
+//! when the directory is synced. The callers determine the order of these operations.
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File},
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+#[cfg(test)]
+use super::call_recorder::{Call, note};
+use fated_core::kernel::{DiskError, SnapshotId};
+
+use super::os_error::disk_error;
+
+/// Name of LMDB's data file.
+pub const DATA_FILE: &str = "data.mdb";
+/// Bytes by which a file is truncated in one step before its removal.
+const SHORTEN_BYTES: u64 = 8 * 1024 * 1024;
+
+/// The directory given to `Lmdb::open`.
+#[derive(Debug)]
+pub struct Layout {
+    dir: PathBuf,
+}
+
+/// The content of the directory.
+#[derive(Default, Debug)]
+pub struct Scan {
+    /// The live store.
+    pub generation: Option<u64>,
+    /// The sealed snapshot.
+    pub sealed: Option<SnapshotId>,
+    /// Directories of staged and sealed snapshots.
+    pub snapshots: Vec<PathBuf>,
+    /// Older stores and incomplete directories, which are removed at startup.
+    pub rubbish: Vec<PathBuf>,
+}
+
+impl Layout {
+    /// Creates the directory and its parents if they do not exist.
+    pub fn open(dir: &Path) -> Result<Self, DiskError> {
+        let absent: Vec<&Path> = dir.ancestors().take_while(|at| !at.exists()).collect();
+        for path in absent
+            .into_iter()
+            .rev()
+            .filter(|at| !at.as_os_str().is_empty())
+        {
+            create_dir(path)?;
+            let parent = path
+                .parent()
+                .filter(|parent| !parent.as_os_str().is_empty());
+            sync_path(parent.unwrap_or(Path::new(".")))?;
+        }
+        Ok(Self {
+            dir: dir.to_owned(),
+        })
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn store(&self, generation: u64) -> PathBuf {
+        self.dir.join(format!("store-{generation:016}"))
+    }
+
+    pub fn stage(&self, id: SnapshotId) -> PathBuf {
+        self.dir.join(format!("stage-{id}"))
+    }
+
+    pub fn sealed(&self, id: SnapshotId) -> PathBuf {
+        self.dir.join(format!("sealed-{id}"))
+    }
+
+    pub fn fresh(&self) -> PathBuf {
+        self.dir.join("fresh")
+    }
+
+    /// Lists the directory. Unknown names are ignored.
+    pub fn scan(&self) -> Result<Scan, DiskError> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(|error| disk_error(&self.dir, &error))? {
+            let entry = entry.map_err(|error| disk_error(&self.dir, &error))?;
+            names.push(entry.file_name());
+        }
+        names.sort();
+        let mut scan = Scan::default();
+        for name in names {
+            self.classify(&name, &mut scan);
+        }
+        Ok(scan)
+    }
+
+    fn classify(&self, name: &OsStr, scan: &mut Scan) {
+        let path = self.dir.join(name);
+        let name = name.to_string_lossy();
+        let suffix = |prefix: &str| name.strip_prefix(prefix)?.parse::<u64>().ok();
+        let store = suffix("store-").filter(|generation| self.store(*generation) == path);
+        if name == "fresh" {
+            scan.rubbish.push(path);
+        } else if let Some(generation) = store {
+            let newer = scan.generation.max(Some(generation));
+            let older = scan.generation.min(Some(generation));
+            scan.generation = newer;
+            scan.rubbish.extend(older.map(|older| self.store(older)));
+        } else if suffix("stage-").is_some() {
+            scan.snapshots.push(path.clone());
+            scan.rubbish.push(path);
+        } else if let Some(id) = suffix("sealed-") {
+            scan.sealed = Some(SnapshotId::new(id));
+            scan.snapshots.push(path);
+        }
+    }
+
+    /// Removes a directory durably. Does nothing if it does not exist.
+    pub fn discard(&self, path: &Path) -> Result<(), DiskError> {
+        assert!(path.starts_with(&self.dir), "a removal elsewhere");
+        #[cfg(test)]
+        note(Call::Remove(path.to_owned()));
+        match fs::remove_dir_all(path) {
+            Ok(()) => self.sync(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(disk_error(path, &error)),
+        }
+    }
+
+    /// Removes several directories durably.
+    pub fn discard_all(&self, paths: &[PathBuf]) -> Result<(), DiskError> {
+        paths.iter().try_for_each(|path| self.discard(path))
+    }
+
+    /// Renames a directory durably.
+    pub fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
+        self.rename_unsynced(from, to)?;
+        self.sync()
+    }
+
+    /// Renames a directory. The rename becomes durable with the next `sync`.
+    pub fn rename_unsynced(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
+        #[cfg(test)]
+        note(Call::Rename(from.to_owned(), to.to_owned()));
+        fs::rename(from, to).map_err(|error| disk_error(from, &error))
+    }
+
+    /// Syncs the directory, which makes renames and removals durable.
+    pub fn sync(&self) -> Result<(), DiskError> {
+        sync_path(&self.dir)
+    }
+}
+
+/// Creates a directory, which must not exist yet.
+pub fn create_dir(path: &Path) -> Result<(), DiskError> {
+    #[cfg(test)]
+    note(Call::Create(path.to_owned()));
+    fs::create_dir(path).map_err(|error| disk_error(path, &error))
+}
+
+/// Truncates a file in steps before its removal. Freeing the whole file in one journal transaction
+/// of the file system would delay other writes.
+///
+/// Does nothing if the file has other hard links.
+pub fn shorten(path: &Path) -> Result<(), DiskError> {
+    #[cfg(test)]
+    note(Call::Remove(path.parent().unwrap_or(path).to_owned()));
+    let in_slices = || {
+        let file = File::options().write(true).open(path)?;
+        let about = file.metadata()?;
+        if about.nlink() > 1 {
+            return Ok(());
+        }
+        let slices = about.len() / SHORTEN_BYTES;
+        (0..=slices)
+            .rev()
+            .try_for_each(|left| file.set_len(left * SHORTEN_BYTES))
+    };
+    in_slices().map_err(|error| disk_error(path, &error))
+}
+
+/// Syncs the data file of a closed store and its directory.
+pub fn sync_store(dir: &Path) -> Result<(), DiskError> {
+    sync_path(&dir.join(DATA_FILE))?;
+    sync_path(dir)
+}
+
+/// Syncs a file or a directory.
+pub fn sync_path(path: &Path) -> Result<(), DiskError> {
+    #[cfg(test)]
+    note(Call::Sync(path.to_owned()));
+    File::open(path)
+        .and_then(|file| file.sync_all())
+        .map_err(|error| disk_error(path, &error))
+}

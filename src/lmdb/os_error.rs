@@ -1,0 +1,218 @@
+//! Converts I/O errors to disk errors with a cause and a remedy.
+//!
+//! Invariant: only device errors and unknown errors are `DiskErrorKind::Io`. All others have a
+//! remedy that does not involve replacing the disk.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Write},
+    path::Path,
+};
+
+use fated_core::kernel::{DiskError, DiskErrorKind};
+use rustix::{
+    io::Errno,
+    process::{Resource, geteuid, getrlimit},
+};
+
+/// Bytes of a trial write. More than a file system has left after it has accepted only a part of a
+/// write.
+const TRIAL_BYTES: usize = 1024 * 1024;
+/// Upper bound of the bytes in one write of this program or LMDB.
+const WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Name of the file for trial writes. It can be removed at any time.
+const TRIAL_FILE: &str = "trial.tmp";
+
+/// Converts an I/O error for a file.
+pub fn disk_error(path: &Path, error: &io::Error) -> DiskError {
+    let (kind, remedy) = cause(path, error);
+    let detail = match remedy.as_str() {
+        "" => format!("{}: {error}", path.display()),
+        remedy => format!("{}: {error}; {remedy}", path.display()),
+    };
+    DiskError::new(kind, detail)
+}
+
+/// Converts an I/O error reported by LMDB. LMDB returns `EIO` for a partial write, which occurs
+/// when the file system has just become full. A trial write then determines whether it is full.
+pub fn store_error(path: &Path, error: &io::Error) -> DiskError {
+    if error.raw_os_error() == Some(Errno::IO.raw_os_error())
+        && let Some(dir) = path.parent()
+        && let Err(answer) = write_trial_file(dir)
+    {
+        let told = disk_error(path, &answer);
+        if told.kind == DiskErrorKind::Full {
+            return told;
+        }
+    }
+    disk_error(path, error)
+}
+
+fn cause(path: &Path, error: &io::Error) -> (DiskErrorKind, String) {
+    use DiskErrorKind::{Full, Io, Missing, Refused};
+    let may_be_too_long = [Errno::INVAL, Errno::FBIG, Errno::IO];
+    let errno = Errno::from_io_error(error);
+    if errno.is_some_and(|errno| may_be_too_long.contains(&errno)) && is_near_file_size_limit(path)
+    {
+        let remedy = "the process may not write longer files; raise its limit (ulimit -f, or \
+                      LimitFSIZE=infinity)";
+        return (Full, remedy.to_owned());
+    }
+    let (kind, remedy) = match error.kind() {
+        ErrorKind::StorageFull if has_no_inodes(path) => (
+            Full,
+            "the file system has no inodes left; remove files from it",
+        ),
+        ErrorKind::StorageFull => (Full, "free space on this file system, or enlarge it"),
+        ErrorKind::QuotaExceeded => (
+            Full,
+            "no space is left within the quota of the user, group or project; raise it, or remove \
+             files",
+        ),
+        ErrorKind::NotFound => (Missing, ""),
+        ErrorKind::PermissionDenied => return (Refused, ownership_remedy()),
+        ErrorKind::ReadOnlyFilesystem => (
+            Refused,
+            "mount the file system for writing; if it was, the system has made it read-only after \
+             an error, which its own log tells",
+        ),
+        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => return blocking_file_error(path),
+        ErrorKind::InvalidFilename => (Refused, "choose a directory with a shorter path"),
+        ErrorKind::OutOfMemory => (
+            Refused,
+            "the process may not map or use so much memory; raise its limits (ulimit -v and -l, or \
+             LimitAS= and LimitMEMLOCK=) or that of its container",
+        ),
+        // Returned by `mmap` if the locked memory would exceed its limit.
+        ErrorKind::WouldBlock => (
+            Refused,
+            "the process may not lock so much memory; raise its limit (ulimit -l, or \
+             LimitMEMLOCK=infinity), or remove --memory-mlock",
+        ),
+        _ => match errno {
+            Some(Errno::MFILE) => (
+                Refused,
+                "the process has too many files and connections open; raise its limit (ulimit -n, \
+                 or LimitNOFILE=)",
+            ),
+            Some(Errno::NFILE) => (
+                Refused,
+                "the machine has too many files open; raise its limit (sysctl fs.file-max)",
+            ),
+            Some(_) | None => (Io, ""),
+        },
+    };
+    (kind, remedy.to_owned())
+}
+
+fn ownership_remedy() -> String {
+    let user = geteuid().as_raw();
+    format!(
+        "the process runs as user {user}, to whom this and all that is in the data directory must \
+         belong (chown -R {user})"
+    )
+}
+
+/// Determines whether a file or a dangling symbolic link exists in place of a directory of the
+/// path.
+fn blocking_file_error(path: &Path) -> (DiskErrorKind, String) {
+    let stands = |at: &&Path| fs::symlink_metadata(at).is_ok();
+    match path.ancestors().find(stands) {
+        Some(at) if !at.is_dir() => {
+            let remedy = format!(
+                "{} is no directory, and one is needed there; move it away, or name another \
+                 directory",
+                at.display()
+            );
+            (DiskErrorKind::Refused, remedy)
+        }
+        Some(_) | None => (DiskErrorKind::Io, String::new()),
+    }
+}
+
+/// Returns true if the file is close to the maximum file size of the process (`RLIMIT_FSIZE`). The
+/// error for exceeding it depends on the kind of write.
+fn is_near_file_size_limit(path: &Path) -> bool {
+    let limit = getrlimit(Resource::Fsize).current;
+    let length = fs::metadata(path).map_or(0, |file| file.len());
+    limit.is_some_and(|limit| length + WRITE_BYTES_MAX > limit)
+}
+
+fn has_no_inodes(path: &Path) -> bool {
+    let found = path.ancestors().find_map(|at| rustix::fs::statvfs(at).ok());
+    found.is_some_and(|of| of.f_files > 0 && of.f_favail == 0)
+}
+
+fn write_trial_file(dir: &Path) -> io::Result<()> {
+    let path = dir.join(TRIAL_FILE);
+    let write = || {
+        let mut file = File::create(&path)?;
+        file.write_all(&vec![0; TRIAL_BYTES])?;
+        file.sync_all()
+    };
+    let answer = write();
+    // A remaining file does no harm.
+    let _ = fs::remove_file(&path);
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(path: &Path, errno: Errno) -> DiskError {
+        disk_error(path, &io::Error::from(errno))
+    }
+
+    #[test]
+    fn disk_errors_contain_a_remedy() {
+        use DiskErrorKind::{Full, Io, Missing, Refused};
+        let home = tempfile::tempdir().unwrap();
+        for (errno, kind, remedy) in [
+            (Errno::NOSPC, Full, "free space"),
+            (Errno::DQUOT, Full, "quota"),
+            (Errno::NOENT, Missing, ""),
+            (Errno::ACCESS, Refused, "chown"),
+            (Errno::PERM, Refused, "chown"),
+            (Errno::ROFS, Refused, "mount the file system for writing"),
+            (Errno::MFILE, Refused, "ulimit -n"),
+            (Errno::NFILE, Refused, "fs.file-max"),
+            (Errno::NOMEM, Refused, "ulimit -v"),
+            (Errno::AGAIN, Refused, "--memory-mlock"),
+            (Errno::NAMETOOLONG, Refused, "shorter"),
+            (Errno::IO, Io, ""),
+            (Errno::NXIO, Io, ""),
+        ] {
+            let error = told(home.path(), errno);
+            assert_eq!(error.kind, kind, "{errno:?}");
+            assert!(error.detail.contains(remedy), "{}", error.detail);
+            assert!(error.detail.contains(&*home.path().to_string_lossy()));
+        }
+    }
+
+    #[test]
+    fn disk_errors_name_the_blocking_file() {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("file");
+        fs::write(&file, "x").unwrap();
+        let link = home.path().join("link");
+        std::os::unix::fs::symlink(home.path().join("nowhere"), &link).unwrap();
+        for (at, errno) in [(&file, Errno::NOTDIR), (&link, Errno::EXIST)] {
+            let error = told(&at.join("member"), errno);
+            assert_eq!(error.kind, DiskErrorKind::Refused);
+            let named = format!("{} is no directory", at.display());
+            assert!(error.detail.contains(&named), "{}", error.detail);
+        }
+        assert_eq!(told(home.path(), Errno::EXIST).kind, DiskErrorKind::Io);
+    }
+
+    /// Goal: an `EIO` of LMDB remains an I/O error if the trial write succeeds, and the trial file
+    /// is removed.
+    #[test]
+    fn the_trial_file_is_removed() {
+        let home = tempfile::tempdir().unwrap();
+        let error = store_error(&home.path().join("data.mdb"), &io::Error::from(Errno::IO));
+        assert_eq!(error.kind, DiskErrorKind::Io);
+        assert_eq!(fs::read_dir(home.path()).unwrap().count(), 0);
+    }
+}

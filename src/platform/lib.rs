@@ -1,0 +1,23 @@
+//! Platform-specific functions with the same interface on all operating systems.
+//!
+//! `linux` uses Linux system calls. `portable` uses only functions that every Unix has, and omits
+//! optional optimizations. `--cfg portable` selects it on Linux too, so that the whole test suite
+//! can run on it. Building with `FATED_PORTABLE=1` has the same effect for this package only.
+//!
+//! Invariant: both modules have the same functions, and stored and sent data do not depend on the
+//! choice.
+
+pub mod failpoint;
+#[cfg(all(target_os = "linux", not(portable)))]
+mod linux;
+#[cfg(not(all(target_os = "linux", not(portable))))]
+mod portable;
+
+#[cfg(all(target_os = "linux", not(portable)))]
+use linux as chosen;
+#[cfg(not(all(target_os = "linux", not(portable))))]
+use portable as chosen;
+
+pub use chosen::{UNCACHED, ask_for, give_back, reserve};
+#[cfg(feature = "process")]
+pub use chosen::{end_if_silent, lock_memory, own_signals, process_metrics};

@@ -1,0 +1,88 @@
+//! Linux implementation with direct I/O, `fallocate`, `/proc` and locked memory.
+
+mod memory_map;
+
+use std::{fs::File, io};
+
+pub use self::memory_map::give_back;
+
+/// Flag to open a file for I/O without the page cache, if the system has one.
+pub const UNCACHED: Option<i32> = Some(rustix::fs::OFlags::DIRECT.bits().cast_signed());
+
+/// Allocates disk space for the first `bytes` bytes of a file without changing its length.
+pub fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+    Ok(fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes)?)
+}
+
+/// Prefetches a cache line that will be read soon.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+pub fn ask_for(line: *const u8) {
+    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+    // SAFETY: a prefetch is a hint without an effect on the program. An unmapped address is
+    // ignored.
+    unsafe { _mm_prefetch::<_MM_HINT_T0>(line.cast()) };
+}
+
+/// Does nothing on other processors, because their prefetch intrinsics are not stable in Rust.
+#[cfg(not(target_arch = "x86_64"))]
+#[inline]
+pub fn ask_for(_line: *const u8) {}
+
+/// Returns the Linux-specific signals that terminate a process by default: `SIGPWR` and the
+/// real-time signals not used by the C library.
+#[cfg(feature = "process")]
+pub fn own_signals() -> impl Iterator<Item = i32> {
+    std::iter::once(30).chain(34..=64)
+}
+
+/// Locks all current and future pages in memory once they have been accessed.
+#[cfg(feature = "process")]
+pub fn lock_memory() -> io::Result<()> {
+    use rustix::mm::{MlockAllFlags, mlockall};
+    let all = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    Ok(mlockall(all)?)
+}
+
+/// Makes the system close a connection if sent data or keep-alive probes are not acknowledged
+/// within `silence`.
+#[cfg(feature = "process")]
+pub fn end_if_silent(
+    socket: &impl std::os::fd::AsFd,
+    silence: std::time::Duration,
+) -> io::Result<()> {
+    use rustix::net::sockopt;
+    let millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
+    sockopt::set_tcp_user_timeout(socket, millis)?;
+    sockopt::set_tcp_keepidle(socket, silence)?;
+    sockopt::set_tcp_keepintvl(socket, std::time::Duration::from_secs(1))?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    Ok(())
+}
+
+/// Returns a collector for the memory, CPU time and open files of this process, with the metric
+/// names of the Prometheus client libraries.
+#[cfg(feature = "process")]
+pub fn process_metrics() -> Box<dyn prometheus::core::Collector> {
+    Box::new(prometheus::process_collector::ProcessCollector::for_self())
+}
+
+#[cfg(all(test, feature = "process"))]
+mod tests {
+    use std::{net::TcpStream, time::Duration};
+
+    use rustix::net::sockopt;
+
+    /// Goal: the system accepts the time limits of a connection.
+    #[test]
+    fn tcp_time_limits_are_applied() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let silence = Duration::from_secs(6);
+        super::end_if_silent(&socket, silence).unwrap();
+        assert_eq!(sockopt::tcp_user_timeout(&socket).unwrap(), 6000);
+        assert_eq!(sockopt::tcp_keepidle(&socket).unwrap(), silence);
+        assert!(sockopt::socket_keepalive(&socket).unwrap());
+    }
+}

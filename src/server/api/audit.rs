@@ -1,0 +1,713 @@
+//! Audit log: records the user, the request and the outcome of each call.
+//!
+//! The thread that serves a call only stores the request and its outcome. A separate thread formats
+//! the lines. Invariants: values, passwords and tokens are never written. Calls that do not fit
+//! into the queue are counted.
+
+mod keys;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt::Write,
+    sync::{Arc, Condvar, Mutex, MutexGuard},
+    time::{Duration, SystemTime},
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use fated_core::kernel::{
+    AuthRequest, Credentials, Identity, Request, Response, StreamId, StreamItem, redact::redact_url,
+};
+use fated_proto::etcdserverpb::{
+    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op,
+    watch_request::RequestUnion,
+};
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::handle::Answer;
+
+/// Maximum number of calls in the queue. Further calls are only counted.
+const CALLS_MAX: usize = 100_000;
+/// Maximum number of key bytes in the queue.
+const BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Outcome of a call whose client did not wait for the response. The request may have been
+/// executed.
+const ABANDONED_CALL_OUTCOME: &str = "no answer: the client has gone or its time was over";
+const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// Queue of finished calls for the audit log.
+#[derive(Default, Debug)]
+pub struct Audit {
+    waiting: Mutex<Waiting>,
+    more: Condvar,
+    watches: Mutex<BTreeMap<StreamId, Watches>>,
+}
+
+#[derive(Default, Debug)]
+struct Waiting {
+    done: Vec<Done>,
+    bytes: usize,
+    lost: u64,
+    over: bool,
+}
+
+/// Watches that a client has requested on one stream and that the core has not yet confirmed.
+#[derive(Debug)]
+struct Watches {
+    credentials: Credentials,
+    asked: VecDeque<WatchCreateRequest>,
+}
+
+/// Entries taken from the queue by one call of `Audit::collect`.
+#[derive(Debug)]
+pub struct Collected {
+    /// Finished calls, in the order in which they ended.
+    pub done: Vec<Done>,
+    /// Number of calls dropped because the queue was full.
+    pub lost: u64,
+    /// Whether the queue is closed. No further calls follow.
+    pub over: bool,
+}
+
+/// A running call. It is recorded when it ends, and also when it is dropped without a response.
+#[derive(Debug)]
+pub(super) struct Begun {
+    audit: Arc<Audit>,
+    credentials: Credentials,
+    method: &'static str,
+    /// `None` once the call is recorded.
+    request: Option<Request>,
+}
+
+impl Begun {
+    fn tell(&mut self, outcome: Result<Success, String>) {
+        if let Some(request) = self.request.take() {
+            let asked = Asked::Call(request);
+            self.audit
+                .add(&self.credentials, self.method, asked, outcome);
+        }
+    }
+
+    /// Records the call with its outcome.
+    pub fn end(mut self, answer: &Answer) {
+        self.tell(match answer {
+            Ok(response) => Ok(success(response)),
+            Err(error) => Err(error.to_string()),
+        });
+    }
+}
+
+impl Drop for Begun {
+    fn drop(&mut self) {
+        self.tell(Err(ABANDONED_CALL_OUTCOME.to_owned()));
+    }
+}
+
+/// A finished call.
+#[derive(Debug)]
+pub struct Done {
+    /// Time at which the call ended.
+    pub at: SystemTime,
+    /// User or token that made the call.
+    pub identity: Identity,
+    origin: Option<Arc<str>>,
+    method: &'static str,
+    asked: Asked,
+    outcome: Result<Success, String>,
+}
+
+#[derive(Debug)]
+enum Asked {
+    Call(Request),
+    Watch(WatchCreateRequest),
+    Login(String),
+}
+
+impl Asked {
+    /// Approximate size in bytes of the keys in memory. Requests that are always small count as 0.
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Call(Request::Put(put)) => put.key.len(),
+            Self::Call(Request::Range(range)) => range.key.len() + range.range_end.len(),
+            Self::Call(Request::DeleteRange(keys)) => keys.key.len() + keys.range_end.len(),
+            Self::Call(Request::Txn(txn)) => txn.encoded_len(),
+            Self::Watch(create) => create.key.len() + create.range_end.len(),
+            Self::Call(_) | Self::Login(_) => 0,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Success {
+    revision: i64,
+    /// Branch taken by a transaction. `None` for other calls.
+    succeeded: Option<bool>,
+}
+
+impl Audit {
+    /// Starts to record a call. Returns `None` for internal requests, for logins, which `on_login`
+    /// records, and for all but the first chunk of a range.
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Option<Begun> {
+        if credentials.identity == Identity::Member {
+            return None;
+        }
+        let method = match request {
+            Request::Auth(AuthRequest::Login(_)) => return None,
+            Request::RangeChunk(chunk) if chunk.after.is_none() => "/etcdserverpb.KV/Range",
+            Request::SnapshotOpen => "/etcdserverpb.Maintenance/Snapshot",
+            Request::Invalid(_, inner) => inner.kind().rpc?,
+            request => request.kind().rpc?,
+        };
+        Some(Begun {
+            audit: Arc::clone(self),
+            credentials: credentials.clone(),
+            method,
+            request: Some(keys::of(request)),
+        })
+    }
+
+    /// Records an attempt to log in with a password.
+    pub(super) fn on_login(&self, credentials: &Credentials, user: String, error: Option<&str>) {
+        let success = Success {
+            revision: 0,
+            succeeded: None,
+        };
+        let outcome = error.map_or(Ok(success), |error| Err(error.to_owned()));
+        self.add(credentials, LOGIN, Asked::Login(user), outcome);
+    }
+
+    pub(super) fn on_stream(&self, stream: StreamId, credentials: &Credentials) {
+        let watches = Watches {
+            credentials: credentials.clone(),
+            asked: VecDeque::new(),
+        };
+        self.watches().insert(stream, watches);
+    }
+
+    pub(super) fn on_stream_request(&self, stream: StreamId, request: &WatchRequest) {
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
+            && let Some(watches) = self.watches().get_mut(&stream)
+        {
+            watches.asked.push_back(create.clone());
+        }
+    }
+
+    /// Records a watch when the core confirms or rejects it. The core does so in the order of the
+    /// requests.
+    pub(super) fn on_stream_item(&self, stream: StreamId, item: &StreamItem) {
+        let StreamItem::Watch { response, .. } = item else {
+            return;
+        };
+        if !response.created {
+            return;
+        }
+        let answered = self.watches().get_mut(&stream).and_then(|watches| {
+            let create = watches.asked.pop_front()?;
+            Some((watches.credentials.clone(), create))
+        });
+        if let Some((credentials, create)) = answered {
+            let revision = response.header.as_ref().map_or(0, |header| header.revision);
+            let outcome = match response.canceled {
+                true => Err(response.cancel_reason.clone()),
+                false => Ok(Success {
+                    revision,
+                    succeeded: None,
+                }),
+            };
+            self.add(&credentials, WATCH, Asked::Watch(create), outcome);
+        }
+    }
+
+    pub(super) fn on_stream_end(&self, stream: StreamId) {
+        self.watches().remove(&stream);
+    }
+
+    fn add(
+        &self,
+        credentials: &Credentials,
+        method: &'static str,
+        asked: Asked,
+        outcome: Result<Success, String>,
+    ) {
+        let done = Done {
+            at: SystemTime::now(),
+            identity: credentials.identity.clone(),
+            origin: credentials.origin.clone(),
+            method,
+            asked,
+            outcome,
+        };
+        let bytes = done.asked.bytes();
+        let mut waiting = self.waiting();
+        if waiting.done.len() == CALLS_MAX || waiting.bytes + bytes > BYTES_MAX {
+            waiting.lost += 1;
+            return;
+        }
+        waiting.bytes += bytes;
+        waiting.done.push(done);
+        // The first call wakes the thread, which then collects all calls that follow.
+        if waiting.done.len() == 1 {
+            self.more.notify_one();
+        }
+    }
+
+    /// Waits for at least one call, then for `pause` so that more calls share one batch.
+    pub fn collect(&self, pause: Duration) -> Collected {
+        let idle = |waiting: &mut Waiting| waiting.done.is_empty() && !waiting.over;
+        let waiting = self.more.wait_while(self.waiting(), idle);
+        drop(waiting.expect("no holder of the lock panics"));
+        std::thread::sleep(pause);
+        let mut waiting = self.waiting();
+        waiting.bytes = 0;
+        Collected {
+            done: std::mem::take(&mut waiting.done),
+            lost: std::mem::take(&mut waiting.lost),
+            over: waiting.over,
+        }
+    }
+
+    /// Closes the queue. `collect` then returns without waiting.
+    pub fn close(&self) {
+        self.waiting().over = true;
+        self.more.notify_one();
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().expect("no holder of the lock panics")
+    }
+
+    fn watches(&self) -> MutexGuard<'_, BTreeMap<StreamId, Watches>> {
+        self.watches.lock().expect("no holder of the lock panics")
+    }
+}
+
+fn success(response: &Response) -> Success {
+    let (header, succeeded) = match response {
+        Response::Range(answer) => (&answer.header, None),
+        Response::EncodedRange(answer) => (&answer.rest.header, None),
+        Response::Put(answer) => (&answer.header, None),
+        Response::DeleteRange(answer) => (&answer.header, None),
+        Response::Txn(answer) => (&answer.header, Some(answer.succeeded)),
+        Response::EncodedTxn(answer) => (&answer.rest.header, Some(answer.rest.succeeded)),
+        Response::Compact(answer) => (&answer.header, None),
+        Response::RangeChunk(chunk) => {
+            return Success {
+                revision: chunk.revision,
+                succeeded: None,
+            };
+        }
+        _ => (&None, None),
+    };
+    Success {
+        revision: header.as_ref().map_or(0, |header| header.revision),
+        succeeded,
+    }
+}
+
+impl Done {
+    /// Appends the call as one JSON line. `ended` is the formatted time, `user` the name of the
+    /// user.
+    pub fn write(&self, ended: &str, user: &str, out: &mut String) {
+        // At many lines per second, `write!` costs more than `push_str`.
+        for part in ["{\"ts\":\"", ended, "\",\"user\":"] {
+            out.push_str(part);
+        }
+        put_text(out, user);
+        if let (Identity::Token(digest), true) = (&self.identity, user.is_empty()) {
+            let _ = write!(out, ",\"token\":\"{digest:?}\"");
+        }
+        out.push_str(self.origin.as_deref().unwrap_or_default());
+        for part in [",\"method\":\"", self.method, "\""] {
+            out.push_str(part);
+        }
+        match &self.asked {
+            Asked::Call(request) => put_request(out, request),
+            Asked::Login(name) => put_field(out, "name", name),
+            Asked::Watch(create) => {
+                put_keys(out, &create.key, &create.range_end);
+                if create.start_revision != 0 {
+                    let _ = write!(out, ",\"from_revision\":{}", create.start_revision);
+                }
+            }
+        }
+        match &self.outcome {
+            Ok(success) => {
+                if let Some(succeeded) = success.succeeded {
+                    let _ = write!(out, ",\"succeeded\":{succeeded}");
+                }
+                if success.revision != 0 {
+                    let _ = write!(out, ",\"revision\":{}", success.revision);
+                }
+                out.push_str(",\"outcome\":\"OK\"}\n");
+            }
+            Err(error) => {
+                put_field(out, "outcome", error);
+                out.push_str("}\n");
+            }
+        }
+    }
+}
+
+/// Returns the JSON fields that describe the origin of a client: its address and the common name of
+/// its certificate.
+pub fn origin(address: &str, certificate: Option<&str>) -> Arc<str> {
+    let mut out = String::new();
+    put_field(&mut out, "address", address);
+    if let Some(name) = certificate {
+        put_field(&mut out, "certificate", name);
+    }
+    out.into()
+}
+
+fn put_text(out: &mut String, text: &str) {
+    let is_plain = |byte: u8| (0x20..0x7f).contains(&byte) && byte != b'"' && byte != b'\\';
+    match text.bytes().all(is_plain) {
+        true => {
+            for part in ["\"", text, "\""] {
+                out.push_str(part);
+            }
+        }
+        false => {
+            let _ = write!(out, "{}", Value::from(text));
+        }
+    }
+}
+
+fn put_field(out: &mut String, name: &str, text: &str) {
+    for part in [",\"", name, "\":"] {
+        out.push_str(part);
+    }
+    put_text(out, text);
+}
+
+fn put_bytes(out: &mut String, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => put_field(out, name, text),
+        Err(_) => {
+            let _ = write!(out, ",\"{name}_base64\":\"{}\"", BASE64.encode(bytes));
+        }
+    }
+}
+
+fn put_keys(out: &mut String, key: &[u8], range_end: &[u8]) {
+    put_bytes(out, "key", key);
+    if !range_end.is_empty() {
+        put_bytes(out, "range_end", range_end);
+    }
+}
+
+fn put_request(out: &mut String, request: &Request) {
+    match request {
+        Request::Range(range) => put_keys(out, &range.key, &range.range_end),
+        Request::RangeChunk(chunk) => {
+            put_keys(out, &chunk.request.key, &chunk.request.range_end);
+        }
+        Request::Put(put) => put_keys(out, &put.key, &[]),
+        Request::DeleteRange(delete) => put_keys(out, &delete.key, &delete.range_end),
+        Request::Txn(txn) => put_txn(out, txn),
+        Request::Invalid(_, inner) => put_request(out, inner),
+        Request::Auth(request) => put_details(out, &about_users(request)),
+        request => put_details(out, &other_request_details(request)),
+    }
+}
+
+fn put_details(out: &mut String, details: &Value) {
+    for (name, value) in details.as_object().into_iter().flatten() {
+        let _ = write!(out, ",\"{name}\":{value}");
+    }
+}
+
+fn put_txn(out: &mut String, txn: &TxnRequest) {
+    out.push_str(",\"compare\":[");
+    for compare in &txn.compare {
+        put_member(out, "compare", &compare.key, &compare.range_end);
+    }
+    for (name, branch) in [("success", &txn.success), ("failure", &txn.failure)] {
+        let _ = write!(out, "],\"{name}\":[");
+        for operation in branch {
+            put_operation(out, operation);
+        }
+    }
+    out.push(']');
+}
+
+fn put_operation(out: &mut String, operation: &RequestOp) {
+    match &operation.request {
+        Some(request_op::Request::RequestRange(range)) => {
+            put_member(out, "range", &range.key, &range.range_end);
+        }
+        Some(request_op::Request::RequestPut(put)) => put_member(out, "put", &put.key, &[]),
+        Some(request_op::Request::RequestDeleteRange(delete)) => {
+            put_member(out, "delete_range", &delete.key, &delete.range_end);
+        }
+        Some(request_op::Request::RequestTxn(txn)) => {
+            begin_member(out, "txn");
+            put_txn(out, txn);
+            out.push('}');
+        }
+        None => {}
+    }
+}
+
+fn begin_member(out: &mut String, operation: &str) {
+    let comma = if out.ends_with('[') { "" } else { "," };
+    let _ = write!(out, "{comma}{{\"operation\":\"{operation}\"");
+}
+
+fn put_member(out: &mut String, operation: &str, key: &[u8], range_end: &[u8]) {
+    begin_member(out, operation);
+    put_keys(out, key, range_end);
+    out.push('}');
+}
+
+fn other_request_details(request: &Request) -> Value {
+    let lease = |id: i64| json!({ "lease": format!("{id:x}") });
+    let member = |id: u64| json!({ "member": format!("{id:x}") });
+    match request {
+        Request::Compact(request) => json!({ "up_to_revision": request.revision }),
+        Request::Revision(request) => json!({ "of_revision": request.revision }),
+        Request::Prefixes(request) => {
+            json!({ "prefix": String::from_utf8_lossy(&request.prefix) })
+        }
+        Request::LeaseGrant(request) => lease(request.id),
+        Request::LeaseRevoke(request) => lease(request.id),
+        Request::LeaseTimeToLive(request) => lease(request.id),
+        Request::MemberAdd(request) => {
+            let urls = request.peer_ur_ls.iter().map(|url| redact_url(url));
+            json!({ "peer_urls": urls.collect::<Vec<_>>() })
+        }
+        Request::MemberRemove(request) => member(request.id),
+        Request::MemberUpdate(request) => member(request.id),
+        Request::MemberPromote(request) => member(request.id),
+        Request::MoveLeader(request) => member(request.target_id),
+        Request::Downgrade(request) => json!({ "version": request.version }),
+        _ => Value::Null,
+    }
+}
+
+fn about_users(request: &AuthRequest) -> Value {
+    match request {
+        AuthRequest::UserAdd(request) => json!({ "name": request.name }),
+        AuthRequest::UserGet(request) => json!({ "name": request.name }),
+        AuthRequest::UserDelete(request) => json!({ "name": request.name }),
+        AuthRequest::UserChangePassword(request) => json!({ "name": request.name }),
+        AuthRequest::UserGrantRole(request) => {
+            json!({ "name": request.user, "role": request.role })
+        }
+        AuthRequest::UserRevokeRole(request) => {
+            json!({ "name": request.name, "role": request.role })
+        }
+        AuthRequest::RoleAdd(request) => json!({ "role": request.name }),
+        AuthRequest::RoleGet(request) => json!({ "role": request.role }),
+        AuthRequest::RoleDelete(request) => json!({ "role": request.role }),
+        AuthRequest::RoleGrantPermission(request) => {
+            let granted = request.perm.clone().unwrap_or_default();
+            json!({
+                "role": request.name,
+                "permission": granted.perm_type().as_str_name(),
+                "key": String::from_utf8_lossy(&granted.key),
+                "range_end": String::from_utf8_lossy(&granted.range_end),
+            })
+        }
+        AuthRequest::RoleRevokePermission(request) => json!({
+            "role": request.role,
+            "key": String::from_utf8_lossy(&request.key),
+            "range_end": String::from_utf8_lossy(&request.range_end),
+        }),
+        _ => Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::{
+        etcdserverpb as rpc,
+        etcdserverpb::{PutRequest, PutResponse},
+    };
+
+    use super::*;
+
+    fn lines(audit: &Audit) -> Vec<Value> {
+        let mut out = String::new();
+        for done in audit.collect(Duration::ZERO).done {
+            done.write("now", "ann", &mut out);
+        }
+        out.lines()
+            .map(|line| serde_json::from_str(line).expect("each line is JSON"))
+            .collect()
+    }
+
+    fn client() -> Credentials {
+        Credentials {
+            origin: Some(origin("10.0.0.1:5", Some("an\"n"))),
+            ..Credentials::default()
+        }
+    }
+
+    fn put(key: &'static [u8]) -> PutRequest {
+        PutRequest {
+            key: key.into(),
+            value: "secret".into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_call_is_one_line_without_its_value() {
+        let audit = Arc::new(Audit::default());
+        let put = |key| Request::Put(put(key));
+        let begun = audit.begin(&client(), &put(b"a")).unwrap();
+        let header = Some(rpc::ResponseHeader {
+            revision: 7,
+            ..Default::default()
+        });
+        let answer = PutResponse {
+            header,
+            prev_kv: None,
+        };
+        begun.end(&Ok(Response::Put(answer)));
+        let begun = audit.begin(&client(), &put(b"\xff\"")).unwrap();
+        begun.end(&Err(fated_core::kernel::ApiError::PermissionDenied));
+        assert!(audit.begin(&Credentials::MEMBER, &put(b"a")).is_none());
+        assert!(audit.begin(&client(), &Request::Health).is_none());
+        let common = json!({
+            "ts": "now", "user": "ann", "address": "10.0.0.1:5", "certificate": "an\"n",
+            "method": "/etcdserverpb.KV/Put",
+        });
+        let with = |more: Value| {
+            let mut whole = common.clone();
+            let more = more.as_object().unwrap().clone();
+            whole.as_object_mut().unwrap().extend(more);
+            whole
+        };
+        let expected = [
+            with(json!({ "key": "a", "revision": 7, "outcome": "OK" })),
+            with(json!({ "key_base64": "/yI=", "outcome": "etcdserver: permission denied" })),
+        ];
+        assert_eq!(lines(&audit), expected);
+    }
+
+    #[test]
+    fn audit_lines_list_all_keys_of_a_txn() {
+        let audit = Arc::new(Audit::default());
+        let operation = |request| RequestOp {
+            request: Some(request),
+        };
+        let inner = TxnRequest {
+            success: vec![operation(request_op::Request::RequestPut(put(b"b")))],
+            ..Default::default()
+        };
+        let txn = TxnRequest {
+            compare: vec![rpc::Compare {
+                key: "c".into(),
+                range_end: "d".into(),
+                ..Default::default()
+            }],
+            success: vec![
+                operation(request_op::Request::RequestPut(put(b"a"))),
+                operation(request_op::Request::RequestTxn(inner)),
+            ],
+            failure: Vec::new(),
+        };
+        let begun = audit.begin(&client(), &Request::Txn(txn)).unwrap();
+        let answer = rpc::TxnResponse {
+            succeeded: true,
+            ..Default::default()
+        };
+        begun.end(&Ok(Response::Txn(answer)));
+        let [line] = &lines(&audit)[..] else {
+            panic!("one call, one line");
+        };
+        let inner = json!({
+            "operation": "txn", "compare": [], "failure": [],
+            "success": [{ "operation": "put", "key": "b" }],
+        });
+        assert_eq!(
+            line["success"],
+            json!([{ "operation": "put", "key": "a" }, inner])
+        );
+        let compare = json!([{ "operation": "compare", "key": "c", "range_end": "d" }]);
+        assert_eq!(
+            (&line["compare"], &line["succeeded"]),
+            (&compare, &json!(true))
+        );
+    }
+
+    #[test]
+    fn watches_and_logins_are_audited() {
+        let audit = Arc::new(Audit::default());
+        let stream = StreamId::new(1);
+        audit.on_stream(stream, &client());
+        let create = WatchCreateRequest {
+            key: "w".into(),
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        audit.on_stream_request(stream, &request);
+        let response = Box::new(rpc::WatchResponse {
+            created: true,
+            canceled: true,
+            cancel_reason: "etcdserver: permission denied".to_owned(),
+            ..Default::default()
+        });
+        audit.on_stream_item(stream, &StreamItem::Watch { response, bytes: 0 });
+        audit.on_stream_end(stream);
+        audit.on_login(&client(), "bob".to_owned(), None);
+        let told = lines(&audit);
+        assert_eq!(told[0]["outcome"], "etcdserver: permission denied");
+        assert_eq!(told[0]["key"], "w");
+        assert_eq!(
+            (&told[1]["name"], &told[1]["method"]),
+            (&json!("bob"), &json!(LOGIN))
+        );
+    }
+
+    #[test]
+    fn the_audit_queue_is_limited_by_key_bytes() {
+        let audit = Arc::new(Audit::default());
+        let large = Request::Put(PutRequest {
+            key: vec![0; BYTES_MAX / 2 + 1].into(),
+            value: vec![0; BYTES_MAX].into(),
+            ..Default::default()
+        });
+        for _ in 0..3 {
+            let begun = audit.begin(&client(), &large).unwrap();
+            begun.end(&Err(fated_core::kernel::ApiError::NoSpace));
+        }
+        let collected = audit.collect(Duration::ZERO);
+        assert_eq!((collected.done.len(), collected.lost), (1, 2));
+        assert_eq!(audit.waiting().bytes, 0);
+    }
+
+    #[test]
+    fn calls_of_disconnected_clients_are_audited() {
+        let audit = Arc::new(Audit::default());
+        drop(audit.begin(&client(), &Request::Put(put(b"a"))));
+        let told = lines(&audit);
+        assert_eq!(
+            (&told[0]["key"], &told[0]["outcome"]),
+            (&json!("a"), &json!(ABANDONED_CALL_OUTCOME))
+        );
+    }
+
+    #[test]
+    fn dropped_audit_entries_are_counted() {
+        let audit = Arc::new(Audit::default());
+        for _ in 0..CALLS_MAX + 3 {
+            audit.on_login(&client(), String::new(), Some("no"));
+        }
+        audit.close();
+        let collected = audit.collect(Duration::ZERO);
+        assert_eq!(
+            (collected.done.len(), collected.lost, collected.over),
+            (CALLS_MAX, 3, true)
+        );
+    }
+}

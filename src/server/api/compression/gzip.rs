@@ -1,0 +1,177 @@
+//! Compresses and decompresses a message with gzip (RFC 1952) in slices.
+
+use std::{
+    cell::RefCell,
+    io::{self, BufRead, Read},
+};
+
+use bytes::{Buf, Bytes, BytesMut, buf::Reader};
+use fated_core::kernel::limits::COMPRESSION_SLICE_BYTES;
+use fated_http2::framing::{COMPRESSED, PLAIN, PREFIX_BYTES, prefix_of};
+use flate2::{Compress, Compression, Crc, FlushCompress, Status as Progress, bufread::GzDecoder};
+use tonic::Status;
+
+/// Number of gzip members that one slice of a message may begin. Messages usually have a single
+/// one.
+const MEMBERS_AT_A_TIME: usize = 16;
+/// Number of idle compressors kept per thread. Each takes 300 KiB, which is expensive to allocate
+/// for a short message.
+const KEPT_MAX: usize = 2;
+/// Header for deflate without file name, time and operating system.
+const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+/// Minimum buffer space in bytes for the output of a compressor.
+const ROOM_BYTES_MIN: usize = 256;
+
+thread_local! {
+    static KEPT: RefCell<Vec<Compress>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A message that is being decompressed.
+pub(super) struct Decompression {
+    /// `None` only while switching to the next member.
+    member: Option<GzDecoder<Reader<Bytes>>>,
+    is_first: bool,
+    /// Decompressed part of the message, with space for its prefix.
+    out: BytesMut,
+    bytes_max: usize,
+}
+
+impl Decompression {
+    pub fn new(compressed: Bytes, bytes_max: usize) -> Self {
+        let mut out = BytesMut::new();
+        out.resize(PREFIX_BYTES, 0);
+        Self {
+            member: Some(GzDecoder::new(compressed.reader())),
+            is_first: true,
+            out,
+            bytes_max,
+        }
+    }
+
+    /// Decompresses the next slice. Returns the message with its prefix once it is complete.
+    pub fn go_on(&mut self) -> Result<Option<Bytes>, Status> {
+        let mut filled = self.out.len();
+        // One byte more than allowed shows that the message is too long.
+        let end = (filled + COMPRESSION_SLICE_BYTES).min(PREFIX_BYTES + self.bytes_max + 1);
+        self.out.resize(end, 0);
+        let mut members = 0;
+        while filled < end && members < MEMBERS_AT_A_TIME {
+            let member = self.member.as_mut().expect("one is always there");
+            let headless = self.is_first && member.header().is_none();
+            match member.read(&mut self.out[filled..]) {
+                Ok(0) => {
+                    let mut rest = self.member.take().expect("it was read").into_inner();
+                    let over = rest.fill_buf().is_ok_and(<[u8]>::is_empty);
+                    self.member = Some(GzDecoder::new(rest));
+                    if over {
+                        self.out.truncate(filled);
+                        let prefix = prefix_of(PLAIN, filled - PREFIX_BYTES);
+                        self.out[..PREFIX_BYTES].copy_from_slice(&prefix);
+                        return Ok(Some(self.out.split().freeze()));
+                    }
+                    self.is_first = false;
+                    members += 1;
+                }
+                Ok(count) => filled += count,
+                Err(error) => return Err(damaged(&error, headless)),
+            }
+        }
+        self.out.truncate(filled);
+        if filled > PREFIX_BYTES + self.bytes_max {
+            let limit = self.bytes_max;
+            let text =
+                format!("grpc: received message after decompression larger than max {limit}");
+            return Err(Status::resource_exhausted(text));
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the status for damaged data, with the text of Go's gzip library.
+fn damaged(error: &io::Error, headless: bool) -> Status {
+    let text = error.to_string();
+    let reason = if error.kind() == io::ErrorKind::UnexpectedEof {
+        "unexpected EOF"
+    } else if text.contains("checksum") {
+        "gzip: invalid checksum"
+    } else if text.contains("header") {
+        "gzip: invalid header"
+    } else {
+        "flate: corrupt input"
+    };
+    Status::internal(match headless {
+        true => format!("grpc: failed to decompress the message: {reason}"),
+        false => format!("grpc: failed to read decompressed data: {reason}"),
+    })
+}
+
+/// A message that is being compressed.
+pub(super) struct Compressed {
+    /// `None` only during drop.
+    compress: Option<Compress>,
+    crc: Crc,
+    /// Compressed part of the message, with space for its prefix.
+    out: Vec<u8>,
+}
+
+impl Compressed {
+    pub fn new() -> Self {
+        let kept = KEPT.with_borrow_mut(Vec::pop);
+        let mut out = vec![0; PREFIX_BYTES];
+        out.extend_from_slice(&GZIP_HEAD);
+        Self {
+            compress: Some(kept.unwrap_or_else(|| Compress::new(Compression::fast(), false))),
+            crc: Crc::new(),
+            out,
+        }
+    }
+
+    /// Compresses the next bytes of the message.
+    pub fn put(&mut self, bytes: &[u8]) {
+        self.crc.update(bytes);
+        self.deflate(bytes, FlushCompress::None);
+    }
+
+    /// Returns the compressed message with its prefix.
+    pub fn finish(mut self) -> Vec<u8> {
+        self.deflate(&[], FlushCompress::Finish);
+        self.out.extend_from_slice(&self.crc.sum().to_le_bytes());
+        self.out.extend_from_slice(&self.crc.amount().to_le_bytes());
+        let length = self.out.len() - PREFIX_BYTES;
+        self.out[..PREFIX_BYTES].copy_from_slice(&prefix_of(COMPRESSED, length));
+        std::mem::take(&mut self.out)
+    }
+
+    fn deflate(&mut self, mut bytes: &[u8], flush: FlushCompress) {
+        let compress = self.compress.as_mut().expect("it is there to the end");
+        loop {
+            self.out.reserve(ROOM_BYTES_MIN.max(bytes.len() / 2));
+            let before = compress.total_in();
+            let progress = compress.compress_vec(bytes, &mut self.out, flush);
+            let progress = progress.expect("memory to memory cannot fail");
+            let taken = usize::try_from(compress.total_in() - before).expect("not more than given");
+            bytes = &bytes[taken..];
+            let done = match flush {
+                FlushCompress::Finish => progress == Progress::StreamEnd,
+                _ => bytes.is_empty() && self.out.len() < self.out.capacity(),
+            };
+            if done {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Compressed {
+    fn drop(&mut self) {
+        let Some(mut compress) = self.compress.take() else {
+            return;
+        };
+        KEPT.with_borrow_mut(|kept| {
+            if kept.len() < KEPT_MAX {
+                compress.reset();
+                kept.push(compress);
+            }
+        });
+    }
+}

@@ -1,0 +1,111 @@
+//! Decompresses the messages in the body of a request.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, Bytes, BytesMut};
+use fated_http2::framing::{COMPRESSED, PLAIN, PREFIX_BYTES, read_prefix};
+use hyper::body::{Body as HttpBody, Frame};
+use tonic::{Status, body::Body};
+
+use super::gzip::Decompression;
+
+/// Request body that returns each message uncompressed.
+pub(super) struct Decompressing {
+    body: Body,
+    bytes_max: usize,
+    /// Received bytes that do not yet form a complete message.
+    held: BytesMut,
+    running: Option<Decompression>,
+    ended: bool,
+}
+
+impl Decompressing {
+    /// Limits each message to `bytes_max` bytes, both compressed and decompressed.
+    pub fn new(body: Body, bytes_max: usize) -> Self {
+        Self {
+            body,
+            bytes_max,
+            held: BytesMut::new(),
+            running: None,
+            ended: false,
+        }
+    }
+
+    /// Processes the next complete message. Returns it with its prefix if it is uncompressed, or
+    /// else starts its decompression.
+    fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some(prefix) = self.held.first_chunk() else {
+            return Ok(None);
+        };
+        let (flag, length) = read_prefix(prefix);
+        if flag != PLAIN && flag != COMPRESSED {
+            let text = format!("grpc: received unexpected payload format {flag}");
+            return Err(Status::internal(text));
+        }
+        if length > self.bytes_max {
+            let limit = self.bytes_max;
+            let text = format!("grpc: received message larger than max ({length} vs. {limit})");
+            return Err(Status::resource_exhausted(text));
+        }
+        if self.held.len() < PREFIX_BYTES + length {
+            return Ok(None);
+        }
+        let mut message = self.held.split_to(PREFIX_BYTES + length).freeze();
+        if flag == PLAIN {
+            return Ok(Some(message));
+        }
+        message.advance(PREFIX_BYTES);
+        if message.is_empty() {
+            let text = "grpc: failed to decompress the message: EOF";
+            return Err(Status::internal(text));
+        }
+        self.running = Some(Decompression::new(message, self.bytes_max));
+        Ok(None)
+    }
+}
+
+impl HttpBody for Decompressing {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            if let Some(running) = &mut self.running {
+                let Some(message) = running.go_on()? else {
+                    // Yield to other tasks between two slices.
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                };
+                self.running = None;
+                return Poll::Ready(Some(Ok(Frame::data(message))));
+            }
+            if let Some(message) = self.next()? {
+                return Poll::Ready(Some(Ok(Frame::data(message))));
+            }
+            if self.running.is_some() {
+                continue;
+            }
+            if self.ended {
+                // The decoder of the messages reports the incomplete one.
+                let rest = self.held.split().freeze();
+                return Poll::Ready((!rest.is_empty()).then(|| Ok(Frame::data(rest))));
+            }
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                // gRPC ignores the trailers of requests.
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        self.held.extend_from_slice(&data);
+                    }
+                }
+                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
+                None => self.ended = true,
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Auth service: users, roles and authentication.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use fated_core::kernel::{
+    ApiError, AuthRequest, AuthResponse, Credentials, Identity, Login, Request, Response,
+    UNREADABLE_HASH,
+};
+use fated_proto::etcdserverpb::{
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
+    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, auth_server::Auth,
+};
+use tonic::{Request as Incoming, Response as Outgoing, Status};
+
+use super::{Answer, Api, Services};
+use crate::api::status;
+
+/// Maximum number of attempts to log in while users or roles change concurrently.
+const LOOKS_MAX: usize = 20;
+
+/// Implements the service. Each row describes a method whose request is forwarded to the core
+/// unchanged.
+macro_rules! service {
+    ($($method:ident $kind:ident $request:ident $response:ident;)*) => {
+        #[tonic::async_trait]
+        impl Auth for Api {
+            $(async fn $method(&self, incoming: Incoming<$request>) -> Answer<$response> {
+                let credentials = self.credentials(&incoming)?;
+                let request = AuthRequest::$kind(incoming.into_inner());
+                match self.about_users(credentials, request).await? {
+                    AuthResponse::$kind(response) => Ok(Outgoing::new(response)),
+                    _ => Err(status::mismatch()),
+                }
+            })*
+
+            async fn user_add(
+                &self,
+                incoming: Incoming<AuthUserAddRequest>,
+            ) -> Answer<AuthUserAddResponse> {
+                let credentials = self.credentials(&incoming)?;
+                let request = self.with_hash(incoming.into_inner()).await?;
+                match self.about_users(credentials, AuthRequest::UserAdd(request)).await? {
+                    AuthResponse::UserAdd(response) => Ok(Outgoing::new(response)),
+                    _ => Err(status::mismatch()),
+                }
+            }
+
+            async fn user_change_password(
+                &self,
+                incoming: Incoming<AuthUserChangePasswordRequest>,
+            ) -> Answer<AuthUserChangePasswordResponse> {
+                let credentials = self.credentials(&incoming)?;
+                let changed = self.changed_password(incoming.into_inner()).await?;
+                match self.ask(credentials, changed).await? {
+                    Response::Auth(AuthResponse::UserChangePassword(response)) => {
+                        Ok(Outgoing::new(response))
+                    }
+                    _ => Err(status::mismatch()),
+                }
+            }
+
+            async fn authenticate(
+                &self,
+                incoming: Incoming<AuthenticateRequest>,
+            ) -> Answer<AuthenticateResponse> {
+                let credentials = self.credentials(&incoming)?;
+                let request = incoming.into_inner();
+                let user = request.name.clone();
+                let answer = self.log_in(credentials.clone(), request).await;
+                if let Some(audit) = self.handle.audit() {
+                    let error = answer.as_ref().err().map(Status::message);
+                    audit.on_login(&credentials, user, error);
+                }
+                answer.map(Outgoing::new)
+            }
+        }
+    };
+}
+
+service! {
+    auth_enable Enable AuthEnableRequest AuthEnableResponse;
+    auth_disable Disable AuthDisableRequest AuthDisableResponse;
+    auth_status Status AuthStatusRequest AuthStatusResponse;
+    user_get UserGet AuthUserGetRequest AuthUserGetResponse;
+    user_list UserList AuthUserListRequest AuthUserListResponse;
+    user_delete UserDelete AuthUserDeleteRequest AuthUserDeleteResponse;
+    user_grant_role UserGrantRole AuthUserGrantRoleRequest AuthUserGrantRoleResponse;
+    user_revoke_role UserRevokeRole AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse;
+    role_add RoleAdd AuthRoleAddRequest AuthRoleAddResponse;
+    role_get RoleGet AuthRoleGetRequest AuthRoleGetResponse;
+    role_list RoleList AuthRoleListRequest AuthRoleListResponse;
+    role_delete RoleDelete AuthRoleDeleteRequest AuthRoleDeleteResponse;
+    role_grant_permission RoleGrantPermission
+        AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse;
+    role_revoke_permission RoleRevokePermission
+        AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse;
+}
+
+impl Api {
+    async fn about_users(
+        &self,
+        credentials: Credentials,
+        request: AuthRequest,
+    ) -> Result<AuthResponse, Status> {
+        match self.ask(credentials, Request::Auth(request)).await? {
+            Response::Auth(response) => Ok(response),
+            _ => Err(status::mismatch()),
+        }
+    }
+
+    /// Replaces the password of a new user by its hash.
+    async fn with_hash(&self, request: AuthUserAddRequest) -> Result<AuthUserAddRequest, Status> {
+        let has_none = request.options.is_some_and(|options| options.no_password);
+        let hashed_password = match has_none {
+            true => String::new(),
+            false => {
+                self.handle
+                    .logins()
+                    .passwords()
+                    .hash(request.password)
+                    .await?
+            }
+        };
+        Ok(AuthUserAddRequest {
+            name: request.name,
+            password: String::new(),
+            options: request.options,
+            hashed_password,
+        })
+    }
+
+    /// Replaces the new password of a user by its hash. A client may also send the hash itself.
+    async fn changed_password(
+        &self,
+        request: AuthUserChangePasswordRequest,
+    ) -> Result<Request, Status> {
+        let changed = |hashed_password| {
+            Request::Auth(AuthRequest::UserChangePassword(
+                AuthUserChangePasswordRequest {
+                    name: request.name.clone(),
+                    password: String::new(),
+                    hashed_password,
+                },
+            ))
+        };
+        if !request.password.is_empty() {
+            let hash = self
+                .handle
+                .logins()
+                .passwords()
+                .hash(request.password)
+                .await?;
+            return Ok(changed(hash));
+        }
+        let hash = STANDARD.decode(&request.hashed_password).ok();
+        let hash = hash.and_then(|hash| String::from_utf8(hash).ok());
+        Ok(changed(hash.unwrap_or_else(|| UNREADABLE_HASH.to_owned())))
+    }
+
+    /// Verifies the password, then registers a token with the cluster. If the auth revision changes
+    /// between the two steps, both are repeated.
+    async fn log_in(
+        &self,
+        credentials: Credentials,
+        request: AuthenticateRequest,
+    ) -> Result<AuthenticateResponse, Status> {
+        let logins = self.handle.logins();
+        let AuthenticateRequest { name, password } = request;
+        for _ in 0..LOOKS_MAX {
+            let user = name.clone();
+            let asked = AuthRequest::Password { user };
+            let stored = match self.about_users(credentials.clone(), asked).await? {
+                AuthResponse::Password(stored) => stored,
+                _ => return Err(status::mismatch()),
+            };
+            let passwords = logins.passwords();
+            if !passwords
+                .is_right(password.clone(), stored.hash.as_deref())
+                .await?
+            {
+                return Err(status::of(ApiError::AuthFailed));
+            }
+            if let Some(signer) = logins.signer() {
+                let token = signer.sign(&name, stored.revision);
+                return Ok(AuthenticateResponse {
+                    header: stored.header,
+                    token: token.map_err(|_| cannot_sign())?,
+                });
+            }
+            let (token, known) = logins.token_for(&name, stored.revision)?;
+            if known {
+                return Ok(AuthenticateResponse {
+                    header: stored.header,
+                    token: token.into_text(),
+                });
+            }
+            let login = AuthRequest::Login(Login {
+                user: name.clone(),
+                token: token.digest(),
+                revision: stored.revision,
+            });
+            match self
+                .handle
+                .call(credentials.clone(), Request::Auth(login))
+                .await
+            {
+                Ok(Response::Auth(AuthResponse::Login(response))) => {
+                    logins.on_issued(&name, stored.revision, &token);
+                    return Ok(AuthenticateResponse {
+                        token: token.into_text(),
+                        ..response
+                    });
+                }
+                Ok(_) => return Err(status::mismatch()),
+                Err(ApiError::AuthOldRevision) => {}
+                Err(error) => return Err(status::of(error)),
+            }
+        }
+        Err(status::of(ApiError::AuthOldRevision))
+    }
+}
+
+impl Services {
+    /// Authenticates a request that has a user name and password instead of a token. Only failed
+    /// attempts are written to the audit log, because the request itself is logged anyway.
+    pub async fn log_in(
+        &self,
+        credentials: Credentials,
+        name: String,
+        password: String,
+    ) -> Result<Identity, Status> {
+        let request = AuthenticateRequest {
+            name: name.clone(),
+            password,
+        };
+        let answer = self.api.log_in(credentials.clone(), request).await;
+        if let (Err(status), Some(audit)) = (&answer, self.handle().audit())
+            && status.message() != ApiError::AuthNotEnabled.text()
+        {
+            audit.on_login(&credentials, name, Some(status.message()));
+        }
+        Ok(self.handle().logins().holder(&answer?.token))
+    }
+}
+
+/// Returns etcd's error for a key that can only verify tokens.
+fn cannot_sign() -> Status {
+    Status::unknown("auth: token signing attempted with verify-only key")
+}

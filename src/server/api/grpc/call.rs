@@ -1,0 +1,49 @@
+//! Serves gRPC calls on the slow path, from clients and from the JSON gateway.
+
+use std::time::Duration;
+
+use fated_core::kernel::ApiError;
+use fated_http2::framing::grpc_timeout;
+use http::{Request, Response};
+use tonic::body::Body;
+use tower::ServiceExt;
+
+use super::{SERVED, Services, unary::Instead};
+use crate::api::{behind, status};
+
+impl Services {
+    /// Serves one call and updates its metrics.
+    pub async fn call(self, request: Request<Body>) -> Response<Body> {
+        let rpcs = self.rpcs().clone();
+        rpcs.count(request, |request| self.answer(request)).await
+    }
+
+    async fn answer(self, request: Request<Body>) -> Response<Body> {
+        let timeout = grpc_timeout(request.headers());
+        let uri = request.uri().clone();
+        if let Some(members) = self.api.handle.behind()
+            && behind::is_forwarded_path(uri.path())
+        {
+            return members.pass(request).await;
+        }
+        let answering = self.routes.oneshot(request);
+        let Some(response) = within(timeout, answering).await else {
+            return status::of(ApiError::DeadlineExceeded).into_http();
+        };
+        let Ok(mut response) = response;
+        status::reword_headers(response.headers_mut());
+        status::add_unimplemented_text(response.headers_mut(), uri.path(), SERVED);
+        let instead = response.extensions_mut().remove::<Instead>();
+        if let Some(body) = instead.and_then(Instead::into_body) {
+            *response.body_mut() = body;
+        }
+        response
+    }
+}
+
+async fn within<F: Future>(timeout: Option<Duration>, future: F) -> Option<F::Output> {
+    match timeout {
+        None => Some(future.await),
+        Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),
+    }
+}

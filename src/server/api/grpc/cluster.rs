@@ -1,0 +1,55 @@
+//! Cluster service: lists and changes the members.
+
+use fated_core::kernel::Request;
+use fated_proto::etcdserverpb::{
+    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse, cluster_server::Cluster,
+};
+use tonic::Request as Incoming;
+
+use super::{Answer, Api, answered};
+
+#[tonic::async_trait]
+impl Cluster for Api {
+    async fn member_add(&self, incoming: Incoming<MemberAddRequest>) -> Answer<MemberAddResponse> {
+        answered!(self.call(incoming, Request::MemberAdd).await, MemberAdd)
+    }
+
+    async fn member_remove(
+        &self,
+        incoming: Incoming<MemberRemoveRequest>,
+    ) -> Answer<MemberRemoveResponse> {
+        answered!(
+            self.call(incoming, Request::MemberRemove).await,
+            MemberRemove
+        )
+    }
+
+    async fn member_update(
+        &self,
+        incoming: Incoming<MemberUpdateRequest>,
+    ) -> Answer<MemberUpdateResponse> {
+        answered!(
+            self.call(incoming, Request::MemberUpdate).await,
+            MemberUpdate
+        )
+    }
+
+    async fn member_list(
+        &self,
+        incoming: Incoming<MemberListRequest>,
+    ) -> Answer<MemberListResponse> {
+        answered!(self.call(incoming, Request::MemberList).await, MemberList)
+    }
+
+    async fn member_promote(
+        &self,
+        incoming: Incoming<MemberPromoteRequest>,
+    ) -> Answer<MemberPromoteResponse> {
+        answered!(
+            self.call(incoming, Request::MemberPromote).await,
+            MemberPromote
+        )
+    }
+}

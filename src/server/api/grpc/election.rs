@@ -1,0 +1,228 @@
+//! Election service. The candidate with the oldest key is the leader, and the value of its key is
+//! its proclamation.
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse, range_request::SortOrder},
+    mvccpb::{KeyValue, event::EventType},
+    v3electionpb::{
+        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
+        ProclaimRequest, ProclaimResponse, ResignRequest, ResignResponse,
+        election_server::Election,
+    },
+};
+use tokio::sync::mpsc;
+use tonic::{Code, Request as Incoming, Response as Outgoing, Status};
+
+use super::{
+    Answer, Api, Stream,
+    leader_loss::LeaderLoss,
+    recipe::{self, Client},
+    stream,
+};
+use crate::api::status;
+
+const NO_LEADER: &str = "election: no leader";
+const NOT_LEADER: &str = "election: not leader";
+const NO_LEADER_GIVEN: &str = "\"leader\" field must be provided";
+
+type Leaders = mpsc::Sender<Result<LeaderResponse, Status>>;
+
+#[tonic::async_trait]
+impl Election for Api {
+    type ObserveStream = Stream<LeaderResponse>;
+
+    async fn campaign(&self, incoming: Incoming<CampaignRequest>) -> Answer<CampaignResponse> {
+        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+        campaign(&client, incoming.into_inner())
+            .await
+            .map(Outgoing::new)
+    }
+
+    async fn proclaim(&self, incoming: Incoming<ProclaimRequest>) -> Answer<ProclaimResponse> {
+        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+        let ProclaimRequest { leader, value } = incoming.into_inner();
+        let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_GIVEN))?;
+        let session = client.session(leader.lease).await?;
+        let answer = proclaim(&client, &leader.key, leader.rev, &value, session.lease).await?;
+        session.keep();
+        Ok(Outgoing::new(ProclaimResponse {
+            header: answer.header,
+        }))
+    }
+
+    async fn leader(&self, incoming: Incoming<LeaderRequest>) -> Answer<LeaderResponse> {
+        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+        let (header, leader) = leader(&client, &incoming.into_inner().name).await?;
+        let kv = leader.ok_or_else(|| Status::unknown(NO_LEADER))?;
+        Ok(Outgoing::new(LeaderResponse {
+            header,
+            kv: Some(kv),
+        }))
+    }
+
+    async fn observe(&self, incoming: Incoming<LeaderRequest>) -> Answer<Self::ObserveStream> {
+        let credentials = self.credentials(&incoming)?;
+        let mut leader_loss = LeaderLoss::new(&self.handle, &credentials);
+        let client = Client::new(self.handle.clone(), credentials);
+        let name = incoming.into_inner().name;
+        Ok(stream(move |leaders| async move {
+            let observed = tokio::select! {
+                error = leader_loss.error() => Err(status::of(error)),
+                observed = observe(&client, &name, leaders) => observed,
+            };
+            match observed {
+                // Report only that the member stops. etcd ends the stream without an error for all
+                // other causes.
+                Err(status) if status.code() == Code::Unavailable => Err(status),
+                Ok(()) | Err(_) => Ok(()),
+            }
+        }))
+    }
+
+    async fn resign(&self, incoming: Incoming<ResignRequest>) -> Answer<ResignResponse> {
+        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+        let leader = incoming.into_inner().leader;
+        let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_GIVEN))?;
+        // etcd grants a lease here if the request has none. The lease would never be used.
+        let removal = recipe::removal(&leader.key, leader.rev);
+        let answer = client.txn(removal).await?;
+        Ok(Outgoing::new(ResignResponse {
+            header: answer.header,
+        }))
+    }
+}
+
+/// Waits until the key of the caller's lease is the oldest.
+async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    let CampaignRequest { name, lease, value } = request;
+    let session = client.session(lease).await?;
+    let lease = session.lease;
+    let prefix = recipe::prefix(&name);
+    let key = recipe::own_key(&prefix, lease);
+    let answer = client
+        .txn(TxnRequest {
+            compare: vec![recipe::created_at(&key, 0)],
+            success: vec![recipe::put(&key, &value, lease)],
+            failure: vec![recipe::read(recipe::get(&key))],
+        })
+        .await?;
+    let rev = recipe::creation(&answer)?;
+    let leave = client.delete_on_drop(&key, rev);
+    let before = recipe::first_read(&answer.responses, 0);
+    if before.is_some_and(|before| before.value != value) {
+        proclaim(client, &key, rev, &value, lease).await?;
+    }
+    client.turn(&prefix, rev - 1).await?;
+    leave.disarm();
+    session.keep();
+    Ok(CampaignResponse {
+        header: answer.header,
+        leader: Some(LeaderKey {
+            name,
+            key,
+            rev,
+            lease,
+        }),
+    })
+}
+
+/// Sets a new value for the leader's key. Fails if the key no longer belongs to the leader.
+async fn proclaim(
+    client: &Client,
+    key: &Bytes,
+    rev: i64,
+    value: &Bytes,
+    lease: i64,
+) -> Result<TxnResponse, Status> {
+    let answer = client
+        .txn(TxnRequest {
+            compare: vec![recipe::created_at(key, rev)],
+            success: vec![recipe::put(key, value, lease)],
+            failure: Vec::new(),
+        })
+        .await?;
+    match answer.succeeded {
+        true => Ok(answer),
+        false => Err(Status::unknown(NOT_LEADER)),
+    }
+}
+
+/// Returns the oldest key, if there is one, and the header of the response.
+async fn leader(
+    client: &Client,
+    name: &Bytes,
+) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Status> {
+    let prefix = recipe::prefix(name);
+    let request = recipe::by_creation(&prefix, SortOrder::Ascend);
+    let answer = client.range(request).await?;
+    Ok((answer.header, answer.kvs.into_iter().next()))
+}
+
+/// Sends the current leader and all later proclamations. Intermediate values may be skipped when
+/// the leader changes, but never the latest one.
+async fn observe(client: &Client, name: &Bytes, leaders: Leaders) -> Result<(), Status> {
+    loop {
+        let (mut header, kv) = leader(client, name).await?;
+        let read_at = header.as_ref().map_or(0, |header| header.revision);
+        let kv = match kv {
+            Some(kv) => kv,
+            None => match first_put(client, name, read_at).await? {
+                Some((at, kv)) => {
+                    header = at;
+                    kv
+                }
+                None => continue,
+            },
+        };
+        let key = kv.key.clone();
+        let told_at = header.as_ref().map_or(0, |header| header.revision);
+        let leader = LeaderResponse {
+            header,
+            kv: Some(kv),
+        };
+        if leaders.send(Ok(leader)).await.is_err() {
+            return Ok(());
+        }
+        let mut watch = client.watch(key, Bytes::new(), told_at + 1)?;
+        'led: while let Some(response) = watch.next().await? {
+            for event in response.events {
+                if event.r#type() == EventType::Delete {
+                    break 'led;
+                }
+                let leader = LeaderResponse {
+                    header: response.header,
+                    kv: event.kv,
+                };
+                if leaders.send(Ok(leader)).await.is_err() {
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+/// Waits for the first candidate. Returns `None` if the history was compacted and the state must be
+/// read again.
+async fn first_put(
+    client: &Client,
+    name: &Bytes,
+    from: i64,
+) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Status> {
+    let prefix = recipe::prefix(name);
+    let mut watch = client.watch(prefix.clone(), recipe::behind(&prefix), from)?;
+    while let Some(response) = watch.next().await? {
+        let is_put = |event: &fated_proto::mvccpb::Event| event.r#type() == EventType::Put;
+        let put = response.events.into_iter().find(is_put);
+        if let Some(kv) = put.and_then(|event| event.kv) {
+            // The response may contain later events too. The watch that follows delivers them
+            // again.
+            let header = response.header.map(|header| ResponseHeader {
+                revision: kv.mod_revision,
+                ..header
+            });
+            return Ok(Some((header, kv)));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,127 @@
+//! Lease service: grants, revocations and keep-alives.
+
+use bytes::Bytes;
+use fated_core::kernel::{Credentials, Request};
+use fated_http2::framing;
+use fated_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server::Lease,
+};
+use futures_util::stream::unfold;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use tokio_stream::Empty;
+use tonic::{Request as Incoming, Status, Streaming};
+
+use super::{
+    Answer, Api, answered, keep_alive,
+    leader_loss::LeaderLoss,
+    unary::{self, Instead},
+};
+use crate::api::status;
+
+#[tonic::async_trait]
+impl Lease for Api {
+    type LeaseKeepAliveStream = Empty<Result<LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_grant(
+        &self,
+        incoming: Incoming<LeaseGrantRequest>,
+    ) -> Answer<LeaseGrantResponse> {
+        answered!(self.call(incoming, Request::LeaseGrant).await, LeaseGrant)
+    }
+
+    async fn lease_revoke(
+        &self,
+        incoming: Incoming<LeaseRevokeRequest>,
+    ) -> Answer<LeaseRevokeResponse> {
+        answered!(self.call(incoming, Request::LeaseRevoke).await, LeaseRevoke)
+    }
+
+    async fn lease_keep_alive(
+        &self,
+        incoming: Incoming<Streaming<LeaseKeepAliveRequest>>,
+    ) -> Answer<Self::LeaseKeepAliveStream> {
+        let credentials = self.credentials(&incoming)?;
+        let keep_alives = KeepAlives {
+            leader_loss: LeaderLoss::new(&self.handle, &credentials),
+            credentials,
+            api: self.clone(),
+            inbound: incoming.into_inner(),
+            ended: false,
+        };
+        // The body requests the next message when it is polled, so no response is computed before
+        // the client can take it.
+        let frames = unfold(keep_alives, KeepAlives::next);
+        Ok(Instead::answer(StreamBody::new(frames)))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        incoming: Incoming<LeaseTimeToLiveRequest>,
+    ) -> Answer<LeaseTimeToLiveResponse> {
+        let answer = self.call(incoming, Request::LeaseTimeToLive).await;
+        answered!(answer, LeaseTimeToLive)
+    }
+
+    async fn lease_leases(
+        &self,
+        incoming: Incoming<LeaseLeasesRequest>,
+    ) -> Answer<LeaseLeasesResponse> {
+        answered!(self.call(incoming, Request::LeaseLeases).await, LeaseLeases)
+    }
+}
+
+/// State of a keep-alive stream on the slow path, from the JSON gateway or with tracing.
+struct KeepAlives {
+    api: Api,
+    credentials: Credentials,
+    inbound: Streaming<LeaseKeepAliveRequest>,
+    leader_loss: LeaderLoss,
+    ended: bool,
+}
+
+impl KeepAlives {
+    /// Returns the next response or the trailers. Messages are handled one at a time, in order.
+    async fn next(mut self) -> Option<(Result<Frame<Bytes>, Status>, Self)> {
+        if self.ended {
+            return None;
+        }
+        let next = answer_next(&self.api, &self.credentials, &mut self.inbound);
+        let answer = tokio::select! {
+            biased;
+            error = self.leader_loss.error() => Err(status::of(error)),
+            answer = next => answer,
+        };
+        let frame = match answer {
+            Ok(Some(answer)) => Frame::data(unary::framed(&answer)),
+            Ok(None) => {
+                self.ended = true;
+                Frame::trailers(framing::well())
+            }
+            Err(status) => {
+                self.ended = true;
+                Frame::trailers(framing::ended(&status))
+            }
+        };
+        Some((Ok(frame), self))
+    }
+}
+
+/// Receives and answers the next message. Returns `None` if the client has sent its last one.
+async fn answer_next(
+    api: &Api,
+    credentials: &Credentials,
+    inbound: &mut Streaming<LeaseKeepAliveRequest>,
+) -> Result<Option<LeaseKeepAliveResponse>, Status> {
+    let received = inbound.message().await;
+    let received = received.map_err(|error| keep_alive::broken(&api.handle, &error));
+    let Some(request) = received? else {
+        return Ok(None);
+    };
+    let id = request.id;
+    let call = Request::LeaseKeepAlive(request);
+    let answer = api.handle.call(credentials.clone(), call).await;
+    keep_alive::answer_of(answer, id).map(Some)
+}

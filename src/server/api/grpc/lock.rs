@@ -1,0 +1,79 @@
+//! Lock service. The client with the oldest key holds the lock.
+
+use fated_core::{
+    check,
+    kernel::{Request, Response},
+};
+use fated_proto::{
+    etcdserverpb::{DeleteRangeRequest, TxnRequest, range_request::SortOrder},
+    v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock},
+};
+use tonic::{Request as Incoming, Response as Outgoing, Status};
+
+use super::{
+    Answer, Api,
+    recipe::{self, Client},
+};
+use crate::api::status;
+
+#[tonic::async_trait]
+impl Lock for Api {
+    async fn lock(&self, incoming: Incoming<LockRequest>) -> Answer<LockResponse> {
+        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+        acquire(&client, incoming.into_inner())
+            .await
+            .map(Outgoing::new)
+    }
+
+    async fn unlock(&self, incoming: Incoming<UnlockRequest>) -> Answer<UnlockResponse> {
+        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+        let request = DeleteRangeRequest {
+            key: incoming.into_inner().key,
+            ..Default::default()
+        };
+        check::delete_range(&request).map_err(recipe::told)?;
+        match client.ask(Request::DeleteRange(request)).await? {
+            Response::DeleteRange(answer) => Ok(Outgoing::new(UnlockResponse {
+                header: answer.header,
+            })),
+            _ => Err(status::mismatch()),
+        }
+    }
+}
+
+/// Waits until the key of the caller's lease is the oldest.
+async fn acquire(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
+    let session = client.session(request.lease).await?;
+    let lease = session.lease;
+    let prefix = recipe::prefix(&request.name);
+    let key = recipe::own_key(&prefix, lease);
+    let owner = || recipe::read(recipe::by_creation(&prefix, SortOrder::Ascend));
+    let put = recipe::put(&key, &bytes::Bytes::new(), lease);
+    let answer = client
+        .txn(TxnRequest {
+            compare: vec![recipe::created_at(&key, 0)],
+            success: vec![put, owner()],
+            failure: vec![recipe::read(recipe::get(&key)), owner()],
+        })
+        .await?;
+    let created = recipe::creation(&answer)?;
+    let holder = recipe::first_read(&answer.responses, 1);
+    if holder.is_none_or(|holder| holder.create_revision == created) {
+        session.keep();
+        let header = answer.header;
+        return Ok(LockResponse { header, key });
+    }
+    let leave = client.delete_on_drop(&key, created);
+    client.turn(&prefix, created - 1).await?;
+    // The lease may have expired while waiting, which has deleted the key.
+    let own = client.range(recipe::get(&key)).await?;
+    leave.disarm();
+    if own.kvs.is_empty() {
+        return Err(Status::unknown("mutex: session is expired"));
+    }
+    session.keep();
+    Ok(LockResponse {
+        header: own.header,
+        key,
+    })
+}

@@ -1,0 +1,292 @@
+//! Maintenance service: status, alarms, hashes, defragmentation and snapshot downloads.
+
+use bytes::{Bytes, BytesMut};
+use fated_core::{
+    apply::export::{Export, Layout, raised_cursor, raised_revision},
+    kernel::{ApiError, Credentials, Request, Response, SnapshotId, StoreCursor},
+};
+use fated_proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest,
+    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
+    MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    alarm_request::AlarmAction, downgrade_request::DowngradeAction,
+    maintenance_server::Maintenance,
+};
+use sha2::{Digest, Sha256};
+use tokio::sync::mpsc;
+use tonic::{Request as Incoming, Status};
+
+use super::{Answer, Api, Stream, answered, found, stream};
+use crate::api::{Handle, status};
+
+/// Size in bytes of one message of a snapshot download.
+const MESSAGE_BYTES: usize = 32 * 1024;
+
+#[tonic::async_trait]
+impl Maintenance for Api {
+    type SnapshotStream = Stream<SnapshotResponse>;
+
+    async fn alarm(&self, incoming: Incoming<AlarmRequest>) -> Answer<AlarmResponse> {
+        if AlarmAction::try_from(incoming.get_ref().action).is_err() {
+            return Err(status::unknown_method());
+        }
+        answered!(self.call(incoming, Request::Alarm).await, Alarm)
+    }
+
+    async fn status(&self, incoming: Incoming<StatusRequest>) -> Answer<StatusResponse> {
+        answered!(self.call(incoming, Request::Status).await, Status)
+    }
+
+    async fn defragment(
+        &self,
+        incoming: Incoming<DefragmentRequest>,
+    ) -> Answer<DefragmentResponse> {
+        answered!(self.call(incoming, Request::Defragment).await, Defragment)
+    }
+
+    async fn hash(&self, incoming: Incoming<HashRequest>) -> Answer<HashResponse> {
+        answered!(self.call(incoming, Request::Hash).await, Hash)
+    }
+
+    async fn hash_kv(&self, incoming: Incoming<HashKvRequest>) -> Answer<HashKvResponse> {
+        answered!(self.call(incoming, Request::HashKv).await, HashKv)
+    }
+
+    async fn snapshot(&self, incoming: Incoming<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
+        let credentials = self.credentials(&incoming)?;
+        let api = self.clone();
+        Ok(stream(move |messages| async move {
+            api.send_snapshot(credentials, messages).await
+        }))
+    }
+
+    async fn move_leader(
+        &self,
+        incoming: Incoming<MoveLeaderRequest>,
+    ) -> Answer<MoveLeaderResponse> {
+        answered!(self.call(incoming, Request::MoveLeader).await, MoveLeader)
+    }
+
+    async fn downgrade(&self, incoming: Incoming<DowngradeRequest>) -> Answer<DowngradeResponse> {
+        let known = DowngradeAction::try_from(incoming.get_ref().action);
+        let checked = known.map(drop).map_err(|_| ApiError::UnknownMethod);
+        let credentials = self.credentials(&incoming)?;
+        let request = found(checked, Request::Downgrade(incoming.into_inner()));
+        answered!(self.ask(credentials, request).await, Downgrade)
+    }
+}
+
+/// A pinned snapshot. Dropping it releases the snapshot, also if the download fails.
+struct Pinned {
+    handle: Handle,
+    credentials: Credentials,
+    id: SnapshotId,
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        let close = Request::SnapshotClose { id: self.id };
+        self.handle.tell(self.credentials.clone(), close);
+    }
+}
+
+impl Api {
+    async fn send_snapshot(
+        &self,
+        credentials: Credentials,
+        messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
+    ) -> Result<(), Status> {
+        let opened = self.ask(credentials.clone(), Request::SnapshotOpen).await?;
+        let Response::SnapshotOpened { id, .. } = opened else {
+            return Err(status::mismatch());
+        };
+        let pinned = Pinned {
+            handle: self.handle.clone(),
+            credentials,
+            id,
+        };
+        let (marks, _) = self.snapshot_chunk(&pinned, Some(raised_cursor())).await?;
+        let raised = raised_revision(&marks);
+        let raised = raised.map_err(|error| Status::data_loss(error.to_string()))?;
+        // The file begins with the position of its last page, so the snapshot is read twice.
+        let mut nothing = Download::new(0, String::new());
+        let measure = Export::measuring(raised);
+        let (layout, _) = self.pass(&pinned, measure, &mut nothing, &messages).await?;
+        let version = self.handle.limits().storage_version();
+        let mut download = Download::new(layout.bytes(), version);
+        let export = Export::writing(layout, raised);
+        let (_, rest) = self.pass(&pinned, export, &mut download, &messages).await?;
+        download.digest.update(&rest);
+        let last = download.cut(rest, true);
+        download.send(last, &messages).await;
+        // Fails only if the client has disconnected.
+        let _ = messages.send(Ok(download.checksum())).await;
+        Ok(())
+    }
+
+    /// Passes the whole pinned snapshot to an export and sends the parts of the file as they are
+    /// ready.
+    async fn pass(
+        &self,
+        pinned: &Pinned,
+        mut export: Export,
+        download: &mut Download,
+        messages: &mpsc::Sender<Result<SnapshotResponse, Status>>,
+    ) -> Result<(Layout, Vec<u8>), Status> {
+        let mut read = self.snapshot_chunk(pinned, None).await?;
+        let mut cut = Vec::new();
+        loop {
+            let (chunk, next) = read;
+            let mut digest = std::mem::take(&mut download.digest);
+            // A blocking thread processes this chunk while the next one is read and the previous
+            // one is sent.
+            let work = tokio::task::spawn_blocking(move || {
+                let ready = export.add(&chunk);
+                ready.iter().for_each(|ready| digest.update(ready));
+                (export, digest, ready)
+            });
+            let ahead = async {
+                match next {
+                    Some(next) => self.snapshot_chunk(pinned, Some(next)).await.map(Some),
+                    None => Ok(None),
+                }
+            };
+            let send = download.send(cut, messages);
+            let (worked, ahead, sent) = tokio::join!(work, ahead, send);
+            // Fails only if the runtime shuts down.
+            let (back, digest, ready) = worked.map_err(|_| status::of(ApiError::Stopped))?;
+            (export, download.digest) = (back, digest);
+            let ready = ready.map_err(|error| Status::data_loss(error.to_string()))?;
+            cut = download.cut(ready, false);
+            if !sent {
+                return Err(status::of(ApiError::Stopped));
+            }
+            match ahead? {
+                Some(chunk) => read = chunk,
+                None => {
+                    download.send(cut, messages).await;
+                    return Ok(export.finish());
+                }
+            }
+        }
+    }
+
+    async fn snapshot_chunk(
+        &self,
+        pinned: &Pinned,
+        cursor: Option<StoreCursor>,
+    ) -> Result<(Bytes, Option<StoreCursor>), Status> {
+        let id = pinned.id;
+        let read = Request::SnapshotRead { id, cursor };
+        match self.ask(pinned.credentials.clone(), read).await? {
+            Response::SnapshotChunk { data, next } => Ok((data, next)),
+            _ => Err(status::mismatch()),
+        }
+    }
+}
+
+/// Splits a file into messages of equal size and computes its checksum.
+struct Download {
+    /// Bytes that do not yet fill a message.
+    rest: BytesMut,
+    /// Number of bytes that are not yet in a message.
+    left: u64,
+    version: String,
+    digest: Sha256,
+}
+
+impl Download {
+    fn new(bytes: u64, version: String) -> Self {
+        Self {
+            rest: BytesMut::new(),
+            left: bytes,
+            version,
+            digest: Sha256::new(),
+        }
+    }
+
+    /// Splits the next part of the file into messages. Only the last message of the file may be
+    /// short. Whole messages share the given buffer. Only messages that span two parts are copied.
+    fn cut(&mut self, data: Vec<u8>, last: bool) -> Vec<SnapshotResponse> {
+        let mut data = Bytes::from(data);
+        let mut blobs = Vec::new();
+        if !self.rest.is_empty() {
+            let missing = (MESSAGE_BYTES - self.rest.len()).min(data.len());
+            self.rest.extend_from_slice(&data.split_to(missing));
+            if self.rest.len() == MESSAGE_BYTES {
+                blobs.push(self.rest.split().freeze());
+            }
+        }
+        while data.len() >= MESSAGE_BYTES {
+            blobs.push(data.split_to(MESSAGE_BYTES));
+        }
+        self.rest.extend_from_slice(&data);
+        if last && !self.rest.is_empty() {
+            blobs.push(self.rest.split().freeze());
+        }
+        let message = |blob: Bytes| {
+            self.left -= blob.len() as u64;
+            self.message(blob)
+        };
+        blobs.into_iter().map(message).collect()
+    }
+
+    /// Sends the messages. Returns false if the client has disconnected.
+    async fn send(
+        &self,
+        cut: Vec<SnapshotResponse>,
+        messages: &mpsc::Sender<Result<SnapshotResponse, Status>>,
+    ) -> bool {
+        for message in cut {
+            if messages.send(Ok(message)).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn checksum(self) -> SnapshotResponse {
+        assert_eq!(self.left, 0, "the checksum covers every byte");
+        let digest = self.digest.clone().finalize();
+        self.message(Bytes::copy_from_slice(&digest))
+    }
+
+    fn message(&self, blob: Bytes) -> SnapshotResponse {
+        SnapshotResponse {
+            // As in etcd, snapshot responses have no header.
+            header: None,
+            remaining_bytes: self.left,
+            blob,
+            version: self.version.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Goal: the messages contain the whole file, and each states how many bytes remain.
+    #[test]
+    fn a_snapshot_is_split_and_checksummed() {
+        for (pieces, size) in [(1, 0), (1, 1), (3, 20_000), (4, 32 * 1024), (2, 512)] {
+            let file = vec![7; pieces * size];
+            let mut download = Download::new(file.len() as u64, "3.7.0".to_owned());
+            download.digest.update(&file);
+            let mut messages = Vec::new();
+            for _ in 0..pieces {
+                messages.extend(download.cut(vec![7; size], false));
+            }
+            messages.extend(download.cut(Vec::new(), true));
+            let sum = download.checksum();
+            assert_eq!(&sum.blob[..], &Sha256::digest(&file)[..]);
+            let mut left = file.len();
+            for message in &messages {
+                assert!(message.blob.len() == MESSAGE_BYTES || message.blob.len() == left);
+                left -= message.blob.len();
+                assert_eq!(message.remaining_bytes, left as u64);
+            }
+            assert_eq!(left, 0);
+        }
+    }
+}

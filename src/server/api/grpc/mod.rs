@@ -1,0 +1,255 @@
+//! The gRPC services: decode and check requests, call the core, and encode responses.
+
+mod audit;
+mod auth;
+mod call;
+mod cluster;
+mod election;
+mod fast;
+mod inspect;
+mod keep_alive;
+mod kv;
+mod leader_loss;
+mod lease;
+mod lock;
+mod maintenance;
+mod no_space;
+mod recipe;
+mod unary;
+mod watch;
+
+use std::sync::Arc;
+
+use fated_core::kernel::{ApiError, Credentials, Request, Response, limits};
+use fated_proto as pb;
+use fated_proto::{
+    etcdserverpb::{
+        auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
+        lease_server::LeaseServer, maintenance_server::MaintenanceServer,
+        watch_server::WatchServer,
+    },
+    fated::{audit::audit_server::AuditServer, inspect::inspect_server::InspectServer},
+    v3electionpb::election_server::ElectionServer,
+    v3lockpb::lock_server::LockServer,
+};
+use opentelemetry::{Context, trace::FutureExt};
+use tokio::sync::mpsc;
+use tonic::{Request as Incoming, Response as Outgoing, Status};
+use tonic_health::{ServingStatus, server::HealthReporter};
+
+use super::{Handle, client::Client, metrics::Rpcs, status};
+
+/// Names of all services, used to distinguish an unknown method from an unknown service.
+const SERVED: &[&str] = &[
+    "etcdserverpb.KV",
+    "etcdserverpb.Watch",
+    "etcdserverpb.Lease",
+    "etcdserverpb.Cluster",
+    "etcdserverpb.Maintenance",
+    "etcdserverpb.Auth",
+    "fated.audit.Audit",
+    "fated.inspect.Inspect",
+    "v3lockpb.Lock",
+    "v3electionpb.Election",
+    "grpc.health.v1.Health",
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+];
+
+/// Number of messages of a streamed response that may wait for the client.
+const STREAM_QUEUE_MAX: usize = 1;
+
+type Answer<T> = Result<Outgoing<T>, Status>;
+/// Response of a server-streaming call.
+type Stream<T> = tokio_stream::wrappers::ReceiverStream<Result<T, Status>>;
+
+/// Implements all services by calls to the core.
+#[derive(Clone, Debug)]
+struct Api {
+    handle: Handle,
+}
+
+/// All services of the client port.
+#[derive(Clone)]
+pub struct Services {
+    routes: tonic::service::Routes,
+    api: Api,
+    bytes_max: usize,
+}
+
+impl Services {
+    /// Creates the services for the core behind the handle. Must be called inside the runtime.
+    pub fn new(handle: Handle) -> Self {
+        let bytes_max = handle.limits().request_bytes_max + limits::REQUEST_OVERHEAD_BYTES;
+        Self {
+            routes: routes(&handle, bytes_max),
+            api: Api { handle },
+            bytes_max,
+        }
+    }
+
+    /// Returns the connection to the core.
+    pub fn handle(&self) -> &Handle {
+        &self.api.handle
+    }
+
+    /// Returns the maximum size of a client's message in bytes.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Returns the metrics of RPCs.
+    fn rpcs(&self) -> &Rpcs {
+        self.api.handle.instruments().rpcs()
+    }
+}
+
+fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
+    let api = || Api {
+        handle: handle.clone(),
+    };
+    // As in etcd, the size of responses is not limited here. The core limits how much a range
+    // reads.
+    macro_rules! bounded {
+        ($server:ident) => {
+            $server::new(api())
+                .max_decoding_message_size(bytes_max)
+                .max_encoding_message_size(usize::MAX)
+        };
+    }
+    // Server reflection, in both versions that tools use.
+    macro_rules! reflection {
+        ($build:ident) => {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+                .$build()
+                .expect("both sets were made by compilers")
+        };
+    }
+    let health = HealthReporter::new();
+    tokio::spawn(follow_readiness(handle.clone(), health.clone()));
+    let health = tonic_health::pb::health_server::HealthServer::new(
+        tonic_health::server::HealthService::from_health_reporter(health),
+    );
+    tonic::service::Routes::new(bounded!(KvServer))
+        .add_service(bounded!(WatchServer))
+        .add_service(bounded!(LeaseServer))
+        .add_service(bounded!(ClusterServer))
+        .add_service(bounded!(MaintenanceServer))
+        .add_service(bounded!(AuthServer))
+        .add_service(bounded!(AuditServer))
+        .add_service(bounded!(InspectServer))
+        .add_service(bounded!(LockServer))
+        .add_service(bounded!(ElectionServer))
+        .add_service(health)
+        .add_service(reflection!(build_v1))
+        .add_service(reflection!(build_v1alpha))
+        .prepare()
+}
+
+/// Updates the health service when the member's readiness changes. The empty service name stands
+/// for the whole member.
+async fn follow_readiness(handle: Handle, health: HealthReporter) {
+    let mut readiness = handle.readiness();
+    loop {
+        let ready = *readiness.borrow_and_update();
+        let serving = if ready {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
+        health.set_service_status("", serving).await;
+        if readiness.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+impl Api {
+    async fn call<T>(
+        &self,
+        incoming: Incoming<T>,
+        wrap: fn(T) -> Request,
+    ) -> Result<Response, Status> {
+        let credentials = self.credentials(&incoming)?;
+        self.ask(credentials, wrap(incoming.into_inner())).await
+    }
+
+    /// Returns the credentials of a request.
+    fn credentials<T>(&self, incoming: &Incoming<T>) -> Result<Credentials, Status> {
+        let headers = incoming.metadata().as_ref();
+        let logins = self.handle.logins();
+        match incoming.extensions().get::<Arc<Client>>() {
+            Some(client) => logins.credentials(headers, client),
+            None => logins.credentials(headers, &Client::default()),
+        }
+    }
+
+    async fn ask(&self, credentials: Credentials, request: Request) -> Result<Response, Status> {
+        // Defragmentation without enough disk space for the new copy raises no alarm.
+        let raises = !matches!(request, Request::Defragment(_)) && self.handle.behind().is_none();
+        let answer = self.handle.call(credentials, request).await;
+        if raises && matches!(answer, Err(ApiError::NoSpace)) {
+            no_space::wait_for_alarm(&self.handle).await;
+        }
+        answer.map_err(status::of)
+    }
+}
+
+/// Wraps an invalid request with its error. The core returns that error, unless it currently
+/// rejects all requests, for example as a learner.
+fn found(checked: Result<(), ApiError>, request: Request) -> Request {
+    match checked {
+        Ok(()) => request,
+        Err(error) => Request::Invalid(error, Box::new(request)),
+    }
+}
+
+/// Runs `work` in a task that sends the messages of a streamed response. The task is dropped when
+/// the client disconnects. An error ends the stream.
+fn stream<T, F, W>(work: W) -> Outgoing<Stream<T>>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send,
+    W: FnOnce(mpsc::Sender<Result<T, Status>>) -> F + Send + 'static,
+{
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
+    let within = Context::current();
+    tokio::spawn(async move {
+        tokio::select! {
+            result = work(sender.clone()).with_context(within) => {
+                if let Err(error) = result {
+                    // The client may have disconnected.
+                    let _ = sender.send(Err(error)).await;
+                }
+            }
+            () = sender.closed() => {}
+        }
+    });
+    Outgoing::new(Stream::new(receiver))
+}
+
+pub use self::fast::Plan;
+
+/// Extracts the expected kind of response from an answer of the core.
+macro_rules! message {
+    ($answer:expr, $kind:ident) => {
+        match $answer? {
+            fated_core::kernel::Response::$kind(response) => Ok(response),
+            _ => Err($crate::api::status::mismatch()),
+        }
+    };
+}
+use message;
+
+/// Extracts the expected kind of response and wraps it in a `tonic::Response`.
+macro_rules! answered {
+    ($answer:expr, $kind:ident) => {
+        $crate::api::grpc::message!($answer, $kind).map(tonic::Response::new)
+    };
+}
+use answered;
+
+#[cfg(test)]
+mod tests;

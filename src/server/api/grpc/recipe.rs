@@ -1,0 +1,476 @@
+//! Building blocks for locks and elections: keys attached to leases, of which the oldest holds the
+//! lock or leads, and waits for the deletion of the previous key.
+//!
+//! These are the recipes of etcd's client library, run in the API layer with ordinary calls to the
+//! core. No state is kept here between calls. A waiting client is represented by a key in the
+//! store, and it waits with a watch that ends with its call.
+//!
+//! Invariant: a call that ends before it has acquired the lock or leadership requests the deletion
+//! of its key.
+
+use bytes::{Bytes, BytesMut};
+use fated_core::{
+    check,
+    kernel::{ApiError, Credentials, Request, Response},
+};
+use fated_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+        RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+        WatchCreateRequest, WatchRequest, WatchResponse,
+        compare::{CompareTarget, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        request_op, response_op, watch_request,
+    },
+    mvccpb::{KeyValue, event::EventType},
+};
+use tokio_stream::StreamExt;
+use tonic::{Code, Status};
+
+use super::no_space;
+use crate::api::{
+    Handle, status,
+    streams::{StreamItems, StreamRequests},
+};
+
+/// TTL of the lease for a caller that provides none. It is never renewed.
+const SESSION_SECONDS: i64 = 60;
+
+/// Sends requests to the core on behalf of one caller.
+#[derive(Clone, Debug)]
+pub(super) struct Client {
+    handle: Handle,
+    credentials: Credentials,
+}
+
+impl Client {
+    /// Creates a client with the credentials of the caller.
+    pub fn new(handle: Handle, credentials: Credentials) -> Self {
+        Self {
+            handle,
+            credentials,
+        }
+    }
+
+    /// Returns a session with the caller's lease, or with a new one if `lease` is 0.
+    pub async fn session(&self, lease: i64) -> Result<Session, Status> {
+        if lease != 0 {
+            return Ok(Session {
+                lease,
+                leave: self.cleanup_guard(None),
+            });
+        }
+        let request = LeaseGrantRequest {
+            ttl: SESSION_SECONDS,
+            id: 0,
+        };
+        match self.ask(Request::LeaseGrant(request)).await? {
+            Response::LeaseGrant(granted) => {
+                let revoke = LeaseRevokeRequest { id: granted.id };
+                Ok(Session {
+                    lease: granted.id,
+                    leave: self.cleanup_guard(Some(Request::LeaseRevoke(revoke))),
+                })
+            }
+            _ => Err(status::mismatch()),
+        }
+    }
+
+    /// Executes a transaction.
+    pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        check::txn(&request, self.handle.limits().txn_ops_max).map_err(told)?;
+        match self.ask(Request::Txn(request)).await?.joined() {
+            Response::Txn(answer) => Ok(answer),
+            _ => Err(status::mismatch()),
+        }
+    }
+
+    /// Executes a linearizable read.
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        match self.ask(Request::Range(request)).await?.joined() {
+            Response::Range(answer) => Ok(answer),
+            _ => Err(status::mismatch()),
+        }
+    }
+
+    /// Sends any other request.
+    pub async fn ask(&self, request: Request) -> Result<Response, Status> {
+        let answer = self.handle.call(self.credentials.clone(), request).await;
+        if matches!(answer, Err(ApiError::NoSpace)) {
+            no_space::wait_for_alarm(&self.handle).await;
+        }
+        answer.map_err(told)
+    }
+
+    /// Waits until no key with the prefix has a creation revision up to `created_max`.
+    pub async fn turn(&self, prefix: &Bytes, created_max: i64) -> Result<(), Status> {
+        loop {
+            let request = RangeRequest {
+                max_create_revision: created_max,
+                ..by_creation(prefix, SortOrder::Descend)
+            };
+            let answer = self.range(request).await?;
+            let Some(before) = answer.kvs.into_iter().next() else {
+                return Ok(());
+            };
+            let revision = answer.header.map_or(0, |header| header.revision);
+            self.deletion(before.key, revision).await?;
+        }
+    }
+
+    /// Waits for the deletion of a key. May return early if the history was compacted.
+    async fn deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
+        let mut watch = self.watch(key, Bytes::new(), revision)?;
+        while let Some(response) = watch.next().await? {
+            let mut events = response.events.iter();
+            if events.any(|event| event.r#type() == EventType::Delete) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Watches a key or a range.
+    pub fn watch(&self, key: Bytes, range_end: Bytes, from: i64) -> Result<Watch, Status> {
+        // The calls before this one have checked that there is a leader. A wait must survive
+        // elections.
+        let credentials = Credentials {
+            require_leader: false,
+            ..self.credentials.clone()
+        };
+        let (requests, items) = self.handle.open_stream(credentials).map_err(told)?;
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: from,
+            ..Default::default()
+        };
+        requests.send(WatchRequest {
+            request_union: Some(watch_request::RequestUnion::CreateRequest(create)),
+        });
+        Ok(Watch {
+            items,
+            _requests: requests,
+        })
+    }
+
+    /// Returns a guard that deletes the key with this creation revision unless it is disarmed.
+    pub fn delete_on_drop(&self, key: &Bytes, created: i64) -> Leave {
+        self.cleanup_guard(Some(Request::Txn(removal(key, created))))
+    }
+
+    fn cleanup_guard(&self, request: Option<Request>) -> Leave {
+        Leave {
+            client: self.clone(),
+            request,
+        }
+    }
+}
+
+/// Watch of one call.
+pub(super) struct Watch {
+    items: StreamItems,
+    _requests: StreamRequests,
+}
+
+impl Watch {
+    /// Returns the next response, or `None` if the history was compacted and the state must be read
+    /// again.
+    pub async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
+        match self.items.next().await {
+            Some(Ok(response)) if response.compact_revision != 0 => Ok(None),
+            Some(Ok(response)) if response.canceled => Err(Status::unknown(response.cancel_reason)),
+            Some(Ok(response)) => Ok(Some(response)),
+            Some(Err(status)) if status.code() == Code::Unavailable => Err(status),
+            Some(Err(status)) => Err(Status::unknown(status.message())),
+            None => Err(Status::unknown("lost watcher waiting for delete")),
+        }
+    }
+}
+
+/// Lease to which the caller's key is attached. If it was granted for this call, it is revoked when
+/// the call fails, which also deletes the key.
+pub(super) struct Session {
+    /// ID of the lease.
+    pub lease: i64,
+    leave: Leave,
+}
+
+impl Session {
+    /// Keeps the lease after a successful call.
+    pub fn keep(self) {
+        self.leave.disarm();
+    }
+}
+
+/// Sends a cleanup request when it is dropped, unless it is disarmed.
+pub(super) struct Leave {
+    client: Client,
+    request: Option<Request>,
+}
+
+impl Leave {
+    /// Cancels the cleanup request.
+    pub fn disarm(mut self) {
+        self.request = None;
+    }
+}
+
+impl Drop for Leave {
+    fn drop(&mut self) {
+        if let Some(request) = self.request.take() {
+            let credentials = self.client.credentials.clone();
+            self.client.handle.tell(credentials, request);
+        }
+    }
+}
+
+/// Converts an error to the status that these services return. etcd runs them on a client of its
+/// own, so most errors keep their text but lose their code. Only errors raised before the service
+/// is reached keep their code.
+pub(super) fn told(error: ApiError) -> Status {
+    match error {
+        ApiError::NoLeader
+        | ApiError::NotSupportedForLearner
+        | ApiError::Stopped
+        | ApiError::InvalidClientApiVersion => status::of(error),
+        other => Status::unknown(other.text()),
+    }
+}
+
+/// Returns the prefix of all keys of a lock or an election.
+pub(super) fn prefix(name: &Bytes) -> Bytes {
+    let mut prefix = BytesMut::with_capacity(name.len() + 1);
+    prefix.extend_from_slice(name);
+    prefix.extend_from_slice(b"/");
+    prefix.freeze()
+}
+
+/// Returns the key for a lease. Negative lease IDs are formatted with a sign, as in Go.
+pub(super) fn own_key(prefix: &Bytes, lease: i64) -> Bytes {
+    let sign = if lease < 0 { "-" } else { "" };
+    let hex = format!("{sign}{:x}", lease.unsigned_abs());
+    let mut key = BytesMut::with_capacity(prefix.len() + hex.len());
+    key.extend_from_slice(prefix);
+    key.extend_from_slice(hex.as_bytes());
+    key.freeze()
+}
+
+/// Returns the end of the range of keys with a prefix. The prefix must end with a slash.
+pub(super) fn behind(prefix: &Bytes) -> Bytes {
+    let mut end = BytesMut::from(&prefix[..]);
+    if let Some(last) = end.last_mut() {
+        *last = b'/' + 1;
+    }
+    end.freeze()
+}
+
+/// Returns a request for the oldest or the newest key with a prefix.
+pub(super) fn by_creation(prefix: &Bytes, order: SortOrder) -> RangeRequest {
+    RangeRequest {
+        key: prefix.clone(),
+        range_end: behind(prefix),
+        limit: 1,
+        sort_order: order as i32,
+        sort_target: SortTarget::Create as i32,
+        ..Default::default()
+    }
+}
+
+/// Returns a request for one key.
+pub(super) fn get(key: &Bytes) -> RangeRequest {
+    RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    }
+}
+
+/// Compares the creation revision of a key. Revision 0 means that the key does not exist.
+pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        key: key.clone(),
+        target: CompareTarget::Create as i32,
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Default::default()
+    }
+}
+
+/// Returns a transaction that deletes a key if it still has this creation revision.
+pub(super) fn removal(key: &Bytes, created: i64) -> TxnRequest {
+    let delete = DeleteRangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
+    TxnRequest {
+        compare: vec![created_at(key, created)],
+        success: vec![op(request_op::Request::RequestDeleteRange(delete))],
+        failure: Vec::new(),
+    }
+}
+
+/// Returns a put of a key attached to a lease.
+pub(super) fn put(key: &Bytes, value: &Bytes, lease: i64) -> RequestOp {
+    op(request_op::Request::RequestPut(PutRequest {
+        key: key.clone(),
+        value: value.clone(),
+        lease,
+        ..Default::default()
+    }))
+}
+
+/// Returns a read within a transaction.
+pub(super) fn read(request: RangeRequest) -> RequestOp {
+    op(request_op::Request::RequestRange(request))
+}
+
+fn op(request: request_op::Request) -> RequestOp {
+    RequestOp {
+        request: Some(request),
+    }
+}
+
+/// Returns the first key read by the operation with index `place`.
+pub(super) fn first_read(responses: &[ResponseOp], place: usize) -> Option<&KeyValue> {
+    match responses.get(place)?.response.as_ref()? {
+        response_op::Response::ResponseRange(range) => range.kvs.first(),
+        response_op::Response::ResponsePut(_)
+        | response_op::Response::ResponseDeleteRange(_)
+        | response_op::Response::ResponseTxn(_) => None,
+    }
+}
+
+/// Returns the creation revision of the caller's key, which this transaction has created or read.
+pub(super) fn creation(answer: &TxnResponse) -> Result<i64, Status> {
+    let created = if answer.succeeded {
+        answer.header.as_ref().map(|header| header.revision)
+    } else {
+        first_read(&answer.responses, 0).map(|kv| kv.create_revision)
+    };
+    created.ok_or_else(status::mismatch)
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_core::kernel::{CallId, Event, StreamItem, StreamRequest};
+    use fated_proto::etcdserverpb::ResponseHeader;
+    use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+    use super::*;
+    use crate::api::ApiLimits;
+
+    #[test]
+    fn keys_are_named_as_etcds_clients_name_them() {
+        let prefix = prefix(&Bytes::from_static(b"m"));
+        assert_eq!(prefix, "m/");
+        assert_eq!(behind(&prefix), "m0");
+        assert_eq!(
+            own_key(&prefix, 0x2040_a1fd_35b3_9408),
+            "m/2040a1fd35b39408"
+        );
+        assert_eq!(own_key(&prefix, -5), "m/-5");
+        assert_eq!(own_key(&prefix, i64::MIN), "m/-8000000000000000");
+    }
+
+    #[test]
+    fn only_interceptor_errors_keep_their_code() {
+        for error in ApiError::ALL {
+            let status = told(*error);
+            assert_eq!(status.message(), error.text());
+            let kept = matches!(
+                error,
+                ApiError::NoLeader
+                    | ApiError::NotSupportedForLearner
+                    | ApiError::Stopped
+                    | ApiError::InvalidClientApiVersion
+            );
+            assert_eq!(status.code() != Code::Unknown, kept, "{error:?}");
+        }
+    }
+
+    async fn look(events: &mut UnboundedReceiver<Event>) -> (CallId, RangeRequest) {
+        loop {
+            match events.recv().await {
+                Some(Event::Call {
+                    call,
+                    credentials,
+                    request: Request::Range(range),
+                }) => {
+                    assert!(credentials.require_leader);
+                    return (call, range);
+                }
+                Some(Event::StreamCredit { .. } | Event::StreamClosed { .. }) => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    /// Goal: a wait continues after the compaction of the history that it watches, and needs no
+    /// leader meanwhile.
+    #[tokio::test]
+    async fn a_wait_outlives_compaction() {
+        let (sender, mut events) = unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let credentials = Credentials {
+            require_leader: true,
+            ..Default::default()
+        };
+        let client = Client::new(handle.clone(), credentials);
+        let waiting = tokio::spawn(async move {
+            let prefix = prefix(&Bytes::from_static(b"m"));
+            client.turn(&prefix, 5).await
+        });
+        let answer = |keys: &[&'static str]| {
+            Response::Range(RangeResponse {
+                header: Some(ResponseHeader {
+                    revision: 9,
+                    ..Default::default()
+                }),
+                kvs: keys
+                    .iter()
+                    .map(|key| KeyValue {
+                        key: Bytes::from_static(key.as_bytes()),
+                        ..Default::default()
+                    })
+                    .collect(),
+                ..Default::default()
+            })
+        };
+        let (call, range) = look(&mut events).await;
+        assert_eq!((range.max_create_revision, range.limit), (5, 1));
+        handle.reply(call, Ok(answer(&["m/1"])));
+        let Some(Event::StreamOpened {
+            stream,
+            credentials,
+        }) = events.recv().await
+        else {
+            panic!("a wait is a watch");
+        };
+        assert!(!credentials.require_leader);
+        let Some(Event::StreamItem {
+            item: StreamRequest::Watch(request),
+            ..
+        }) = events.recv().await
+        else {
+            panic!("of one key");
+        };
+        let Some(watch_request::RequestUnion::CreateRequest(create)) = request.request_union else {
+            panic!("{request:?}");
+        };
+        assert_eq!(
+            (create.key.as_ref(), create.start_revision),
+            (&b"m/1"[..], 9)
+        );
+        let compacted = WatchResponse {
+            canceled: true,
+            compact_revision: 12,
+            ..Default::default()
+        };
+        for response in [WatchResponse::default(), compacted] {
+            let response = Box::new(response);
+            handle.stream_item(stream, StreamItem::Watch { response, bytes: 1 });
+        }
+        let (call, _) = look(&mut events).await;
+        handle.reply(call, Ok(answer(&[])));
+        waiting.await.unwrap().unwrap();
+    }
+}

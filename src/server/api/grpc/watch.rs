@@ -1,0 +1,66 @@
+//! Watch service. Each client stream corresponds to one stream of the core.
+
+use fated_core::kernel::ApiError;
+use fated_proto::etcdserverpb::{
+    WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch,
+};
+use opentelemetry::Context;
+use tokio_stream::Empty;
+use tonic::{Code, Request as Incoming, Status, Streaming};
+
+use super::{Answer, Api, unary::Instead};
+use crate::api::{
+    metrics::Rpcs,
+    status,
+    streams::{StreamBody, StreamRequests},
+    trace,
+};
+
+#[tonic::async_trait]
+impl Watch for Api {
+    type WatchStream = Empty<Result<WatchResponse, Status>>;
+
+    async fn watch(
+        &self,
+        incoming: Incoming<Streaming<WatchRequest>>,
+    ) -> Answer<Self::WatchStream> {
+        let credentials = self.credentials(&incoming)?;
+        let opened = self.handle.open_stream(credentials);
+        let (requests, items) = opened.map_err(status::of)?;
+        let rpcs = self.handle.instruments().rpcs().clone();
+        let within = Context::current();
+        tokio::spawn(forward(incoming.into_inner(), requests, rpcs, within));
+        Ok(Instead::answer(StreamBody::new(items)))
+    }
+}
+
+/// Forwards requests to the core until the client closes its sending side. The client may still
+/// receive events after that. If it disconnects, the response body is dropped, which closes the
+/// stream.
+async fn forward(
+    mut inbound: Streaming<WatchRequest>,
+    requests: StreamRequests,
+    rpcs: Rpcs,
+    within: Context,
+) {
+    loop {
+        match inbound.message().await {
+            Ok(Some(request)) => {
+                if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+                    trace::watch(&within, create);
+                }
+                requests.send(request);
+            }
+            Ok(None) => return,
+            Err(error) if error.code() == Code::Cancelled => {
+                return requests.fail(status::of(ApiError::WatchCanceled));
+            }
+            Err(error) => {
+                rpcs.on_broken_stream("watch");
+                return requests.fail(status::of_inbound(&error));
+            }
+        }
+        // Yield after each request, so that a fast client cannot fill the event queue.
+        tokio::task::yield_now().await;
+    }
+}

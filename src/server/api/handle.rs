@@ -1,0 +1,608 @@
+//! The API layer's interface to the core: calls and streams. Clones are cheap and usable from any
+//! thread.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    future::Future,
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Event, Request, Response, StreamId, StreamItem,
+    effect::LogLevel, limits,
+};
+use fated_http2::{ResponseSink, StreamCloser};
+use fated_proto::etcdserverpb::WatchRequest;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::{
+    audit::Audit,
+    behind::Behind,
+    http::v2,
+    large::Turns,
+    login::{Logins, Signer},
+    metrics::Instruments,
+    slow::SlowLog,
+    status,
+    stream_queue::{SharedResponse, StreamQueue},
+    trace,
+};
+
+/// Result of a call to the core.
+pub type Answer = Result<Response, ApiError>;
+
+/// Limits that the API layer enforces, and its settings for connections.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ApiLimits {
+    /// `--max-request-bytes`.
+    pub request_bytes_max: usize,
+    /// `--max-txn-ops`.
+    pub txn_ops_max: usize,
+    /// `--max-concurrent-streams`.
+    pub streams_max: u32,
+    /// `--grpc-keepalive-min-time`. A client that pings more often is disconnected.
+    pub keepalive_min_time: Duration,
+    /// `--grpc-keepalive-interval`. `None` if the server sends no pings.
+    pub keepalive_interval: Option<Duration>,
+    /// `--grpc-keepalive-timeout`.
+    pub keepalive_timeout: Duration,
+    /// Maximum duration of a health probe.
+    pub health_timeout: Duration,
+    /// Version that `/version` reports.
+    pub version: String,
+    /// `--bcrypt-cost`.
+    pub bcrypt_cost: u32,
+    /// `--auth-token-ttl`.
+    pub token_time_to_live: Duration,
+    /// Signer of `--auth-token=jwt`. `None` for simple tokens.
+    pub signer: Option<Arc<Signer>>,
+    /// `--client-cert-auth`: whether client certificates authenticate users.
+    pub by_certificate: bool,
+    /// `--enable-grpc-gateway`.
+    pub gateway: bool,
+    /// `--enable-ui`.
+    pub ui: bool,
+    /// `--enable-v2`.
+    pub v2: bool,
+    /// `--cors`: origins whose pages may read responses. `*` allows all.
+    pub cors: Vec<String>,
+    /// `--host-whitelist`: host names accepted in plain HTTP requests. `*` allows all.
+    pub host_whitelist: Vec<String>,
+}
+
+impl Default for ApiLimits {
+    fn default() -> Self {
+        Self {
+            request_bytes_max: limits::REQUEST_BYTES_MAX,
+            txn_ops_max: limits::TXN_OPS_MAX,
+            streams_max: u32::MAX,
+            keepalive_min_time: Duration::from_secs(5),
+            keepalive_interval: Some(Duration::from_secs(2 * 60 * 60)),
+            keepalive_timeout: Duration::from_secs(20),
+            health_timeout: Duration::from_secs(7),
+            version: "3.7.1".to_owned(),
+            bcrypt_cost: 10,
+            token_time_to_live: Duration::from_secs(300),
+            signer: None,
+            by_certificate: false,
+            gateway: true,
+            ui: true,
+            v2: false,
+            cors: vec!["*".to_owned()],
+            host_whitelist: vec!["*".to_owned()],
+        }
+    }
+}
+
+impl ApiLimits {
+    /// Returns the storage version: the minor version followed by `.0`.
+    pub fn storage_version(&self) -> String {
+        let end = self.version.rfind('.').unwrap_or(self.version.len());
+        format!("{}.0", &self.version[..end])
+    }
+}
+
+/// Connects the API layer to the core.
+#[derive(Clone, Debug)]
+pub struct Handle {
+    pub(super) shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    limits: ApiLimits,
+    events: mpsc::UnboundedSender<Event>,
+    next: AtomicU64,
+    table: Mutex<Table>,
+    ready: watch::Sender<bool>,
+    instruments: Instruments,
+    turns: Turns,
+    slow: OnceLock<SlowLog>,
+    audit: OnceLock<Arc<Audit>>,
+    log_level: OnceLock<LogDial>,
+    logins: Logins,
+    behind: OnceLock<Arc<dyn Behind>>,
+    v2: v2::Memory,
+}
+
+/// Callback that changes the log level.
+struct LogDial(Box<dyn Fn(LogLevel) + Send + Sync>);
+
+impl fmt::Debug for LogDial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LogDial")
+    }
+}
+
+/// Requirement of a leader by a stream without watches. Dropping it withdraws the requirement.
+#[derive(Debug)]
+pub struct LeaderRequirement {
+    shared: Arc<Shared>,
+    stream: StreamId,
+}
+
+impl Drop for LeaderRequirement {
+    fn drop(&mut self) {
+        let required = self.shared.table().leader_streams.remove(&self.stream);
+        if required.is_some() {
+            let stream = self.stream;
+            self.shared.tell(Event::StreamClosed { stream });
+        }
+    }
+}
+
+/// Receiver of the response to one call.
+#[derive(Debug)]
+enum Waiter {
+    Future(oneshot::Sender<Answer>),
+    Listener(Arc<dyn ResponseSink<Response, ApiError>>),
+}
+
+impl Waiter {
+    fn tell(self, answer: Answer) {
+        match self {
+            // The future may have been dropped before its cancellation reaches the core.
+            Self::Future(waiting) => drop(waiting.send(answer)),
+            Self::Listener(listener) => listener.on_response(answer),
+        }
+    }
+}
+
+/// Running calls and open streams. `open` becomes false when the core has stopped. No calls or
+/// streams are added after that.
+#[derive(Debug)]
+struct Table {
+    open: bool,
+    calls: BTreeMap<CallId, Waiter>,
+    streams: BTreeMap<StreamId, Arc<StreamQueue>>,
+    /// Streams without watches that end when the member has no leader.
+    leader_streams: BTreeMap<StreamId, Arc<dyn StreamCloser<ApiError>>>,
+    /// Response that was last sent to several watches.
+    shared: Option<Arc<SharedResponse>>,
+}
+
+impl Handle {
+    /// Creates a handle that sends requests to this event queue.
+    pub fn new(events: mpsc::UnboundedSender<Event>, limits: ApiLimits) -> Self {
+        Self::measured(events, limits, Instruments::default())
+    }
+
+    /// Creates a handle that updates these metrics.
+    pub fn measured(
+        events: mpsc::UnboundedSender<Event>,
+        limits: ApiLimits,
+        instruments: Instruments,
+    ) -> Self {
+        let table = Table {
+            open: true,
+            calls: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            leader_streams: BTreeMap::new(),
+            shared: None,
+        };
+        let shared = Shared {
+            logins: Logins::new(limits.bcrypt_cost, limits.token_time_to_live)
+                .signed_by(limits.signer.clone())
+                .by_certificate(limits.by_certificate),
+            limits,
+            events,
+            next: AtomicU64::new(1),
+            table: Mutex::new(table),
+            ready: watch::Sender::new(false),
+            instruments,
+            turns: Turns::default(),
+            slow: OnceLock::new(),
+            audit: OnceLock::new(),
+            log_level: OnceLock::new(),
+            behind: OnceLock::new(),
+            v2: v2::Memory::default(),
+        };
+        Self {
+            shared: Arc::new(shared),
+        }
+    }
+
+    /// Returns the limits that the API layer enforces.
+    pub fn limits(&self) -> &ApiLimits {
+        &self.shared.limits
+    }
+
+    /// Returns the metrics of the API layer.
+    pub fn instruments(&self) -> &Instruments {
+        &self.shared.instruments
+    }
+
+    /// Returns the component that authenticates clients.
+    pub fn logins(&self) -> &Logins {
+        &self.shared.logins
+    }
+
+    /// Returns the state of the v2 API.
+    pub(super) fn v2(&self) -> &v2::Memory {
+        &self.shared.v2
+    }
+
+    /// Returns the limiter of concurrent large reads.
+    pub fn turns(&self) -> &Turns {
+        &self.shared.turns
+    }
+
+    /// Sends a request to the core and returns the response. Dropping the future cancels the call.
+    pub fn call(
+        &self,
+        credentials: Credentials,
+        request: Request,
+    ) -> impl Future<Output = Answer> + Send + 'static {
+        let begun = self.shared.slow.get().and_then(|log| log.begin(&request));
+        let audit = self.shared.audit.get();
+        let audited = audit.and_then(|audit| audit.begin(&credentials, &request));
+        let span = trace::ask(&request);
+        let waiting = self.begin_waiting(credentials, request);
+        async move {
+            let Some(mut call) = waiting else {
+                return Err(ApiError::Stopped);
+            };
+            let answer = call.wait().await;
+            drop(span);
+            if let (Some(begun), Some(log)) = (begun, call.shared.slow.get()) {
+                log.end(begun, &answer);
+            }
+            if let Some(begun) = audited {
+                begun.end(&answer);
+            }
+            answer
+        }
+    }
+
+    /// Sends a request to the core and passes the response to `listener`. Such calls are neither
+    /// traced nor reported as slow.
+    pub fn ask(
+        &self,
+        credentials: Credentials,
+        request: Request,
+        listener: Arc<dyn ResponseSink<Response, ApiError>>,
+    ) -> Result<CallId, ApiError> {
+        let begun = self.begin_call(credentials, request, Waiter::Listener(listener));
+        begun.ok_or(ApiError::Stopped)
+    }
+
+    /// Ends a stream when the member has lost its leader, as the core ends watch streams. Returns
+    /// `None` if the core has stopped.
+    pub fn require_leader(
+        &self,
+        end: Arc<dyn StreamCloser<ApiError>>,
+    ) -> Option<LeaderRequirement> {
+        let stream = StreamId::new(self.shared.next.fetch_add(1, Ordering::Relaxed));
+        {
+            let mut table = self.shared.table();
+            if !table.open {
+                return None;
+            }
+            table.leader_streams.insert(stream, end);
+        }
+        self.shared.tell(Event::LeaderRequired { stream });
+        Some(LeaderRequirement {
+            shared: Arc::clone(&self.shared),
+            stream,
+        })
+    }
+
+    /// Cancels a call. Does nothing if the response has already arrived.
+    pub fn cancel(&self, call: CallId) {
+        self.shared.cancel(call);
+    }
+
+    /// Reports slow requests to `log` from now on. Only the first call has an effect.
+    pub fn tell_slow(&self, log: SlowLog) {
+        let _ = self.shared.slow.set(log);
+    }
+
+    /// Records calls in the audit log from now on. Only the first call has an effect. Entries for
+    /// connections that are already open lack the address of the client.
+    pub fn tell_audit(&self, audit: Arc<Audit>) {
+        let _ = self.shared.audit.set(audit);
+    }
+
+    /// Returns the audit log if it is enabled.
+    pub fn audit(&self) -> Option<&Arc<Audit>> {
+        self.shared.audit.get()
+    }
+
+    /// Calls `listener` when a client changes the log level. Only the first call has an effect.
+    pub fn tell_log_level(&self, listener: impl Fn(LogLevel) + Send + Sync + 'static) {
+        let _ = self.shared.log_level.set(LogDial(Box::new(listener)));
+    }
+
+    /// Changes the log level at the request of a client.
+    pub fn set_log_level(&self, level: LogLevel) {
+        if let Some(LogDial(listener)) = self.shared.log_level.get() {
+            listener(level);
+        }
+    }
+
+    /// Makes this process a proxy in front of `members`. Only the first call has an effect.
+    pub fn stand_before(&self, members: Arc<dyn Behind>) {
+        let _ = self.shared.behind.set(members);
+    }
+
+    /// Returns the members behind this process if it is a proxy.
+    pub fn behind(&self) -> Option<&Arc<dyn Behind>> {
+        self.shared.behind.get()
+    }
+
+    /// Sends a request and discards the response.
+    pub fn tell(&self, credentials: Credentials, request: Request) {
+        if let Some(mut call) = self.begin_waiting(credentials, request) {
+            call.answered = true; // Prevents the cancellation on drop.
+        }
+    }
+
+    /// Delivers the core's response to a call. Ignores calls that were cancelled.
+    pub fn reply(&self, call: CallId, result: Answer) {
+        let waiting = self.shared.table().calls.remove(&call);
+        if let Some(waiting) = waiting {
+            waiting.tell(result);
+        }
+    }
+
+    /// Delivers an item that the core sends on a stream. Ignores streams that are closed.
+    pub fn stream_item(&self, stream: StreamId, item: StreamItem) {
+        if let StreamItem::End(error) = item {
+            let ended = self.shared.table().leader_streams.remove(&stream);
+            if let Some(ended) = ended {
+                return ended.end(error);
+            }
+        }
+        if let Some(audit) = self.audit() {
+            audit.on_stream_item(stream, &item);
+        }
+        let mut table = self.shared.table();
+        let table = &mut *table;
+        if let Some(queue) = table.streams.get(&stream) {
+            match &item {
+                StreamItem::Watch { response, .. } => self.instruments().watch().arrived(response),
+                StreamItem::Shared { response, .. } => self.instruments().watch().arrived(response),
+                StreamItem::End(_) => {}
+            }
+            queue.send(item, &mut table.shared);
+        }
+    }
+
+    /// Marks the member as ready to serve requests.
+    pub fn set_ready(&self) {
+        self.shared.ready.send_replace(true);
+    }
+
+    /// Returns a receiver that is true while the member is ready to serve requests.
+    pub fn readiness(&self) -> watch::Receiver<bool> {
+        self.shared.ready.subscribe()
+    }
+
+    /// Ends all calls and streams with `ApiError::Stopped` because the core has stopped. Later
+    /// calls and streams fail with the same error.
+    pub fn close(&self) {
+        let (calls, streams, leader_streams) = {
+            let mut table = self.shared.table();
+            table.open = false;
+            (
+                std::mem::take(&mut table.calls),
+                std::mem::take(&mut table.streams),
+                std::mem::take(&mut table.leader_streams),
+            )
+        };
+        for waiting in calls.into_values() {
+            waiting.tell(Err(ApiError::Stopped));
+        }
+        for queue in streams.into_values() {
+            queue.fail(status::of(ApiError::Stopped));
+        }
+        for stream in leader_streams.into_values() {
+            stream.end(ApiError::Stopped);
+        }
+        self.shared.ready.send_replace(false);
+    }
+
+    fn begin_waiting(&self, credentials: Credentials, request: Request) -> Option<Waiting> {
+        let (sender, answer) = oneshot::channel();
+        let call = self.begin_call(credentials, request, Waiter::Future(sender))?;
+        Some(Waiting {
+            shared: Arc::clone(&self.shared),
+            call,
+            answer,
+            answered: false,
+        })
+    }
+
+    fn begin_call(
+        &self,
+        credentials: Credentials,
+        request: Request,
+        waiter: Waiter,
+    ) -> Option<CallId> {
+        let call = CallId::new(self.shared.next.fetch_add(1, Ordering::Relaxed));
+        {
+            let mut table = self.shared.table();
+            if !table.open {
+                return None;
+            }
+            table.calls.insert(call, waiter);
+        }
+        self.shared.tell(Event::Call {
+            call,
+            credentials,
+            request,
+        });
+        Some(call)
+    }
+}
+
+impl Shared {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().expect("no holder of the lock panics")
+    }
+
+    pub fn tell(&self, event: Event) {
+        // The queue is closed only when the process exits.
+        let _ = self.events.send(event);
+    }
+
+    pub fn instruments(&self) -> &Instruments {
+        &self.instruments
+    }
+
+    /// Passes a request on a watch stream to the audit log.
+    pub fn on_stream_request(&self, stream: StreamId, request: &WatchRequest) {
+        if let Some(audit) = self.audit.get() {
+            audit.on_stream_request(stream, request);
+        }
+    }
+
+    fn cancel(&self, call: CallId) {
+        let waited = self.table().calls.remove(&call);
+        if waited.is_some() {
+            self.tell(Event::Cancel { call });
+        }
+    }
+
+    /// Opens a watch stream. The core's items go to the returned queue.
+    pub fn open_stream(
+        &self,
+        credentials: Credentials,
+    ) -> Result<(StreamId, Arc<StreamQueue>), ApiError> {
+        let stream = StreamId::new(self.next.fetch_add(1, Ordering::Relaxed));
+        let queue = Arc::new(StreamQueue::new());
+        {
+            let mut table = self.table();
+            if !table.open {
+                return Err(ApiError::Stopped);
+            }
+            table.streams.insert(stream, Arc::clone(&queue));
+        }
+        if let Some(audit) = self.audit.get() {
+            audit.on_stream(stream, &credentials);
+        }
+        self.tell(Event::StreamOpened {
+            stream,
+            credentials,
+        });
+        Ok((stream, queue))
+    }
+
+    /// Closes a watch stream from which no more items are taken.
+    pub fn close_stream(&self, stream: StreamId) {
+        if self.table().streams.remove(&stream).is_some() {
+            if let Some(audit) = self.audit.get() {
+                audit.on_stream_end(stream);
+            }
+            self.tell(Event::StreamClosed { stream });
+        }
+    }
+}
+
+/// A running call. Dropping it without a response cancels the call.
+struct Waiting {
+    shared: Arc<Shared>,
+    call: CallId,
+    answer: oneshot::Receiver<Answer>,
+    answered: bool,
+}
+
+impl Waiting {
+    async fn wait(&mut self) -> Answer {
+        let answer = (&mut self.answer).await;
+        self.answered = true;
+        answer.unwrap_or(Err(ApiError::Stopped))
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        if self.answered {
+            return;
+        }
+        self.shared.cancel(self.call);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn handle() -> (Handle, mpsc::UnboundedReceiver<Event>) {
+        let (sender, events) = mpsc::unbounded_channel();
+        (Handle::new(sender, ApiLimits::default()), events)
+    }
+
+    fn call_id(event: Option<Event>) -> CallId {
+        match event {
+            Some(Event::Call { call, .. }) => call,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn responses_are_matched_to_their_calls() {
+        let (handle, mut events) = handle();
+        let first = handle.call(Credentials::default(), Request::Health);
+        let second = handle.call(Credentials::default(), Request::Metrics);
+        let (one, two) = (call_id(events.recv().await), call_id(events.recv().await));
+        assert_ne!(one, two);
+        handle.reply(two, Ok(Response::Metrics(Vec::new())));
+        handle.reply(one, Err(ApiError::NoLeader));
+        handle.reply(one, Ok(Response::Health)); // The second response to a call is ignored.
+        assert_eq!(first.await, Err(ApiError::NoLeader));
+        assert_eq!(second.await, Ok(Response::Metrics(Vec::new())));
+        assert!(
+            events.try_recv().is_err(),
+            "answered calls are not cancelled"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_dropped_call_is_cancelled_once() {
+        let (handle, mut events) = handle();
+        let call = handle.call(Credentials::default(), Request::Health);
+        let id = call_id(events.recv().await);
+        drop(call);
+        assert!(matches!(events.recv().await, Some(Event::Cancel { call }) if call == id));
+        handle.reply(id, Ok(Response::Health));
+        assert!(events.try_recv().is_err());
+    }
+
+    #[tokio::test]
+    async fn a_closed_handle_rejects_all_calls() {
+        let (handle, _events) = handle();
+        let waiting = handle.call(Credentials::default(), Request::Health);
+        handle.close();
+        assert_eq!(waiting.await, Err(ApiError::Stopped));
+        let late = handle.call(Credentials::default(), Request::Health);
+        assert_eq!(late.await, Err(ApiError::Stopped));
+        let stream = handle.open_stream(Credentials::default());
+        assert_eq!(stream.err(), Some(ApiError::Stopped));
+    }
+}

@@ -1,0 +1,168 @@
+//! `/version`, `/metrics` and `/debug/vars`.
+
+use std::time::Duration;
+
+use fated_core::kernel::{
+    Credentials, Request, Response,
+    redact::{REDACTED, redact, redact_url},
+};
+use http::{HeaderMap, HeaderValue, Method, Request as Incoming, StatusCode, header};
+use serde_json::json;
+
+use super::{Page, TEXT, health, packed, page};
+use crate::api::{Handle, metrics};
+
+/// Maximum time to wait for the core. After that, the page is sent without the core's data.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns an error page unless the method is GET.
+pub fn only_get<B>(incoming: &Incoming<B>) -> Option<Page> {
+    only(Method::GET, incoming)
+}
+
+/// Returns an error page unless the request has this method.
+pub fn only<B>(method: Method, incoming: &Incoming<B>) -> Option<Page> {
+    if incoming.method() == method {
+        return None;
+    }
+    let body = "Method Not Allowed\n".to_owned();
+    let mut refused = page(StatusCode::METHOD_NOT_ALLOWED, TEXT, body);
+    let headers = refused.headers_mut();
+    let allowed = HeaderValue::from_str(method.as_str());
+    headers.insert(header::ALLOW, allowed.expect("methods are plain"));
+    let value = HeaderValue::from_static("nosniff");
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, value);
+    Some(refused)
+}
+
+/// Serves `/version`: the versions of the server, the cluster and the storage.
+pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
+    if let Some(refused) = only_get(incoming) {
+        return refused;
+    }
+    let status = tokio::time::timeout(TIMEOUT, health::status(handle)).await;
+    let decided = match status {
+        Ok(Ok(status)) => status.storage_version,
+        Ok(Err(_)) | Err(_) => String::new(),
+    };
+    let (cluster, storage) = match decided.as_str() {
+        "" => ("not_decided", "unknown"),
+        version => (version, version),
+    };
+    let body = format!(
+        r#"{{"etcdserver":{},"etcdcluster":{},"storage":{}}}"#,
+        json!(handle.limits().version),
+        json!(cluster),
+        json!(storage),
+    );
+    page(StatusCode::OK, "application/json", body)
+}
+
+/// Serves `/metrics` for any method. If the core does not respond, only its own metrics are
+/// missing.
+pub async fn metrics(handle: &Handle, asked: &HeaderMap) -> Page {
+    let call = handle.call(Credentials::MEMBER, Request::Metrics);
+    let core = match tokio::time::timeout(TIMEOUT, call).await {
+        Ok(Ok(Response::Metrics(core))) => core,
+        Ok(Ok(_)) | Ok(Err(_)) | Err(_) => Vec::new(),
+    };
+    let text = handle.instruments().text(&core);
+    match packed::accepts_gzip(asked) {
+        true => {
+            let page = page(StatusCode::OK, metrics::CONTENT_TYPE, String::new());
+            packed::fill(page, text).await
+        }
+        false => page(StatusCode::OK, metrics::CONTENT_TYPE, text),
+    }
+}
+
+/// Serves `/debug/vars`: the command line and the state of Raft.
+pub async fn variables<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
+    if let Some(refused) = only_get(incoming) {
+        return refused;
+    }
+    let arguments = std::env::args_os();
+    let arguments = arguments.map(|argument| argument.to_string_lossy().into_owned());
+    let cmdline = without_secrets(arguments);
+    let mut body = format!("{{\n\"cmdline\": {}", json!(cmdline));
+    let status = tokio::time::timeout(TIMEOUT, health::status(handle)).await;
+    if let Ok(Ok(status)) = status {
+        let id = status.header.as_ref().map_or(0, |header| header.member_id);
+        let state = match status.leader {
+            leader if leader == id => "StateLeader",
+            _ => "StateFollower",
+        };
+        let raft = json!({
+            "id": format!("{id:x}"),
+            "term": status.raft_term,
+            "commit": status.raft_index,
+            "applied": status.raft_applied_index,
+            "lead": format!("{:x}", status.leader),
+            "raftState": state,
+        });
+        body.push_str(&format!(",\n\"raft.status\": {raft}"));
+    }
+    body.push_str("\n}\n");
+    page(StatusCode::OK, "application/json; charset=utf-8", body)
+}
+
+/// Returns a command line without passwords, tokens and keys.
+fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
+    const SECRET: [&str; 4] = ["password", "secret", "token", "user"];
+    let mut comes_next = false;
+    let hide = |argument: String| {
+        let is_value = std::mem::take(&mut comes_next);
+        let (flag, value) = argument.split_once('=').unzip();
+        let flag = flag.unwrap_or(&argument);
+        let is_secret = flag.starts_with('-') && SECRET.iter().any(|word| flag.contains(word));
+        match (is_value, is_secret, value) {
+            (true, _, _) => REDACTED.to_owned(),
+            (false, true, Some(_)) => format!("{flag}={REDACTED}"),
+            (false, _, _) => {
+                comes_next = is_secret;
+                // `redact` recognizes a URL with a user only if it has a scheme.
+                match argument.contains('@') && argument.contains(':') {
+                    true => hide_user(&argument),
+                    false => redact(&argument).into_owned(),
+                }
+            }
+        }
+    };
+    arguments.map(hide).collect()
+}
+
+/// Removes the user from URLs in `flag=value` or in a value alone.
+fn hide_user(argument: &str) -> String {
+    match argument
+        .split_once('=')
+        .filter(|_| argument.starts_with('-'))
+    {
+        Some((flag, value)) => format!("{flag}={}", redact_url(value)),
+        None => redact_url(argument).into_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_line_shows_no_password() {
+        let line = "fated --name m1 --discovery-password hidden -discovery-user=a:hidden --debug";
+        let shown = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
+        let expected = "fated --name m1 --discovery-password *** -discovery-user=*** --debug";
+        assert_eq!(shown, expected);
+        for (argument, expected) in [
+            ("--auth-token=jwt,priv-key=hidden", "--auth-token=***"),
+            ("--join=http://u:hidden@a:1", "--join=http://***@a:1"),
+            ("u:hidden@a:1", "***@a:1"),
+            (
+                "--initial-cluster=a=http://a:1",
+                "--initial-cluster=a=http://a:1",
+            ),
+        ] {
+            let shown = without_secrets([argument.to_owned()].into_iter());
+            assert_eq!(shown, [expected]);
+        }
+    }
+}

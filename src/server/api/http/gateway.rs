@@ -1,0 +1,403 @@
+//! JSON gateway: translates each path below `/v3/` to a call of a gRPC service in this process,
+//! with the same checks, limits and metrics.
+//!
+//! Invariants: the gateway has no code for individual messages, because it uses their descriptors.
+//! The messages of a stream are sent one by one as the client takes them, and its call ends when
+//! the client disconnects.
+
+use std::{
+    convert::Infallible,
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fated_core::kernel::{ApiError, limits};
+use fated_http2::framing;
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,
+    header::{self, Entry},
+    uri::PathAndQuery,
+};
+use http_body_util::{Full, StreamBody};
+use hyper::body::Frame;
+use prost_reflect::{DynamicMessage, MethodDescriptor};
+use serde_json::json;
+use tokio::{
+    sync::mpsc,
+    time::{Sleep, sleep, timeout},
+};
+use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tonic::{Code, Extensions, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap};
+
+use super::{
+    json::{self, AnyCodec, Messages},
+    paths,
+};
+use crate::api::{client::Client, grpc::Services, status};
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+/// Prefix of headers that carry gRPC metadata, in requests and in responses.
+const METADATA: &str = "grpc-metadata-";
+/// Maximum size of a JSON body relative to its protobuf message. Base64 and field names need less.
+const JSON_FACTOR: usize = 2;
+
+/// Serves a request whose path begins with `/v3/`.
+pub async fn answer(services: Services, request: Request<Body>) -> Response<Body> {
+    let answer = call(services, request).await;
+    answer.unwrap_or_else(|status| refused(&status))
+}
+
+/// Serves such a request, but returns an error that occurs before the response as a status.
+pub async fn call(services: Services, request: Request<Body>) -> Result<Response<Body>, Status> {
+    let Some(method) = paths::find(request.uri().path()) else {
+        return Err(Status::not_found("Not Found"));
+    };
+    if request.method() != Method::POST {
+        return Err(Status::unimplemented("Method Not Allowed"));
+    }
+    let timeout = timeout_of(request.headers())?;
+    let client = request.extensions().get::<Arc<Client>>();
+    let client = client.map(|client| client.without_certificate());
+    let call = Call::new(services, method, timeout, (client, request.headers()));
+    let limits = call.services.handle().limits();
+    let bytes_max = JSON_FACTOR * (limits.request_bytes_max + limits::REQUEST_OVERHEAD_BYTES);
+    let messages = Messages::new(request.into_body(), call.method.input(), bytes_max);
+    match (
+        call.method.is_client_streaming(),
+        call.method.is_server_streaming(),
+    ) {
+        (true, _) => call.duplex(messages).await,
+        (false, true) => call.download(messages).await,
+        (false, false) => call.unary(messages).await,
+    }
+}
+
+/// One gRPC call made by the gateway.
+struct Call {
+    services: Services,
+    method: MethodDescriptor,
+    timeout: Option<Duration>,
+    metadata: MetadataMap,
+    client: Arc<Client>,
+}
+
+impl Call {
+    fn new(
+        services: Services,
+        method: MethodDescriptor,
+        timeout: Option<Duration>,
+        (client, headers): (Option<Client>, &HeaderMap),
+    ) -> Self {
+        Self {
+            services,
+            method,
+            timeout,
+            metadata: metadata(headers),
+            client: Arc::new(client.unwrap_or_default()),
+        }
+    }
+
+    async fn unary(self, mut messages: Messages) -> Result<Response<Body>, Status> {
+        let message = self.only(&mut messages).await?;
+        // As in etcd, bytes after the message are ignored.
+        drop(messages);
+        let (mut grpc, path, codec) = self.parts();
+        let answer = grpc.unary(self.request(message), path, codec).await?;
+        let (metadata, message, _) = answer.into_parts();
+        let mut body = Vec::new();
+        json::encode(&message, &mut body);
+        let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
+        response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+        add_metadata_headers(metadata, response.headers_mut());
+        Ok(response)
+    }
+
+    /// Makes a server-streaming call.
+    async fn download(self, mut messages: Messages) -> Result<Response<Body>, Status> {
+        let message = self.only(&mut messages).await?;
+        Ok(self.streamed(tokio_stream::once(message)).await)
+    }
+
+    /// Makes a bidirectional call. The client still receives responses after it has closed its
+    /// sending side, or after it has sent an invalid message.
+    async fn duplex(self, mut messages: Messages) -> Result<Response<Body>, Status> {
+        // Wait for the first message before the response starts, so that an error in it can be
+        // returned as a status.
+        let first = match self.timeout {
+            Some(limit) => timeout(limit, messages.next()).await,
+            None => Ok(messages.next().await),
+        };
+        let mut first = Some(first.unwrap_or_else(|_| Err(late()))?);
+        let (sender, requests) = mpsc::channel(1);
+        tokio::spawn(async move {
+            loop {
+                let message = match first.take() {
+                    Some(first) => Ok(first),
+                    None => tokio::select! {
+                        message = messages.next() => message,
+                        () = sender.closed() => return,
+                    },
+                };
+                let Ok(Some(message)) = message else { return };
+                if sender.send(message).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(self.streamed(ReceiverStream::new(requests)).await)
+    }
+
+    async fn streamed(
+        self,
+        requests: impl Stream<Item = DynamicMessage> + Send + 'static,
+    ) -> Response<Body> {
+        let (mut grpc, path, codec) = self.parts();
+        let mut deadline = self.timeout.map(|timeout| Box::pin(sleep(timeout)));
+        let answer = grpc.streaming(self.request(requests), path, codec).await;
+        let (metadata, mut messages) = match answer {
+            Ok(answer) => {
+                let (metadata, messages, _) = answer.into_parts();
+                (metadata, messages)
+            }
+            Err(status) => return failed(&status),
+        };
+        // The status code of the response depends on whether the stream begins with an error.
+        let first = tokio::select! {
+            first = messages.message() => first,
+            () = passed(&mut deadline) => Err(late()),
+        };
+        let first = match first {
+            Ok(first) => first.map(|message| line(&message)),
+            Err(status) => return failed(&status),
+        };
+        let lines = StreamBody::new(Lines {
+            first,
+            messages: Some(messages),
+            deadline,
+        });
+        let mut response = Response::new(Body::new(lines));
+        response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+        add_metadata_headers(metadata, response.headers_mut());
+        response
+    }
+
+    /// Returns the only message of a request. An empty body is an empty message.
+    async fn only(&self, messages: &mut Messages) -> Result<DynamicMessage, Status> {
+        let message = messages.next().await?;
+        Ok(message.unwrap_or_else(|| DynamicMessage::new(self.method.input())))
+    }
+
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut extensions = Extensions::default();
+        extensions.insert(Arc::clone(&self.client));
+        tonic::Request::from_parts(self.metadata.clone(), extensions, message)
+    }
+
+    fn parts(&self) -> (Grpc<LocalTransport>, PathAndQuery, AnyCodec) {
+        let path = format!(
+            "/{}/{}",
+            self.method.parent_service().full_name(),
+            self.method.name()
+        );
+        let path = PathAndQuery::try_from(path).expect("names of services are plain");
+        let grpc = Grpc::new(LocalTransport(self.services.clone()))
+            .max_decoding_message_size(usize::MAX)
+            .max_encoding_message_size(usize::MAX);
+        (grpc, path, AnyCodec(self.method.output()))
+    }
+}
+
+/// Transport that calls the gRPC services of this process directly.
+#[derive(Clone)]
+struct LocalTransport(Services);
+
+impl tower::Service<Request<Body>> for LocalTransport {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let services = self.0.clone();
+        Box::pin(async move { Ok(services.call(request).await) })
+    }
+}
+
+/// Response body with one line of JSON for each message, and a last line for an error.
+struct Lines {
+    first: Option<Bytes>,
+    /// `None` after the end of the stream.
+    messages: Option<Streaming<DynamicMessage>>,
+    deadline: Deadline,
+}
+
+impl Stream for Lines {
+    type Item = Result<Frame<Bytes>, Infallible>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(Ok(Frame::data(first))));
+        }
+        let Some(messages) = &mut self.messages else {
+            return Poll::Ready(None);
+        };
+        let line = match Pin::new(messages).poll_next(cx) {
+            Poll::Ready(Some(Ok(message))) => line(&message),
+            Poll::Ready(Some(Err(status))) => {
+                self.messages = None;
+                error_line(&status)
+            }
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Pending => {
+                let deadline = self.deadline.as_mut().map(|at| at.as_mut().poll(cx));
+                if !matches!(deadline, Some(Poll::Ready(()))) {
+                    return Poll::Pending;
+                }
+                // Dropping the stream cancels its call.
+                self.messages = None;
+                error_line(&late())
+            }
+        };
+        Poll::Ready(Some(Ok(Frame::data(line))))
+    }
+}
+
+/// Time at which a stream must end. `None` without a timeout.
+type Deadline = Option<Pin<Box<Sleep>>>;
+
+async fn passed(deadline: &mut Deadline) {
+    match deadline {
+        Some(at) => at.as_mut().await,
+        None => std::future::pending().await,
+    }
+}
+
+fn late() -> Status {
+    status::of(ApiError::DeadlineExceeded)
+}
+
+/// Returns the timeout set by the client.
+fn timeout_of(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+    let Some(given) = headers.get("grpc-timeout") else {
+        return Ok(None);
+    };
+    let text = String::from_utf8_lossy(given.as_bytes());
+    let refused = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
+    framing::grpc_timeout(headers).map(Some).ok_or_else(refused)
+}
+
+fn line(message: &DynamicMessage) -> Bytes {
+    let mut line = br#"{"result":"#.to_vec();
+    json::encode(message, &mut line);
+    line.extend_from_slice(b"}\n");
+    line.into()
+}
+
+fn error_line(status: &Status) -> Bytes {
+    let error = json!({ "error": told(status) });
+    format!("{error}\n").into()
+}
+
+/// Converts a status to JSON. Empty fields are omitted, as in every message.
+pub fn told(status: &Status) -> serde_json::Value {
+    let mut told = json!({ "code": status.code() as i32 });
+    if !status.message().is_empty() {
+        told["message"] = json!(status.message());
+    }
+    told
+}
+
+/// Returns the response for a failed call.
+fn refused(status: &Status) -> Response<Body> {
+    let mut told = told(status);
+    // The gateways of etcd up to 3.5 return the text in this field, and their clients read it from
+    // there.
+    if let Some(message) = told.get("message").cloned() {
+        told["error"] = message;
+    }
+    let mut response = whole(status, told.to_string().into());
+    if status.code() == Code::Unauthenticated
+        && let Ok(text) = HeaderValue::from_str(status.message())
+    {
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, text);
+    }
+    response
+}
+
+/// Returns the response for a stream that failed before its first message.
+fn failed(status: &Status) -> Response<Body> {
+    whole(status, error_line(status))
+}
+
+fn whole(status: &Status, body: Bytes) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(body)));
+    *response.status_mut() = http_code(status.code());
+    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+    response
+}
+
+fn http_code(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::from_u16(499).expect("three digits"),
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+    }
+}
+
+/// Returns the request headers that are passed to the call: the authorization, the timeout, and
+/// metadata set by the client.
+fn metadata(headers: &HeaderMap) -> MetadataMap {
+    let mut metadata = HeaderMap::new();
+    for (name, value) in headers {
+        let name = match name.as_str().strip_prefix(METADATA) {
+            Some(name) => HeaderName::try_from(name).ok().filter(is_free),
+            None if *name == header::AUTHORIZATION || *name == "grpc-timeout" => Some(name.clone()),
+            None => None,
+        };
+        if let Some(name) = name
+            && let Entry::Vacant(entry) = metadata.entry(name)
+        {
+            entry.insert(value.clone());
+        }
+    }
+    MetadataMap::from_headers(metadata)
+}
+
+/// Returns true if neither gRPC nor HTTP reserves the header name.
+fn is_free(name: &HeaderName) -> bool {
+    let taken = ["content-type", "te", "user-agent", "host", "connection"];
+    let name = name.as_str();
+    !taken.contains(&name) && !name.starts_with("grpc-") && !name.ends_with("-bin")
+}
+
+fn add_metadata_headers(metadata: MetadataMap, headers: &mut HeaderMap) {
+    for (name, value) in &metadata.into_headers() {
+        let name = name.as_str();
+        if name.starts_with("grpc-") {
+            continue;
+        }
+        if let Ok(name) = HeaderName::try_from(format!("{METADATA}{name}")) {
+            headers.append(name, value.clone());
+        }
+    }
+}

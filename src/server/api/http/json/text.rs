@@ -1,0 +1,458 @@
+//! JSON parser (RFC 8259) that reports the position of each error.
+//!
+//! Error texts match those of Go's `encoding/json`, so that users can search for them.
+
+use std::borrow::Cow;
+
+use fated_core::kernel::redact::REDACTED;
+
+/// Parse error with its position.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Fault {
+    /// Byte offset in the text.
+    pub at: usize,
+    pub cause: String,
+    /// Whether the JSON syntax is invalid. False if the JSON does not match the message.
+    pub is_syntax: bool,
+}
+
+/// Maximum nesting depth. Exceeds that of any valid message.
+const DEPTH_MAX: usize = 128;
+/// Maximum number of characters of a value that an error text shows.
+const SHOWN_MAX: usize = 60;
+
+/// Type of the JSON value that begins at a position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Token {
+    Object,
+    Array,
+    String,
+    Number,
+    True,
+    False,
+    Null,
+}
+
+/// Parser state: a text and the current position.
+#[derive(Clone, Debug)]
+pub(super) struct Text<'a> {
+    pub text: &'a str,
+    pub at: usize,
+    depth: usize,
+    /// Whether error texts omit the content, because it may be a password.
+    is_secret: bool,
+}
+
+impl Fault {
+    pub fn meaning(at: usize, cause: String) -> Self {
+        Self {
+            at,
+            cause,
+            is_syntax: false,
+        }
+    }
+}
+
+impl<'a> Text<'a> {
+    pub fn new(text: &'a str) -> Self {
+        Self {
+            text,
+            at: 0,
+            depth: 0,
+            is_secret: false,
+        }
+    }
+
+    /// Creates a parser whose error texts contain nothing of the text.
+    pub fn secret(text: &'a str) -> Self {
+        Self {
+            is_secret: true,
+            ..Self::new(text)
+        }
+    }
+
+    fn rest(&self) -> &'a str {
+        &self.text[self.at..]
+    }
+
+    fn byte(&self) -> Option<u8> {
+        self.text.as_bytes().get(self.at).copied()
+    }
+
+    /// Returns the error for an unexpected character at the current position.
+    fn unexpected(&self, place: &str) -> Fault {
+        self.fault(match self.rest().chars().next() {
+            Some(_) if self.is_secret => format!("invalid character {place}"),
+            Some(found) => format!("invalid character {found:?} {place}"),
+            None => "unexpected EOF".to_owned(),
+        })
+    }
+
+    fn fault(&self, cause: String) -> Fault {
+        Fault {
+            at: self.at,
+            cause,
+            is_syntax: true,
+        }
+    }
+
+    fn skip_blanks(&mut self) {
+        let blank = |byte: &u8| b" \t\r\n".contains(byte);
+        let rest = self.text.as_bytes()[self.at..].iter();
+        self.at += rest.take_while(|byte| blank(byte)).count();
+    }
+
+    /// Returns an error unless only whitespace is left.
+    pub fn end(&mut self) -> Result<(), Fault> {
+        self.skip_blanks();
+        match self.byte() {
+            None => Ok(()),
+            Some(_) => Err(self.unexpected("after top-level value")),
+        }
+    }
+
+    /// Skips whitespace and returns the type of the next value.
+    pub fn token(&mut self) -> Result<Token, Fault> {
+        self.skip_blanks();
+        Ok(match self.byte() {
+            Some(b'{') => Token::Object,
+            Some(b'[') => Token::Array,
+            Some(b'"') => Token::String,
+            Some(b'-' | b'0'..=b'9') => Token::Number,
+            Some(b't') => Token::True,
+            Some(b'f') => Token::False,
+            Some(b'n') => Token::Null,
+            Some(_) | None => return Err(self.unexpected("looking for beginning of value")),
+        })
+    }
+
+    fn enter(&mut self) -> Result<(), Fault> {
+        self.at += 1;
+        self.depth += 1;
+        match self.depth > DEPTH_MAX {
+            true => Err(self.fault("exceeded max depth".to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    /// Parses an object. Calls `member` at the start of each value with the field name and the
+    /// position of the name.
+    pub fn object(
+        &mut self,
+        mut member: impl FnMut(&mut Self, &str, usize) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        self.enter()?;
+        self.skip_blanks();
+        let mut first = true;
+        while !(first && self.byte() == Some(b'}')) {
+            self.skip_blanks();
+            let at = self.at;
+            if self.byte() != Some(b'"') {
+                return Err(self.unexpected("looking for beginning of object key string"));
+            }
+            let name = self.string()?;
+            self.skip_blanks();
+            if self.byte() != Some(b':') {
+                return Err(self.unexpected("after object key"));
+            }
+            self.at += 1;
+            member(self, &name, at)?;
+            self.skip_blanks();
+            match self.byte() {
+                Some(b',') => self.at += 1,
+                Some(b'}') => break,
+                Some(_) | None => return Err(self.unexpected("after object key:value pair")),
+            }
+            first = false;
+        }
+        self.at += 1;
+        self.depth -= 1;
+        Ok(())
+    }
+
+    /// Parses an array. Calls `element` at the start of each element.
+    pub fn array(
+        &mut self,
+        mut element: impl FnMut(&mut Self) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        self.enter()?;
+        self.skip_blanks();
+        let mut first = true;
+        while !(first && self.byte() == Some(b']')) {
+            element(self)?;
+            self.skip_blanks();
+            match self.byte() {
+                Some(b',') => self.at += 1,
+                Some(b']') => break,
+                Some(_) | None => return Err(self.unexpected("after array element")),
+            }
+            first = false;
+        }
+        self.at += 1;
+        self.depth -= 1;
+        Ok(())
+    }
+
+    /// Parses a string.
+    pub fn string(&mut self) -> Result<Cow<'a, str>, Fault> {
+        self.at += 1;
+        let mut whole = String::new();
+        loop {
+            let rest = self.rest();
+            let special = |byte| byte == b'"' || byte == b'\\' || byte < b' ';
+            let plain = rest.bytes().position(special).unwrap_or(rest.len());
+            self.at += plain;
+            match self.byte() {
+                Some(b'"') => {
+                    self.at += 1;
+                    return Ok(match whole.is_empty() {
+                        true => Cow::Borrowed(&rest[..plain]),
+                        false => Cow::Owned(whole + &rest[..plain]),
+                    });
+                }
+                Some(b'\\') => {
+                    whole.push_str(&rest[..plain]);
+                    whole.push(self.escape()?);
+                }
+                Some(_) | None => return Err(self.unexpected("in string literal")),
+            }
+        }
+    }
+
+    fn escape(&mut self) -> Result<char, Fault> {
+        let rest = self.rest();
+        let escaped = match rest.as_bytes().get(1) {
+            Some(b'b') => '\u{8}',
+            Some(b'f') => '\u{c}',
+            Some(b'n') => '\n',
+            Some(b'r') => '\r',
+            Some(b't') => '\t',
+            Some(byte @ (b'"' | b'\\' | b'/')) => char::from(*byte),
+            Some(b'u') => return self.unicode(),
+            Some(_) | None => {
+                self.at += 1;
+                return Err(self.unexpected("in string escape code"));
+            }
+        };
+        self.at += 2;
+        Ok(escaped)
+    }
+
+    /// Parses a `\u` escape with four digits, or a surrogate pair of two such escapes.
+    fn unicode(&mut self) -> Result<char, Fault> {
+        let unit = |rest: &str| {
+            let digits = rest.strip_prefix("\\u")?.get(..4)?;
+            let plain = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+            plain.then(|| u16::from_str_radix(digits, 16).ok())?
+        };
+        let rest = self.rest();
+        let first = unit(rest).ok_or_else(|| self.unexpected("in \\u hexadecimal escape"))?;
+        let second = rest.get(6..).and_then(unit);
+        for (units, length) in [(&[first][..], 6), (&[first, second.unwrap_or(0)], 12)] {
+            if let Some(Ok(char)) = char::decode_utf16(units.iter().copied()).next() {
+                self.at += length;
+                return Ok(char);
+            }
+        }
+        let code = if self.is_secret { REDACTED } else { &rest[..6] };
+        Err(self.fault(format!("invalid escape code {code:?} in string")))
+    }
+
+    /// Parses a number and returns its text.
+    pub fn number(&mut self) -> Result<&'a str, Fault> {
+        let rest = self.rest();
+        match number_length(rest) {
+            Ok(length) => {
+                self.at += length;
+                Ok(&rest[..length])
+            }
+            Err(at) => {
+                self.at += at;
+                Err(self.unexpected("in numeric literal"))
+            }
+        }
+    }
+
+    /// Parses `true`, `false` or `null`.
+    pub fn word(&mut self, word: &str) -> Result<(), Fault> {
+        for expected in word.bytes() {
+            if self.byte() != Some(expected) {
+                let expected = char::from(expected);
+                let place = format!("in literal {word} (expecting '{expected}')");
+                return Err(self.unexpected(&place));
+            }
+            self.at += 1;
+        }
+        Ok(())
+    }
+
+    /// Skips a value of any type. Returns its text, shortened to `SHOWN_MAX` characters.
+    pub fn skip(&mut self) -> Result<Cow<'a, str>, Fault> {
+        let token = self.token()?;
+        let start = self.at;
+        match token {
+            Token::Object => self.object(|text, _, _| text.skip().map(drop))?,
+            Token::Array => self.array(|text| text.skip().map(drop))?,
+            Token::String => drop(self.string()?),
+            Token::Number => drop(self.number()?),
+            Token::True => self.word("true")?,
+            Token::False => self.word("false")?,
+            Token::Null => self.word("null")?,
+        }
+        let value = &self.text[start..self.at];
+        Ok(match value.char_indices().nth(SHOWN_MAX) {
+            _ if self.is_secret => Cow::Borrowed(REDACTED),
+            None => Cow::Borrowed(value),
+            Some((end, _)) => Cow::Owned(format!("{}...", &value[..end])),
+        })
+    }
+}
+
+/// Returns the length of the number at the start of the text, or the offset of the error.
+pub(super) fn number_length(text: &str) -> Result<usize, usize> {
+    let bytes = text.as_bytes();
+    let digits = |from: usize| {
+        let count = bytes[from..]
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit());
+        match count.count() {
+            0 => Err(from),
+            count => Ok(from + count),
+        }
+    };
+    let start = usize::from(bytes.first() == Some(&b'-'));
+    let mut end = match bytes.get(start) {
+        Some(b'0') => start + 1,
+        _ => digits(start)?,
+    };
+    if bytes.get(end) == Some(&b'.') {
+        end = digits(end + 1)?;
+    }
+    if let Some(b'e' | b'E') = bytes.get(end) {
+        let signed = matches!(bytes.get(end + 1), Some(b'+' | b'-'));
+        end = digits(end + 1 + usize::from(signed))?;
+    }
+    Ok(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fault(text: &str) -> (usize, String) {
+        let mut read = Text::new(text);
+        let fault = read.skip().and_then(|_| read.end()).unwrap_err();
+        assert!(fault.is_syntax);
+        (fault.at, fault.cause)
+    }
+
+    #[test]
+    fn syntax_errors_contain_their_position() {
+        let after = "after object key:value pair";
+        let key = "looking for beginning of object key string";
+        let value = "looking for beginning of value";
+        for (text, at, cause) in [
+            ("{\"a\":1,}", 7, format!("invalid character '}}' {key}")),
+            ("{\"a\":[1,]}", 8, format!("invalid character ']' {value}")),
+            ("{'a':1}", 1, format!("invalid character '\\'' {key}")),
+            (
+                "{\u{201c}a\u{201d}:1}",
+                1,
+                format!("invalid character '\u{201c}' {key}"),
+            ),
+            ("{// x\n\"a\":1}", 1, format!("invalid character '/' {key}")),
+            ("{\"a\":True}", 5, format!("invalid character 'T' {value}")),
+            ("{\"a\":NaN}", 5, format!("invalid character 'N' {value}")),
+            (
+                "{\"a\":1\"b\":2}",
+                6,
+                format!("invalid character '\"' {after}"),
+            ),
+            (
+                "{\"a\" 1}",
+                5,
+                "invalid character '1' after object key".to_owned(),
+            ),
+            (
+                "[1 2]",
+                3,
+                "invalid character '2' after array element".to_owned(),
+            ),
+            (
+                "\"a\nb\"",
+                2,
+                "invalid character '\\n' in string literal".to_owned(),
+            ),
+            (
+                "\"a\\xb\"",
+                3,
+                "invalid character 'x' in string escape code".to_owned(),
+            ),
+            (
+                "trve",
+                2,
+                "invalid character 'v' in literal true (expecting 'u')".to_owned(),
+            ),
+            (
+                "1.x",
+                2,
+                "invalid character 'x' in numeric literal".to_owned(),
+            ),
+            (
+                "01",
+                1,
+                "invalid character '1' after top-level value".to_owned(),
+            ),
+            ("{\"a\":", 5, "unexpected EOF".to_owned()),
+            (
+                "\"\\ud800x\"",
+                1,
+                "invalid escape code \"\\\\ud800\" in string".to_owned(),
+            ),
+        ] {
+            assert_eq!(fault(text), (at, cause), "{text}");
+        }
+        assert_eq!(fault(&"[".repeat(500)).1, "exceeded max depth");
+    }
+
+    #[test]
+    fn strings_are_what_they_stand_for() {
+        let read = |text: &str| Text::new(text).string().map(Cow::into_owned);
+        assert_eq!(read(r#""plain""#).unwrap(), "plain");
+        assert_eq!(
+            read(r#""\"\\\/\b\f\n\r\t""#).unwrap(),
+            "\"\\/\u{8}\u{c}\n\r\t"
+        );
+        assert_eq!(
+            read(r#""\u00e9\ud83d\ude00é""#).unwrap(),
+            "\u{e9}\u{1f600}\u{e9}"
+        );
+        assert_eq!(read(r#""""#).unwrap(), "");
+        for wrong in [
+            r#""\ud83d""#,
+            r#""\ude00\ud83d""#,
+            r#""\u12""#,
+            r#""\u+123""#,
+        ] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn numbers_end_where_they_must() {
+        for whole in ["0", "-0", "12", "1.50", "1e5", "-1.5E-07"] {
+            assert_eq!(number_length(whole), Ok(whole.len()), "{whole}");
+        }
+        assert_eq!(number_length("0x1"), Ok(1));
+        for (cut, at) in [
+            ("", 0),
+            ("-", 1),
+            ("1.", 2),
+            ("1e", 2),
+            ("1e+", 3),
+            (".5", 0),
+        ] {
+            assert_eq!(number_length(cut), Err(at), "{cut}");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Writes nodes, events and errors as JSON in the same form as Go: empty fields are omitted, and
+//! characters with a meaning in HTML are escaped.
+
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use fated_proto::fated::v2::{Event, Shown, event::Action};
+use fated_v2::{Error, Listed};
+
+/// Writer for a JSON object.
+#[derive(Debug)]
+pub struct Object(Vec<u8>);
+
+impl Object {
+    /// Starts an empty object.
+    pub fn new() -> Self {
+        Self(vec![b'{'])
+    }
+
+    fn name(&mut self, name: &str) {
+        if self.0.len() > 1 {
+            self.0.push(b',');
+        }
+        self.0.push(b'"');
+        self.0.extend_from_slice(name.as_bytes());
+        self.0.extend_from_slice(b"\":");
+    }
+
+    /// Appends a field whose value is already JSON.
+    pub fn raw(&mut self, name: &str, value: &[u8]) {
+        self.name(name);
+        self.0.extend_from_slice(value);
+    }
+
+    /// Appends a string field.
+    pub fn text(&mut self, name: &str, value: &[u8]) {
+        self.name(name);
+        text(value, &mut self.0);
+    }
+
+    /// Appends a number field.
+    pub fn number(&mut self, name: &str, value: impl ToString) {
+        self.raw(name, value.to_string().as_bytes());
+    }
+
+    /// Returns the complete object.
+    pub fn end(mut self) -> Vec<u8> {
+        self.0.push(b'}');
+        self.0
+    }
+
+    /// Returns the complete object with a line feed.
+    pub fn line(self) -> Bytes {
+        let mut line = self.end();
+        line.push(b'\n');
+        line.into()
+    }
+}
+
+/// Joins JSON values to an array.
+pub fn list(items: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+    let items: Vec<Vec<u8>> = items.into_iter().collect();
+    [&b"["[..], &items.join(&b","[..]), b"]"].concat()
+}
+
+/// Appends a string with Go's escapes. Invalid UTF-8 is replaced by U+FFFD.
+pub fn text(value: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    for chunk in value.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            match letter {
+                '"' => out.extend_from_slice(b"\\\""),
+                '\\' => out.extend_from_slice(b"\\\\"),
+                '\n' => out.extend_from_slice(b"\\n"),
+                '\r' => out.extend_from_slice(b"\\r"),
+                '\t' => out.extend_from_slice(b"\\t"),
+                '\0'..=' ' if letter != ' ' => escape(letter, out),
+                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => escape(letter, out),
+                letter => out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+            }
+        }
+        for _ in chunk.invalid() {
+            out.extend_from_slice(b"\\ufffd");
+        }
+    }
+    out.push(b'"');
+}
+
+fn escape(letter: char, out: &mut Vec<u8>) {
+    out.extend_from_slice(format!("\\u{:04x}", u32::from(letter)).as_bytes());
+}
+
+/// Returns the body of an error response.
+pub fn error(error: &Error) -> Bytes {
+    let mut object = Object::new();
+    object.number("errorCode", error.code as u32);
+    object.text("message", error.code.text().as_bytes());
+    if !error.cause.is_empty() {
+        object.text("cause", &error.cause);
+    }
+    object.number("index", error.index);
+    object.line()
+}
+
+/// Returns the body of the response to a read.
+pub fn found(listed: &Listed) -> Bytes {
+    let mut object = Object::new();
+    object.text("action", b"get");
+    object.raw("node", &node(&listed.shown, &listed.nodes));
+    object.line()
+}
+
+/// Returns an event. Its nodes are omitted if `with_nodes` is false.
+pub fn event(event: &Event, with_nodes: bool) -> Bytes {
+    let mut object = Object::new();
+    object.text("action", action(event.action()).as_bytes());
+    let nodes = [("node", &event.node), ("prevNode", &event.prev_node)];
+    for (name, shown) in nodes.into_iter().filter(|_| with_nodes) {
+        if let Some(shown) = shown {
+            object.raw(name, &node(shown, &[]));
+        }
+    }
+    object.line()
+}
+
+fn action(action: Action) -> &'static str {
+    match action {
+        Action::Unknown => "",
+        Action::Get => "get",
+        Action::Create => "create",
+        Action::Set => "set",
+        Action::Update => "update",
+        Action::Delete => "delete",
+        Action::CompareAndSwap => "compareAndSwap",
+        Action::CompareAndDelete => "compareAndDelete",
+        Action::Expire => "expire",
+    }
+}
+
+fn node(shown: &Shown, nodes: &[Listed]) -> Vec<u8> {
+    let mut object = Object::new();
+    let node = shown.node.clone().unwrap_or_default();
+    if !shown.path.is_empty() {
+        object.text("key", &shown.path);
+    }
+    if let Some(value) = &node.value {
+        object.text("value", value);
+    }
+    if node.dir {
+        object.raw("dir", b"true");
+    }
+    if let Some(expiration) = node.expiration {
+        object.text("expiration", time(expiration).as_bytes());
+    }
+    if shown.ttl != 0 {
+        object.number("ttl", shown.ttl);
+    }
+    if !nodes.is_empty() {
+        let nodes = nodes
+            .iter()
+            .map(|listed| self::node(&listed.shown, &listed.nodes));
+        object.raw("nodes", &list(nodes));
+    }
+    for (name, index) in [
+        ("modifiedIndex", node.modified_index),
+        ("createdIndex", node.created_index),
+    ] {
+        if index != 0 {
+            object.number(name, index);
+        }
+    }
+    object.end()
+}
+
+/// Formats a time in nanoseconds since 1970, without trailing zeros.
+pub fn time(nanos: i64) -> String {
+    let time: DateTime<Utc> = DateTime::from_timestamp_nanos(nanos);
+    let text = time.format("%Y-%m-%dT%H:%M:%S%.9f").to_string();
+    format!("{}Z", text.trim_end_matches('0').trim_end_matches('.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::fated::v2::Node;
+    use fated_v2::Code;
+
+    use super::*;
+
+    #[test]
+    fn html_characters_in_values_are_escaped() {
+        let mut written = Vec::new();
+        text(
+            b"<script>&\"\\\n\x01\x7f \xff\xe2\x80\xa8\xc3\xa9",
+            &mut written,
+        );
+        let wanted = "\"\\u003cscript\\u003e\\u0026\\\"\\\\\\n\\u0001\x7f \\ufffd\\u2028\u{e9}\"";
+        assert_eq!(String::from_utf8(written).unwrap(), wanted);
+    }
+
+    #[test]
+    fn empty_event_fields_are_omitted() {
+        let shown = Shown {
+            path: Bytes::from_static(b"/a"),
+            node: Some(Node {
+                value: Some(Bytes::new()),
+                modified_index: 7,
+                expiration: Some(1_500_000_000_120_000_000),
+                ..Node::default()
+            }),
+            ttl: 0,
+        };
+        let happened = Event {
+            action: Action::CompareAndSwap as i32,
+            node: Some(shown),
+            ..Event::default()
+        };
+        let wanted = "{\"action\":\"compareAndSwap\",\"node\":{\"key\":\"/a\",\"value\":\"\",\
+                      \"expiration\":\"2017-07-14T02:40:00.12Z\",\"modifiedIndex\":7}}\n";
+        assert_eq!(event(&happened, true), wanted);
+        assert_eq!(event(&happened, false), "{\"action\":\"compareAndSwap\"}\n");
+        let refusal = Error::of_request(Code::InvalidForm, "");
+        let wanted = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"index\":0}\n";
+        assert_eq!(error(&refusal), wanted);
+        assert_eq!(time(0), "1970-01-01T00:00:00Z");
+    }
+}

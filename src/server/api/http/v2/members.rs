@@ -1,0 +1,216 @@
+//! `/v2/members` and `/v2/machines`: lists and changes the members.
+
+use fated_core::kernel::{ApiError, Credentials, Request, Response};
+use fated_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
+};
+use fated_v2::Code;
+use http::{HeaderMap, Method, Request as Incoming, StatusCode, header, request::Parts};
+use http_body_util::{BodyExt, Limited};
+use serde_json::Value;
+use tonic::body::Body;
+
+use super::{
+    Failure, TEXT, add_cluster_header, health,
+    json::{self, Object},
+    json_page, message, only, page, told, who,
+};
+use crate::api::{Handle, grpc::Services, http::Page};
+
+const METHODS: [Method; 4] = [Method::GET, Method::POST, Method::DELETE, Method::PUT];
+/// Maximum size of a request in bytes. A request contains a few URLs.
+const BODY_BYTES_MAX: usize = 64 * 1024;
+
+/// Serves `/v2/machines`: the client URLs of all members.
+pub(super) async fn machines(services: &Services, request: &Parts) -> Page {
+    if let Some(refused) = only(&[Method::GET, Method::HEAD], &request.method) {
+        return refused;
+    }
+    let members = match who::asks(services, request).await {
+        Ok(credentials) => members(services.handle(), credentials).await,
+        Err(failure) => Err(failure),
+    };
+    let members = match members {
+        Ok(members) => members,
+        Err(failure) => return refusal(failure),
+    };
+    let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
+    let mut urls: Vec<String> = urls.collect();
+    urls.sort();
+    let mut machines = page(StatusCode::OK, TEXT, urls.join(", "));
+    let nosniff = http::HeaderValue::from_static("nosniff");
+    machines
+        .headers_mut()
+        .insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
+    machines
+}
+
+/// Serves a path below `/v2/members`.
+pub(super) async fn answer(services: &Services, below: &[u8], request: Incoming<Body>) -> Page {
+    if let Some(refused) = only(&METHODS, request.method()) {
+        return refused;
+    }
+    let (parts, body) = request.into_parts();
+    let mut answer = match who::asks(services, &parts).await {
+        Ok(credentials) => answered(services.handle(), credentials, below, (parts, body)).await,
+        Err(failure) => refusal(failure),
+    };
+    add_cluster_header(services.handle(), &mut answer).await;
+    answer
+}
+
+async fn answered(
+    handle: &Handle,
+    credentials: Credentials,
+    below: &[u8],
+    (parts, body): (Parts, Body),
+) -> Page {
+    let name = String::from_utf8_lossy(below.strip_prefix(b"/").unwrap_or(below)).into_owned();
+    match parts.method {
+        Method::GET => return shown(handle, credentials, &name).await,
+        Method::POST => {
+            let urls = match urls(&parts.headers, body).await {
+                Ok(urls) => urls,
+                Err(refused) => return refused,
+            };
+            let add = Request::MemberAdd(MemberAddRequest {
+                peer_ur_ls: urls,
+                is_learner: false,
+            });
+            return match handle.call(credentials, add).await {
+                Ok(Response::MemberAdd(added)) => {
+                    let mut line = written(&added.member.unwrap_or_default());
+                    line.push(b'\n');
+                    json_page(StatusCode::CREATED, line.into())
+                }
+                Ok(_) => refusal(Failure::Store(ApiError::UnknownMethod)),
+                Err(error) => refusal(Failure::Store(error)),
+            };
+        }
+        _ if name.is_empty() => {
+            let text = "Method Not Allowed\n".to_owned();
+            return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, text);
+        }
+        _ => {}
+    }
+    let missing = |name: &str| message(StatusCode::NOT_FOUND, &format!("No such member: {name}"));
+    let Ok(id) = u64::from_str_radix(&name, 16) else {
+        return missing(&name);
+    };
+    let change = match parts.method {
+        Method::DELETE => Request::MemberRemove(MemberRemoveRequest { id }),
+        _ => match urls(&parts.headers, body).await {
+            Ok(peer_ur_ls) => Request::MemberUpdate(MemberUpdateRequest { id, peer_ur_ls }),
+            Err(refused) => return refused,
+        },
+    };
+    match handle.call(credentials, change).await {
+        Ok(_) => {
+            let mut done = page(StatusCode::NO_CONTENT, TEXT, String::new());
+            done.headers_mut().remove(header::CONTENT_TYPE);
+            done
+        }
+        Err(ApiError::MemberNotFound) => missing(&format!("{id:x}")),
+        Err(error) => refusal(Failure::Store(error)),
+    }
+}
+
+async fn shown(handle: &Handle, credentials: Credentials, name: &str) -> Page {
+    let members = match members(handle, credentials).await {
+        Ok(members) => members,
+        Err(failure) => return refusal(failure),
+    };
+    let mut line = match name {
+        "" => {
+            let mut object = Object::new();
+            object.raw("members", &json::list(members.iter().map(written)));
+            object.end()
+        }
+        "leader" => {
+            let leader = health::status(handle)
+                .await
+                .map_or(0, |status| status.leader);
+            let Some(leader) = members.iter().find(|member| member.id == leader) else {
+                return message(StatusCode::SERVICE_UNAVAILABLE, "During election");
+            };
+            written(leader)
+        }
+        _ => return message(StatusCode::NOT_FOUND, "Not found"),
+    };
+    line.push(b'\n');
+    json_page(StatusCode::OK, line.into())
+}
+
+/// Returns the members as known to this member.
+pub(super) async fn members(
+    handle: &Handle,
+    credentials: Credentials,
+) -> Result<Vec<Member>, Failure> {
+    let request = Request::MemberList(MemberListRequest::default());
+    match handle.call(credentials, request).await {
+        Ok(Response::MemberList(list)) => Ok(list.members),
+        Ok(_) => Err(Failure::Store(ApiError::UnknownMethod)),
+        Err(error) => Err(Failure::Store(error)),
+    }
+}
+
+fn written(member: &Member) -> Vec<u8> {
+    let texts = |texts: &[String]| {
+        json::list(texts.iter().map(|url| {
+            let mut quoted = Vec::new();
+            json::text(url.as_bytes(), &mut quoted);
+            quoted
+        }))
+    };
+    let mut object = Object::new();
+    object.text("id", format!("{:x}", member.id).as_bytes());
+    object.text("name", member.name.as_bytes());
+    object.raw("peerURLs", &texts(&member.peer_ur_ls));
+    object.raw("clientURLs", &texts(&member.client_ur_ls));
+    object.end()
+}
+
+/// Returns the peer URLs in a request body.
+async fn urls(headers: &HeaderMap, body: Body) -> Result<Vec<String>, Page> {
+    let kind = headers
+        .get(header::CONTENT_TYPE)
+        .map(|kind| kind.as_bytes());
+    let kind = String::from_utf8_lossy(kind.unwrap_or_default()).into_owned();
+    let kind = match kind.split_once(';') {
+        Some((kind, _)) => kind.trim().to_lowercase(),
+        None => kind,
+    };
+    if kind != super::JSON {
+        let text = format!("Bad Content-Type {kind}, accept application/json");
+        return Err(message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
+    }
+    let bad = |text: &str| message(StatusCode::BAD_REQUEST, text);
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| bad(&error.to_string()))?.to_bytes();
+    let given: Value = serde_json::from_slice(&body).map_err(|error| bad(&error.to_string()))?;
+    let urls = given.get("peerURLs").and_then(Value::as_array);
+    let urls = urls.map(|urls| urls.iter().filter_map(Value::as_str).map(str::to_owned));
+    let urls: Vec<String> = urls.into_iter().flatten().collect();
+    match urls.is_empty() {
+        true => Err(bad("no valid URLs given")),
+        false => Ok(urls),
+    }
+}
+
+fn refusal(failure: Failure) -> Page {
+    match failure {
+        Failure::Store(ApiError::MemberExist) => {
+            message(StatusCode::CONFLICT, "membership: ID exists")
+        }
+        Failure::Store(ApiError::PeerUrlExist) => {
+            message(StatusCode::CONFLICT, "membership: peerURL exists")
+        }
+        Failure::Store(ApiError::MemberBadUrls) => {
+            message(StatusCode::BAD_REQUEST, ApiError::MemberBadUrls.text())
+        }
+        failure => match told(failure).code {
+            Code::Unauthorized => message(StatusCode::UNAUTHORIZED, "Insufficient credentials"),
+            _ => message(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"),
+        },
+    }
+}

@@ -1,0 +1,247 @@
+//! etcd's v2 API over HTTP: the key tree of `fated_v2`, the members and some statistics.
+//!
+//! Invariants: stored data is sent only as JSON with escaped HTML characters, with a content type
+//! that browsers do not execute. Concurrent writes of one member are combined into one transaction,
+//! so that they do not conflict with each other. Permissions are the same as for clients of v3.
+
+mod ends;
+mod form;
+mod json;
+mod keys;
+mod members;
+mod news;
+mod stats;
+mod waits;
+mod who;
+mod writes;
+
+use std::{
+    sync::{Arc, Mutex, OnceLock},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use fated_core::kernel::{ApiError, Credentials, limits};
+use fated_v2::{Code, Error, Exchange, Failure, Turn};
+use http::{HeaderName, HeaderValue, Method, Request as Incoming, Response, StatusCode, header};
+use http_body_util::Full;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+
+use super::{Page, TEXT, health, page, router};
+use crate::api::{Handle, grpc::Services};
+
+pub use ends::end_nodes;
+use news::News;
+pub use news::follow_events;
+use stats::Counts;
+use writes::Writes;
+
+const JSON: &str = "application/json";
+const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+const INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
+const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
+const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
+/// Maximum time to wait for the member's status, which supplies the cluster ID.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// State of the v2 API on this member.
+#[derive(Debug)]
+pub struct Memory {
+    writes: Writes,
+    news: News,
+    /// Permits for clients that wait for a change.
+    waits: Arc<Semaphore>,
+    counts: Counts,
+    began: SystemTime,
+    cluster: OnceLock<u64>,
+    /// Current leader, and the time since which this member has observed it.
+    leader: Mutex<(u64, SystemTime, Instant)>,
+}
+
+impl Default for Memory {
+    fn default() -> Self {
+        let now = SystemTime::now();
+        Self {
+            writes: Writes::default(),
+            news: News::default(),
+            waits: Arc::new(Semaphore::new(limits::V2_WAITS_MAX)),
+            counts: Counts::default(),
+            began: now,
+            cluster: OnceLock::new(),
+            leader: Mutex::new((0, now, Instant::now())),
+        }
+    }
+}
+
+impl Memory {
+    /// Returns the number of clients that wait for a change.
+    fn waiting(&self) -> usize {
+        limits::V2_WAITS_MAX - self.waits.available_permits()
+    }
+}
+
+/// Serves a path below `/v2/`.
+pub async fn answer(services: Services, request: Incoming<Body>) -> Response<Body> {
+    let path = match form::unescape(request.uri().path().as_bytes(), false) {
+        Ok(path) => path,
+        Err(_) => {
+            let text = "400 Bad Request".to_owned();
+            return whole(page(StatusCode::BAD_REQUEST, TEXT, text));
+        }
+    };
+    let below = |prefix: &str| {
+        let rest = path.strip_prefix(prefix.as_bytes())?;
+        (rest.is_empty() || rest.starts_with(b"/")).then(|| Bytes::copy_from_slice(rest))
+    };
+    if let Some(key) = below("/v2/keys") {
+        return keys::answer(services, &key, request).await;
+    }
+    if let Some(rest) = below("/v2/members") {
+        return whole(members::answer(&services, &rest, request).await);
+    }
+    let handle = services.handle();
+    whole(match &path[..] {
+        b"/v2/machines" => members::machines(&services, &request.into_parts().0).await,
+        b"/v2/stats/self" => stats::member_stats(handle, request.method()).await,
+        b"/v2/stats/leader" => stats::leader_stats(handle, request.method()).await,
+        b"/v2/stats/store" => stats::store_stats(handle, request.method()),
+        _ => router::not_found(),
+    })
+}
+
+/// Runs the calls of an exchange against the core until it has a result.
+async fn run<E: Exchange>(
+    handle: &Handle,
+    credentials: &Credentials,
+    exchange: &mut E,
+) -> Result<E::End, Failure> {
+    let mut heard = None;
+    loop {
+        match exchange.turn(heard.take()) {
+            Turn::Ask(request) => heard = Some(handle.call(credentials.clone(), request).await),
+            Turn::End(end) => return end,
+        }
+    }
+}
+
+/// Returns the current time in nanoseconds since 1970.
+fn now() -> i64 {
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Converts a failure to an error of the v2 API.
+fn told(failure: Failure) -> Error {
+    match failure {
+        Failure::Tree(error) => error,
+        Failure::Damaged(key) => {
+            let cause = [b"not a record of the v2 API: ", &key[..]].concat();
+            Error::of_request(Code::RaftInternal, cause)
+        }
+        Failure::Store(
+            ApiError::UserEmpty
+            | ApiError::PermissionDenied
+            | ApiError::InvalidAuthToken
+            | ApiError::AuthOldRevision
+            | ApiError::AuthFailed,
+        ) => Error::of_request(Code::Unauthorized, "Insufficient credentials"),
+        Failure::Store(ApiError::RequestTooLarge) => {
+            Error::of_request(Code::InvalidForm, ApiError::RequestTooLarge.text())
+        }
+        Failure::Store(error) => Error::of_request(Code::RaftInternal, error.text()),
+    }
+}
+
+/// Returns the response for an error.
+fn refusal(error: &Error) -> Page {
+    let status = match error.code {
+        Code::KeyNotFound => StatusCode::NOT_FOUND,
+        Code::NotFile | Code::DirNotEmpty => StatusCode::FORBIDDEN,
+        Code::Unauthorized => StatusCode::UNAUTHORIZED,
+        Code::TestFailed | Code::NodeExist => StatusCode::PRECONDITION_FAILED,
+        Code::RaftInternal => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::NotDir
+        | Code::RootReadOnly
+        | Code::PrevValueRequired
+        | Code::TtlNotANumber
+        | Code::IndexNotANumber
+        | Code::InvalidField
+        | Code::InvalidForm
+        | Code::RefreshValue
+        | Code::RefreshTtlRequired
+        | Code::EventIndexCleared => StatusCode::BAD_REQUEST,
+    };
+    let mut page = json_page(status, json::error(error));
+    page.headers_mut().insert(INDEX, error.index.into());
+    page
+}
+
+/// Returns a page of JSON.
+fn json_page(status: StatusCode, body: Bytes) -> Page {
+    let mut page = Response::new(Full::new(body));
+    *page.status_mut() = status;
+    let headers = page.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
+    page
+}
+
+/// Returns a message in the format of etcd's member and statistics pages.
+fn message(status: StatusCode, text: &str) -> Page {
+    let mut object = json::Object::new();
+    object.text("message", text.as_bytes());
+    json_page(status, object.end().into())
+}
+
+/// Returns an error page unless the method is in the list.
+fn only(methods: &[Method], method: &Method) -> Option<Page> {
+    if methods.contains(method) {
+        return None;
+    }
+    let text = "Method Not Allowed\n".to_owned();
+    let mut refused = page(StatusCode::METHOD_NOT_ALLOWED, TEXT, text);
+    let names: Vec<&str> = methods.iter().map(Method::as_str).collect();
+    let names = HeaderValue::from_str(&names.join(",")).expect("methods are plain");
+    let headers = refused.headers_mut();
+    headers.insert(header::ALLOW, names);
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
+    Some(refused)
+}
+
+/// Adds the cluster ID to a response, once it is known.
+async fn add_cluster_header<B>(handle: &Handle, response: &mut Response<B>) {
+    let known = &handle.v2().cluster;
+    if known.get().is_none()
+        && let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, health::status(handle)).await
+        && let Some(header) = status.header
+    {
+        known.get_or_init(|| header.cluster_id);
+    }
+    if let Some(cluster) = known.get() {
+        let id = HeaderValue::from_str(&format!("{cluster:x}")).expect("digits are plain");
+        response.headers_mut().insert(CLUSTER, id);
+    }
+}
+
+/// Adds the index of the tree and the Raft index and term to a response.
+async fn add_index_headers<B>(handle: &Handle, index: u64, response: &mut Response<B>) {
+    let headers = response.headers_mut();
+    headers.insert(INDEX, index.into());
+    if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, health::status(handle)).await {
+        headers.insert(RAFT_INDEX, status.raft_index.into());
+        headers.insert(RAFT_TERM, status.raft_term.into());
+    }
+}
+
+fn whole(page: Page) -> Response<Body> {
+    page.map(Body::new)
+}

@@ -1,0 +1,147 @@
+//! Serves `wait=true`: returns the first change since an index, or else the next one. With
+//! `stream=true`, returns all changes that follow too.
+//!
+//! The headers are sent at once, as clients expect.
+
+use std::{convert::Infallible, sync::Arc};
+
+use bytes::Bytes;
+use fated_core::kernel::{ApiError, Credentials, Request, Response as Answer};
+use fated_proto::{etcdserverpb::RangeRequest, fated::v2::Event};
+use fated_v2::{Path, Sight, Waited, Waiting, layout};
+use http::Response;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
+
+use super::{
+    Failure, StatusCode, add_index_headers, json, json_page, news::EventSubscription, run,
+};
+use crate::api::Handle;
+
+/// A client that waits for a change.
+struct Waiter {
+    handle: Handle,
+    credentials: Credentials,
+    path: Path,
+    recursive: bool,
+    stream: bool,
+    lines: mpsc::Sender<Result<Frame<Bytes>, Infallible>>,
+    _place: OwnedSemaphorePermit,
+}
+
+/// Returns a response whose body contains the awaited events.
+pub(super) async fn answer(
+    handle: &Handle,
+    credentials: Credentials,
+    (path, recursive, since): (Path, bool, u64),
+    stream: bool,
+) -> Result<Response<Body>, Failure> {
+    let place = Arc::clone(&handle.v2().waits).try_acquire_owned();
+    let place = place.map_err(|_| Failure::Store(ApiError::TooManyRequests))?;
+    let listening = EventSubscription::new(handle, &path, recursive);
+    let mut waiting = Waiting::new(path.clone(), recursive, since);
+    let waited = run(handle, &credentials, &mut waiting).await?;
+    let mut response = json_page(StatusCode::OK, Bytes::new());
+    add_index_headers(handle, waited.index, &mut response).await;
+    let (lines, receiver) = mpsc::channel(1);
+    let waiter = Waiter {
+        handle: handle.clone(),
+        credentials,
+        path,
+        recursive,
+        stream,
+        lines,
+        _place: place,
+    };
+    tokio::spawn(async move {
+        let gone = waiter.lines.clone();
+        tokio::select! {
+            () = waiter.wait(listening, waiting, waited) => {}
+            () = gone.closed() => {}
+        }
+    });
+    let lines = StreamBody::new(ReceiverStream::new(receiver));
+    Ok(response.map(|_| Body::new(lines)))
+}
+
+impl Waiter {
+    async fn wait(
+        &self,
+        mut listening: EventSubscription,
+        mut waiting: Waiting,
+        mut waited: Waited,
+    ) {
+        loop {
+            let goes_on = match &waited.event {
+                Some(event) => self.tell(event).await,
+                None => {
+                    self.listen(&mut listening, &waiting, &mut waited.next)
+                        .await
+                }
+            };
+            if !goes_on {
+                return;
+            }
+            listening = EventSubscription::new(&self.handle, &self.path, self.recursive);
+            waiting = Waiting::new(self.path.clone(), self.recursive, waited.next);
+            match run(&self.handle, &self.credentials, &mut waiting).await {
+                Ok(found) => waited = found,
+                // The response ends. The client repeats the request and then receives the error.
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Sends an event. Returns true if the client expects more events.
+    async fn tell(&self, event: &Event) -> bool {
+        let line = Frame::data(json::event(event, true));
+        self.lines.send(Ok(line)).await.is_ok() && self.stream
+    }
+
+    /// Sends matching events from index `next` on. Returns true if the listener was dropped and the
+    /// stored events must be read again, and false if the response is complete.
+    async fn listen(
+        &self,
+        listening: &mut EventSubscription,
+        waiting: &Waiting,
+        next: &mut u64,
+    ) -> bool {
+        while let Some(told) = listening.events.recv().await {
+            if told.index < *next {
+                continue;
+            }
+            *next = told.index + 1;
+            let matches = match waiting.sees(&told.event) {
+                Sight::Passes => false,
+                Sight::Matches => true,
+                Sight::IfThere => self.existed_at(told.revision - 1).await,
+            };
+            if matches && !self.tell(&told.event).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns true if the node existed at a revision, or if that revision cannot be read.
+    async fn existed_at(&self, revision: i64) -> bool {
+        let request = RangeRequest {
+            key: layout::node(&self.path),
+            revision,
+            serializable: true,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let answer = self
+            .handle
+            .call(self.credentials.clone(), Request::Range(request))
+            .await;
+        match answer.map(Answer::joined) {
+            Ok(Answer::Range(range)) => range.count > 0,
+            Ok(_) | Err(_) => true,
+        }
+    }
+}

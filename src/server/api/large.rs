@@ -1,0 +1,390 @@
+//! Limits concurrent large range responses and sends them in pieces.
+//!
+//! Encoding a response of many megabytes as one message would delay all other clients and keep a
+//! second copy in memory. Instead, the parts are sent as they were read, one piece at a time as the
+//! client takes them, and freed afterwards. `Pace` alternates between concurrent large responses,
+//! so that a put waits for one piece and not for a piece of each response.
+//!
+//! Invariants: a permit is held from before the range is read until its response is sent or
+//! dropped. `held` is the number of bytes that large responses still have to send.
+
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+    vec,
+};
+
+use bytes::Bytes;
+use fated_core::kernel::{ApiError, EncodedRange, EncodedTxn, limits};
+use fated_http2::framing;
+use fated_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use hyper::body::{Body as HttpBody, Frame};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tonic::{Status, body::Body};
+
+use super::pace::Pace;
+
+/// Time that a range request may wait for a read permit. Equals the request timeout.
+const TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Number of records that are encoded before the task yields.
+const RECORDS_PER_YIELD: usize = 100;
+
+/// Limits concurrent large reads.
+#[derive(Debug)]
+pub struct Turns {
+    free: Arc<Semaphore>,
+    pace: Pace,
+    held: Arc<watch::Sender<usize>>,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self {
+            free: Arc::new(Semaphore::new(limits::LARGE_READS_MAX)),
+            pace: Pace::default(),
+            held: Arc::new(watch::Sender::new(0)),
+        }
+    }
+}
+
+/// Accounts for the bytes of one response that are not yet sent.
+#[derive(Debug)]
+struct Held {
+    bytes: usize,
+    all: Arc<watch::Sender<usize>>,
+}
+
+impl Held {
+    fn new(bytes: usize, all: &Arc<watch::Sender<usize>>) -> Self {
+        all.send_modify(|all| *all += bytes);
+        let all = Arc::clone(all);
+        Self { bytes, all }
+    }
+
+    /// Subtracts bytes that were sent.
+    fn release(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        self.all.send_modify(|all| *all -= bytes);
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.release(self.bytes);
+    }
+}
+
+/// Permit for one large read. Dropping it admits the next one.
+pub type Turn = OwnedSemaphorePermit;
+
+impl Turns {
+    /// Waits for a permit if the range may be large. Returns `None` for a small range, which needs
+    /// no permit.
+    pub async fn wait(&self, request: &RangeRequest) -> Result<Option<Turn>, ApiError> {
+        self.within(TIMEOUT, request).await
+    }
+
+    /// Returns true if the unsent large responses exceed `LARGE_READS_BYTES_MAX`. Each client may
+    /// then have fewer unsent responses.
+    pub fn is_over_byte_limit(&self) -> bool {
+        *self.held.borrow() >= limits::LARGE_READS_BYTES_MAX
+    }
+
+    async fn within(
+        &self,
+        timeout: Duration,
+        request: &RangeRequest,
+    ) -> Result<Option<Turn>, ApiError> {
+        let few = request.limit > 0 && request.limit <= limits::SMALL_READ_KEYS;
+        if request.range_end.is_empty() || request.count_only || few {
+            return Ok(None);
+        }
+        let mut held = self.held.subscribe();
+        let turn = async {
+            let turn = Arc::clone(&self.free).acquire_owned().await.ok()?;
+            let light = |held: &usize| *held < limits::LARGE_READS_BYTES_MAX;
+            held.wait_for(light).await.ok()?;
+            Some(turn)
+        };
+        match tokio::time::timeout(timeout, turn).await {
+            Ok(Some(turn)) => Ok(Some(turn)),
+            // Neither the semaphore nor the channel is ever closed, so this is the timeout.
+            Ok(None) | Err(_) => Err(ApiError::TooManyRequests),
+        }
+    }
+
+    /// Prepares the response to a range for sending.
+    pub fn range(&self, answer: EncodedRange, turn: Option<Turn>) -> Result<Encoded, Status> {
+        let length = answer.encoded_len();
+        self.framed(length, turn, |start| answer.into_message(start))
+    }
+
+    /// Prepares the response to a transaction for sending.
+    pub fn txn(&self, answer: EncodedTxn) -> Result<Encoded, Status> {
+        let length = answer.encoded_len();
+        self.framed(length, None, |start| answer.into_message(start))
+    }
+
+    /// Encodes a message of `length` bytes with its gRPC prefix.
+    fn framed(
+        &self,
+        length: usize,
+        turn: Option<Turn>,
+        put: impl FnOnce(Vec<u8>) -> Vec<Bytes>,
+    ) -> Result<Encoded, Status> {
+        framing::check_length(length)?;
+        let whole = length < limits::LARGE_READ_BYTES;
+        let copied = length.min(limits::LARGE_READ_BYTES);
+        let mut start = Vec::with_capacity(framing::PREFIX_BYTES + copied);
+        framing::put_prefix(&mut start, length);
+        let mut message = put(start);
+        if whole && message.len() == 1 {
+            return Ok(Encoded::Whole(message.swap_remove(0)));
+        }
+        let held = Held::new(message.iter().map(Bytes::len).sum(), &self.held);
+        let pieces = Pieces::new(message, (turn, held), self.pace.clone());
+        Ok(Encoded::Pieces(Body::new(pieces)))
+    }
+}
+
+/// An encoded message with its gRPC prefix.
+#[derive(Debug)]
+pub enum Encoded {
+    /// A small message, sent as a whole.
+    Whole(Bytes),
+    /// A large message, sent in pieces.
+    Pieces(Body),
+}
+
+/// Returns true if the response is small enough to be sent as a whole. The estimate counts keys and
+/// values only. A response with more than `RECORDS_PER_YIELD` records is never small.
+pub fn is_small(response: &RangeResponse) -> bool {
+    let bytes = response
+        .kvs
+        .iter()
+        .take(RECORDS_PER_YIELD)
+        .map(|kv| kv.key.len() + kv.value.len());
+    response.kvs.len() <= RECORDS_PER_YIELD && bytes.sum::<usize>() < limits::LARGE_READ_BYTES
+}
+
+/// Encodes a sorted or filtered response in parts. Encoding many records takes milliseconds, so the
+/// task yields after each part.
+pub async fn encoded(mut response: RangeResponse) -> EncodedRange {
+    let kvs = std::mem::take(&mut response.kvs);
+    let mut parts = Vec::new();
+    for (at, some) in kvs.chunks(RECORDS_PER_YIELD).enumerate() {
+        if at > 0 {
+            tokio::task::yield_now().await;
+        }
+        parts.push(EncodedRange::part_of(some));
+    }
+    EncodedRange {
+        rest: response,
+        parts,
+    }
+}
+
+/// Response body that sends one gRPC message in pieces.
+#[derive(Debug)]
+struct Pieces {
+    /// Unsent rest of the current part, and the parts after it.
+    begun: Bytes,
+    parts: vec::IntoIter<Bytes>,
+    /// Number of unsent bytes. Verified to be 0 at the end.
+    left: usize,
+    /// Number of bytes that may be sent before the body must wait for `pace` again.
+    allowed: usize,
+    ended: bool,
+    pace: Pace,
+    /// Position in the queue of `pace`.
+    place: Option<oneshot::Receiver<usize>>,
+    held: Held,
+    _turn: Option<Turn>,
+}
+
+impl Pieces {
+    fn new(message: Vec<Bytes>, (turn, held): (Option<Turn>, Held), pace: Pace) -> Self {
+        let left = held.bytes;
+        Self {
+            begun: Bytes::new(),
+            parts: message.into_iter(),
+            left,
+            // A response of up to `RANGE_FIRST_BYTES` is sent without waiting for `pace`.
+            allowed: match left <= limits::RANGE_FIRST_BYTES {
+                true => left,
+                false => 0,
+            },
+            ended: false,
+            pace,
+            place: None,
+            held,
+            _turn: turn,
+        }
+    }
+
+    /// Returns the next piece, or `None` once everything is sent.
+    fn next(&mut self) -> Option<Bytes> {
+        while self.begun.is_empty() {
+            self.begun = self.parts.next()?;
+        }
+        let bytes = self.begun.len().min(limits::RANGE_PIECE_BYTES);
+        let bytes = bytes.min(self.allowed);
+        self.allowed -= bytes;
+        self.left -= bytes;
+        self.held.release(bytes);
+        Some(self.begun.split_to(bytes))
+    }
+}
+
+impl HttpBody for Pieces {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let pieces = &mut *self;
+        if pieces.left > 0 && pieces.allowed == 0 {
+            let pace = &pieces.pace;
+            let place = pieces.place.get_or_insert_with(|| pace.place());
+            // The task that grants pieces ends early only when the runtime shuts down.
+            let given = ready!(Pin::new(place).poll(cx)).unwrap_or(1);
+            pieces.place = None;
+            pieces.allowed = given * limits::RANGE_PIECE_BYTES;
+        }
+        if let Some(piece) = self.next() {
+            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        }
+        assert_eq!(self.left, 0, "the message is as long as was said");
+        if std::mem::replace(&mut self.ended, true) {
+            return Poll::Ready(None);
+        }
+        Poll::Ready(Some(Ok(Frame::trailers(framing::well()))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.ended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};
+    use http_body_util::BodyExt;
+    use prost::Message as _;
+
+    use super::*;
+
+    fn response(records: usize) -> RangeResponse {
+        let kv = |number: usize| KeyValue {
+            key: format!("k{number:06}").into(),
+            value: vec![b'v'; number % 300].into(),
+            mod_revision: i64::try_from(number).unwrap(),
+            ..KeyValue::default()
+        };
+        RangeResponse {
+            header: Some(ResponseHeader {
+                revision: 9,
+                ..ResponseHeader::default()
+            }),
+            kvs: (0..records).map(kv).collect(),
+            more: true,
+            count: 1 << 40,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sent_large_response_frees_its_permit() {
+        let turns = Turns::default();
+        let wanted = RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            ..RangeRequest::default()
+        };
+        let turn = turns.wait(&wanted).await.unwrap();
+        assert!(turn.is_some());
+        assert_eq!(turns.free.available_permits(), limits::LARGE_READS_MAX - 1);
+        let whole = response(5000);
+        let sent = turns.range(encoded(whole.clone()).await, turn);
+        let Encoded::Pieces(mut body) = sent.unwrap() else {
+            panic!("it is large");
+        };
+        let mut bytes = bytes::BytesMut::new();
+        let mut trailers = None;
+        while let Some(frame) = body.frame().await {
+            match frame.unwrap().into_data() {
+                Ok(piece) => {
+                    assert!(piece.len() <= limits::RANGE_PIECE_BYTES);
+                    bytes.extend_from_slice(&piece);
+                }
+                Err(frame) => trailers = frame.into_trailers().ok(),
+            }
+        }
+        assert_eq!(trailers.unwrap()["grpc-status"], "0");
+        assert_eq!(bytes[0], 0);
+        let length = u32::from_be_bytes(bytes[1..5].try_into().unwrap());
+        assert_eq!(length as usize, bytes.len() - 5);
+        assert_eq!(RangeResponse::decode(&bytes[5..]).unwrap(), whole);
+        drop(body);
+        assert_eq!(*turns.held.borrow(), 0, "nothing is held of what was sent");
+        assert_eq!(turns.free.available_permits(), limits::LARGE_READS_MAX);
+        let Encoded::Whole(small) = turns.range(encoded(response(3)).await, None).unwrap() else {
+            panic!("it is small");
+        };
+        assert_eq!(RangeResponse::decode(&small[5..]).unwrap(), response(3));
+        assert_eq!(small[..5], framing::prefix_of(0, small.len() - 5));
+    }
+
+    #[tokio::test]
+    async fn waiting_for_a_read_permit_times_out() {
+        let turns = Turns::default();
+        let wanted = RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            ..RangeRequest::default()
+        };
+        let mut held = Vec::new();
+        for _ in 0..limits::LARGE_READS_MAX {
+            held.push(turns.wait(&wanted).await.unwrap());
+        }
+        let soon = Duration::from_millis(20);
+        let late = turns.within(soon, &wanted).await;
+        assert_eq!(late.err(), Some(ApiError::TooManyRequests));
+        let page = RangeRequest {
+            limit: limits::SMALL_READ_KEYS,
+            ..wanted.clone()
+        };
+        assert!(turns.wait(&page).await.unwrap().is_none());
+        held.pop();
+        assert!(turns.wait(&wanted).await.unwrap().is_some());
+    }
+
+    /// Goal: unsent responses are limited by bytes too, and no longer count once they are dropped.
+    #[tokio::test]
+    async fn unsent_bytes_block_further_large_reads() {
+        let turns = Turns::default();
+        let wanted = RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            ..RangeRequest::default()
+        };
+        let turn = turns.wait(&wanted).await.unwrap();
+        let large = turns.range(encoded(response(5000)).await, turn).unwrap();
+        let bytes = *turns.held.borrow();
+        assert!(bytes > 5000 * 150, "{bytes}");
+        let rest = Held::new(limits::LARGE_READS_BYTES_MAX - bytes, &turns.held);
+        let soon = Duration::from_millis(20);
+        let late = turns.within(soon, &wanted).await;
+        assert_eq!(late.err(), Some(ApiError::TooManyRequests));
+        drop(large);
+        assert!(turns.wait(&wanted).await.unwrap().is_some());
+        drop(rest);
+        assert_eq!(*turns.held.borrow(), 0);
+    }
+}

@@ -1,0 +1,226 @@
+//! Closes an HTTP/1 connection so that its client can read the last response.
+//!
+//! A request can be answered before its body has arrived, for example because it is too large. If
+//! the socket were closed then, the kernel would reset the connection because of the remaining
+//! body, and the client could lose the response. Therefore the socket is first closed for writing,
+//! and the data that the client still sends is read and discarded, up to a limit in bytes and time.
+
+use std::{
+    future::Future,
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fated_core::kernel::limits;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    time::{Instant, Sleep, sleep},
+};
+
+/// Time without data after which the connection is closed although the client has not closed it.
+const IDLE: Duration = Duration::from_secs(2);
+
+/// Whether the last request of a connection was answered before its body was read.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Unread(Arc<AtomicBool>);
+
+impl Unread {
+    /// Marks all requests as complete. Their connection can then be closed at once.
+    pub fn clear(&self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+
+    /// Wraps the body of a request to record whether it is read completely.
+    pub fn observe(&self, body: Incoming) -> ObservedBody {
+        self.clear();
+        let unread = self.clone();
+        ObservedBody { body, unread }
+    }
+}
+
+/// Request body that records whether it was read completely.
+#[derive(Debug)]
+pub(super) struct ObservedBody {
+    body: Incoming,
+    unread: Unread,
+}
+
+impl Body for ObservedBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for ObservedBody {
+    fn drop(&mut self) {
+        if !self.body.is_end_stream() {
+            self.unread.0.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Socket that discards unread data before it is closed.
+#[derive(Debug)]
+pub(super) struct LingeringSocket<S> {
+    socket: S,
+    unread: Unread,
+    closing: Option<Closing>,
+}
+
+#[derive(Debug)]
+struct Closing {
+    began: Instant,
+    idle: Pin<Box<Sleep>>,
+    discarded: usize,
+}
+
+impl<S> LingeringSocket<S> {
+    pub fn new(socket: S, unread: Unread) -> Self {
+        Self {
+            socket,
+            unread,
+            closing: None,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> LingeringSocket<S> {
+    /// Reads and discards data. Ready when the client has closed the connection or a limit is
+    /// reached.
+    fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let closing = self.closing.as_mut().expect("it is closed for writing");
+        let mut discarded = [0; 16 * 1024];
+        loop {
+            let mut buffer = ReadBuf::new(&mut discarded);
+            let read = Pin::new(&mut self.socket).poll_read(cx, &mut buffer);
+            let is_over = match read {
+                Poll::Ready(Ok(())) => buffer.filled().is_empty(),
+                Poll::Ready(Err(_)) => true,
+                // No data is left, and the client sends no more.
+                Poll::Pending if !self.unread.0.load(Ordering::Relaxed) => true,
+                Poll::Pending => return closing.idle.as_mut().poll(cx),
+            };
+            closing.discarded += buffer.filled().len();
+            let late = Duration::from_secs(limits::UNREAD_BODY_SECONDS_MAX);
+            if is_over
+                || closing.discarded >= limits::UNREAD_BODY_BYTES_MAX
+                || closing.began.elapsed() >= late
+            {
+                return Poll::Ready(());
+            }
+            // The client is still sending.
+            self.unread.0.store(true, Ordering::Relaxed);
+            closing.idle.as_mut().reset(Instant::now() + IDLE);
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LingeringSocket<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringSocket<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.closing.is_none() {
+            ready!(Pin::new(&mut self.socket).poll_shutdown(cx))?;
+            self.closing = Some(Closing {
+                began: Instant::now(),
+                idle: Box::pin(sleep(IDLE)),
+                discarded: 0,
+            });
+        }
+        self.poll_discard(cx).map(Ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt, duplex},
+        time::timeout,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_idle_connection_is_closed_at_once() {
+        let (near, _far) = duplex(64);
+        let mut socket = LingeringSocket::new(near, Unread::default());
+        timeout(Duration::from_secs(1), socket.shutdown())
+            .await
+            .expect("nobody is waited for")
+            .unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_rest_of_a_body_is_read_until_its_client_is_done() {
+        let (near, far) = duplex(64);
+        let unread = Unread::default();
+        unread.0.store(true, Ordering::Relaxed);
+        let mut socket = LingeringSocket::new(near, unread);
+        let client = tokio::spawn(async move {
+            let (mut read, mut write) = tokio::io::split(far);
+            write.write_all(&vec![0; 100_000]).await.unwrap();
+            write.shutdown().await.unwrap();
+            let mut reply = String::new();
+            read.read_to_string(&mut reply).await.unwrap();
+            reply
+        });
+        socket.write_all(b"reply").await.unwrap();
+        socket.shutdown().await.unwrap();
+        drop(socket);
+        assert_eq!(client.await.unwrap(), "reply");
+    }
+}

@@ -1,0 +1,312 @@
+//! Authenticates clients by password, by token or by certificate.
+//!
+//! Invariants: the core receives only password hashes and token digests, never passwords or tokens.
+//! A slow authentication delays no other client.
+
+#[cfg(any(test, feature = "fuzz"))]
+pub(super) mod fuzz;
+mod passwords;
+mod shown;
+mod signed;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    time::{Duration, Instant},
+};
+
+use http::HeaderMap;
+use sha2::{Digest, Sha256};
+use tonic::Status;
+
+pub use self::{passwords::Passwords, shown::Shown, signed::Signer};
+use fated_core::kernel::{ApiError, Credentials, Identity, TokenDigest};
+
+use super::{client::Client, status};
+
+/// Number of letters in a simple token. Gives at least 128 bits of entropy.
+const TOKEN_LETTERS: usize = 24;
+const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+/// Maximum number of users whose last token is remembered.
+const ISSUED_MAX: usize = 10_000;
+/// Time during which a user who authenticates again receives the same token.
+const REUSE: Duration = Duration::from_secs(10);
+
+/// Authenticates clients.
+#[derive(Debug)]
+pub struct Logins {
+    passwords: Passwords,
+    /// Time during which a token is reused: `REUSE`, but at most an eighth of the token TTL.
+    reuse: Duration,
+    issued: Mutex<BTreeMap<String, Issued>>,
+    /// Creates and verifies signed tokens. `None` if the cluster stores the tokens.
+    signer: Option<Arc<Signer>>,
+    /// Whether client certificates authenticate users.
+    by_certificate: bool,
+    /// Store for the tokens of clients, used by a proxy.
+    kept: OnceLock<Arc<Shown>>,
+}
+
+/// Last token issued to a user.
+#[derive(Clone, Debug)]
+struct Issued {
+    token: Token,
+    /// Auth revision at which the token was issued. The token is not reused after any change.
+    revision: u64,
+    at: Instant,
+}
+
+/// A simple token. Its `Debug` output shows only the digest.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token(String);
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Token({:?})", self.digest())
+    }
+}
+
+impl Token {
+    fn draw() -> Result<Self, Status> {
+        let mut letters = String::with_capacity(TOKEN_LETTERS);
+        let mut bytes = [0; 2 * TOKEN_LETTERS];
+        while letters.len() < TOKEN_LETTERS {
+            getrandom::fill(&mut bytes)
+                .map_err(|error| Status::internal(format!("cannot draw a token: {error}")))?;
+            // Skip larger values, which would make some letters more frequent.
+            let fair = bytes.iter().filter(|byte| **byte < 4 * LETTERS.len() as u8);
+            let drawn = fair.map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()]));
+            letters.extend(drawn.take(TOKEN_LETTERS - letters.len()));
+        }
+        Ok(Self(letters))
+    }
+
+    /// Returns the digest under which the cluster stores the token.
+    pub fn digest(&self) -> TokenDigest {
+        digest(&self.0)
+    }
+
+    /// Returns the token as text for its user.
+    pub fn into_text(self) -> String {
+        self.0
+    }
+}
+
+fn digest(token: &str) -> TokenDigest {
+    let whole = Sha256::digest(token.as_bytes());
+    TokenDigest::from_slice(&whole[..TokenDigest::BYTES]).expect("a part of this length")
+}
+
+impl Logins {
+    /// Creates the component with a bcrypt cost and the TTL of tokens.
+    pub fn new(bcrypt_cost: u32, token_time_to_live: Duration) -> Self {
+        Self {
+            passwords: Passwords::new(bcrypt_cost),
+            reuse: REUSE.min(token_time_to_live / 8),
+            issued: Mutex::default(),
+            signer: None,
+            by_certificate: false,
+            kept: OnceLock::new(),
+        }
+    }
+
+    /// Stores the tokens of clients from now on, so that a proxy can forward them.
+    pub fn keep(&self, shown: Arc<Shown>) {
+        let _ = self.kept.set(shown);
+    }
+
+    /// Uses signed tokens instead of tokens stored by the cluster, if there is a signer.
+    #[must_use]
+    pub fn signed_by(self, signer: Option<Arc<Signer>>) -> Self {
+        Self { signer, ..self }
+    }
+
+    /// Sets whether the common name of a client certificate authenticates clients without a token.
+    #[must_use]
+    pub fn by_certificate(self, by_certificate: bool) -> Self {
+        Self {
+            by_certificate,
+            ..self
+        }
+    }
+
+    /// Returns the signer of tokens.
+    pub fn signer(&self) -> Option<&Signer> {
+        self.signer.as_deref()
+    }
+
+    /// Returns the component that hashes and verifies passwords.
+    pub fn passwords(&self) -> &Passwords {
+        &self.passwords
+    }
+
+    /// Returns a token for an authenticated user, and whether the cluster already has it. Reuses
+    /// the last token if it is recent and the auth revision is unchanged.
+    pub fn token_for(&self, user: &str, revision: u64) -> Result<(Token, bool), Status> {
+        if let Some(issued) = self.issued().get(user)
+            && issued.revision == revision
+            && issued.at.elapsed() < self.reuse
+        {
+            return Ok((issued.token.clone(), true));
+        }
+        Ok((Token::draw()?, false))
+    }
+
+    /// Remembers a token after the cluster has stored it.
+    pub fn on_issued(&self, user: &str, revision: u64, token: &Token) {
+        let mut issued = self.issued();
+        if issued.len() >= ISSUED_MAX && !issued.contains_key(user) {
+            issued.clear();
+        }
+        let latest = Issued {
+            token: token.clone(),
+            revision,
+            at: Instant::now(),
+        };
+        issued.insert(user.to_owned(), latest);
+    }
+
+    /// Returns the user to whom this member issued the token, if it is the user's last one.
+    pub fn issued_to(&self, token: &TokenDigest) -> Option<String> {
+        let issued = self.issued();
+        let mut all = issued.iter();
+        let found = all.find(|(_, issued)| issued.token.digest() == *token);
+        found.map(|(user, _)| user.clone())
+    }
+
+    fn issued(&self) -> MutexGuard<'_, BTreeMap<String, Issued>> {
+        self.issued.lock().expect("no holder of the lock panics")
+    }
+
+    /// Reads the credentials of a request from its headers and its connection.
+    pub fn credentials(&self, headers: &HeaderMap, client: &Client) -> Result<Credentials, Status> {
+        if let Some(version) = headers.get("client-api-version")
+            && std::str::from_utf8(version.as_bytes()).is_err()
+        {
+            return Err(status::of(ApiError::InvalidClientApiVersion));
+        }
+        let token = headers
+            .get("token")
+            .or_else(|| headers.get("authorization"));
+        let identity = match token.map(|value| std::str::from_utf8(value.as_bytes())) {
+            None => self.named(client),
+            Some(Err(_)) => Identity::Forged,
+            Some(Ok(text)) => self.holder(text.strip_prefix("Bearer ").unwrap_or(text)),
+        };
+        let require_leader = headers
+            .get("hasleader")
+            .is_some_and(|value| value.as_bytes() == b"true");
+        Ok(Credentials {
+            identity,
+            require_leader,
+            origin: client.origin.clone(),
+        })
+    }
+
+    /// Returns the identity for a token.
+    pub fn holder(&self, token: &str) -> Identity {
+        match &self.signer {
+            Some(signer) => signer.identity(token),
+            None => {
+                let digest = digest(token);
+                if let Some(kept) = self.kept.get() {
+                    kept.add(digest, token);
+                }
+                Identity::Token(digest)
+            }
+        }
+    }
+
+    fn named(&self, client: &Client) -> Identity {
+        match &client.certificate {
+            Some(certificate) if self.by_certificate && !certificate.common_name.is_empty() => {
+                Identity::Certificate(certificate.common_name.as_str().into())
+            }
+            Some(_) | None => Identity::Nobody,
+        }
+    }
+}
+
+/// Returns the identity for a simple token.
+#[cfg(test)]
+pub fn holder_of(token: &str) -> Identity {
+    Identity::Token(digest(token))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::ClientCertificate;
+
+    #[test]
+    fn tokens_are_letters_and_no_two_are_the_same() {
+        let tokens: Vec<String> = (0..100)
+            .map(|_| Token::draw().unwrap().into_text())
+            .collect();
+        for token in &tokens {
+            assert_eq!(token.len(), TOKEN_LETTERS);
+            assert!(token.bytes().all(|letter| letter.is_ascii_alphabetic()));
+        }
+        let different: std::collections::BTreeSet<&String> = tokens.iter().collect();
+        assert_eq!(different.len(), tokens.len());
+    }
+
+    #[test]
+    fn repeated_logins_reuse_the_recent_token() {
+        let logins = Logins::new(4, Duration::from_secs(300));
+        let (token, known) = logins.token_for("a", 5).unwrap();
+        assert!(!known);
+        logins.on_issued("a", 5, &token);
+        assert_eq!(logins.token_for("a", 5).unwrap(), (token.clone(), true));
+        assert!(!logins.token_for("a", 6).unwrap().1);
+        assert!(!logins.token_for("b", 5).unwrap().1);
+        let brief = Logins::new(4, Duration::ZERO);
+        brief.on_issued("a", 5, &token);
+        assert!(!brief.token_for("a", 5).unwrap().1);
+    }
+
+    #[test]
+    fn a_bearer_prefix_does_not_change_the_token() {
+        let logins = Logins::new(4, Duration::from_secs(300));
+        let read = |name, value: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, value.parse().unwrap());
+            logins
+                .credentials(&headers, &Client::default())
+                .unwrap()
+                .identity
+        };
+        let token = Token("abc".to_owned());
+        let known = Identity::Token(token.digest());
+        assert_eq!(read("token", "abc"), known);
+        assert_eq!(read("authorization", "Bearer abc"), known);
+        assert_ne!(read("authorization", "abd"), known);
+        assert!(!format!("{token:?}").contains("abc"));
+    }
+
+    #[test]
+    fn a_certificate_names_a_user_who_shows_no_token() {
+        let logins = Logins::new(4, Duration::from_secs(300));
+        let named = |name: &str| Client {
+            certificate: Some(Arc::new(ClientCertificate {
+                common_name: name.to_owned(),
+                ..ClientCertificate::default()
+            })),
+            origin: None,
+        };
+        let mut headers = HeaderMap::new();
+        let who = |logins: &Logins, headers: &HeaderMap, name| {
+            let credentials = logins.credentials(headers, &named(name));
+            credentials.unwrap().identity
+        };
+        assert_eq!(who(&logins, &headers, "ann"), Identity::Nobody);
+        let logins = logins.by_certificate(true);
+        assert_eq!(
+            who(&logins, &headers, "ann"),
+            Identity::Certificate("ann".into())
+        );
+        assert_eq!(who(&logins, &headers, ""), Identity::Nobody);
+        headers.insert("token", "abc".parse().unwrap());
+        assert_eq!(who(&logins, &headers, "ann"), holder_of("abc"));
+    }
+}

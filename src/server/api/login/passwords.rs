@@ -1,0 +1,212 @@
+//! Hashes and verifies passwords on a separate thread, because bcrypt is slow by design. Verified
+//! passwords are cached, so that clients that authenticate for every call cause little load.
+//!
+//! Invariants: the cache holds only salted digests of a password and its stored hash, with a salt
+//! that is random for each process. At most `WAITING_MAX` operations wait. Further ones are
+//! rejected.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Mutex, OnceLock,
+        mpsc::{SyncSender, sync_channel},
+    },
+    thread,
+};
+
+use fated_core::kernel::ApiError;
+use sha2::{Digest, Sha256};
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::api::status;
+
+/// Maximum number of waiting operations.
+const WAITING_MAX: usize = 1000;
+/// Maximum number of cached passwords.
+const REMEMBERED_MAX: usize = 10_000;
+/// Maximum length of a password in bytes. bcrypt ignores the rest.
+const PASSWORD_BYTES_MAX: usize = 72;
+/// Hash that is compared if the user does not exist, so that the response time does not reveal it.
+const UNKNOWN_USER_HASH: &str = "$2a$10$7EqJtq98hPqEX7fNZaFWoOhi5pYbQRsD0wZ6vJkk1oXfA8w9mJQ0a";
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// Hashes and verifies passwords.
+pub struct Passwords {
+    cost: u32,
+    /// Random salt of this process.
+    salt: [u8; 32],
+    right: Mutex<BTreeSet<[u8; 32]>>,
+    work: OnceLock<SyncSender<Work>>,
+}
+
+impl std::fmt::Debug for Passwords {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Passwords({})", self.cost)
+    }
+}
+
+impl Passwords {
+    /// Creates the component. `cost` is the bcrypt cost of new hashes.
+    pub fn new(cost: u32) -> Self {
+        let mut salt = [0; 32];
+        // The cache would not be safe without a random salt.
+        let drawn = getrandom::fill(&mut salt).is_ok();
+        assert!(drawn, "the system gives no random numbers");
+        Self {
+            cost,
+            salt,
+            right: Mutex::default(),
+            work: OnceLock::new(),
+        }
+    }
+
+    /// Returns the hash of a new password in the format of etcd.
+    pub async fn hash(&self, password: String) -> Result<String, Status> {
+        if password.len() > PASSWORD_BYTES_MAX {
+            return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
+        }
+        let cost = self.cost;
+        let hashed = self
+            .aside(move || bcrypt::hash_with_result(password, cost))
+            .await?;
+        let parts = hashed.map_err(|error| Status::unknown(error.to_string()))?;
+        Ok(parts.format_for_version(bcrypt::Version::TwoA))
+    }
+
+    /// Returns true if the password matches the stored hash. `stored` is `None` if the user does
+    /// not exist.
+    pub async fn is_right(&self, password: String, stored: Option<&[u8]>) -> Result<bool, Status> {
+        let mark = stored.map(|stored| self.mark(&password, stored));
+        if mark.is_some_and(|mark| self.remembered().contains(&mark)) {
+            return Ok(true);
+        }
+        let hash = stored.map_or(UNKNOWN_USER_HASH.as_bytes(), |stored| stored);
+        let hash = String::from_utf8_lossy(hash).into_owned();
+        let compared = self.aside(move || bcrypt::verify(password, &hash)).await?;
+        // An invalid hash matches no password.
+        let right = compared.unwrap_or(false);
+        match mark {
+            Some(mark) if right => {
+                let mut remembered = self.remembered();
+                if remembered.len() >= REMEMBERED_MAX {
+                    remembered.clear();
+                }
+                remembered.insert(mark);
+                Ok(true)
+            }
+            Some(_) | None => Ok(false),
+        }
+    }
+
+    fn mark(&self, password: &str, stored: &[u8]) -> [u8; 32] {
+        let mut digest = Sha256::new_with_prefix(self.salt);
+        digest.update((stored.len() as u64).to_le_bytes());
+        digest.update(stored);
+        digest.update(password);
+        digest.finalize().into()
+    }
+
+    fn remembered(&self) -> std::sync::MutexGuard<'_, BTreeSet<[u8; 32]>> {
+        self.right.lock().expect("no holder of the lock panics")
+    }
+
+    async fn aside<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let (sender, done) = oneshot::channel();
+        let work: Work = Box::new(move || {
+            // Skip the work if the request was dropped.
+            if !sender.is_closed() {
+                let _ = sender.send(work());
+            }
+        });
+        let waits = self.work.get_or_init(begin).try_send(work);
+        waits.map_err(|_| status::of(ApiError::TooManyRequests))?;
+        done.await.map_err(|_| status::of(ApiError::Stopped))
+    }
+}
+
+/// Starts the thread, which ends when the sender is dropped. If it cannot be started, all requests
+/// are rejected.
+fn begin() -> SyncSender<Work> {
+    let (sender, waiting) = sync_channel::<Work>(WAITING_MAX);
+    let thread = thread::Builder::new().name("passwords".to_owned());
+    let _ = thread.spawn(move || waiting.into_iter().for_each(|work| work()));
+    sender
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_right_password_is_compared_once_and_a_wrong_one_each_time() {
+        let passwords = Passwords::new(11);
+        let hash = passwords.hash("secret".to_owned()).await.unwrap();
+        assert!(hash.starts_with("$2a$11$"), "{hash}");
+        let stored = Some(hash.as_bytes());
+        assert!(
+            passwords
+                .is_right("secret".to_owned(), stored)
+                .await
+                .unwrap()
+        );
+        let began = Instant::now();
+        for _ in 0..1000 {
+            assert!(
+                passwords
+                    .is_right("secret".to_owned(), stored)
+                    .await
+                    .unwrap()
+            );
+        }
+        // A thousand bcrypt operations at this cost would take a minute.
+        assert!(began.elapsed().as_secs() < 10);
+        assert!(
+            !passwords
+                .is_right("Secret".to_owned(), stored)
+                .await
+                .unwrap()
+        );
+        assert!(!passwords.is_right("secret".to_owned(), None).await.unwrap());
+        let other = passwords.hash("other".to_owned()).await.unwrap();
+        let stored = Some(other.as_bytes());
+        assert!(
+            !passwords
+                .is_right("secret".to_owned(), stored)
+                .await
+                .unwrap()
+        );
+    }
+
+    #[tokio::test]
+    async fn a_password_has_72_bytes_at_most() {
+        let passwords = Passwords::new(4);
+        let longest = "x".repeat(72);
+        let hash = passwords.hash(longest.clone()).await.unwrap();
+        let right = passwords.is_right(longest, Some(hash.as_bytes())).await;
+        assert!(right.unwrap());
+        let refused = passwords.hash("x".repeat(73)).await.unwrap_err();
+        assert_eq!(
+            refused.message(),
+            "bcrypt: password length exceeds 72 bytes"
+        );
+    }
+
+    /// Goal: passwords remain valid after a migration from etcd. The hash was created by Go's
+    /// bcrypt.
+    #[tokio::test]
+    async fn hashes_of_etcd_are_read() {
+        let passwords = Passwords::new(4);
+        let gos = b"$2a$04$9Q0hd5aWBTXncFetYn2Zt.C0CFtinroilJLTF..NSUp9qxH614txi";
+        let compare = |password: &str, hash| passwords.is_right(password.to_owned(), Some(hash));
+        assert!(compare("secret", gos).await.unwrap());
+        assert!(!compare("Secret", gos).await.unwrap());
+        assert!(!compare("secret", b"").await.unwrap());
+    }
+}

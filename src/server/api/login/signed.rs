@@ -1,0 +1,169 @@
+//! Signed tokens (JSON Web Tokens). The members of a cluster share the key.
+//!
+//! Members do not store these tokens. A token contains the auth revision at which it was issued and
+//! is valid until that revision changes. Anyone who has the key can create tokens.
+//!
+//! Invariant: a token is valid only if it uses the configured signing method, whatever its header
+//! contains.
+
+mod keys;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+use fated_core::kernel::Identity;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use self::keys::{Keys, Method};
+
+/// Maximum number of verified tokens in the cache.
+const REMEMBERED_MAX: usize = 10_000;
+
+/// Creates and verifies signed tokens.
+#[derive(Debug)]
+pub struct Signer {
+    /// Signing method as named in token headers.
+    name: String,
+    keys: Keys,
+    time_to_live: Duration,
+    verified: Mutex<BTreeMap<[u8; 32], Claims>>,
+}
+
+/// Signers are equal only if they are the same instance, because each has its own keys.
+impl PartialEq for Signer {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Signer {}
+
+/// Claims of a verified token.
+#[derive(Clone, Debug)]
+struct Claims {
+    identity: Identity,
+    /// Period of validity in seconds since 1970.
+    from: f64,
+    until: f64,
+}
+
+/// No private key is available.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MissingPrivateKey;
+
+impl Signer {
+    /// Creates a signer for a signing method of RFC 7518. It signs with the private key and
+    /// verifies with the public one. One of them is sufficient, but without the private key tokens
+    /// can only be verified. Keys are in PEM format, except the secret of an HMAC, which is used as
+    /// is.
+    pub fn new(
+        method: &str,
+        private: Option<&[u8]>,
+        public: Option<&[u8]>,
+        time_to_live: Duration,
+    ) -> Result<Self, String> {
+        let known = Method::of(method).ok_or_else(|| {
+            format!(
+                "there is no signing method {method:?}; there are RS256, PS256, ES256 and HS256, \
+                 each with 384 and 512 too, and EdDSA"
+            )
+        })?;
+        Ok(Self {
+            name: method.to_owned(),
+            keys: Keys::read(known, private, public)?,
+            time_to_live,
+            verified: Mutex::default(),
+        })
+    }
+
+    /// Returns a token for an authenticated user.
+    pub fn sign(&self, user: &str, revision: u64) -> Result<String, MissingPrivateKey> {
+        let until = now() + self.time_to_live.as_secs_f64();
+        let header = json!({ "alg": self.name, "typ": "JWT" });
+        // Some JWT libraries accept only whole seconds.
+        let claims = json!({ "username": user, "revision": revision, "exp": until as u64 });
+        self.seal(header.to_string().as_bytes(), claims.to_string().as_bytes())
+    }
+
+    /// Returns a token with this header and these claims and a valid signature.
+    pub(super) fn seal(&self, header: &[u8], claims: &[u8]) -> Result<String, MissingPrivateKey> {
+        let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
+        let signature = self.keys.sign(signed.as_bytes()).ok_or(MissingPrivateKey)?;
+        Ok(format!("{signed}.{}", BASE64.encode(signature)))
+    }
+
+    /// Returns the identity of the token's user, or `Identity::Forged` if the token is invalid.
+    pub fn identity(&self, token: &str) -> Identity {
+        let digest = Sha256::digest(token.as_bytes()).into();
+        let known = self.verified().get(&digest).cloned();
+        let claims = match known {
+            Some(claims) => claims,
+            None => match self.verify(token) {
+                Some(claims) => self.remember(digest, claims),
+                None => return Identity::Forged,
+            },
+        };
+        match (claims.from..claims.until).contains(&now()) {
+            true => claims.identity,
+            false => Identity::Forged,
+        }
+    }
+
+    fn verify(&self, token: &str) -> Option<Claims> {
+        let (signed, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let header: Value = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+        if header.get("alg")?.as_str()? != self.name {
+            return None;
+        }
+        let signature = BASE64.decode(signature).ok()?;
+        if !self.keys.is_signed(signed.as_bytes(), &signature) {
+            return None;
+        }
+        let claims: Value = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let time = |name: &str, missing: f64| match claims.get(name) {
+            None | Some(Value::Null) => Some(missing),
+            Some(time) => time.as_f64(),
+        };
+        let revision = claims.get("revision")?.as_f64()?;
+        let user = claims.get("username")?.as_str()?;
+        // User names are not empty, and the first revision is 1.
+        if user.is_empty() || revision < 1.0 {
+            return None;
+        }
+        Some(Claims {
+            identity: Identity::Signed {
+                user: user.into(),
+                revision: revision as u64,
+            },
+            from: time("nbf", 0.0)?,
+            until: time("exp", f64::INFINITY)?,
+        })
+    }
+
+    fn remember(&self, digest: [u8; 32], claims: Claims) -> Claims {
+        let mut verified = self.verified();
+        if verified.len() >= REMEMBERED_MAX {
+            verified.clear();
+        }
+        verified.insert(digest, claims.clone());
+        claims
+    }
+
+    fn verified(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Claims>> {
+        self.verified.lock().expect("no holder of the lock panics")
+    }
+}
+
+fn now() -> f64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0.0, |since| since.as_secs_f64())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,240 @@
+//! Content of `/metrics`: the metrics of the core, of the host and of the API layer.
+//!
+//! The host and the API layer share a Prometheus registry. The core returns its metrics on request.
+//! If it does not respond, only its metrics are missing. Invariant: each metric name occurs once,
+//! even if several parts provide it.
+
+mod families;
+mod rpc;
+mod watch;
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use prometheus::{
+    Encoder, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder, core::Collector,
+};
+
+pub use self::{
+    rpc::{Counted, Rpcs, Short},
+    watch::WatchMetrics,
+};
+use fated_core::kernel::metric::Metric;
+
+/// Content type of the Prometheus text format.
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Level of detail of the metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Detail {
+    /// Metrics that cost almost nothing.
+    #[default]
+    Basic,
+    /// Also the duration of each RPC.
+    Extensive,
+}
+
+/// Returns how long the disk operation that clients currently wait for has been running.
+pub type WriteStallProbe = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// Called with the address of a disconnected client and the reason sent to it.
+pub type DisconnectCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
+
+/// Metrics of the API layer, and the registry that it shares with the host. Clones share the
+/// metrics.
+#[derive(Clone)]
+pub struct Instruments {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    registry: Registry,
+    stalled: WriteStallProbe,
+    rpcs: Rpcs,
+    watch: WatchMetrics,
+    health: HealthMetrics,
+    build: IntGaugeVec,
+    sent_away: OnceLock<DisconnectCallback>,
+}
+
+/// Results of health checks.
+#[derive(Clone, Debug)]
+pub struct HealthMetrics {
+    /// Number of successful requests to `/health`.
+    pub success: IntCounter,
+    /// Number of failed requests to `/health`.
+    pub failures: IntCounter,
+    last: IntGaugeVec,
+    checks: IntCounterVec,
+}
+
+impl fmt::Debug for Instruments {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Instruments").finish_non_exhaustive()
+    }
+}
+
+impl Default for Instruments {
+    /// Creates metrics for an API layer without a host.
+    fn default() -> Self {
+        Self::new(Registry::new(), Detail::Basic, Arc::new(|| Duration::ZERO))
+    }
+}
+
+impl Instruments {
+    /// Creates metrics in a registry. A registry accepts only one instance.
+    pub fn new(registry: Registry, detail: Detail, stalled: WriteStallProbe) -> Self {
+        let build = IntGaugeVec::new(
+            Opts::new("etcd_server_version", "1 for the version of this server."),
+            &["server_version"],
+        );
+        let shared = Shared {
+            rpcs: Rpcs::new(&registry, detail),
+            watch: WatchMetrics::new(&registry),
+            health: HealthMetrics::new(&registry),
+            build: register(&registry, build.expect("the names are plain")),
+            registry,
+            stalled,
+            sent_away: OnceLock::new(),
+        };
+        Self {
+            shared: Arc::new(shared),
+        }
+    }
+
+    /// Returns the metrics of RPCs on the client port.
+    pub fn rpcs(&self) -> &Rpcs {
+        &self.shared.rpcs
+    }
+
+    /// Returns the metrics of watch streams.
+    pub fn watch(&self) -> &WatchMetrics {
+        &self.shared.watch
+    }
+
+    /// Returns the metrics of health checks.
+    pub fn health(&self) -> &HealthMetrics {
+        &self.shared.health
+    }
+
+    /// Returns how long the disk operation that clients currently wait for has been running.
+    pub fn stalled(&self) -> Duration {
+        (self.shared.stalled)()
+    }
+
+    /// Sets the callback for disconnected clients. Only the first call has an effect.
+    pub fn tell_sent_away(&self, listener: DisconnectCallback) {
+        let _ = self.shared.sent_away.set(listener);
+    }
+
+    /// Reports that a client was disconnected.
+    pub fn on_sent_away(&self, client: &str, reason: &str) {
+        if let Some(listener) = self.shared.sent_away.get() {
+            listener(client, reason);
+        }
+    }
+
+    /// Sets the metrics for the version and the feature gates.
+    pub fn set_build(&self, version: &str, features: &[Feature]) {
+        self.shared.build.with_label_values(&[version]).set(1);
+        let options = Opts::new(
+            "etcd_server_feature_enabled",
+            "1 for each gate that is open.",
+        );
+        let gates = IntGaugeVec::new(options, &["name", "stage"]).expect("the names are plain");
+        for Feature { name, stage, open } in features {
+            let gate = gates.with_label_values(&[*name, *stage]);
+            gate.set(i64::from(*open));
+        }
+        // Fails if the gates are already registered, which is harmless.
+        let _ = self.shared.registry.register(Box::new(gates));
+    }
+
+    /// Returns all metrics in text format. `core` contains the current metrics of the core.
+    pub fn text(&self, core: &[Metric]) -> String {
+        let mut families = self.shared.registry.gather();
+        families::add_descriptors(&mut families);
+        families::add_core(&mut families, core);
+        let mut out = Vec::new();
+        // Encoding fails only for a family without metrics, and the registry omits those.
+        let encoded = TextEncoder::new().encode(&families, &mut out);
+        encoded.expect("every family has a metric");
+        String::from_utf8(out).expect("the encoder writes text")
+    }
+}
+
+/// A feature gate of etcd.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Feature {
+    /// Name of the gate.
+    pub name: &'static str,
+    /// Stage: `ALPHA` or `BETA`.
+    pub stage: &'static str,
+    /// Whether the gate is enabled.
+    pub open: bool,
+}
+
+/// Feature gates of etcd 3.7 with their default values.
+pub const FEATURES: [Feature; 9] = {
+    const fn gate(name: &'static str, stage: &'static str, open: bool) -> Feature {
+        Feature { name, stage, open }
+    }
+    [
+        gate("StopGRPCServiceOnDefrag", "ALPHA", false),
+        gate("InitialCorruptCheck", "ALPHA", false),
+        gate("CompactHashCheck", "ALPHA", false),
+        gate("TxnModeWriteWithSharedBuffer", "BETA", true),
+        gate("LeaseCheckpoint", "ALPHA", false),
+        gate("LeaseCheckpointPersist", "ALPHA", false),
+        gate("SetMemberLocalAddr", "ALPHA", false),
+        gate("FastLeaseKeepAlive", "BETA", true),
+        gate("PriorityRequest", "ALPHA", false),
+    ]
+};
+
+impl HealthMetrics {
+    fn new(registry: &Registry) -> Self {
+        let counter = |name, help| {
+            let made = IntCounter::new(name, help);
+            register(registry, made.expect("the name is plain"))
+        };
+        let last = IntGaugeVec::new(
+            Opts::new(
+                "etcd_server_healthcheck",
+                "1 if a check went well last, else 0.",
+            ),
+            &["type", "name"],
+        );
+        let checks = IntCounterVec::new(
+            Opts::new(
+                "etcd_server_healthchecks_total",
+                "Health checks by their outcome.",
+            ),
+            &["type", "name", "status"],
+        );
+        Self {
+            success: counter("etcd_server_health_success", "Times /health said yes."),
+            failures: counter("etcd_server_health_failures", "Times /health said no."),
+            last: register(registry, last.expect("the names are plain")),
+            checks: register(registry, checks.expect("the names are plain")),
+        }
+    }
+
+    /// Records the result of a named check.
+    pub fn checked(&self, page: &str, check: &str, well: bool) {
+        self.last
+            .with_label_values(&[page, check])
+            .set(i64::from(well));
+        let status = if well { "success" } else { "error" };
+        self.checks.with_label_values(&[page, check, status]).inc();
+    }
+}
+
+fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
+    let registered = registry.register(Box::new(collector.clone()));
+    registered.expect("a registry takes one set of instruments");
+    collector
+}

@@ -1,0 +1,42 @@
+//! The API layer: serves gRPC and HTTP clients and forwards their requests to the core.
+//!
+//! The API layer holds no data of the store. It decodes requests, performs the checks that need
+//! only the request, calls the core, and encodes the response. Invariants: each call gets exactly
+//! one response or is cancelled. The items of a stream are sent in order, and their bytes are
+//! credited back to the core when they are sent.
+
+mod attended;
+pub(crate) mod audit;
+pub mod behind;
+mod client;
+mod compression;
+pub mod descriptors;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+pub(crate) mod grpc;
+pub mod handle;
+pub(crate) mod http;
+pub(crate) mod large;
+mod lingering;
+pub mod login;
+pub mod metrics;
+mod pace;
+mod peeked;
+pub mod serve;
+pub(crate) mod slow;
+pub mod status;
+mod stream_queue;
+pub(crate) mod streams;
+pub(crate) mod trace;
+mod unsent;
+
+pub use handle::{ApiLimits, Handle};
+
+pub use self::{
+    http::{
+        paths::path_of as gateway_path,
+        v2::{end_nodes, follow_events},
+    },
+    login::Signer,
+};
+pub use fated_tls::ClientCertificate;

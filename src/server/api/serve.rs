@@ -1,0 +1,418 @@
+//! Accepts client connections and serves gRPC and plain HTTP on the same port.
+//!
+//! Invariants: a slow client delays neither other clients nor the accept loop. The memory used by
+//! one connection is bounded by its HTTP/2 windows and header limits.
+
+use std::{
+    convert::Infallible, future::Future, io, net::SocketAddr, path::PathBuf, pin::pin, sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fated_http2 as http2;
+use fated_http2::framing::is_grpc;
+use fated_net::TcpListener;
+use fated_tls as tls;
+use fated_tls::Transport;
+use http::{Request, Response, StatusCode};
+use hyper::{body::Incoming, server::conn::http1};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
+    net::UnixListener,
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
+};
+use tonic::{Status, body::Body};
+
+use super::{
+    ClientCertificate, Handle,
+    attended::{run_while_connected, split_socket},
+    client::Client,
+    compression, grpc,
+    http::router,
+    lingering::{LingeringSocket, Unread},
+    peeked::PrefixedSocket,
+    unsent::{self, Unsent},
+};
+
+/// Buffer size in bytes for the first read of a connection.
+const BEGINNING_BYTES: usize = 1024;
+/// Time that a client may take to send the headers of an HTTP/1 request.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(300);
+/// File descriptors reserved for the log, the store and connections to other members.
+const FILES_RESERVED: u64 = 150;
+/// Pause after a failed accept, for example when no file descriptors are left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A listening socket for clients.
+#[derive(Debug)]
+pub enum Listener {
+    /// TCP.
+    Tcp(TcpListener),
+    /// A unix socket and its path. The file is removed when the listener stops.
+    Unix(UnixListener, PathBuf),
+    /// TLS over TCP or a unix socket. May also accept connections without TLS.
+    Tls(tls::Listener),
+}
+
+/// Protocols served on a socket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Traffic {
+    /// gRPC and plain HTTP on one port.
+    Both,
+    /// gRPC only. Other requests are rejected with status 415.
+    Grpc,
+    /// Plain HTTP only.
+    Http,
+    /// Metrics and health only.
+    Metrics,
+}
+
+/// The service on the client port. Must be created inside the runtime.
+#[derive(Clone)]
+pub struct Service {
+    services: grpc::Services,
+    traffic: Traffic,
+    /// Whether clients use TLS.
+    is_secure: bool,
+    deferred: http2::DeferredBytes,
+    /// Permits for further connections. Without one, connections wait in the backlog of the socket.
+    places: Arc<Semaphore>,
+}
+
+impl Service {
+    /// Creates the service for all APIs of the core behind the handle.
+    pub fn new(handle: Handle) -> Self {
+        Self {
+            services: grpc::Services::new(handle),
+            traffic: Traffic::Both,
+            is_secure: false,
+            deferred: http2::DeferredBytes::default(),
+            places: Arc::new(Semaphore::new(connections_max())),
+        }
+    }
+
+    /// Returns the same service restricted to other protocols.
+    pub fn only(&self, traffic: Traffic) -> Self {
+        Self {
+            traffic,
+            ..self.clone()
+        }
+    }
+
+    /// Serves connections until `stop` becomes true. Connections then finish their running
+    /// requests.
+    pub async fn serve(self, listener: Listener, mut stop: watch::Receiver<bool>) {
+        let listener = match listener {
+            Listener::Tls(listener) => return self.serve_tls(listener, stop).await,
+            plain @ (Listener::Tcp(_) | Listener::Unix(_, _)) => plain,
+        };
+        loop {
+            let stopped = stop.wait_for(|stop| *stop);
+            let (place, accepted) = tokio::select! {
+                accepted = self.accept(&listener) => accepted,
+                _ = stopped => break,
+            };
+            let stop = stop.clone();
+            match accepted {
+                Ok(Socket::Tcp(socket, client)) => {
+                    place.spawn(self.clone().connection(socket, Some(client), None, stop));
+                }
+                Ok(Socket::Unix(socket)) => {
+                    place.spawn(self.clone().connection(socket, None, None, stop));
+                }
+                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            }
+        }
+        if let Listener::Unix(_, path) = &listener {
+            // The file may already have been removed.
+            let _ = std::fs::remove_file(path);
+        }
+    }
+
+    /// Serves a TLS listener, which performs the handshakes and acquires the connection permits.
+    async fn serve_tls(self, mut listener: tls::Listener, mut stop: watch::Receiver<bool>) {
+        if self.traffic != Traffic::Metrics {
+            listener = listener.within(Arc::clone(&self.places));
+        }
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                _ = stop.wait_for(|stop| *stop) => break,
+            };
+            let Ok(accepted) = accepted else {
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            let tls::Accepted {
+                transport,
+                from,
+                certificate,
+                place,
+            } = accepted;
+            let (place, mut service, stop) = (Place(place), self.clone(), stop.clone());
+            match transport {
+                Transport::Tls(stream) => {
+                    service.is_secure = true;
+                    place.spawn(service.connection(stream, from, certificate, stop));
+                }
+                Transport::Tcp(socket) => place.spawn(service.connection(socket, from, None, stop)),
+                Transport::Unix(socket) => {
+                    place.spawn(service.connection(socket, None, None, stop))
+                }
+            }
+        }
+        if let Some(path) = listener.path() {
+            // The file may already have been removed.
+            let _ = std::fs::remove_file(path);
+        }
+    }
+
+    /// Accepts a connection once a permit is free. Connections for metrics need no permit.
+    async fn accept(&self, listener: &Listener) -> (Place, io::Result<Socket>) {
+        let place = match self.traffic {
+            Traffic::Both | Traffic::Grpc | Traffic::Http => {
+                let place = Arc::clone(&self.places).acquire_owned().await;
+                Some(place.expect("nobody closes it"))
+            }
+            Traffic::Metrics => None,
+        };
+        (Place(place), accept(listener).await)
+    }
+
+    /// Serves one connection until it is closed.
+    pub(super) async fn connection<S>(
+        self,
+        mut socket: S,
+        client: Option<SocketAddr>,
+        certificate: Option<Arc<ClientCertificate>>,
+        mut stop: watch::Receiver<bool>,
+    ) where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let began = tokio::select! {
+            began = tokio::time::timeout(HEADERS_TIMEOUT, beginning(&mut socket)) => began,
+            _ = stop.wait_for(|stop| *stop) => return,
+        };
+        let Ok(Ok(began)) = began else {
+            return; // The client has disconnected or has sent nothing in time.
+        };
+        if began.starts_with(http2::PREFACE) {
+            let limits = self.services.handle().limits();
+            let rules = http2::Rules {
+                streams_max: limits.streams_max,
+                ping_apart_min: limits.keepalive_min_time,
+                ping_after: limits.keepalive_interval,
+                ping_timeout: limits.keepalive_timeout,
+                deferred: self.deferred.clone(),
+            };
+            let connection = Connection(Arc::new(Served {
+                client: Arc::new(Client::new(self.services.handle(), client, certificate)),
+                address: client,
+                unsent: Unsent::default(),
+                service: self,
+                stop: stop.clone(),
+            }));
+            http2::serve(socket, began, connection, rules, stop).await;
+            return;
+        }
+        let socket = PrefixedSocket::new(socket, began);
+        let client = Arc::new(Client::new(self.services.handle(), client, certificate));
+        self.plain(socket, client, stop).await;
+    }
+
+    /// Serves an HTTP/1 connection until it is closed.
+    async fn plain<S>(self, socket: S, client: Arc<Client>, mut stop: watch::Receiver<bool>)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let mut builder = http1::Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADERS_TIMEOUT)
+            .title_case_headers(true);
+        let stopping = stop.clone();
+        let unread = Unread::default();
+        let complete = unread.clone();
+        let socket = LingeringSocket::new(socket, unread.clone());
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+            let (service, stop) = (self.clone(), stopping.clone());
+            let request = request.map(|body| Body::new(unread.observe(body)));
+            let request = with_client_extension(&client, request);
+            async move { Ok::<_, Infallible>(service.answer(request, stop).await) }
+        });
+        let (socket, disconnect_detector) = split_socket(socket);
+        let connection = builder.serve_connection(TokioIo::new(socket), service);
+        let mut connection = pin!(connection.with_upgrades());
+        // Errors of the connection are ignored. Its calls are cancelled when they are dropped.
+        let serving = async {
+            tokio::select! {
+                _ = connection.as_mut() => return,
+                _ = stop.wait_for(|stop| *stop) => {
+                    complete.clear();
+                    connection.as_mut().graceful_shutdown();
+                }
+            }
+            let _ = connection.await;
+        };
+        run_while_connected(disconnect_detector, serving).await;
+    }
+
+    /// Handles one request.
+    pub(super) async fn answer(
+        self,
+        request: Request<Body>,
+        stop: watch::Receiver<bool>,
+    ) -> Response<Body> {
+        match (self.traffic, is_grpc(request.headers())) {
+            (Traffic::Both | Traffic::Grpc, true) => {
+                let bytes_max = self.services.bytes_max();
+                let answer = |request| self.services.call(request);
+                compression::answer(request, bytes_max, answer).await
+            }
+            (Traffic::Metrics, _) => router::metrics(self.services.handle(), request).await,
+            (Traffic::Both | Traffic::Http, _) => {
+                router::answer(self.services, request, self.is_secure, stop).await
+            }
+            (Traffic::Grpc, false) => unsupported(),
+        }
+    }
+}
+
+/// Permit for one connection, held while it is open.
+struct Place(Option<OwnedSemaphorePermit>);
+
+impl Place {
+    fn spawn(self, connection: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(async move {
+            let _place = self.0;
+            connection.await;
+        });
+    }
+}
+
+/// Returns the maximum number of client connections. It leaves enough file descriptors for the
+/// member itself.
+fn connections_max() -> usize {
+    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    let files = files.current.unwrap_or(u64::MAX);
+    let most = files - FILES_RESERVED.min(files / 2);
+    usize::try_from(most).map_or(Semaphore::MAX_PERMITS, |most| {
+        most.clamp(1, Semaphore::MAX_PERMITS)
+    })
+}
+
+/// The service and the state of one HTTP/2 connection.
+#[derive(Clone)]
+struct Connection(Arc<Served>);
+
+struct Served {
+    service: Service,
+    /// `None` for a unix socket.
+    address: Option<SocketAddr>,
+    client: Arc<Client>,
+    unsent: Unsent,
+    stop: watch::Receiver<bool>,
+}
+
+impl http2::Serve for Connection {
+    type Plan = grpc::Plan;
+    type Held = Option<unsent::Place>;
+
+    fn plan(&self, header: &http2::RequestHeader) -> Option<grpc::Plan> {
+        let service = &self.0.service;
+        let takes_grpc = matches!(service.traffic, Traffic::Both | Traffic::Grpc);
+        match takes_grpc && is_grpc(&header.headers) {
+            true => service.services.plan(header, &self.0.client),
+            false => None,
+        }
+    }
+
+    fn begin(
+        &self,
+        plan: &grpc::Plan,
+        message: Bytes,
+    ) -> Result<impl Future<Output = (http2::Reply, Self::Held)> + Send + 'static, Bytes> {
+        let Served {
+            service, unsent, ..
+        } = &*self.0;
+        service.services.begin(plan, message, unsent)
+    }
+
+    fn stream_handler(
+        &self,
+        plan: &grpc::Plan,
+    ) -> Option<Box<dyn http2::StreamHandler<grpc::Plan>>> {
+        self.0.service.services.stream_handler(plan)
+    }
+
+    fn answer(
+        &self,
+        request: Request<Body>,
+    ) -> impl Future<Output = (Response<Body>, Self::Held)> + Send + 'static {
+        let served = Arc::clone(&self.0);
+        async move {
+            let Served {
+                service,
+                client,
+                unsent,
+                stop,
+                ..
+            } = &*served;
+            let turns = service.services.handle().turns();
+            let place = unsent.wait(unsent::of_uri(request.uri()), turns).await;
+            let request = with_client_extension(client, request);
+            let answer = service.clone().answer(request, stop.clone());
+            (answer.await, place)
+        }
+    }
+
+    fn on_sent_away(&self, reason: &str) {
+        let client = self.0.address.map(|client| client.to_string());
+        let instruments = self.0.service.services.handle().instruments();
+        instruments.on_sent_away(client.as_deref().unwrap_or("unix socket"), reason);
+    }
+}
+
+/// Reads until the bytes match the HTTP/2 preface or differ from it.
+async fn beginning(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut began = Vec::with_capacity(BEGINNING_BYTES);
+    loop {
+        let seen = began.len().min(http2::PREFACE.len());
+        if seen == http2::PREFACE.len() || began[..seen] != http2::PREFACE[..seen] {
+            return Ok(began);
+        }
+        if socket.read_buf(&mut began).await? == 0 {
+            return Ok(began); // Incomplete preface: hyper reports the error for HTTP/1.
+        }
+    }
+}
+
+/// Adds the client to the extensions of a request.
+fn with_client_extension(client: &Arc<Client>, mut request: Request<Body>) -> Request<Body> {
+    request.extensions_mut().insert(Arc::clone(client));
+    request
+}
+
+/// Returns gRPC's response to a request with another content type.
+fn unsupported() -> Response<Body> {
+    let mut response = Status::unknown("invalid gRPC request content-type").into_http();
+    *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+    response
+}
+
+enum Socket {
+    Tcp(tokio::net::TcpStream, SocketAddr),
+    Unix(tokio::net::UnixStream),
+}
+
+async fn accept(listener: &Listener) -> io::Result<Socket> {
+    match listener {
+        Listener::Tcp(listener) => {
+            let (socket, client) = listener.accept().await?;
+            Ok(Socket::Tcp(socket, client))
+        }
+        Listener::Unix(listener, _) => Ok(Socket::Unix(listener.accept().await?.0)),
+        Listener::Tls(_) => unreachable!("it has a loop of its own"),
+    }
+}

@@ -1,0 +1,203 @@
+//! Queue of the responses that the core has sent on a watch stream and that its connection has not
+//! yet taken.
+//!
+//! Responses are encoded when they are taken. A response for several watches is encoded once, apart
+//! from the watch ID.
+//!
+//! Invariants: the core limits the size of the queue, because it sends at most one flow-control
+//! window ahead. Nothing follows an `End`.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard},
+    task::Waker,
+    time::Instant,
+};
+
+use bytes::{BufMut, BytesMut};
+use fated_core::kernel::{StreamItem, WatchId};
+use fated_http2::framing;
+use fated_proto::etcdserverpb as rpc;
+use prost::{
+    Message,
+    encoding::{int64, message},
+};
+use tonic::Status;
+
+use super::status;
+
+/// Target size of one piece in bytes. The last response in a piece may exceed it.
+pub(super) const PIECE_BYTES: usize = 32 * 1024;
+/// Maximum size in bytes of a response whose encoding is shared between watches. A larger response
+/// is encoded for each watch when it is taken, so that its values are not stored a second time.
+const SHARED_BYTES_MAX: u64 = 16 * 1024;
+/// Field numbers of `WatchResponse`.
+const HEADER_TAG: u32 = 1;
+const WATCH_ID_TAG: u32 = 2;
+
+/// Queue of one watch stream.
+#[derive(Debug)]
+pub(super) struct StreamQueue(Mutex<Waiting>);
+
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub sent: VecDeque<Sent>,
+    /// Time at which the queue last became non-empty.
+    pub since: Instant,
+    pub reader: Option<Waker>,
+}
+
+/// Item of a watch stream, sent by the core, or by the API layer if the client's request stream
+/// failed.
+#[derive(Debug)]
+pub(super) enum Sent {
+    Response(Box<rpc::WatchResponse>, u64),
+    Shared(WatchId, Arc<SharedResponse>, u64),
+    End(Status),
+}
+
+/// A response that is sent to several watches.
+#[derive(Debug)]
+pub(super) struct SharedResponse {
+    response: Arc<rpc::WatchResponse>,
+    /// Encoded fields before and after the watch ID.
+    header: Vec<u8>,
+    rest: Vec<u8>,
+}
+
+impl Sent {
+    /// Returns the response and its size in the core's flow control.
+    pub fn response(&self) -> Option<(&rpc::WatchResponse, u64)> {
+        match self {
+            Self::Response(response, bytes) => Some((response, *bytes)),
+            Self::Shared(_, shared, bytes) => Some((&shared.response, *bytes)),
+            Self::End(_) => None,
+        }
+    }
+
+    /// Returns the complete response.
+    pub fn to_response(&self) -> Option<rpc::WatchResponse> {
+        match self {
+            Self::Response(response, _) => Some((**response).clone()),
+            Self::Shared(watch, shared, _) => Some(rpc::WatchResponse {
+                watch_id: watch.get(),
+                ..(*shared.response).clone()
+            }),
+            Self::End(_) => None,
+        }
+    }
+
+    /// Appends the item as a gRPC message. `behind` is the number of items that follow in the queue
+    /// and may be as large.
+    pub fn put(&self, behind: usize, out: &mut BytesMut) {
+        match self {
+            Self::Response(response, _) => {
+                let bytes = response.encoded_len();
+                make_room(out, bytes, behind);
+                framing::put_prefix(out, bytes);
+                response.encode(out).expect("a growing buffer has space");
+            }
+            Self::Shared(watch, shared, _) => shared.put(*watch, behind, out),
+            Self::End(_) => {}
+        }
+    }
+}
+
+/// Reserves space for a message of `bytes` bytes and for the `behind` messages after it.
+fn make_room(out: &mut BytesMut, bytes: usize, behind: usize) {
+    let need = framing::PREFIX_BYTES + bytes;
+    if out.capacity() - out.len() < need {
+        let ahead = PIECE_BYTES.saturating_sub(out.len());
+        out.reserve(need + ahead.min(need * behind));
+    }
+}
+
+impl SharedResponse {
+    fn new(response: &Arc<rpc::WatchResponse>) -> Self {
+        let mut header = Vec::new();
+        if let Some(known) = &response.header {
+            message::encode(HEADER_TAG, known, &mut header);
+        }
+        let mut rest = response.encode_to_vec();
+        rest.drain(..header.len());
+        Self {
+            response: Arc::clone(response),
+            header,
+            rest,
+        }
+    }
+
+    /// Appends the response as a gRPC message for this watch.
+    fn put(&self, watch: WatchId, behind: usize, out: &mut BytesMut) {
+        let id = watch.get();
+        let id_bytes = match id {
+            0 => 0, // protobuf omits zero values
+            id => int64::encoded_len(WATCH_ID_TAG, &id),
+        };
+        let bytes = self.header.len() + id_bytes + self.rest.len();
+        make_room(out, bytes, behind);
+        framing::put_prefix(out, bytes);
+        out.put_slice(&self.header);
+        if id != 0 {
+            int64::encode(WATCH_ID_TAG, &id, out);
+        }
+        out.put_slice(&self.rest);
+    }
+}
+
+impl StreamQueue {
+    pub fn new() -> Self {
+        Self(Mutex::new(Waiting {
+            sent: VecDeque::new(),
+            since: Instant::now(),
+            reader: None,
+        }))
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.0.lock().expect("no holder of the lock panics")
+    }
+
+    /// Appends an item from the core. `shared` caches the response that was last sent to several
+    /// watches.
+    pub fn send(&self, item: StreamItem, shared: &mut Option<Arc<SharedResponse>>) {
+        let sent = match item {
+            StreamItem::Shared { bytes, .. } if bytes > SHARED_BYTES_MAX => {
+                return self.send(item.single(), shared);
+            }
+            StreamItem::Watch { response, bytes } => Sent::Response(response, bytes),
+            StreamItem::Shared {
+                watch,
+                response,
+                bytes,
+            } => {
+                let known = shared
+                    .as_ref()
+                    .filter(|known| Arc::ptr_eq(&known.response, &response));
+                let known = match known {
+                    Some(known) => Arc::clone(known),
+                    None => Arc::clone(shared.insert(Arc::new(SharedResponse::new(&response)))),
+                };
+                Sent::Shared(watch, known, bytes)
+            }
+            StreamItem::End(error) => Sent::End(status::of(error)),
+        };
+        self.push(sent);
+    }
+
+    fn push(&self, sent: Sent) {
+        let mut waiting = self.lock();
+        if waiting.sent.is_empty() {
+            waiting.since = Instant::now();
+        }
+        waiting.sent.push_back(sent);
+        if let Some(reader) = waiting.reader.take() {
+            reader.wake();
+        }
+    }
+
+    /// Ends the stream with a status from the API layer.
+    pub fn fail(&self, status: Status) {
+        self.push(Sent::End(status));
+    }
+}

@@ -1,0 +1,213 @@
+//! The API layer's side of watch streams: forwards requests to the core, and combines the core's
+//! responses into pieces whose bytes are credited back at once.
+//!
+//! Invariant: when the connection drops a stream, it is closed in the core too.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Bytes, BytesMut};
+use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamRequest};
+use fated_http2::framing;
+use fated_proto::etcdserverpb as rpc;
+use hyper::body::{Body as HttpBody, Frame};
+use tokio_stream::Stream;
+use tonic::Status;
+
+use super::{
+    Handle,
+    handle::Shared,
+    stream_queue::{PIECE_BYTES, Sent, StreamQueue},
+};
+
+impl Handle {
+    /// Opens a watch stream. Returns one half that sends requests and one that receives responses.
+    pub fn open_stream(
+        &self,
+        credentials: Credentials,
+    ) -> Result<(StreamRequests, StreamItems), ApiError> {
+        let (stream, queue) = self.shared.open_stream(credentials)?;
+        let requests = StreamRequests {
+            shared: Arc::clone(&self.shared),
+            stream,
+            queue: Arc::clone(&queue),
+        };
+        let items = StreamItems {
+            shared: Arc::clone(&self.shared),
+            stream,
+            queue,
+            ended: false,
+        };
+        Ok((requests, items))
+    }
+}
+
+/// Sends the requests of one watch stream.
+#[derive(Debug)]
+pub struct StreamRequests {
+    shared: Arc<Shared>,
+    stream: StreamId,
+    queue: Arc<StreamQueue>,
+}
+
+impl StreamRequests {
+    /// Sends a request to the core.
+    pub fn send(&self, request: rpc::WatchRequest) {
+        self.shared.on_stream_request(self.stream, &request);
+        self.shared.tell(Event::StreamItem {
+            stream: self.stream,
+            item: StreamRequest::Watch(request),
+        });
+    }
+
+    /// Ends the stream with a status from the API layer.
+    pub fn fail(&self, status: Status) {
+        self.queue.fail(status);
+    }
+}
+
+/// Receives the responses of one watch stream. Dropping it closes the stream.
+#[derive(Debug)]
+pub struct StreamItems {
+    shared: Arc<Shared>,
+    stream: StreamId,
+    queue: Arc<StreamQueue>,
+    ended: bool,
+}
+
+impl StreamItems {
+    /// Takes items from the queue while `each` returns true, and credits their bytes back to the
+    /// core.
+    fn poll_take(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut each: impl FnMut(&Sent, usize) -> bool,
+    ) -> Poll<Option<Result<(), Status>>> {
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        let mut waiting = self.queue.lock();
+        if waiting.sent.is_empty() {
+            waiting.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        if matches!(waiting.sent.front(), Some(Sent::End(_))) {
+            self.ended = true;
+            return match waiting.sent.pop_front() {
+                Some(Sent::End(status)) => Poll::Ready(Some(Err(status))),
+                Some(Sent::Response(..) | Sent::Shared(..)) | None => {
+                    unreachable!("it was just looked at")
+                }
+            };
+        }
+        let metrics = self.shared.instruments().watch();
+        let mut taken = metrics.taking(waiting.since.elapsed());
+        let mut credit = 0;
+        let mut wants_more = true;
+        while wants_more && let Some(sent) = waiting.sent.pop_front() {
+            let Some((response, bytes)) = sent.response() else {
+                waiting.sent.push_front(sent);
+                break;
+            };
+            taken.add(response);
+            credit += bytes;
+            wants_more = each(&sent, waiting.sent.len());
+        }
+        drop(waiting);
+        taken.end();
+        self.shared.tell(Event::StreamCredit {
+            stream: self.stream,
+            bytes: credit,
+        });
+        Poll::Ready(Some(Ok(())))
+    }
+
+    /// Appends waiting responses as gRPC messages until `out` holds `PIECE_BYTES`. Returns `None`
+    /// after the end of the stream.
+    pub fn poll_piece(
+        &mut self,
+        out: &mut BytesMut,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<(), Status>>> {
+        self.poll_take(cx, |sent, behind| {
+            sent.put(behind, out);
+            out.len() < PIECE_BYTES
+        })
+    }
+}
+
+impl Stream for StreamItems {
+    type Item = Result<rpc::WatchResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut next = None;
+        let taken = self.poll_take(cx, |sent, _| {
+            next = sent.to_response();
+            false
+        });
+        Poll::Ready(match ready!(taken) {
+            Some(Ok(())) => next.map(Ok),
+            Some(Err(status)) => Some(Err(status)),
+            None => None,
+        })
+    }
+}
+
+impl Drop for StreamItems {
+    fn drop(&mut self) {
+        self.shared.close_stream(self.stream);
+        let waiting = std::mem::take(&mut self.queue.lock().sent);
+        for (response, _) in waiting.iter().filter_map(Sent::response) {
+            self.shared.instruments().watch().lost(response);
+        }
+    }
+}
+
+/// Response body of a watch: the responses in pieces, then the trailers.
+#[derive(Debug)]
+pub struct StreamBody {
+    items: StreamItems,
+    ended: bool,
+}
+
+impl StreamBody {
+    /// Creates a body that sends these items.
+    pub fn new(items: StreamItems) -> Self {
+        Self {
+            items,
+            ended: false,
+        }
+    }
+}
+
+impl HttpBody for StreamBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        let mut piece = BytesMut::new();
+        let trailers = match ready!(self.items.poll_piece(&mut piece, cx)) {
+            Some(Ok(())) => return Poll::Ready(Some(Ok(Frame::data(piece.freeze())))),
+            Some(Err(status)) => framing::ended(&status),
+            None => framing::well(),
+        };
+        self.ended = true;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.ended
+    }
+}
+
+#[cfg(test)]
+mod tests;

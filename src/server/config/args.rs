@@ -1,0 +1,672 @@
+//! Parses flags and `ETCD_*` variables by etcd's rules.
+//!
+//! A flag begins with one dash or two. Its value follows as `--flag value` or `--flag=value`, and a
+//! boolean flag needs none. The last occurrence of a flag applies. Setting both a flag and its
+//! variable is an error.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use fated_core::kernel::redact::redact_url;
+
+use super::{
+    file,
+    flags::{self, Flag, GROUPS, Kind, Use},
+    shown::{is_secret, shown},
+    values::{check, is_path, parse_bool, parse_nanos, signed, unsigned},
+};
+
+/// Given flags and variables, checked for their syntax.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Args {
+    given: BTreeMap<&'static str, String>,
+    /// Variables that set a flag, with their values in the form that may be logged.
+    pub used_variables: Vec<(String, String)>,
+    /// Names of variables that look like flags but are not. Their values are not kept, because they
+    /// may be passwords of other programs.
+    pub unknown_variables: Vec<String>,
+    /// Given flags of former versions, each with a note on its replacement.
+    pub former: Vec<(&'static str, String)>,
+    /// Path of the configuration file, if one is used. It replaces all flags and variables.
+    pub file: Option<String>,
+    /// Unknown keys of the file.
+    pub unknown_keys: Vec<String>,
+}
+
+/// Flags whose variables are not read as flags. Images set `ETCD_VERSION` to their own version, and
+/// `config_file` reads `ETCD_CONFIG_FILE`.
+const NO_VARIABLES: [&str; 2] = ["version", "config-file"];
+
+/// Reason why the program ends before the server starts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Stop {
+    /// Print the text to standard output and exit with status 0.
+    Print(String),
+    /// Print the text to standard error and exit with status 2.
+    Usage(String),
+    /// Log the text and exit with status 1.
+    Fatal(String),
+}
+
+impl Args {
+    /// Parses arguments, without the program's name, and variables.
+    pub fn parse(
+        arguments: impl IntoIterator<Item = String>,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Self, Stop> {
+        let mut args = Self::default();
+        args.read_arguments(arguments.into_iter())?;
+        if args.bool("version") {
+            return Err(Stop::Print(version_text()));
+        }
+        let variables: Vec<(String, String)> = variables.into_iter().collect();
+        match args.config_file(&variables) {
+            Some(path) => Self::from_file(path),
+            None => {
+                args.read_variables(variables)?;
+                args.checked()
+            }
+        }
+    }
+
+    fn checked(mut self) -> Result<Self, Stop> {
+        self.translate_former();
+        self.reject_unsupported_flags()?;
+        Ok(self)
+    }
+
+    /// Returns the path of the configuration file. The flag takes precedence over the variable.
+    fn config_file(&self, variables: &[(String, String)]) -> Option<String> {
+        let flag = self.given.get("config-file").cloned();
+        let variable = || {
+            let found = variables
+                .iter()
+                .find(|(name, _)| name == "ETCD_CONFIG_FILE");
+            found.map(|(_, path)| path.clone())
+        };
+        flag.filter(|path| !path.is_empty())
+            .or_else(variable)
+            .filter(|path| !path.is_empty())
+    }
+
+    fn from_file(path: String) -> Result<Self, Stop> {
+        let bytes =
+            std::fs::read(&path).map_err(|error| Stop::Fatal(cannot_open(&path, &error)))?;
+        Self::from_content(path, &bytes)
+    }
+
+    /// Parses the content of a configuration file.
+    pub(crate) fn from_content(path: String, bytes: &[u8]) -> Result<Self, Stop> {
+        let content = file::parse(bytes)
+            .map_err(|reason| Stop::Fatal(format!("failed to verify flags: {path}: {reason}")))?;
+        let args = Self {
+            given: content.given,
+            file: Some(path),
+            unknown_keys: content.unknown,
+            ..Self::default()
+        };
+        args.checked()
+    }
+
+    /// Returns true if the flag was set by an argument, a variable or the file.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.given.contains_key(name)
+    }
+
+    /// Returns the value of any flag, or its default.
+    pub fn text(&self, name: &str) -> &str {
+        let flag = flags::find(name).expect("flags are asked for by names of the table");
+        self.given.get(name).map_or(flag.default, String::as_str)
+    }
+
+    /// Returns the parts of a list without empty and repeated ones.
+    pub fn list(&self, name: &str) -> Vec<&str> {
+        let mut parts = Vec::new();
+        for part in self.text(name).split(',').map(str::trim) {
+            if !part.is_empty() && !parts.contains(&part) {
+                parts.push(part);
+            }
+        }
+        parts
+    }
+
+    /// Returns the value of a boolean flag.
+    pub fn bool(&self, name: &str) -> bool {
+        parse_bool(self.text(name)).expect("checked when it was read")
+    }
+
+    /// Returns the value of an unsigned flag.
+    pub fn unsigned(&self, name: &str) -> u64 {
+        unsigned(self.text(name)).expect("checked when it was read")
+    }
+
+    /// Returns the value of a signed flag.
+    pub fn signed(&self, name: &str) -> i64 {
+        signed(self.text(name)).expect("checked when it was read")
+    }
+
+    /// Returns the value of a flag with a duration. Negative durations become zero.
+    pub fn duration(&self, name: &str) -> Duration {
+        Duration::from_nanos(u64::try_from(self.nanos(name)).unwrap_or(0))
+    }
+
+    /// Returns a duration in nanoseconds, for flags that distinguish negative values from zero.
+    pub fn nanos(&self, name: &str) -> i64 {
+        parse_nanos(self.text(name)).expect("checked when it was read")
+    }
+
+    /// Returns the flags without effect that are set to a value other than their default.
+    pub fn inert(&self) -> Vec<&'static str> {
+        let unusual = |flag: &&Flag| {
+            let given = self.given.get(flag.name);
+            flag.used == Use::Inert && given.is_some_and(|value| value != flag.default)
+        };
+        flags::all().filter(unusual).map(|flag| flag.name).collect()
+    }
+
+    /// Replaces the value of a flag.
+    pub(crate) fn replace(&mut self, name: &'static str, value: String) {
+        self.given.insert(name, value);
+    }
+
+    fn read_arguments(&mut self, mut arguments: impl Iterator<Item = String>) -> Result<(), Stop> {
+        let mut before: Option<&Flag> = None;
+        while let Some(argument) = arguments.next() {
+            let (name, inline) = match flag_body(&argument).map(|body| body.split_once('=')) {
+                Some(Some((name, value))) => (name, Some(value.to_owned())),
+                Some(None) => (flag_body(&argument).unwrap_or_default(), None),
+                None if argument == "--" => match arguments.next() {
+                    Some(rest) => return Err(positional(&rest, before)),
+                    None => return Ok(()),
+                },
+                None => return Err(positional(&argument, before)),
+            };
+            if name == "help" || name == "h" {
+                return Err(Stop::Print(help_text()));
+            }
+            let flag = flags::find(name).ok_or_else(|| unknown(name, before))?;
+            before = Some(flag);
+            let value = match inline {
+                Some(value) => value,
+                None if flag.kind == Kind::Bool => "true".to_owned(),
+                None => match arguments.next() {
+                    Some(value) => value,
+                    None => return Err(usage(&format!("flag needs an argument: -{name}"))),
+                },
+            };
+            check(flag, &value).map_err(|reason| {
+                let (what, by) = match flag.kind {
+                    Kind::Bool => ("boolean value", "for"),
+                    _ => ("value", "for flag"),
+                };
+                let value = shown(flag, &value);
+                usage(&format!("invalid {what} {value:?} {by} -{name}: {reason}"))
+            })?;
+            self.set(flag, value);
+        }
+        Ok(())
+    }
+
+    fn read_variables(
+        &mut self,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<(), Stop> {
+        let mut conflict = None;
+        let mut given = Vec::new();
+        for (name, value) in variables {
+            if !name.starts_with("ETCD_") {
+                continue;
+            }
+            // A file of variables that was saved on Windows leaves carriage returns in the values.
+            let value = value.trim_end_matches(['\r', '\n']).to_owned();
+            let flag = flags::all().find(|flag| variable_name(flag) == name);
+            match flag.filter(|flag| !NO_VARIABLES.contains(&flag.name)) {
+                // etcd no longer has these flags, so it does not check their variables.
+                Some(flag)
+                    if flag.is_former()
+                        && (self.given.contains_key(flag.name) || check(flag, &value).is_err()) =>
+                {
+                    self.unknown_variables.push(name);
+                }
+                Some(flag) if self.given.contains_key(flag.name) => {
+                    conflict = conflict.or(Some(name));
+                }
+                Some(_) | None if value.is_empty() => {}
+                Some(flag) => {
+                    check(flag, &value).map_err(|reason| {
+                        let value = shown(flag, &value);
+                        Stop::Fatal(format!("invalid value {value:?} for {name}: {reason}"))
+                    })?;
+                    self.used_variables
+                        .push((name, shown(flag, &value).into_owned()));
+                    given.push((flag, value));
+                }
+                None => self.unknown_variables.push(name),
+            }
+        }
+        if let Some(name) = conflict {
+            return Err(Stop::Fatal(format!(
+                "conflicting environment variable is shadowed by corresponding command-line flag \
+                 (either unset environment variable or disable flag)): {name}"
+            )));
+        }
+        for (flag, value) in given {
+            self.set(flag, value);
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, flag: &'static Flag, value: String) {
+        let value = match flag.kind {
+            // An empty list of URLs selects the default, as in etcd.
+            Kind::Urls if value.is_empty() => flag.default.to_owned(),
+            _ => value,
+        };
+        self.given.insert(flag.name, value);
+    }
+
+    /// Sets the replacements of flags from former versions, unless those are set themselves.
+    fn translate_former(&mut self) {
+        for flag in flags::all().filter(|flag| flag.is_former()) {
+            let Some(value) = self.given.get(flag.name).cloned() else {
+                continue;
+            };
+            let message = match flag.used {
+                Use::Alias(name) => {
+                    self.given.entry(name).or_insert(value);
+                    format!("use --{name}")
+                }
+                Use::Gate(gate) => {
+                    let on = parse_bool(&value).expect("checked when it was read");
+                    let gates = self.given.entry("feature-gates").or_default();
+                    let named = |part: &str| part.split('=').next().map(str::trim) == Some(gate);
+                    if !gates.split(',').any(named) {
+                        *gates = format!("{gates},{gate}={on}");
+                    }
+                    format!("use --feature-gates={gate}={on}")
+                }
+                Use::Gone => "it has no effect".to_owned(),
+                Use::Works | Use::Inert | Use::Refused => continue,
+            };
+            self.former.push((flag.name, message));
+        }
+    }
+
+    fn reject_unsupported_flags(&self) -> Result<(), Stop> {
+        for flag in flags::all().filter(|flag| flag.used == Use::Refused) {
+            // `--initial-cluster` names the members, so discovery is not needed.
+            let is_settled = flag.name == "discovery" && self.is_set("initial-cluster");
+            if self.text(flag.name) != flag.default && !is_settled {
+                let name = flag.name;
+                let text = format!("--{name} is not supported by this version; remove it");
+                return Err(Stop::Fatal(text));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name and value of a flag without its dashes. `None` for `-`, `--` and arguments that
+/// are not flags.
+fn flag_body(argument: &str) -> Option<&str> {
+    let body = argument.strip_prefix('-')?;
+    let body = body.strip_prefix('-').unwrap_or(body);
+    (!body.is_empty()).then_some(body)
+}
+
+/// Formats the error for an unreadable configuration file. If the value is the content of a file
+/// instead of its path, it is not printed.
+fn cannot_open(path: &str, error: &std::io::Error) -> String {
+    match is_path(path) && !path.contains(": ") {
+        true => format!("open {path}: {error}"),
+        false => "the configuration file must be given by its path, not by its content".to_owned(),
+    }
+}
+
+/// Rejects an argument that belongs to no flag. If it follows a secret, it is not printed, because
+/// it may be a part of that secret.
+fn positional(argument: &str, before: Option<&Flag>) -> Stop {
+    Stop::Fatal(match before.filter(|flag| is_secret(flag)) {
+        Some(flag) => unexpected_word_text(flag),
+        None => format!("{:?} is not a valid flag", redact_url(argument)),
+    })
+}
+
+/// Rejects an unknown flag. If it follows a secret, it is not printed, because it may be a part of
+/// that secret.
+fn unknown(name: &str, before: Option<&Flag>) -> Stop {
+    let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+    let end = name.find(|letter| !is_letter(letter)).unwrap_or(name.len());
+    usage(&match before.filter(|flag| is_secret(flag)) {
+        Some(flag) => unexpected_word_text(flag),
+        None if name.is_empty() || name.starts_with('-') => {
+            format!("bad flag syntax: --{}", &name[..end])
+        }
+        None => format!("flag provided but not defined: -{}", &name[..end]),
+    })
+}
+
+fn unexpected_word_text(flag: &Flag) -> String {
+    let name = flag.name;
+    format!("the word behind --{name} is not a valid flag; put a value with blanks between quotes")
+}
+
+fn usage(problem: &str) -> Stop {
+    Stop::Usage(format!(
+        "{problem}\n\
+         Usage:\n\n  \
+         fated [flags]\n    Start a member.\n\n  \
+         fated --version\n    Show the version.\n\n  \
+         fated -h | --help\n    Show all flags.\n"
+    ))
+}
+
+fn variable_name(flag: &Flag) -> String {
+    format!("ETCD_{}", flag.name.replace('-', "_").to_uppercase())
+}
+
+fn version_text() -> String {
+    format!(
+        "etcd Version: {}\nfated Version: {}\nGit SHA: {}\nRust Version: {}\nOS/Arch: {}/{}\n",
+        crate::config::ETCD_VERSION,
+        env!("CARGO_PKG_VERSION"),
+        option_env!("FATED_GIT_SHA").unwrap_or("unknown"),
+        env!("CARGO_PKG_RUST_VERSION"),
+        std::env::consts::OS,
+        std::env::consts::ARCH,
+    )
+}
+
+fn help_text() -> String {
+    let mut text = "Usage: fated [flags]\n       \
+        fated gateway start     hands connections on to members\n       \
+        fated grpc-proxy start  asks members for many clients at once\n\n\
+        Each flag can also be given as a variable: --some-flag is ETCD_SOME_FLAG.\n"
+        .to_owned();
+    for (group, flags) in GROUPS {
+        if flags.iter().all(Flag::is_former) {
+            continue;
+        }
+        text += &format!("\n{group}:\n");
+        for flag in flags.iter().filter(|flag| !flag.is_former()) {
+            let (name, default, help) = (flag.name, flag.default, flag.full_help());
+            text += &format!("  --{name} '{default}'\n    {help}\n");
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::{super::gates::FeatureGates, *};
+
+    fn parse(arguments: &[&str]) -> Result<Args, Stop> {
+        Args::parse(arguments.iter().map(|text| (*text).to_owned()), [])
+    }
+
+    fn with_variables(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Args, Stop> {
+        let arguments = arguments.iter().map(|text| (*text).to_owned());
+        let variables = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Args::parse(arguments, variables)
+    }
+
+    #[test]
+    fn the_table_is_consistent() {
+        let names: Vec<&str> = flags::all().map(|flag| flag.name).collect();
+        let distinct: BTreeSet<&str> = names.iter().copied().collect();
+        assert_eq!(names.len(), distinct.len(), "a flag stands twice");
+        for flag in flags::all() {
+            assert_eq!(
+                check(flag, flag.default),
+                Ok(()),
+                "default of {}",
+                flag.name
+            );
+        }
+    }
+
+    #[test]
+    fn every_form_of_a_flag_is_understood() {
+        let forms: [&[&str]; 6] = [
+            &["--name=a"],
+            &["--name", "a"],
+            &["-name=a"],
+            &["-name", "a"],
+            &["--name=b", "--name=a"],
+            &["--name", "-x", "-name", "a", "--"],
+        ];
+        for form in forms {
+            assert_eq!(parse(form).unwrap().text("name"), "a", "{form:?}");
+        }
+        assert_eq!(
+            parse(&["--initial-cluster=a=b"])
+                .unwrap()
+                .text("initial-cluster"),
+            "a=b"
+        );
+        assert!(parse(&["--pre-vote"]).unwrap().bool("pre-vote"));
+        assert!(!parse(&["--pre-vote=false"]).unwrap().bool("pre-vote"));
+        assert!(
+            !parse(&["--pre-vote", "--pre-vote=0"])
+                .unwrap()
+                .bool("pre-vote")
+        );
+        let defaults = parse(&[]).unwrap();
+        assert_eq!(defaults.unsigned("election-timeout"), 1000);
+        assert!(!defaults.is_set("name"));
+    }
+
+    #[test]
+    fn wrong_arguments_end_with_etcds_words() {
+        let cases: [(&[&str], &str); 12] = [
+            (
+                &["--initial-cluster-state=old"],
+                "invalid value \"old\" for flag -initial-cluster-state: invalid value; valid \
+                 values are \"new\", \"existing\"\n",
+            ),
+            (
+                &["--v2-deprecation=soon"],
+                "invalid value \"soon\" for flag -v2-deprecation: invalid value; valid values \
+                 are \"not-yet\", ",
+            ),
+            (
+                &["--feature-gates=Nope=true"],
+                "invalid value \"Nope=true\" for flag -feature-gates: unrecognized feature gate: \
+                 Nope; ",
+            ),
+            (
+                &["--listen-peer-urls", "ftp://a:1"],
+                "invalid value \"ftp://a:1\" for flag -listen-peer-urls: URL scheme must be http, \
+                 https, unix, or unixs: ftp://a:1\n",
+            ),
+            (&["--nope"], "flag provided but not defined: -nope\n"),
+            (&["--name"], "flag needs an argument: -name\n"),
+            (&["---name=a"], "bad flag syntax: ---name\n"),
+            (&["--=a"], "bad flag syntax: --\n"),
+            (
+                &["--pre-vote=maybe"],
+                "invalid boolean value \"maybe\" for -pre-vote: parse error\n",
+            ),
+            (
+                &["--snapshot-count=-1"],
+                "invalid value \"-1\" for flag -snapshot-count: parse error\n",
+            ),
+            (
+                &["--max-concurrent-streams", "4294967296"],
+                "invalid value \"4294967296\" for flag -max-concurrent-streams: strconv.ParseUint: \
+                 parsing \"4294967296\": value out of range\n",
+            ),
+            (
+                &["--grpc-keepalive-interval=5"],
+                "invalid value \"5\" for flag -grpc-keepalive-interval: parse error\n",
+            ),
+        ];
+        for (arguments, expected) in cases {
+            match parse(arguments) {
+                Err(Stop::Usage(text)) => assert!(text.starts_with(expected), "{text}"),
+                other => panic!("{arguments:?} gave {other:?}"),
+            }
+        }
+        let stray = Stop::Fatal("\"false\" is not a valid flag".to_owned());
+        assert_eq!(parse(&["--pre-vote", "false"]), Err(stray));
+        assert!(
+            parse(&["--force-new-cluster"])
+                .unwrap()
+                .bool("force-new-cluster")
+        );
+    }
+
+    #[test]
+    fn version_and_help_print_and_end() {
+        for arguments in [["--version"], ["-version"]] {
+            match parse(&arguments) {
+                Err(Stop::Print(text)) => {
+                    let first = text.lines().next().unwrap();
+                    let number = first.strip_prefix("etcd Version: ").unwrap();
+                    assert_eq!(number.split('.').count(), 3);
+                    assert!(text.contains("\nfated Version: "));
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        let Err(Stop::Print(help)) = parse(&["-h"]) else {
+            panic!("-h prints");
+        };
+        let inert = "Log files to keep; here the log keeps what it needs. Accepted; has no effect";
+        assert!(help.contains(inert));
+        let now = flags::all().filter(|flag| !flag.is_former());
+        assert!(now.count() > 100);
+        for flag in flags::all() {
+            let named = help.contains(&format!("\n  --{} '", flag.name));
+            assert_eq!(named, !flag.is_former(), "{}", flag.name);
+        }
+    }
+
+    #[test]
+    fn variables_set_flags_and_must_not_contradict_them() {
+        let variables = [
+            ("ETCD_NAME", "v"),
+            ("ETCD_PRE_VOTE", "false"),
+            ("ETCD_DATA_DIR", ""),
+            ("ETCD_UNSUPPORTED_ARCH", "arm64"),
+            ("HOME", "x"),
+        ];
+        let args = with_variables(&[], &variables).unwrap();
+        assert_eq!(args.text("name"), "v");
+        assert!(args.is_set("name") && !args.bool("pre-vote"));
+        assert!(!args.is_set("data-dir"));
+        assert_eq!(args.unknown_variables, ["ETCD_UNSUPPORTED_ARCH"]);
+        // Variables that images and Compose files set.
+        let variables = [
+            ("ETCD_VERSION", "3.5.1"),
+            ("ETCD_ENABLE_V2", "true"),
+            ("ETCD_V2_DEPRECATION", "not-yet"),
+            ("ETCD_EXPERIMENTAL_MAX_LEARNERS", "none"),
+            ("ETCD_PORT", "tcp://10.0.0.1:2379"),
+            ("ETCD_NAME", "v\r"),
+            ("ETCD_DISCOVERY", "https://discovery.example/1"),
+        ];
+        let args = with_variables(&["--initial-cluster=v=http://h:1"], &variables).unwrap();
+        assert_eq!(args.text("name"), "v");
+        assert_eq!(args.unknown_variables.len(), 3);
+        let single = with_variables(&[], &variables);
+        assert!(matches!(single, Err(Stop::Fatal(text)) if text.contains("--discovery is")));
+        let both = with_variables(&["--name=a"], &[("ETCD_NAME", "a")]);
+        assert!(matches!(both, Err(Stop::Fatal(text)) if text.contains("ETCD_NAME")));
+        let wrong = with_variables(&[], &[("ETCD_SNAPSHOT_COUNT", "many")]);
+        assert!(matches!(wrong, Err(Stop::Fatal(text)) if text.contains("ETCD_SNAPSHOT_COUNT")));
+    }
+
+    #[test]
+    fn inert_flags_are_named_only_when_they_ask_for_something() {
+        let args = parse(&["--cors=*", "--corrupt-check-time=1m", "--max-wals=9"]);
+        let mut inert = args.unwrap().inert();
+        inert.sort_unstable();
+        assert_eq!(inert, ["corrupt-check-time", "max-wals"]);
+    }
+
+    #[test]
+    fn former_names_set_what_they_are_called_now() {
+        let args = parse(&[
+            "--experimental-watch-progress-notify-interval=5s",
+            "--experimental-compaction-batch-limit=7",
+            "--compaction-batch-limit=8",
+            "--experimental-initial-corrupt-check",
+            "--experimental-enable-lease-checkpoint=true",
+            "--feature-gates=LeaseCheckpointPersist=true,LeaseCheckpoint=false",
+            "--force=whatever",
+        ])
+        .unwrap();
+        assert_eq!(
+            args.duration("watch-progress-notify-interval"),
+            Duration::from_secs(5)
+        );
+        assert_eq!(args.signed("compaction-batch-limit"), 8);
+        let gates = FeatureGates::parse(args.text("feature-gates")).unwrap();
+        assert_eq!(
+            gates.unusual(),
+            ["InitialCorruptCheck=true", "LeaseCheckpointPersist=true"]
+        );
+        assert_eq!(args.former.len(), 5);
+        for flag in flags::all() {
+            if let Use::Alias(name) = flag.used {
+                let target = flags::find(name).expect("an alias stands for a flag");
+                assert_eq!((target.kind, target.default), (flag.kind, flag.default));
+            }
+        }
+    }
+
+    #[test]
+    fn a_file_replaces_all_other_flags_and_variables() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etcd.yml").display().to_string();
+        std::fs::write(
+            &path,
+            "snapshot-count: 5\nwhat: 1\nexperimental-max-learners: 3",
+        )
+        .unwrap();
+        let flag = format!("--config-file={path}");
+        let variables = [("ETCD_NAME", "v"), ("ETCD_NONSENSE", "x")];
+        for (arguments, variables) in [
+            (vec!["--name=a", &flag], variables.to_vec()),
+            (
+                vec!["--name=a"],
+                vec![("ETCD_CONFIG_FILE", &*path), variables[0]],
+            ),
+        ] {
+            let args = with_variables(&arguments, &variables).unwrap();
+            assert_eq!(args.unsigned("snapshot-count"), 5);
+            assert_eq!(args.signed("max-learners"), 3);
+            assert_eq!(args.text("name"), "default");
+            assert_eq!(args.file.as_deref(), Some(&*path));
+            assert_eq!(args.unknown_keys, ["what"]);
+            assert!(args.used_variables.is_empty() && args.unknown_variables.is_empty());
+        }
+        let wrong = parse(&["--config-file=/nowhere", "--name=a"]);
+        assert!(matches!(wrong, Err(Stop::Fatal(text)) if text.starts_with("open /nowhere: ")));
+        std::fs::write(&path, "discovery: https://discovery.example/1").unwrap();
+        assert!(matches!(parse(&[&flag]), Err(Stop::Fatal(text)) if text.contains("--discovery")));
+    }
+
+    /// The flags that kubeadm passes to every member must be accepted.
+    #[test]
+    fn kubeadms_flags_are_read() {
+        let args = parse(&[
+            "--feature-gates=InitialCorruptCheck=true",
+            "--watch-progress-notify-interval=5s",
+            "--listen-metrics-urls=http://127.0.0.1:2381",
+            "--snapshot-count=10000",
+        ]);
+        let args = args.unwrap();
+        assert!(args.is_set("feature-gates") && args.is_set("listen-metrics-urls"));
+    }
+
+    #[test]
+    fn lists_lose_repetitions() {
+        let args = parse(&["--log-outputs=a, b,,a"]).unwrap();
+        assert_eq!(args.list("log-outputs"), ["a", "b"]);
+    }
+}

@@ -1,0 +1,406 @@
+//! Parses the configuration file: YAML with the names of flags as keys, as in etcd.
+//!
+//! The result is the same table of flags that arguments and variables produce, so the same rules
+//! apply afterwards. Invariant: any content results in a table or an error, never in a panic.
+
+use std::collections::BTreeMap;
+
+use super::{
+    flags::{self, Flag, Kind, Use},
+    shown::shown,
+    values::{check, signed, unsigned},
+    yaml::{self, Node, Value},
+};
+
+/// Content of a configuration file.
+#[derive(Debug, Default)]
+pub(crate) struct FileContent {
+    /// Values by the name of their flag.
+    pub given: BTreeMap<&'static str, String>,
+    /// Unknown keys, in the order of the file.
+    pub unknown: Vec<String>,
+}
+
+/// A section, with its keys and their flags. The flag is empty if the key has no effect.
+type Section = (&'static str, &'static [(&'static str, &'static str)]);
+
+const SECTIONS: &[Section] = &[
+    (
+        "client-transport-security",
+        &[
+            ("cert-file", "cert-file"),
+            ("key-file", "key-file"),
+            ("client-cert-file", "client-cert-file"),
+            ("client-key-file", "client-key-file"),
+            ("client-cert-auth", "client-cert-auth"),
+            ("trusted-ca-file", "trusted-ca-file"),
+            ("auto-tls", "auto-tls"),
+            ("allowed-cn", "client-cert-allowed-cn"),
+            ("allowed-hostname", "client-cert-allowed-hostname"),
+            ("skip-client-san-verification", ""),
+        ],
+    ),
+    (
+        "peer-transport-security",
+        &[
+            ("cert-file", "peer-cert-file"),
+            ("key-file", "peer-key-file"),
+            ("client-cert-file", "peer-client-cert-file"),
+            ("client-key-file", "peer-client-key-file"),
+            ("client-cert-auth", "peer-client-cert-auth"),
+            ("trusted-ca-file", "peer-trusted-ca-file"),
+            ("auto-tls", "peer-auto-tls"),
+            ("allowed-cn", "peer-cert-allowed-cn"),
+            ("allowed-hostname", "peer-cert-allowed-hostname"),
+            (
+                "skip-client-san-verification",
+                "peer-skip-client-san-verification",
+            ),
+        ],
+    ),
+    (
+        "socket-options",
+        &[
+            ("reuse-port", "socket-reuse-port"),
+            ("reuse-address", "socket-reuse-address"),
+        ],
+    ),
+    ("discovery-config", &[("token", "discovery-token")]),
+    (
+        "discovery-config/client",
+        &[
+            ("endpoints", "discovery-endpoints"),
+            ("request-timeout", "discovery-request-timeout"),
+            ("dial-timeout", "discovery-dial-timeout"),
+            ("keepalive-time", "discovery-keepalive-time"),
+            ("keepalive-timeout", "discovery-keepalive-timeout"),
+            ("max-request-bytes", ""),
+            ("max-recv-bytes", ""),
+        ],
+    ),
+    (
+        "discovery-config/client/secure",
+        &[
+            ("cert", "discovery-cert"),
+            ("key", "discovery-key"),
+            ("cacert", "discovery-cacert"),
+            ("server-name", "discovery-server-name"),
+            ("insecure-transport", "discovery-insecure-transport"),
+            (
+                "insecure-skip-tls-verify",
+                "discovery-insecure-skip-tls-verify",
+            ),
+        ],
+    ),
+    (
+        "discovery-config/client/auth",
+        &[
+            ("username", "discovery-user"),
+            ("password", "discovery-password"),
+        ],
+    ),
+];
+
+/// Parses a configuration file.
+pub(crate) fn parse(bytes: &[u8]) -> Result<FileContent, String> {
+    let mut content = FileContent::default();
+    match yaml::read(bytes)? {
+        None => {}
+        Some(document) if document.is_null() => {}
+        Some(document) => content.read_section("", &document)?,
+    }
+    Ok(content)
+}
+
+impl FileContent {
+    fn read_section(&mut self, path: &str, section: &Node) -> Result<(), String> {
+        let Value::Section(entries) = &section.value else {
+            let place = if path.is_empty() { "the file" } else { path };
+            return Err(format!(
+                "line {}: invalid {place}: it must consist of keys and values",
+                section.line
+            ));
+        };
+        for (key, value) in entries.iter() {
+            let place = match path {
+                "" => key.name.clone(),
+                path => format!("{path}/{}", key.name),
+            };
+            if value.is_null() {
+                continue;
+            }
+            // Keys are not case-sensitive, as in Go.
+            let lower = place.to_lowercase();
+            if SECTIONS.iter().any(|(section, _)| *section == lower) {
+                self.read_section(&lower, value)?;
+                continue;
+            }
+            match flag_at(path, &key.name.to_lowercase()) {
+                Some("") => {}
+                Some(name) => {
+                    let flag = flags::find(name).expect("sections name flags of the table");
+                    self.read_flag(flag, &place, value)?;
+                }
+                None => self.unknown.push(place),
+            }
+        }
+        Ok(())
+    }
+
+    fn read_flag(&mut self, flag: &'static Flag, place: &str, value: &Node) -> Result<(), String> {
+        // A setting without effect may have any form.
+        if flag.used == Use::Gone {
+            self.given.insert(flag.name, String::new());
+            return Ok(());
+        }
+        if flag.kind == Kind::Deprecation {
+            return Ok(());
+        }
+        let line = value.line;
+        let text = text_of(flag, &value.value).ok_or_else(|| {
+            format!(
+                "line {line}: {place}: the value must be {}",
+                form(flag.kind)
+            )
+        })?;
+        if let Some(letter) = yaml::lookalike(&text) {
+            let text = shown(flag, &text);
+            return Err(format!(
+                "line {line}: {place}: the value {text:?} has a {letter:?}, which a word processor \
+                 or a web page has put in the place of a usual quote or space; type it anew"
+            ));
+        }
+        // An empty text selects the default, as in etcd.
+        if text.is_empty() {
+            return Ok(());
+        }
+        check(flag, &text).map_err(|reason| {
+            let text = shown(flag, &text);
+            format!("line {line}: {place}: invalid value {text:?}: {reason}")
+        })?;
+        self.given.insert(flag.name, text);
+        Ok(())
+    }
+}
+
+/// Flags that are useful only on a command line. etcd has no keys for them either.
+const NO_KEYS: [&str; 3] = ["config-file", "version", "discovery-fallback"];
+
+/// Returns the name of the flag for a key. Empty if the key has no effect, `None` if it is unknown.
+fn flag_at(path: &str, key: &str) -> Option<&'static str> {
+    if path.is_empty() {
+        let flag = flags::find(key).map(|flag| flag.name);
+        return flag.filter(|name| !NO_KEYS.contains(name));
+    }
+    let (_, keys) = SECTIONS.iter().find(|(section, _)| *section == path)?;
+    let (_, name) = keys.iter().find(|(of, _)| *of == key)?;
+    Some(name)
+}
+
+/// Returns the value in the form of the command line, or `None` if its type does not fit the flag.
+fn text_of(flag: &Flag, value: &Value) -> Option<String> {
+    let text = match (flag.kind, value) {
+        // Text in a block ends with a line break.
+        (_, Value::Text(text) | Value::Plain(text)) => text.trim_end_matches(['\r', '\n']),
+        (Kind::List | Kind::Urls | Kind::Origins, Value::List(parts)) => {
+            let part = |part: &Node| match &part.value {
+                Value::Text(text) | Value::Plain(text) => Some(text.clone()),
+                Value::List(_) | Value::Section(_) => None,
+            };
+            let parts: Option<Vec<String>> = parts.iter().map(part).collect();
+            return Some(parts?.join(","));
+        }
+        (_, Value::List(_) | Value::Section(_)) => return None,
+    };
+    if text.is_empty() {
+        return Some(String::new());
+    }
+    match flag.kind {
+        Kind::Duration => match whole_number(text) {
+            Some(nanos) => Some(format!("{nanos}ns")),
+            None => Some(text.to_owned()),
+        },
+        Kind::Bool => match text.to_ascii_lowercase().as_str() {
+            "true" | "on" | "yes" | "y" => Some("true".to_owned()),
+            "false" | "off" | "no" | "n" => Some("false".to_owned()),
+            _ => None,
+        },
+        Kind::Unsigned | Kind::Unsigned32 | Kind::Signed => whole_number(text),
+        Kind::Text
+        | Kind::File
+        | Kind::List
+        | Kind::Urls
+        | Kind::Origins
+        | Kind::Gates
+        | Kind::State
+        | Kind::Fallback
+        | Kind::Deprecation => Some(text.to_owned()),
+    }
+}
+
+/// Returns a whole number in decimal digits. Accepts exponents, because Helm charts write
+/// 8.589934592e+09 for a large number.
+fn whole_number(text: &str) -> Option<String> {
+    /// Limit up to which `f64` represents every whole number.
+    const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+    let plain = text.replace('_', "");
+    let given = signed(&plain).map(|number| number.to_string());
+    let given = given.or_else(|_| unsigned(&plain).map(|number| number.to_string()));
+    if let Ok(digits) = given {
+        return Some(digits);
+    }
+    let number: f64 = plain.parse().ok()?;
+    let is_whole = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
+    is_whole.then(|| format!("{number:.0}"))
+}
+
+fn form(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Bool => "true or false",
+        Kind::Unsigned | Kind::Unsigned32 | Kind::Signed => "a whole number",
+        Kind::Duration => "a number of nanoseconds, or a text such as \"5s\"",
+        Kind::List | Kind::Urls | Kind::Origins => "a list, or a text with commas",
+        Kind::Text
+        | Kind::File
+        | Kind::Gates
+        | Kind::State
+        | Kind::Fallback
+        | Kind::Deprecation => "a text",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn parse(text: &str) -> Result<FileContent, String> {
+        super::parse(text.as_bytes())
+    }
+
+    #[test]
+    fn values_arrive_as_flags() {
+        let content = parse(
+            "name: 'a'\n\
+             data-dir:\n\
+             snapshot-count: 7\n\
+             pre-vote: off\n\
+             watch-progress-notify-interval: 5000000000\n\
+             grpc-keepalive-interval: 1m\n\
+             log-outputs: [stdout, /x]\n\
+             host-whitelist: a,b\n\
+             auto-compaction-retention: 1\n\
+             Quota-Backend-Bytes: 8.589934592e+09\n\
+             max-txn-ops: \"64\"\n\
+             compaction-sleep-interval: 1e+07\n\
+             GRPC-Keepalive-Timeout: -0x10\n\
+             v2-deprecation: whatever\n\
+             listen-peer-urls: [http://a:1, http://b:1]\n\
+             initial-cluster-token: >\n  \
+               folded\n\
+             proxy: 'off'\n\
+             peer-transport-security:\n  \
+               auto-tls: false\n  \
+               cert-file:\n\
+             socket-options:\n  \
+               reuse-port: true\n\
+             discovery-config:\n  \
+               token: t\n  \
+               client:\n    \
+                 endpoints: [a:1, b:2]\n    \
+                 dial-timeout: 7000000000\n    \
+                 auth: {username: u}\n",
+        );
+        let content = content.unwrap();
+        let expected = [
+            ("auto-compaction-retention", "1"),
+            ("compaction-sleep-interval", "10000000ns"),
+            ("discovery-dial-timeout", "7000000000ns"),
+            ("discovery-endpoints", "a:1,b:2"),
+            ("discovery-token", "t"),
+            ("discovery-user", "u"),
+            ("grpc-keepalive-interval", "1m"),
+            ("grpc-keepalive-timeout", "-16ns"),
+            ("host-whitelist", "a,b"),
+            ("initial-cluster-token", "folded"),
+            ("listen-peer-urls", "http://a:1,http://b:1"),
+            ("log-outputs", "stdout,/x"),
+            ("max-txn-ops", "64"),
+            ("name", "a"),
+            ("peer-auto-tls", "false"),
+            ("pre-vote", "false"),
+            ("proxy", ""),
+            ("quota-backend-bytes", "8589934592"),
+            ("snapshot-count", "7"),
+            ("socket-reuse-port", "true"),
+            ("watch-progress-notify-interval", "5000000000ns"),
+        ];
+        let given: Vec<(&str, &str)> = content
+            .given
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect();
+        assert_eq!(given, expected);
+        assert!(content.unknown.is_empty());
+    }
+
+    #[test]
+    fn every_key_of_a_section_is_a_flag() {
+        for (section, keys) in SECTIONS {
+            for (key, name) in *keys {
+                let known = name.is_empty() || flags::find(name).is_some();
+                assert!(known, "{section}/{key}");
+            }
+        }
+    }
+
+    #[test]
+    fn bad_values_and_unknown_keys_are_reported() {
+        for (text, reason) in [
+            ("- a", "the file"),
+            ("name: [a]", "name: the value must be a text"),
+            (
+                "pre-vote: maybe",
+                "pre-vote: the value must be true or false",
+            ),
+            (
+                "name: a\nsnapshot-count: 7.5",
+                "line 2: snapshot-count: the value must be a whole number",
+            ),
+            (
+                "name: \u{201C}a\u{201D}",
+                "line 1: name: the value \"\u{201C}a\u{201D}\" has a",
+            ),
+            (
+                "snapshot-count: -7",
+                "snapshot-count: invalid value \"-7\": parse error",
+            ),
+            (
+                "peer-transport-security: x",
+                "invalid peer-transport-security",
+            ),
+            ("listen-peer-urls: ftp://x", "URL scheme must be"),
+            ("a: [", "error converting YAML to JSON: yaml: "),
+        ] {
+            let refused = parse(text).unwrap_err();
+            assert!(refused.contains(reason), "{text}: {refused}");
+        }
+        let content = parse("nonsense: 1\nclient-transport-security: {nope: 2}\nversion: true");
+        let unknown = content.unwrap().unknown;
+        assert_eq!(
+            unknown,
+            ["nonsense", "client-transport-security/nope", "version"]
+        );
+        for empty in ["", "# only words\n", "---\n"] {
+            assert!(parse(empty).unwrap().given.is_empty());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_makes_it_panic(text in "[a-z:\\[\\]{}&*!|>'\"% \\n-]{0,40}") {
+            let _ = parse(&text);
+        }
+    }
+}

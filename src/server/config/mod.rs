@@ -1,0 +1,606 @@
+//! The configuration of a server. It is created from flags and validated by etcd's rules, with
+//! etcd's error texts.
+
+pub(crate) mod advertised;
+pub mod args;
+mod file;
+mod flags;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+pub(crate) mod gates;
+pub(crate) mod logging;
+pub mod manual;
+pub mod security;
+pub(crate) mod settings;
+pub(crate) mod shown;
+pub mod urls;
+pub mod values;
+mod yaml;
+
+use std::{path::PathBuf, time::Duration};
+
+use fated_core::{
+    kernel::limits,
+    node::{NodeConfig, maintenance},
+};
+
+use crate::{
+    api::ApiLimits,
+    config::{
+        args::Args,
+        security::{Security, Urls},
+        settings::{AutoCompaction, Settings},
+        urls::Url,
+        values::valid,
+    },
+    startup::bootstrap::Bootstrap,
+};
+
+/// Version of etcd with which this program is compatible.
+pub const ETCD_VERSION: &str = "3.7.1";
+
+/// Interval between compactions in the mode `revision`.
+const REVISION_EVERY: Duration = Duration::from_secs(300);
+const ELECTION_MILLIS_MAX: u64 = 50_000;
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Timeout of a health check, without the time for two elections.
+const HEALTH_BASE: Duration = Duration::from_secs(5);
+
+/// Whether a cluster is founded or joined.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClusterState {
+    /// Found a new cluster.
+    New,
+    /// Join an existing cluster.
+    Existing,
+}
+
+/// Settings of a server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ServerConfig {
+    /// Data directory.
+    pub data_dir: PathBuf,
+    /// Directory of the log.
+    pub wal_dir: PathBuf,
+    /// URLs to listen on for members.
+    pub listen_peer: Vec<Url>,
+    /// URLs to listen on for clients.
+    pub listen_client: Vec<Url>,
+    /// URLs at which other members reach this one.
+    pub advertise_peer: Vec<Url>,
+    /// URLs at which clients reach this member.
+    pub advertise_client: Vec<Url>,
+    /// Source of the initial members of a new cluster.
+    pub bootstrap: Bootstrap,
+    /// Initial members in the form `name=url,name=url`.
+    pub initial_cluster: String,
+    /// Whether the cluster is new or exists.
+    pub cluster_state: ClusterState,
+    /// Client URLs of a cluster to join. If empty, `initial_cluster` applies.
+    pub join: Vec<Url>,
+    /// Token from which the ids of a new cluster are derived.
+    pub token: String,
+    /// Whether writes are synced to the disk.
+    pub fsync: bool,
+    /// Settings of the core. Ids and members are set at boot.
+    pub node: NodeConfig,
+    /// Settings of the API layer.
+    pub api: ApiLimits,
+    /// Settings of all other parts.
+    pub settings: Settings,
+    /// TLS settings.
+    pub security: Security,
+}
+
+impl ServerConfig {
+    /// Validates the flags. Uses only the arguments, so that each rule can be tested.
+    pub fn from_args(args: &Args) -> Result<Self, String> {
+        let listen_peer = urls(args, "listen-peer-urls")?;
+        let listen_client = urls(args, "listen-client-urls")?;
+        for url in listen_peer.iter().chain(&listen_client) {
+            url.check_bind()?;
+        }
+        let advertise_peer = advertised(args, "initial-advertise-peer-urls", "\"host:port\"")?;
+        let form = "in the format \"host:port\", \"unix:/path/to/socket\" or \
+                    \"unixs:/path/to/socket\"";
+        let advertise_client = advertised(args, "advertise-client-urls", form)?;
+        let cluster_state = match args.text("initial-cluster-state") {
+            "new" => ClusterState::New,
+            "existing" => ClusterState::Existing,
+            other => return Err(format!("unexpected clusterState {other:?}")),
+        };
+        let join = join_urls(args)?;
+        check_timing(args)?;
+        let unadvertised =
+            args.is_set("listen-client-urls") && !args.is_set("advertise-client-urls");
+        // With a configuration file, etcd accepts the default.
+        if unadvertised && args.file.is_none() {
+            return Err(
+                "--advertise-client-urls is required when --listen-client-urls is set explicitly"
+                    .to_owned(),
+            );
+        }
+        let settings = Settings::from_args(args)?;
+        let listen_http = &settings.http.listen;
+        reject_shared_addresses(&listen_client, listen_http)?;
+        let name = args.text("name");
+        let data_dir = match args.text("data-dir") {
+            "" => PathBuf::from(format!("{name}.fated")),
+            given => PathBuf::from(given),
+        };
+        let wal_dir = match args.text("wal-dir") {
+            "" => data_dir.join("member").join("wal"),
+            given => PathBuf::from(given),
+        };
+        let initial_cluster = match args.text("initial-cluster") {
+            "" => own_cluster(name, &advertise_peer),
+            given => without_users(given)?,
+        };
+        let urls = Urls {
+            listen_peer: &listen_peer,
+            advertise_peer: &advertise_peer,
+            initial_cluster: &initial_cluster,
+            listen_client: &listen_client,
+            listen_http,
+            listen_metrics: &settings.http.listen_metrics,
+            join: &join,
+        };
+        Ok(Self {
+            security: Security::from_args(args, &urls, &data_dir)?,
+            data_dir,
+            wal_dir,
+            node: node_config(args, &advertise_client, &settings)?,
+            api: api_limits(args, &settings)?,
+            listen_peer,
+            listen_client,
+            advertise_peer,
+            advertise_client,
+            bootstrap: Bootstrap::from_args(args)?,
+            initial_cluster,
+            cluster_state,
+            join,
+            token: args.text("initial-cluster-token").to_owned(),
+            fsync: !args.bool("unsafe-no-fsync"),
+            settings,
+        })
+    }
+}
+
+fn urls(args: &Args, name: &str) -> Result<Vec<Url>, String> {
+    values::urls(args.text(name)).map_err(|reason| format!("--{name}: {reason}"))
+}
+
+/// Returns the URLs of `--join`. Rejects other flags that name members.
+fn join_urls(args: &Args) -> Result<Vec<Url>, String> {
+    if args.text("join").is_empty() {
+        return Ok(Vec::new());
+    }
+    if args.bool("force-new-cluster") {
+        let text = "--join and --force-new-cluster exclude each other: a member forces a new \
+                    cluster with the data it has, or joins others without any; remove one of \
+                    the two flags";
+        return Err(text.to_owned());
+    }
+    let others = [
+        "initial-cluster",
+        "initial-cluster-state",
+        "discovery-srv",
+        "discovery-endpoints",
+    ];
+    for other in others {
+        if args.is_set(other) {
+            return Err(format!(
+                "--join and --{other} exclude each other: whom to join is asked of the members at \
+                 the URLs of --join; remove one of the two flags"
+            ));
+        }
+    }
+    let join = urls(args, "join")?;
+    match join.iter().find(|url| !url.is_tcp()) {
+        None => Ok(join),
+        Some(url) => Err(format!(
+            "--join: {url}: members are asked by http:// or https:// only"
+        )),
+    }
+}
+
+fn advertised(args: &Args, name: &str, form: &str) -> Result<Vec<Url>, String> {
+    let urls = urls(args, name)?;
+    for url in &urls {
+        url.check_advertised().map_err(|reason| {
+            let given = args.text(name);
+            format!("--{name} {given:?} must be {form} ({reason})")
+        })?;
+    }
+    Ok(urls)
+}
+
+/// Returns `name=url,name=url` with this member only, which is etcd's default for the initial
+/// cluster.
+pub(crate) fn own_cluster(name: &str, advertise_peer: &[Url]) -> String {
+    let parts: Vec<String> = advertise_peer
+        .iter()
+        .map(|url| format!("{name}={url}"))
+        .collect();
+    parts.join(",")
+}
+
+/// Removes user names and passwords from the URLs of `--initial-cluster`, as [`Url`] does.
+fn without_users(initial_cluster: &str) -> Result<String, String> {
+    if !initial_cluster.contains('@') {
+        return Ok(initial_cluster.to_owned());
+    }
+    let clean = |part: &str| {
+        let (name, url) = part.split_once('=')?;
+        Some(format!("{name}={}", Url::parse(url).ok()?))
+    };
+    let parts: Option<Vec<String>> = initial_cluster.split(',').map(clean).collect();
+    // The error omits the text of the part, which could contain half of a password.
+    let parts = parts.ok_or(
+        "--initial-cluster: a URL with a user name or password is malformed; remove them, they \
+         have no effect",
+    )?;
+    Ok(parts.join(","))
+}
+
+fn check_timing(args: &Args) -> Result<(), String> {
+    let heartbeat = args.unsigned("heartbeat-interval");
+    let election = args.unsigned("election-timeout");
+    for (name, value) in [
+        ("heartbeat-interval", heartbeat),
+        ("election-timeout", election),
+    ] {
+        if value == 0 {
+            return Err(format!("--{name} must be >0 (set to {value}ms)"));
+        }
+    }
+    if heartbeat.saturating_mul(5) > election {
+        return Err(format!(
+            "--election-timeout[{election}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat}ms]"
+        ));
+    }
+    if election > ELECTION_MILLIS_MAX {
+        return Err(format!(
+            "--election-timeout[{election}ms] is too long, and should be set less than \
+             {ELECTION_MILLIS_MAX}ms"
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects URLs that are in both lists, because a socket serves either all protocols or only HTTP.
+fn reject_shared_addresses(clients: &[Url], http: &[Url]) -> Result<(), String> {
+    let same = |url: &&Url| clients.iter().any(|client| client.address == url.address);
+    match http.iter().find(same) {
+        None => Ok(()),
+        Some(url) => Err(format!(
+            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
+             {url}"
+        )),
+    }
+}
+
+fn node_config(
+    args: &Args,
+    advertise_client: &[Url],
+    settings: &Settings,
+) -> Result<NodeConfig, String> {
+    let standard = NodeConfig::default();
+    let batch_interval = match args.duration("backend-batch-interval") {
+        Duration::ZERO => standard.batch_interval,
+        given => given,
+    };
+    let batch_operations_max = match args.signed("backend-batch-limit") {
+        0 => standard.batch_operations_max,
+        // etcd commits after each operation in this case.
+        given => usize::try_from(given).unwrap_or(1),
+    };
+    let compaction_slice = match usize::try_from(args.signed("compaction-batch-limit")) {
+        Ok(0) | Err(_) => standard.compaction_slice,
+        Ok(given) => given,
+    };
+    let compaction_pause = match args.nanos("compaction-sleep-interval") {
+        0 => standard.compaction_pause,
+        _ => args.duration("compaction-sleep-interval"),
+    };
+    let or = |name: &str, default| match args.unsigned(name) {
+        0 => default,
+        given => given,
+    };
+    let quota_bytes = match args.signed("quota-backend-bytes") {
+        0 => standard.quota_bytes,
+        given => given,
+    };
+    Ok(NodeConfig {
+        name: args.text("name").to_owned(),
+        client_urls: advertise_client.iter().map(Url::to_string).collect(),
+        heartbeat: Duration::from_millis(args.unsigned("heartbeat-interval")),
+        election: Duration::from_millis(args.unsigned("election-timeout")),
+        pre_vote: args.bool("pre-vote"),
+        strict_reconfig: args.bool("strict-reconfig-check"),
+        force_new_cluster: args.bool("force-new-cluster"),
+        promote_itself: !args.text("join").is_empty(),
+        learners_max: learners_max(args)?,
+        advance_ticks: args.bool("initial-election-tick-advance"),
+        snapshot_count: or("snapshot-count", standard.snapshot_count),
+        catchup_entries: or("snapshot-catchup-entries", standard.catchup_entries),
+        request_bytes_max: request_bytes(args),
+        txn_ops_max: size("max-txn-ops", args.unsigned("max-txn-ops"))?,
+        batch_interval,
+        batch_operations_max,
+        compaction_slice,
+        compaction_pause,
+        slow_apply: args.duration("warning-apply-duration"),
+        progress_interval: progress_interval(args.duration("watch-progress-notify-interval")),
+        quota_bytes,
+        quota_alarm_clears: quota_alarm_clears(args)?,
+        auto_compaction: auto_compaction(settings.auto_compaction),
+        keeps_writers: settings.audit.is_some(),
+        lease_checkpoints: settings.gates.enabled("LeaseCheckpoint"),
+        token_time_to_live: settings.auth.token_ttl,
+        version: ETCD_VERSION.to_owned(),
+        ..standard
+    })
+}
+
+fn learners_max(args: &Args) -> Result<usize, String> {
+    let given = args.signed("max-learners");
+    usize::try_from(given).map_err(|_| format!("--max-learners must be >=0 (set to {given})"))
+}
+
+/// Returns true if this member clears the NOSPACE alarm itself when space is available again, false
+/// if an operator has to.
+fn quota_alarm_clears(args: &Args) -> Result<bool, String> {
+    match args.text("quota-alarm-clear") {
+        "auto" => Ok(true),
+        "manual" => Ok(false),
+        other => Err(format!(
+            "--quota-alarm-clear is {other:?}; {}",
+            valid(&["auto", "manual"])
+        )),
+    }
+}
+
+fn auto_compaction(given: AutoCompaction) -> Option<maintenance::AutoCompaction> {
+    match given {
+        AutoCompaction::Off => None,
+        AutoCompaction::Periodic(keep) => Some(maintenance::AutoCompaction::Periodic { keep }),
+        AutoCompaction::Revision(keep) => Some(maintenance::AutoCompaction::Revision {
+            keep: i64::try_from(keep).unwrap_or(i64::MAX),
+            every: REVISION_EVERY,
+        }),
+    }
+}
+
+/// Returns the interval that etcd would use: it raises short ones to a minimum, and replaces zero
+/// by its default.
+fn progress_interval(given: Duration) -> Duration {
+    match given {
+        Duration::ZERO => Duration::from_secs(600),
+        given => given.max(PROGRESS_INTERVAL_MIN),
+    }
+}
+
+fn api_limits(args: &Args, settings: &Settings) -> Result<ApiLimits, String> {
+    let http = &settings.http;
+    let election = Duration::from_millis(args.unsigned("election-timeout"));
+    let streams = args.unsigned("max-concurrent-streams");
+    let interval = args.duration("grpc-keepalive-interval");
+    let timeout = args.duration("grpc-keepalive-timeout");
+    let pings = !interval.is_zero() && !timeout.is_zero();
+    Ok(ApiLimits {
+        request_bytes_max: request_bytes(args),
+        txn_ops_max: size("max-txn-ops", args.unsigned("max-txn-ops"))?,
+        streams_max: match u32::try_from(streams).expect("checked when it was read") {
+            0 => u32::MAX,
+            given => given,
+        },
+        keepalive_min_time: match args.duration("grpc-keepalive-min-time") {
+            Duration::ZERO => Duration::from_secs(5 * 60),
+            given => given,
+        },
+        keepalive_interval: pings.then_some(interval),
+        keepalive_timeout: timeout,
+        health_timeout: HEALTH_BASE + 2 * election,
+        version: ETCD_VERSION.to_owned(),
+        bcrypt_cost: settings.auth.bcrypt_cost,
+        token_time_to_live: settings.auth.token_ttl,
+        signer: settings.auth.signer.clone(),
+        by_certificate: args.bool("client-cert-auth"),
+        gateway: http.gateway,
+        ui: args.bool("enable-ui"),
+        v2: args.bool("enable-v2"),
+        cors: http.cors.clone(),
+        host_whitelist: http.host_whitelist.clone(),
+    })
+}
+
+/// Upper limit of `--max-request-bytes`. A request must fit into one frame between members.
+pub(crate) const REQUEST_BYTES_LIMIT: usize =
+    limits::FRAME_BYTES_MAX - limits::REQUEST_OVERHEAD_BYTES - 1;
+
+fn request_bytes(args: &Args) -> usize {
+    let given = usize::try_from(args.unsigned("max-request-bytes")).unwrap_or(usize::MAX);
+    given.min(REQUEST_BYTES_LIMIT)
+}
+
+fn size(name: &str, value: u64) -> Result<usize, String> {
+    usize::try_from(value).map_err(|_| format!("--{name} is too large (set to {value})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(arguments: &[&str]) -> Result<ServerConfig, String> {
+        let arguments = arguments.iter().map(|text| (*text).to_owned());
+        ServerConfig::from_args(&Args::parse(arguments, []).unwrap())
+    }
+
+    #[test]
+    fn joining_excludes_what_would_contradict_it() {
+        let joins = config(&["--join=http://a:1,http://b:2"]).unwrap();
+        assert_eq!(joins.join.len(), 2);
+        assert!(joins.node.promote_itself);
+        assert!(!config(&[]).unwrap().node.promote_itself);
+        for (arguments, reason) in [
+            (
+                &["--join=http://a:1", "--initial-cluster=default=http://h:1"][..],
+                "--join and --initial-cluster exclude each other",
+            ),
+            (
+                &["--join=http://a:1", "--initial-cluster-state=existing"],
+                "--join and --initial-cluster-state exclude each other",
+            ),
+            (
+                &["--join=http://a:1", "--force-new-cluster"],
+                "--join and --force-new-cluster exclude each other",
+            ),
+            (&["--join=a:1"], "--join: URL scheme must be"),
+            (&["--join=unix:///s"], "by http:// or https:// only"),
+        ] {
+            let refused = config(arguments).unwrap_err();
+            assert!(refused.contains(reason), "{arguments:?}: {refused}");
+        }
+    }
+
+    #[test]
+    fn defaults_are_etcds() {
+        let config = config(&[]).unwrap();
+        assert_eq!(config.data_dir, PathBuf::from("default.fated"));
+        assert_eq!(config.wal_dir, PathBuf::from("default.fated/member/wal"));
+        assert_eq!(config.initial_cluster, "default=http://localhost:2380");
+        assert_eq!(config.node.client_urls, ["http://localhost:2379"]);
+        assert!(config.fsync);
+        let standard = NodeConfig {
+            client_urls: vec!["http://localhost:2379".to_owned()],
+            ..Default::default()
+        };
+        assert_eq!(config.node, standard);
+        assert_eq!(config.api, ApiLimits::default());
+    }
+
+    #[test]
+    fn what_is_given_arrives() {
+        let config = config(&[
+            "--name=a",
+            "--data-dir=/d",
+            "--initial-advertise-peer-urls=http://h1:1,http://h2:2",
+            "--listen-client-urls=unix:///s,http://0.0.0.0:9",
+            "--advertise-client-urls=http://h1:9",
+            "--quota-backend-bytes=-1",
+            "--quota-alarm-clear=manual",
+            "--auto-compaction-mode=revision",
+            "--auto-compaction-retention=1000",
+            "--heartbeat-interval=10",
+            "--election-timeout=50",
+            "--watch-progress-notify-interval=10ms",
+            "--grpc-keepalive-timeout=0",
+            "--max-request-bytes=10485760",
+            "--unsafe-no-fsync",
+            "--initial-cluster-state=existing",
+        ])
+        .unwrap();
+        assert_eq!(config.initial_cluster, "a=http://h1:1,a=http://h2:2");
+        assert_eq!(config.wal_dir, PathBuf::from("/d/member/wal"));
+        assert_eq!(config.node.quota_bytes, -1);
+        assert!(!config.node.quota_alarm_clears);
+        let every = REVISION_EVERY;
+        let kept = maintenance::AutoCompaction::Revision { keep: 1000, every };
+        assert_eq!(config.node.auto_compaction, Some(kept));
+        assert_eq!(config.node.election, Duration::from_millis(50));
+        assert_eq!(config.node.progress_interval, PROGRESS_INTERVAL_MIN);
+        assert_eq!(config.api.keepalive_interval, None);
+        assert_eq!(config.api.request_bytes_max, 10 * 1024 * 1024);
+        assert!(!config.fsync);
+        assert_eq!(config.cluster_state, ClusterState::Existing);
+    }
+
+    /// Goal: values that etcd replaces do not cause errors.
+    #[test]
+    fn values_outside_of_their_range_are_replaced() {
+        let standard = NodeConfig::default();
+        let given = config(&[
+            "--backend-batch-limit=-3",
+            "--compaction-batch-limit=0",
+            "--compaction-sleep-interval=0",
+            "--max-concurrent-streams=0",
+            "--max-learners=0",
+            "--max-request-bytes=104857600",
+            "--snapshot-count=0",
+            "--snapshot-catchup-entries=0",
+            "--grpc-keepalive-interval=-1s",
+            "--watch-progress-notify-interval=-1s",
+            "--initial-cluster=default=http://u:p@localhost:2380",
+        ]);
+        let given = given.unwrap();
+        assert_eq!(given.node.batch_operations_max, 1);
+        assert_eq!(given.node.compaction_slice, standard.compaction_slice);
+        assert_eq!(given.node.compaction_pause, standard.compaction_pause);
+        assert_eq!(given.api.streams_max, u32::MAX);
+        assert_eq!(given.node.learners_max, 0);
+        assert_eq!(given.node.request_bytes_max, REQUEST_BYTES_LIMIT);
+        assert_eq!(given.node.snapshot_count, standard.snapshot_count);
+        assert_eq!(given.node.catchup_entries, standard.catchup_entries);
+        assert_eq!(given.api.keepalive_interval, None);
+        assert_eq!(given.node.progress_interval, standard.progress_interval);
+        assert_eq!(given.initial_cluster, "default=http://localhost:2380");
+    }
+
+    #[test]
+    fn what_cannot_work_is_refused_with_a_reason() {
+        let cases: [(&[&str], &str); 12] = [
+            (
+                &["--heartbeat-interval=0"],
+                "--heartbeat-interval must be >0 (set to 0ms)",
+            ),
+            (
+                &["--election-timeout=0"],
+                "--election-timeout must be >0 (set to 0ms)",
+            ),
+            (
+                &["--heartbeat-interval=201"],
+                "--election-timeout[1000ms] should be at least as 5 times as \
+                 --heartbeat-interval[201ms]",
+            ),
+            (
+                &["--election-timeout=50001"],
+                "should be set less than 50000ms",
+            ),
+            (
+                &["--listen-client-urls=http://localhost:1"],
+                "--advertise-client-urls is required when --listen-client-urls is set explicitly",
+            ),
+            (
+                &["--listen-peer-urls=http://example.com:1"],
+                "expected IP in URL for binding",
+            ),
+            (
+                &["--listen-peer-urls=https://localhost:1"],
+                "cannot listen on TLS for localhost:1: KeyFile and CertFile are not presented",
+            ),
+            (
+                &["--listen-peer-urls=unixs:///s"],
+                "cannot listen on TLS for /s",
+            ),
+            (
+                &["--advertise-client-urls=http://:1"],
+                "unexpected empty host",
+            ),
+            (&["--max-learners=-1"], "--max-learners must be >=0"),
+            (
+                &["--quota-alarm-clear=never"],
+                "valid values are \"auto\", \"manual\"",
+            ),
+            (
+                &["--initial-cluster=default=http://u:hid,den@a:1"],
+                "a URL with a user name or password is malformed",
+            ),
+        ];
+        for (arguments, expected) in cases {
+            let refused = config(arguments).unwrap_err();
+            assert!(refused.contains(expected), "{arguments:?}: {refused}");
+        }
+    }
+}

@@ -1,0 +1,553 @@
+//! TLS settings from flags, validated by etcd's rules with etcd's error texts.
+
+use std::path::{Path, PathBuf};
+
+use fated_core::kernel::{Fault, effect::LogLevel};
+use fated_tls as tls;
+use fated_tls::{
+    OwnMade, Party, Tls, ciphers,
+    settings::{Allowed, KeyPair, Protocol, Settings},
+};
+use serde_json::{Value, json};
+
+use super::{args::Args, urls::Url};
+use crate::{
+    host::{log::Log, wal::create_private},
+    startup::names,
+};
+
+/// TLS settings for each kind of connection. `None` if it does not use TLS.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Security {
+    /// Settings for connections of clients, and for connections of this process to client URLs.
+    pub clients: Option<Settings>,
+    /// Settings for connections between members.
+    pub peers: Option<Settings>,
+    /// Settings for connections to the discovery service.
+    pub discovery: Option<Settings>,
+    /// Ignored settings: the reason, and the URL or flag.
+    ignored: Vec<(&'static str, String)>,
+}
+
+/// URLs that determine where TLS is used.
+pub(crate) struct Urls<'a> {
+    pub listen_peer: &'a [Url],
+    pub advertise_peer: &'a [Url],
+    pub initial_cluster: &'a str,
+    pub listen_client: &'a [Url],
+    pub listen_http: &'a [Url],
+    pub listen_metrics: &'a [Url],
+    pub join: &'a [Url],
+}
+
+/// TLS for each kind of connection, with loaded files.
+#[derive(Clone, Default, Debug)]
+pub struct Secured {
+    /// TLS for connections of clients, and for connections of this process to client URLs.
+    pub clients: Option<Tls>,
+    /// TLS for connections between members.
+    pub peers: Option<Tls>,
+}
+
+/// Names of the flags for one kind of connection.
+struct Names {
+    certificate: &'static str,
+    key: &'static str,
+    client_certificate: &'static str,
+    client_key: &'static str,
+    client_cert_auth: &'static str,
+    trusted_ca: &'static str,
+    revoked: &'static str,
+    allowed_names: &'static str,
+    allowed_hostnames: &'static str,
+    auto: &'static str,
+}
+
+const CLIENT_FLAG_NAMES: Names = Names {
+    certificate: "cert-file",
+    key: "key-file",
+    client_certificate: "client-cert-file",
+    client_key: "client-key-file",
+    client_cert_auth: "client-cert-auth",
+    trusted_ca: "trusted-ca-file",
+    revoked: "client-crl-file",
+    allowed_names: "client-cert-allowed-cn",
+    allowed_hostnames: "client-cert-allowed-hostname",
+    auto: "auto-tls",
+};
+
+const PEER_FLAG_NAMES: Names = Names {
+    certificate: "peer-cert-file",
+    key: "peer-key-file",
+    client_certificate: "peer-client-cert-file",
+    client_key: "peer-client-key-file",
+    client_cert_auth: "peer-client-cert-auth",
+    trusted_ca: "peer-trusted-ca-file",
+    revoked: "peer-crl-file",
+    allowed_names: "peer-cert-allowed-cn",
+    allowed_hostnames: "peer-cert-allowed-hostname",
+    auto: "peer-auto-tls",
+};
+
+impl Security {
+    /// Validates the flags as far as possible without reading files.
+    pub(crate) fn from_args(args: &Args, urls: &Urls<'_>, data_dir: &Path) -> Result<Self, String> {
+        let protocol = protocol(args)?;
+        ciphers::check(&protocol.ciphers)?;
+        let mut security = Self {
+            discovery: discovery(args, &protocol)?,
+            ..Self::default()
+        };
+        security.peers = security.of_peers(args, urls, data_dir, &protocol)?;
+        security.clients = security.of_clients(args, urls, data_dir, &protocol)?;
+        Ok(security)
+    }
+
+    fn of_peers(
+        &mut self,
+        args: &Args,
+        urls: &Urls<'_>,
+        data_dir: &Path,
+        protocol: &Protocol,
+    ) -> Result<Option<Settings>, String> {
+        let is_secure = |urls: &[Url]| urls.iter().any(Url::is_secure);
+        let given = |names: &Names| {
+            let files = [names.certificate, names.key, names.trusted_ca];
+            files.iter().any(|name| !args.text(name).is_empty()) || args.bool(names.auto)
+        };
+        let others = ["https://", "unixs://"].iter();
+        let speak = is_secure(urls.listen_peer)
+            || is_secure(urls.advertise_peer)
+            || others
+                .into_iter()
+                .any(|scheme| urls.initial_cluster.contains(scheme));
+        if !speak && !given(&PEER_FLAG_NAMES) {
+            return Ok(None);
+        }
+        let made = own_made(
+            args,
+            &data_dir.join("fixtures").join("peer"),
+            &[urls.listen_peer],
+        );
+        let mut settings = self.settings(args, &PEER_FLAG_NAMES, made, protocol)?;
+        settings.checks_origin = !args.bool("peer-skip-client-san-verification");
+        let domain = args.text("discovery-srv");
+        if !domain.is_empty() && settings.trusted_ca.is_none() {
+            settings.server_name = Some(domain.to_owned());
+        }
+        if settings.own_made.is_some() {
+            // Members that generate their certificates have no common CA to verify them.
+            let asked = [
+                PEER_FLAG_NAMES.client_cert_auth,
+                PEER_FLAG_NAMES.trusted_ca,
+                PEER_FLAG_NAMES.revoked,
+            ];
+            for name in asked.into_iter().filter(|name| args.is_set(name)) {
+                let reason = "members that make their certificates themselves cannot verify each \
+                              other; ignoring what asks for it";
+                self.ignored.push((reason, format!("--{name}")));
+            }
+            settings = Settings {
+                own_made: settings.own_made,
+                protocol: settings.protocol,
+                insecure: true,
+                ..Settings::default()
+            };
+        }
+        for url in urls.listen_peer {
+            if url.is_secure() && !settings.can_serve() {
+                return Err(format!(
+                    "cannot listen on TLS for {}: KeyFile and CertFile are not presented",
+                    url.address
+                ));
+            }
+            let reason = "scheme is HTTP while key and cert files are present; ignoring key and \
+                          cert files";
+            if !url.is_secure() && settings.can_serve() {
+                self.ignored.push((reason, url.to_string()));
+            }
+            let reason = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client \
+                          cert auth for this URL";
+            if !url.is_secure() && settings.client_cert_auth {
+                self.ignored.push((reason, url.to_string()));
+            }
+        }
+        Ok(Some(settings))
+    }
+
+    fn of_clients(
+        &mut self,
+        args: &Args,
+        urls: &Urls<'_>,
+        data_dir: &Path,
+        protocol: &Protocol,
+    ) -> Result<Option<Settings>, String> {
+        let clients = || urls.listen_client.iter().chain(urls.listen_http);
+        let given = !args.text(CLIENT_FLAG_NAMES.certificate).is_empty();
+        for url in clients().filter(|url| !url.is_secure()) {
+            let reason = "scheme is http or unix while key and cert files are present; ignoring \
+                          key and cert files";
+            if given {
+                self.ignored.push((reason, url.to_string()));
+            }
+            let reason = "scheme is http or unix while --client-cert-auth is enabled; ignoring \
+                          client cert auth for this URL";
+            if args.bool(CLIENT_FLAG_NAMES.client_cert_auth) {
+                self.ignored.push((reason, url.to_string()));
+            }
+        }
+        let mut all = clients().chain(urls.listen_metrics).chain(urls.join);
+        if !all.any(Url::is_secure) {
+            return Ok(None);
+        }
+        let listens = [urls.listen_client, urls.listen_http];
+        let made = own_made(args, &data_dir.join("fixtures").join("client"), &listens);
+        let mut settings = self.settings(args, &CLIENT_FLAG_NAMES, made, protocol)?;
+        let cannot_verify = settings.own_made.is_some() && settings.trusted_ca.is_none();
+        if cannot_verify && settings.client_cert_auth {
+            let reason = "no CA of clients is named beside --auto-tls; ignoring client cert auth";
+            self.ignored.push((reason, "--client-cert-auth".to_owned()));
+            settings.client_cert_auth = false;
+        }
+        if settings.can_serve() {
+            return Ok(Some(settings));
+        }
+        if let Some(url) = clients().find(|url| url.is_secure()) {
+            return Err(format!(
+                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} \
+                 with HTTPS scheme"
+            ));
+        }
+        if urls.listen_metrics.iter().any(Url::is_secure) {
+            return Err(
+                "client TLS key/cert (--cert-file, --key-file) must be provided for \
+                        metrics secure url"
+                    .to_owned(),
+            );
+        }
+        Ok(Some(settings))
+    }
+
+    /// Returns the settings that clients and members have in common.
+    fn settings(
+        &mut self,
+        args: &Args,
+        names: &Names,
+        own_made: Result<OwnMade, String>,
+        protocol: &Protocol,
+    ) -> Result<Settings, String> {
+        let path = |name: &str| {
+            let path = args.text(name);
+            (!path.is_empty()).then(|| PathBuf::from(path))
+        };
+        let (certificate, key) = (args.text(names.certificate), args.text(names.key));
+        let server = match (path(names.certificate), path(names.key)) {
+            (None, None) => None,
+            (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
+            (None, Some(_)) | (Some(_), None) => {
+                return Err(format!(
+                    "KeyFile and CertFile must both be present[key: {key}, cert: {certificate}]"
+                ));
+            }
+        };
+        let (certificate, key) = (
+            args.text(names.client_certificate),
+            args.text(names.client_key),
+        );
+        let client = match (path(names.client_certificate), path(names.client_key)) {
+            (None, None) => None,
+            (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
+            (None, Some(_)) | (Some(_), None) => {
+                return Err(format!(
+                    "ClientKeyFile and ClientCertFile must both be present or both absent: key: \
+                     {key}, cert: {certificate}]"
+                ));
+            }
+        };
+        let makes = args.bool(names.auto);
+        if makes && server.is_some() {
+            let reason = "ignoring auto TLS since certs given";
+            self.ignored.push((reason, format!("--{}", names.auto)));
+        }
+        Ok(Settings {
+            own_made: match makes && server.is_none() {
+                true => Some(own_made?),
+                false => None,
+            },
+            server,
+            client,
+            trusted_ca: path(names.trusted_ca),
+            client_cert_auth: args.bool(names.client_cert_auth),
+            revoked: path(names.revoked),
+            allowed: allowed(args, names)?,
+            protocol: protocol.clone(),
+            ..Settings::default()
+        })
+    }
+
+    /// Reads all files, and generates certificates if the flags require it.
+    pub(crate) fn open(&self, log: &Log) -> Result<Secured, Fault> {
+        for (reason, what) in &self.ignored {
+            log.warn(reason, &[("ignored-for", json!(what))]);
+        }
+        let opened = |party, settings: &Option<Settings>| {
+            let Some(settings) = settings else {
+                return Ok(None);
+            };
+            let message = match party {
+                Party::Clients => "starting with client TLS",
+                Party::Members => "starting with peer TLS",
+            };
+            log.info(message, &summary(settings));
+            open(party, settings, log).map(Some)
+        };
+        Ok(Secured {
+            clients: opened(Party::Clients, &self.clients)?,
+            peers: opened(Party::Members, &self.peers)?,
+        })
+    }
+}
+
+/// Returns the fields of a log line that helps to diagnose failed connections.
+fn summary(settings: &Settings) -> [(&'static str, Value); 2] {
+    let made = settings.own_made.as_ref().map(OwnMade::files);
+    let server = settings.server.clone().or(made);
+    let files = |pair: Option<KeyPair>| {
+        let files = pair.map(|pair| (pair.certificate, pair.key));
+        let (certificate, key) = files.unwrap_or_default();
+        (certificate.display().to_string(), key.display().to_string())
+    };
+    let path = |path: &Option<PathBuf>| path.clone().unwrap_or_default().display().to_string();
+    let (certificate, key) = files(server);
+    let (client_certificate, client_key) = files(settings.client.clone());
+    let info = format!(
+        "cert = {certificate}, key = {key}, client-cert={client_certificate}, \
+         client-key={client_key}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
+        path(&settings.trusted_ca),
+        settings.client_cert_auth,
+        path(&settings.revoked)
+    );
+    let ciphers = &settings.protocol.ciphers;
+    [("tls-info", json!(info)), ("cipher-suites", json!(ciphers))]
+}
+
+/// Reads the files of these settings, and reloads them when they change.
+pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> {
+    if let Some(made) = &settings.own_made {
+        create_private(&made.directory)?;
+    }
+    let own = log.clone();
+    let write: tls::Write = std::sync::Arc::new(move |level, message, fields| match level {
+        LogLevel::Debug => own.debug(message, fields),
+        LogLevel::Info => own.info(message, fields),
+        LogLevel::Warn => own.warn(message, fields),
+        LogLevel::Error => own.error(message, fields),
+    });
+    if settings.client_cert_auth && settings.trusted_ca.is_none() {
+        let message = "client certificates are asked for and no CA of theirs is named: those of \
+                       the CAs that the system trusts are let in";
+        log.warn(message, &[]);
+    }
+    Tls::open(party, settings.clone(), names::of, write).map_err(Fault::State)
+}
+
+/// Returns the settings for generating a certificate, with the hosts of the listen URLs.
+fn own_made(args: &Args, directory: &Path, listens: &[&[Url]]) -> Result<OwnMade, String> {
+    let years = match args.unsigned("self-signed-cert-validity") {
+        // In a configuration file, zero selects the default, as in etcd.
+        0 if args.file.is_some() => 1,
+        0 => {
+            let reason = "selfSignedCertValidity is invalid,it should be greater than 0";
+            return Err(reason.to_owned());
+        }
+        years => years,
+    };
+    let hosts = listens.iter().copied().flatten();
+    let mut hosts: Vec<String> = hosts.map(|url| url.host().to_owned()).collect();
+    hosts.retain(|host| !host.is_empty());
+    hosts.dedup();
+    Ok(OwnMade {
+        directory: directory.to_owned(),
+        hosts,
+        years,
+    })
+}
+
+fn allowed(args: &Args, names: &Names) -> Result<Allowed, String> {
+    let list = |name: &str| -> Vec<String> {
+        let names = args.list(name).into_iter();
+        names.map(str::to_owned).collect()
+    };
+    let common_names = list(names.allowed_names);
+    let hostnames = list(names.allowed_hostnames);
+    match (common_names.is_empty(), hostnames.is_empty()) {
+        (true, true) => Ok(Allowed::Anybody),
+        (false, true) => Ok(Allowed::CommonNames(common_names)),
+        (true, false) => Ok(Allowed::Hostnames(hostnames)),
+        (false, false) => Err(format!(
+            "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
+            quoted(&common_names),
+            quoted(&hostnames)
+        )),
+    }
+}
+
+/// Formats a list like Go.
+fn quoted(texts: &[String]) -> String {
+    let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
+    format!("[{}]", texts.join(" "))
+}
+
+/// Returns the settings for the discovery service. `None` if no TLS flag for it is set and plain
+/// text is allowed.
+fn discovery(args: &Args, protocol: &Protocol) -> Result<Option<Settings>, String> {
+    let file = |name: &str| Some(args.text(name)).filter(|path| !path.is_empty());
+    let (certificate, key) = (file("discovery-cert"), file("discovery-key"));
+    let (trusted_ca, name) = (file("discovery-cacert"), file("discovery-server-name"));
+    let insecure = args.bool("discovery-insecure-skip-tls-verify");
+    let named = [certificate, key, trusted_ca, name]
+        .iter()
+        .any(Option::is_some);
+    if !named && !insecure && args.bool("discovery-insecure-transport") {
+        return Ok(None);
+    }
+    let client = match (certificate, key) {
+        (None, None) => None,
+        (Some(certificate), Some(key)) => Some(KeyPair {
+            certificate: certificate.into(),
+            key: key.into(),
+        }),
+        (certificate, key) => {
+            return Err(format!(
+                "KeyFile and CertFile must both be present[key: {}, cert: {}]",
+                key.unwrap_or_default(),
+                certificate.unwrap_or_default()
+            ));
+        }
+    };
+    Ok(Some(Settings {
+        client,
+        trusted_ca: trusted_ca.map(PathBuf::from),
+        server_name: name.map(str::to_owned),
+        insecure,
+        protocol: protocol.clone(),
+        ..Settings::default()
+    }))
+}
+
+/// Returns TLS versions and ciphers. Does not check the names of the ciphers.
+pub(crate) fn protocol(args: &Args) -> Result<Protocol, String> {
+    let (min, max) = (args.text("tls-min-version"), args.text("tls-max-version"));
+    protocol_of(min, max, &args.list("cipher-suites"))
+}
+
+/// Returns TLS versions and ciphers from the values of flags. Does not check the names of the
+/// ciphers.
+pub fn protocol_of(min_given: &str, max_given: &str, ciphers: &[&str]) -> Result<Protocol, String> {
+    let version = |text: &str| match text {
+        "" => Ok(0),
+        "TLS1.2" => Ok(12),
+        "TLS1.3" => Ok(13),
+        other => Err(format!(
+            "unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"
+        )),
+    };
+    let (min, max) = (version(min_given)?, version(max_given)?);
+    if max != 0 && min > max {
+        return Err(format!(
+            "min version ({min_given}) is greater than max version ({max_given})"
+        ));
+    }
+    if min == 13 && !ciphers.is_empty() {
+        return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
+    }
+    Ok(Protocol {
+        ciphers: ciphers.iter().map(|name| (*name).to_owned()).collect(),
+        tls12: min != 13,
+        tls13: max != 12,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ServerConfig;
+
+    const SECURE: &str = "--listen-client-urls=https://127.0.0.1:1";
+    const ADVERTISED_URL_FLAG: &str = "--advertise-client-urls=https://127.0.0.1:1";
+
+    fn security(arguments: &[&str]) -> Result<Security, String> {
+        let arguments = arguments.iter().map(|text| (*text).to_owned());
+        let args = Args::parse(arguments, []).expect("the forms are right");
+        ServerConfig::from_args(&args).map(|config| config.security)
+    }
+
+    /// Goal: without a URL that uses TLS, there are no TLS settings, regardless of other flags.
+    #[test]
+    fn tls_flags_without_tls_urls_are_ignored() {
+        assert_eq!(security(&[]), Ok(Security::default()));
+        let ignored = security(&["--cert-file=c", "--client-cert-auth"]).unwrap();
+        assert_eq!(ignored.clients, None);
+        assert_eq!(ignored.ignored.len(), 2);
+    }
+
+    #[test]
+    fn what_is_given_arrives() {
+        let given = security(&[
+            SECURE,
+            ADVERTISED_URL_FLAG,
+            "--cert-file=c",
+            "--key-file=k",
+            "--client-cert-file=cc",
+            "--client-key-file=ck",
+            "--trusted-ca-file=ca",
+            "--client-crl-file=crl",
+            "--client-cert-allowed-cn=a,b",
+            "--tls-max-version=TLS1.2",
+            "--initial-cluster=default=https://localhost:2380",
+            "--discovery-cacert=d",
+        ]);
+        let given = given.unwrap();
+        let clients = given.clients.unwrap();
+        let pair = |certificate: &str, key: &str| {
+            let (certificate, key) = (certificate.into(), key.into());
+            Some(KeyPair { certificate, key })
+        };
+        assert_eq!(clients.server, pair("c", "k"));
+        assert_eq!(clients.client, pair("cc", "ck"));
+        assert_eq!(clients.trusted_ca, Some("ca".into()));
+        assert_eq!(clients.revoked, Some("crl".into()));
+        let names = vec!["a".to_owned(), "b".to_owned()];
+        assert_eq!(clients.allowed, Allowed::CommonNames(names));
+        assert!(clients.protocol.tls12 && !clients.protocol.tls13);
+        let peers = given.peers.expect("others speak TLS");
+        assert!(peers.checks_origin && !peers.can_serve());
+        assert_eq!(given.discovery.unwrap().trusted_ca, Some("d".into()));
+    }
+
+    /// Goal: the sections of etcd's configuration file have the same effect as the flags.
+    #[test]
+    fn a_file_says_the_same() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etcd.yml");
+        let text = "listen-client-urls: https://127.0.0.1:1\n\
+                    listen-peer-urls: https://127.0.0.1:2\n\
+                    client-transport-security:\n  \
+                      auto-tls: true\n  \
+                      allowed-cn: [a]\n\
+                    peer-transport-security:\n  \
+                      cert-file: c\n  \
+                      key-file: k\n  \
+                      client-cert-auth: true\n  \
+                      allowed-hostname: [h]\n  \
+                      skip-client-san-verification: true\n";
+        std::fs::write(&path, text).unwrap();
+        let given = security(&[&format!("--config-file={}", path.display())]).unwrap();
+        let clients = given.clients.unwrap();
+        assert_eq!(clients.own_made.unwrap().hosts, ["127.0.0.1"]);
+        assert_eq!(clients.allowed, Allowed::CommonNames(vec!["a".to_owned()]));
+        let peers = given.peers.unwrap();
+        assert!(peers.client_cert_auth && !peers.checks_origin);
+        assert_eq!(peers.allowed, Allowed::Hostnames(vec!["h".to_owned()]));
+    }
+}

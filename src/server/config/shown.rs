@@ -1,0 +1,79 @@
+//! Hides passwords, tokens and keys in values of flags for logs and error texts.
+
+use std::borrow::Cow;
+
+use fated_core::kernel::redact::{REDACTED, redact, redact_url};
+
+use super::{
+    flags::{self, Flag, Kind},
+    values::is_path,
+};
+
+/// Returns true if the value is or may contain a secret in any form.
+pub(crate) fn is_secret(flag: &Flag) -> bool {
+    const SECRET: [&str; 5] = [
+        "auth-token",
+        "discovery-password",
+        "discovery-token",
+        "discovery-user",
+        "initial-cluster-token",
+    ];
+    SECRET.contains(&flag.name)
+}
+
+/// Returns the value of a flag with its secrets replaced.
+pub(crate) fn shown<'v>(flag: &Flag, value: &'v str) -> Cow<'v, str> {
+    if value == flag.default {
+        return Cow::Borrowed(value);
+    }
+    match flag.kind {
+        _ if is_secret(flag) => Cow::Borrowed(REDACTED),
+        Kind::File if !is_path(value) => Cow::Borrowed(REDACTED),
+        Kind::Urls | Kind::Origins | Kind::List => redact_url(value),
+        _ if value.contains("://") => redact_url(value),
+        _ => redact(value),
+    }
+}
+
+/// Returns the token of a cluster, hidden unless it is the default.
+pub(crate) fn shown_token(token: &str) -> Cow<'_, str> {
+    let flag = flags::find("initial-cluster-token").expect("it is in the table");
+    shown(flag, token)
+}
+
+/// Returns the path of a file, hidden if the value may be the secret itself.
+pub(crate) fn shown_path(value: &str) -> &str {
+    const ENDINGS: [&str; 6] = [".crt", ".jwt", ".key", ".pem", ".pub", ".txt"];
+    let is_named = value.starts_with(['/', '.']) || ENDINGS.iter().any(|end| value.ends_with(end));
+    match is_named && is_path(value) {
+        true => value,
+        false => REDACTED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_secrets_are_hidden() {
+        for (name, value, expected) in [
+            ("name", "m1", "m1"),
+            ("discovery-password", "p", "***"),
+            ("discovery-user", "root:p", "***"),
+            ("auth-token", "simple", "simple"),
+            ("auth-token", "jwt,sign-method=HS256,priv-key=p", "***"),
+            ("initial-cluster-token", "etcd-cluster", "etcd-cluster"),
+            ("initial-cluster", "a=http://u:p@a:1", "a=http://***@a:1"),
+            ("listen-client-urls", "http://u:p,q@a:1", "http://***@a:1"),
+            ("discovery-endpoints", "u:p@a:1", "***@a:1"),
+            ("key-file", "/k.pem", "/k.pem"),
+            ("key-file", "-----BEGIN PRIVATE KEY-----\nMC4=", "***"),
+        ] {
+            let flag = flags::find(name).unwrap();
+            assert_eq!(shown(flag, value), expected, "--{name}={value}");
+        }
+        assert_eq!(shown_path("/etc/jwt.key"), "/etc/jwt.key");
+        assert_eq!(shown_path("hunter2"), "***");
+    }
+}

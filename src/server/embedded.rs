@@ -1,0 +1,207 @@
+//! A server inside another program.
+//!
+//! [`Server`] runs on a thread of its own with the code of the `fated` binary. It installs no
+//! handlers of signals, reads no environment variables and never ends the process.
+
+use std::{
+    fmt, io,
+    path::Path,
+    sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use fated_core::kernel::{Event, Signal};
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::{
+    config::{
+        args::{Args, Stop},
+        logging,
+    },
+    host::{log::Log, signal, supervisor::Supervisor},
+    startup::start,
+};
+
+/// Settings of a [`Server`]: the flags of the `fated` binary, by name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Config {
+    flags: Vec<(String, String)>,
+}
+
+impl Config {
+    /// Creates the settings of a single member that stores its data in this directory. Clients
+    /// connect to `127.0.0.1:2379`, and only warnings are logged, to standard error.
+    pub fn new(data_dir: impl AsRef<Path>) -> Self {
+        let data_dir = data_dir.as_ref().to_string_lossy();
+        Self { flags: Vec::new() }
+            .set("data-dir", data_dir)
+            .set("log-level", "warn")
+    }
+
+    /// Sets a flag by its name without dashes, such as `listen-client-urls`. The last value counts.
+    /// `docs/configuration.md` lists the flags. An invalid one is reported by [`Server::start`].
+    #[must_use]
+    pub fn set(mut self, flag: &str, value: impl ToString) -> Self {
+        self.flags.retain(|(name, _)| name != flag);
+        self.flags.push((flag.to_owned(), value.to_string()));
+        self
+    }
+
+    /// Sets the URL at which clients connect, such as `http://127.0.0.1:2379`.
+    #[must_use]
+    pub fn client_url(self, url: &str) -> Self {
+        self.set("listen-client-urls", url)
+            .set("advertise-client-urls", url)
+    }
+
+    /// Sets the URL at which other members connect. A single member needs a free one as well.
+    #[must_use]
+    pub fn peer_url(self, url: &str) -> Self {
+        self.set("listen-peer-urls", url)
+            .set("initial-advertise-peer-urls", url)
+    }
+}
+
+/// Reason why a server did not start, did not become ready in time, or failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ServerError(String);
+
+impl fmt::Display for ServerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ServerError {}
+
+/// A running member. Dropping it stops the member and waits until its data are closed.
+#[derive(Debug)]
+pub struct Server {
+    events: UnboundedSender<Event>,
+    ready: Receiver<()>,
+    is_ready: bool,
+    thread: Option<JoinHandle<Result<(), String>>>,
+}
+
+impl Server {
+    /// Starts a member. Returns once it listens for clients and other members. It serves clients as
+    /// soon as a quorum of its cluster runs, see [`wait_ready`](Self::wait_ready).
+    pub fn start(config: &Config) -> Result<Self, ServerError> {
+        let flags = config.flags.iter();
+        let flags = flags.map(|(name, value)| format!("--{name}={value}"));
+        let args = Args::parse(flags, []).map_err(|stop| match stop {
+            Stop::Print(text) | Stop::Usage(text) | Stop::Fatal(text) => ServerError(text),
+        })?;
+        let log = logging::log_config(&args).map_err(ServerError)?;
+        let log = Log::open(log.level_min, log.format, &log.outputs);
+        let log = log.map_err(|error| ServerError(error.to_string()))?;
+        let ((started, starts), (readied, ready)) = (channel(), channel());
+        let owner = Owner {
+            supervisor: Supervisor::default(),
+            program: Some(Program { started, readied }),
+        };
+        let thread = thread::Builder::new().name("fated".to_owned());
+        let thread = thread.spawn(move || {
+            let result = start::run(&args, &log, owner);
+            log.flush();
+            result
+        });
+        let thread = thread.map_err(|error| ServerError(format!("cannot start: {error}")))?;
+        match starts.recv() {
+            Ok(events) => Ok(Self {
+                events,
+                ready,
+                is_ready: false,
+                thread: Some(thread),
+            }),
+            // The thread has ended and dropped the sender.
+            Err(_) => Err(joined(thread).err().unwrap_or_else(ended)),
+        }
+    }
+
+    /// Waits until the member serves clients. Returns an error if it does not within `limit`, for
+    /// example because the cluster has no quorum, or if it has failed.
+    pub fn wait_ready(&mut self, limit: Duration) -> Result<(), ServerError> {
+        if self.is_ready {
+            return Ok(());
+        }
+        match self.ready.recv_timeout(limit) {
+            Ok(()) => {
+                self.is_ready = true;
+                Ok(())
+            }
+            Err(RecvTimeoutError::Timeout) => Err(ServerError(format!(
+                "the member is not ready after {limit:?}; check that a quorum of its cluster runs"
+            ))),
+            Err(RecvTimeoutError::Disconnected) => {
+                let thread = self.thread.take();
+                let result = thread.map_or(Ok(()), joined);
+                Err(result.err().unwrap_or_else(ended))
+            }
+        }
+    }
+
+    /// Stops the member and waits until its data are closed. Returns the error if it has failed.
+    pub fn stop(mut self) -> Result<(), ServerError> {
+        self.end()
+    }
+
+    fn end(&mut self) -> Result<(), ServerError> {
+        // Fails if the member has ended already.
+        let _ = self.events.send(Event::Signal(Signal::Terminate));
+        self.thread.take().map_or(Ok(()), joined)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // An error has no receiver here.
+        let _ = self.end();
+    }
+}
+
+fn joined(thread: JoinHandle<Result<(), String>>) -> Result<(), ServerError> {
+    let result = thread.join();
+    let result = result.unwrap_or_else(|_| Err("the member has panicked".to_owned()));
+    result.map_err(ServerError)
+}
+
+fn ended() -> ServerError {
+    ServerError("the member has ended".to_owned())
+}
+
+/// Recipients of the state of a server.
+pub(crate) struct Owner {
+    /// Service manager of the process, absent for an embedded server.
+    pub supervisor: Supervisor,
+    /// Program that embeds the server.
+    pub program: Option<Program>,
+}
+
+impl Owner {
+    /// Passes the event queue to the signal handlers or to the program. Either can stop the member.
+    pub fn on_started(&self, events: &UnboundedSender<Event>, log: &Log) -> io::Result<()> {
+        match &self.program {
+            Some(program) => {
+                // The program waits for it.
+                let _ = program.started.send(events.clone());
+                Ok(())
+            }
+            None => signal::listen(events.clone(), log.clone(), self.supervisor.clone()),
+        }
+    }
+}
+
+/// Channels to a [`Server`].
+pub(crate) struct Program {
+    started: Sender<UnboundedSender<Event>>,
+    readied: Sender<()>,
+}
+
+impl Program {
+    /// Reports that the member serves clients.
+    pub fn on_ready(&self) {
+        let _ = self.readied.send(());
+    }
+}

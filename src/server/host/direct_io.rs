@@ -1,0 +1,235 @@
+//! Direct I/O, which bypasses the page cache.
+//!
+//! The log is synced after each write and read only at the next start, so caching its pages has
+//! only costs. Each segment would allocate page cache memory, a write of one sector would dirty a
+//! page of eight, and the sync would have to find and write that page. A file system may not
+//! support direct I/O, or only in larger units, so a trial write determines whether it is used.
+//!
+//! Invariant: direct I/O transfers only whole sectors, from page-aligned memory.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::{FileExt, OpenOptionsExt},
+    path::Path,
+};
+
+use fated_core::kernel::limits;
+use fated_platform::UNCACHED;
+
+/// Alignment of the offset and length of direct writes.
+const SECTOR_BYTES: usize = 512;
+/// Alignment of the memory. Sufficient on all systems.
+const PAGE_BYTES: usize = 4096;
+
+/// Bytes of one direct read. Large enough for several concurrent requests to the device.
+const READ_BYTES: usize = 2 * 1024 * 1024;
+
+/// The I/O mode of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Way {
+    /// Direct I/O in whole sectors.
+    Direct,
+    /// I/O through the page cache, with any offset and length.
+    Cached,
+}
+
+/// A file that is open for writing.
+#[derive(Debug)]
+pub(super) struct Output {
+    file: File,
+    way: Way,
+    /// Aligned buffer for direct writes. It is reused, because an allocation for each write costs
+    /// more than the copy.
+    memory: Vec<u8>,
+}
+
+impl Way {
+    /// Returns `Direct` if a trial shows that single sectors can be written directly, and `Cached`
+    /// otherwise. The trial creates the file `path`, which the caller has to remove.
+    pub(super) fn of(path: &Path) -> Self {
+        if UNCACHED.is_none() {
+            return Self::Cached;
+        }
+        let trial = || -> io::Result<()> {
+            let mut output = Self::Direct.create(path)?;
+            output.write_all_at(&[0; SECTOR_BYTES], 0)?;
+            // Writes the second sector of a page, which fails if the file system requires larger
+            // units.
+            output.write_all_at(&[0; SECTOR_BYTES], SECTOR_BYTES as u64)
+        };
+        match trial() {
+            Ok(()) => Self::Direct,
+            // An error that is not specific to direct I/O recurs in the next write, which reports
+            // it.
+            Err(_) => Self::Cached,
+        }
+    }
+
+    /// Reads a whole file. A direct read returns the data on the disk and uses no page cache
+    /// memory. A file whose length is not a multiple of the sector size is read through the page
+    /// cache.
+    pub(super) fn read(self, path: &Path) -> io::Result<Vec<u8>> {
+        let bytes = fs::metadata(path)?.len();
+        if self == Self::Cached || !bytes.is_multiple_of(SECTOR_BYTES as u64) {
+            return fs::read(path);
+        }
+        let file = self.open_to_read(path)?;
+        let mut content = Vec::with_capacity(usize::try_from(bytes).unwrap_or(0));
+        let mut memory = Vec::new();
+        let buffer = aligned(&mut memory, READ_BYTES);
+        loop {
+            match file.read_at(buffer, content.len() as u64) {
+                Ok(0) => return Ok(content),
+                Ok(read) => content.extend_from_slice(&buffer[..read]),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Reads the first sector of a file, or the whole file if it is shorter.
+    pub(super) fn read_start(self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.open_to_read(path)?;
+        let mut memory = Vec::new();
+        let buffer = aligned(&mut memory, SECTOR_BYTES);
+        let read = file.read_at(buffer, 0)?;
+        Ok(buffer[..read].to_vec())
+    }
+
+    /// Creates a file, or truncates an existing one.
+    pub(super) fn create(self, path: &Path) -> io::Result<Output> {
+        self.output(OpenOptions::new().create(true).truncate(true), path)
+    }
+
+    /// Opens an existing file for writing.
+    pub(super) fn open(self, path: &Path) -> io::Result<Output> {
+        self.output(&mut OpenOptions::new(), path)
+    }
+
+    /// Opens an existing file for writing `bytes` bytes at its beginning.
+    pub(super) fn open_for_write(self, path: &Path, bytes: usize) -> io::Result<Output> {
+        match bytes.is_multiple_of(SECTOR_BYTES) {
+            true => self.open(path),
+            false => Self::Cached.open(path),
+        }
+    }
+
+    fn open_to_read(self, path: &Path) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options.read(true).custom_flags(self.flags()).open(path)
+    }
+
+    fn flags(self) -> i32 {
+        match self {
+            Self::Direct => UNCACHED.unwrap_or(0),
+            Self::Cached => 0,
+        }
+    }
+
+    fn output(self, options: &mut OpenOptions, path: &Path) -> io::Result<Output> {
+        Ok(Output {
+            file: options.write(true).custom_flags(self.flags()).open(path)?,
+            way: self,
+            memory: Vec::new(),
+        })
+    }
+}
+
+impl Output {
+    /// Writes all bytes. They must be whole sectors if the file uses direct I/O.
+    pub(super) fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if self.way == Way::Cached {
+            return self.file.write_all_at(bytes, offset);
+        }
+        let sector = SECTOR_BYTES as u64;
+        let whole = bytes.len().is_multiple_of(SECTOR_BYTES) && offset.is_multiple_of(sector);
+        assert!(whole, "a direct write of a part of a sector");
+        let mut at = offset;
+        for piece in bytes.chunks(limits::WAL_PIECE_BYTES_MAX) {
+            let buffer = aligned(&mut self.memory, piece.len());
+            buffer.copy_from_slice(piece);
+            self.file.write_all_at(buffer, at)?;
+            at += piece.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Writes `bytes` zeros at the beginning of the file.
+    pub(super) fn write_zeros(&mut self, bytes: u64) -> io::Result<()> {
+        let mut memory = Vec::new();
+        let mut at = 0;
+        while at < bytes {
+            let left = usize::try_from(bytes - at).unwrap_or(usize::MAX);
+            let zeros = aligned(&mut memory, left.min(limits::WAL_PIECE_BYTES_MAX));
+            self.file.write_all_at(zeros, at)?;
+            at += zeros.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Syncs the content.
+    pub(super) fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    /// Syncs the content and the metadata.
+    pub(super) fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+}
+
+/// Returns a page-aligned slice of `memory`, which is reallocated with zeros if it is too small.
+fn aligned(memory: &mut Vec<u8>, bytes: usize) -> &mut [u8] {
+    let wanted = bytes + PAGE_BYTES;
+    if memory.len() < wanted {
+        *memory = vec![0; wanted];
+    }
+    let start = memory.as_ptr().align_offset(PAGE_BYTES);
+    &mut memory[start..start + bytes]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: the file contains the written bytes, whatever the alignment of the source memory.
+    /// Method: write from one sector to more than `WAL_PIECE_BYTES_MAX` bytes from various
+    /// addresses, and compare with a plain copy.
+    #[test]
+    fn direct_writes_store_the_source_bytes() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("direct");
+        let way = Way::of(&path);
+        let mut output = way.create(&path).unwrap();
+        let source: Vec<u8> = (0..limits::WAL_PIECE_BYTES_MAX * 2)
+            .map(|at| (at % 251) as u8)
+            .collect();
+        let mut expected = Vec::new();
+        for (shift, sectors) in [(0, 1), (1, 3), (511, 512), (7, 513), (64, 1)] {
+            let bytes = &source[shift..shift + sectors * SECTOR_BYTES];
+            output.write_all_at(bytes, expected.len() as u64).unwrap();
+            expected.extend_from_slice(bytes);
+        }
+        assert_eq!(fs::read(&path).unwrap(), expected);
+        assert_eq!(way.read(&path).unwrap(), expected);
+        fs::write(home.path().join("odd"), &source[..700]).unwrap();
+        assert_eq!(way.read(&home.path().join("odd")).unwrap(), &source[..700]);
+        for (name, bytes) in [("odd", SECTOR_BYTES), ("small", 300), ("empty", 0)] {
+            let path = home.path().join(name);
+            if bytes < SECTOR_BYTES {
+                fs::write(&path, &source[..bytes]).unwrap();
+            }
+            assert_eq!(way.read_start(&path).unwrap(), &source[..bytes]);
+        }
+        output.write_zeros(600 * SECTOR_BYTES as u64).unwrap();
+        expected[..600 * SECTOR_BYTES].fill(0);
+        assert_eq!(fs::read(&path).unwrap(), expected);
+    }
+
+    #[test]
+    fn unwritable_directories_use_cached_io() {
+        let home = tempfile::tempdir().unwrap();
+        assert_eq!(Way::of(&home.path().join("none/direct")), Way::Cached);
+    }
+}

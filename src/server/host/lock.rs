@@ -1,0 +1,53 @@
+//! Ensures that only one process uses a data directory.
+
+use std::{
+    fs::{File, OpenOptions, TryLockError},
+    path::Path,
+};
+
+use fated_core::kernel::Fault;
+use fated_lmdb::disk_error;
+
+/// The lock of a data directory. The operating system releases it when the process ends for any
+/// reason.
+#[derive(Debug)]
+pub struct DirLock {
+    _file: File,
+}
+
+impl DirLock {
+    /// Acquires the lock. Fails if another process holds it.
+    pub fn take(directory: &Path) -> Result<Self, Fault> {
+        let path = directory.join("LOCK");
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path)
+            .map_err(|error| Fault::Disk(disk_error(&path, &error)))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { _file: file }),
+            Err(TryLockError::WouldBlock) => Err(Fault::State(format!(
+                "another process already uses the data directory {}; \
+                 stop it first, or choose another --data-dir",
+                directory.display()
+            ))),
+            Err(TryLockError::Error(error)) => Err(Fault::Disk(disk_error(&path, &error))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DirLock;
+
+    #[test]
+    fn a_directory_has_one_lock_holder() {
+        let home = tempfile::tempdir().unwrap();
+        let first = DirLock::take(home.path()).unwrap();
+        let refused = DirLock::take(home.path()).unwrap_err().to_string();
+        assert!(refused.contains("another process"), "{refused}");
+        drop(first);
+        DirLock::take(home.path()).unwrap();
+    }
+}

@@ -1,0 +1,311 @@
+//! Metrics of the disk and the links, with etcd's names.
+//!
+//! Clones share their metrics. Invariant: `stalled` only considers operations that clients wait
+//! for, which are log writes and backend commits. Creating a segment, a defragmentation and a
+//! snapshot can take long without a fault, so they never count as a stall.
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use fated_core::kernel::{DiskOp, MemberId};
+use prometheus::{
+    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, core::Collector,
+    exponential_buckets,
+};
+
+/// The metrics of the host.
+#[derive(Clone)]
+pub struct Metrics {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    began: Instant,
+    /// Start of the running log write, in nanoseconds since `began`, or zero if there is none.
+    /// `committing` is the same for backend commits.
+    writing: AtomicU64,
+    committing: AtomicU64,
+    wal_write: Histogram,
+    wal_fsync: Histogram,
+    wal_bytes: IntGauge,
+    commit: Histogram,
+    defragment: Histogram,
+    part: Histogram,
+    /// Start of the first part of the running defragmentation, relative to `began`.
+    defragmentation: Mutex<Option<Duration>>,
+    seal: Histogram,
+    sent: IntCounterVec,
+    received: IntCounterVec,
+    send_failures: IntCounterVec,
+}
+
+impl fmt::Debug for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Metrics").finish_non_exhaustive()
+    }
+}
+
+impl Default for Metrics {
+    /// Creates metrics that are not exported.
+    fn default() -> Self {
+        Self::new(&Registry::new())
+    }
+}
+
+/// Determines what is measured for a disk operation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum DiskMeasurement {
+    /// Stalls. `WalWriter` measures the duration of the write and the sync.
+    Write,
+    /// Duration and stalls.
+    Commit,
+    /// Duration of the part. `on_defragmentation` measures the whole defragmentation.
+    Defragment,
+    /// Duration.
+    Seal,
+    /// No measurement.
+    Other,
+}
+
+impl DiskMeasurement {
+    pub(super) fn of(op: &DiskOp) -> Self {
+        match op {
+            DiskOp::WalWrite { .. } => Self::Write,
+            DiskOp::Commit { .. } => Self::Commit,
+            DiskOp::Defragment { .. } => Self::Defragment,
+            DiskOp::StageSeal { .. } => Self::Seal,
+            DiskOp::WalPrepare { .. }
+            | DiskOp::WalRemove { .. }
+            | DiskOp::SnapshotOpen { .. }
+            | DiskOp::SnapshotRead { .. }
+            | DiskOp::SnapshotClose { .. }
+            | DiskOp::RemoveReplaced
+            | DiskOp::StageOpen { .. }
+            | DiskOp::StageWrite { .. }
+            | DiskOp::StageInstall { .. }
+            | DiskOp::StageDrop { .. } => Self::Other,
+        }
+    }
+}
+
+/// The metrics of one link.
+#[derive(Clone, Debug)]
+pub(super) struct LinkMetrics {
+    pub sent: IntCounter,
+    pub received: IntCounter,
+    pub failures: IntCounter,
+}
+
+impl Metrics {
+    /// Creates metrics and registers them. Panics if called twice with the same registry.
+    pub fn new(registry: &Registry) -> Self {
+        let peers = |name, help, label| {
+            let made = IntCounterVec::new(Opts::new(name, help), &[label]);
+            register(registry, made.expect("the name and the label are plain"))
+        };
+        // Always empty, because there are no separate snapshot files. The log contains this
+        // information.
+        let _ = histogram(
+            registry,
+            "etcd_snap_fsync_duration_seconds",
+            "How long syncing files that mark snapshots took; there are no such files.",
+            (0.001, 14),
+        );
+        let bytes = IntGauge::new(
+            "etcd_disk_wal_write_bytes_total",
+            "Bytes written to the log.",
+        );
+        let shared = Shared {
+            began: Instant::now(),
+            writing: AtomicU64::new(0),
+            committing: AtomicU64::new(0),
+            wal_write: histogram(
+                registry,
+                "etcd_disk_wal_write_duration_seconds",
+                "How long writing to the log took, without making it durable.",
+                (0.001, 14),
+            ),
+            wal_fsync: histogram(
+                registry,
+                "etcd_disk_wal_fsync_duration_seconds",
+                "How long making the log durable took.",
+                (0.001, 14),
+            ),
+            wal_bytes: register(registry, bytes.expect("the name is plain")),
+            commit: histogram(
+                registry,
+                "etcd_disk_backend_commit_duration_seconds",
+                "How long commits to the store took.",
+                (0.001, 14),
+            ),
+            defragment: histogram(
+                registry,
+                "etcd_disk_backend_defrag_duration_seconds",
+                "How long defragmentation of the store took.",
+                (0.1, 13),
+            ),
+            part: histogram(
+                registry,
+                "fated_disk_backend_defrag_part_duration_seconds",
+                "How long parts of a defragmentation took; commits wait for one at most.",
+                (0.001, 14),
+            ),
+            defragmentation: Mutex::new(None),
+            seal: histogram(
+                registry,
+                "etcd_snap_db_fsync_duration_seconds",
+                "How long making a received snapshot durable took.",
+                (0.001, 14),
+            ),
+            sent: peers(
+                "etcd_network_peer_sent_bytes_total",
+                "Bytes sent to other members.",
+                "To",
+            ),
+            received: peers(
+                "etcd_network_peer_received_bytes_total",
+                "Bytes received from other members.",
+                "From",
+            ),
+            send_failures: peers(
+                "etcd_network_peer_sent_failures_total",
+                "Messages to another member that could not be sent.",
+                "To",
+            ),
+        };
+        Self {
+            shared: Arc::new(shared),
+        }
+    }
+
+    /// Returns the metrics of links to and from a member.
+    pub(super) fn link(&self, peer: MemberId) -> LinkMetrics {
+        let id = format!("{:x}", peer.get());
+        let of = |all: &IntCounterVec| all.with_label_values(&[&id]);
+        LinkMetrics {
+            sent: of(&self.shared.sent),
+            received: of(&self.shared.received),
+            failures: of(&self.shared.send_failures),
+        }
+    }
+
+    /// Records a write to the log.
+    pub(super) fn on_write(&self, bytes: usize, took: Duration) {
+        self.shared.wal_write.observe(took.as_secs_f64());
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        self.shared.wal_bytes.add(bytes);
+    }
+
+    /// Records a sync of the log.
+    pub(super) fn on_fsync(&self, took: Duration) {
+        self.shared.wal_fsync.observe(took.as_secs_f64());
+    }
+
+    /// Runs a disk operation and records its metrics.
+    pub(super) fn disk<T>(&self, timed: DiskMeasurement, run: impl FnOnce() -> T) -> T {
+        let shared = &self.shared;
+        let (running, histogram) = match timed {
+            DiskMeasurement::Write => (Some(&shared.writing), None),
+            DiskMeasurement::Commit => (Some(&shared.committing), Some(&shared.commit)),
+            DiskMeasurement::Seal => (None, Some(&shared.seal)),
+            DiskMeasurement::Defragment => (None, Some(&shared.part)),
+            DiskMeasurement::Other => (None, None),
+        };
+        if let Some(running) = running {
+            running.store(shared.elapsed().max(1), Ordering::Relaxed);
+        }
+        let began = Instant::now();
+        let result = run();
+        if let Some(histogram) = histogram {
+            histogram.observe(began.elapsed().as_secs_f64());
+        }
+        if let Some(running) = running {
+            running.store(0, Ordering::Relaxed);
+        }
+        result
+    }
+
+    /// Records a part of a defragmentation that started at `began`. After the last part, also
+    /// records the time since the start of the first part.
+    pub(super) fn on_defragmentation(&self, began: Duration, is_over: bool) {
+        let shared = &self.shared;
+        let mut since = shared
+            .defragmentation
+            .lock()
+            .expect("no holder of the lock panics");
+        let first = *since.get_or_insert(began);
+        if is_over {
+            *since = None;
+            let took = shared.began.elapsed().saturating_sub(first);
+            shared.defragment.observe(took.as_secs_f64());
+        }
+    }
+
+    /// Returns the current time for `on_defragmentation`.
+    pub(super) fn moment(&self) -> Duration {
+        self.shared.began.elapsed()
+    }
+
+    /// Returns the time for which a log write or backend commit has been running, or zero if there
+    /// is none.
+    pub fn stalled(&self) -> Duration {
+        let shared = &self.shared;
+        let longest = [&shared.writing, &shared.committing]
+            .map(|running| running.load(Ordering::Relaxed))
+            .into_iter()
+            .filter(|since| *since > 0)
+            .map(|since| shared.elapsed().saturating_sub(since))
+            .max();
+        Duration::from_nanos(longest.unwrap_or(0))
+    }
+}
+
+impl Shared {
+    fn elapsed(&self) -> u64 {
+        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+fn histogram(registry: &Registry, name: &str, help: &str, scale: (f64, usize)) -> Histogram {
+    let buckets = exponential_buckets(scale.0, 2.0, scale.1);
+    let options = HistogramOpts::new(name, help).buckets(buckets.expect("bounds that rise"));
+    let made = Histogram::with_opts(options);
+    register(registry, made.expect("the name is plain"))
+}
+
+fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
+    let registered = registry.register(Box::new(collector.clone()));
+    registered.expect("a registry takes these metrics once");
+    collector
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: a hanging write counts as a stall until it ends, and a defragmentation never does.
+    /// Method: read the metrics during the operation.
+    #[test]
+    fn only_a_running_write_is_a_stall() {
+        let metrics = Metrics::default();
+        let within = metrics.disk(DiskMeasurement::Write, || {
+            while metrics.stalled() < Duration::from_millis(2) {
+                std::thread::yield_now();
+            }
+            metrics.stalled()
+        });
+        assert!(within >= Duration::from_millis(2));
+        assert_eq!(metrics.stalled(), Duration::ZERO);
+        let defragmentation = metrics.disk(DiskMeasurement::Defragment, || {
+            std::thread::sleep(Duration::from_millis(2));
+            metrics.stalled()
+        });
+        assert_eq!(defragmentation, Duration::ZERO);
+    }
+}

@@ -1,0 +1,265 @@
+//! Connections between members over TCP or unix sockets, with or without TLS.
+//!
+//! A machine that loses power or its network does not close its connections. The core detects
+//! unreachable peers itself, but not on all connections, such as abandoned incoming ones and those
+//! with much data in flight. The operating system closes these after [`Limits::silence`] without a
+//! packet from the other machine. Machines with slow or stopped processes still send
+//! acknowledgements, so their connections remain open.
+
+use std::{io, net::IpAddr, time::Duration};
+
+use fated_net::{Dialer, TcpListener};
+use fated_platform::end_if_silent;
+use fated_tls as tls;
+use fated_tls::{Protocol, Tls, Transport};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, split},
+    net::{TcpStream, UnixListener, UnixStream},
+};
+
+/// Error for a member with TLS if this member has no TLS configuration.
+pub const NO_TLS: &str = "TLS is spoken there, and this member has no certificate and no CA for \
+                          it; give --peer-trusted-ca-file, and --peer-cert-file with \
+                          --peer-key-file, or --peer-auto-tls";
+
+/// Time limits for connections to other members, derived from the election timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Limits {
+    /// Time limit of a dial. A tenth of the election timeout remains for the handshake.
+    pub connect: Duration,
+    /// Interval of repeated connection attempts while a dial is unanswered.
+    pub retry: Duration,
+    /// Time without any acknowledgement after which a connection is closed.
+    pub silence: Duration,
+}
+
+impl Limits {
+    /// Lower bound of `silence`, independent of the election timeout.
+    const SILENCE_MIN: Duration = Duration::from_secs(3);
+
+    /// Returns the limits for an election timeout.
+    pub(crate) fn of(election: Duration) -> Self {
+        Self {
+            connect: election - election / 10,
+            retry: election / 4,
+            silence: election.saturating_mul(3).max(Self::SILENCE_MIN),
+        }
+    }
+}
+
+/// The address of a member's peer endpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Address<'a> {
+    /// TCP address or socket path.
+    pub place: Place<'a>,
+    /// Whether the endpoint uses TLS.
+    pub is_secure: bool,
+}
+
+/// A TCP address or the path of a unix socket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Place<'a> {
+    /// `host:port`.
+    Tcp(&'a str),
+    /// Path of a unix socket.
+    Unix(&'a str),
+}
+
+impl<'a> Address<'a> {
+    /// Parses a peer URL. Returns `None` if it is not supported.
+    pub fn of(url: &'a str) -> Option<Self> {
+        for (scheme, is_secure) in [("unix://", false), ("unixs://", true)] {
+            if let Some(path) = url.strip_prefix(scheme) {
+                let place = Place::Unix(path);
+                return (!path.is_empty()).then_some(Self { place, is_secure });
+            }
+        }
+        let (address, is_secure) = match url.strip_prefix("https://") {
+            Some(address) => (address, true),
+            None => (url.strip_prefix("http://")?, false),
+        };
+        let address = address.trim_end_matches('/');
+        let (host, port) = address.rsplit_once(':')?;
+        port.parse::<u16>().ok()?;
+        let place = Place::Tcp(address);
+        (!host.is_empty() && !host.contains('/')).then_some(Self { place, is_secure })
+    }
+
+    /// Returns the host name that the certificate of this endpoint must contain.
+    pub fn host(&self) -> &'a str {
+        let address = match self.place {
+            Place::Tcp(address) => address,
+            // The host of an absolute path is `localhost`. URLs such as `unixs://localhost:name`
+            // contain a host.
+            Place::Unix(path) if path.starts_with('/') => "localhost:",
+            Place::Unix(path) => path,
+        };
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        host.trim_start_matches('[').trim_end_matches(']')
+    }
+}
+
+/// A listener for connections of other members.
+#[derive(Debug)]
+pub enum PeerListener {
+    /// TCP.
+    Tcp(TcpListener),
+    /// A unix socket.
+    Unix(UnixListener),
+    /// TLS over either.
+    Tls(tls::Listener),
+}
+
+impl PeerListener {
+    /// Waits for the next connection and returns it with the address of the remote end.
+    pub(super) async fn accept(&mut self, limits: Limits) -> io::Result<(Socket, String)> {
+        Ok(match self {
+            Self::Tcp(listener) => {
+                let (socket, from) = listener.accept().await?;
+                (Socket::tcp(socket, limits), from.to_string())
+            }
+            Self::Unix(listener) => {
+                let (socket, _) = listener.accept().await?;
+                (Socket::unix(socket), "unix".to_owned())
+            }
+            Self::Tls(listener) => {
+                let accepted = listener.accept().await?;
+                let from = accepted.from.map(|from| from.to_string());
+                let from = from.unwrap_or_else(|| "unix".to_owned());
+                let Transport::Tls(stream) = accepted.transport else {
+                    unreachable!("members that use TLS accept nothing else");
+                };
+                (Socket::tls(stream, limits), from)
+            }
+        })
+    }
+}
+
+/// A connection, split into reader and writer.
+pub(super) struct Socket {
+    pub reader: Box<dyn AsyncRead + Send + Unpin>,
+    pub writer: Box<dyn AsyncWrite + Send + Unpin>,
+}
+
+impl Socket {
+    pub(super) async fn connect(
+        address: Address<'_>,
+        limits: Limits,
+        source: Option<IpAddr>,
+        tls: Option<&Tls>,
+    ) -> io::Result<Self> {
+        let tls = match address.is_secure {
+            true => Some(tls.ok_or_else(|| io::Error::other(NO_TLS))?),
+            false => None,
+        };
+        let host = address.host();
+        let dialer = dialer(limits, source);
+        Ok(match (address.place, tls) {
+            (Place::Tcp(address), None) => Self::tcp(dialer.connect(address).await?, limits),
+            (Place::Unix(path), None) => Self::unix(UnixStream::connect(path).await?),
+            (Place::Tcp(address), Some(tls)) => {
+                let socket = dialer.connect(address).await?;
+                Self::tls(tls.connect(socket, host, Protocol::Link).await?, limits)
+            }
+            (Place::Unix(path), Some(tls)) => {
+                let socket = UnixStream::connect(path).await?;
+                Self::tls(tls.connect(socket, host, Protocol::Link).await?, limits)
+            }
+        })
+    }
+
+    fn tls(stream: tls::Stream, limits: Limits) -> Self {
+        if let Some(socket) = stream.tcp() {
+            prepare(socket, limits);
+        }
+        let (reader, writer) = split(stream);
+        Self {
+            reader: Box::new(reader),
+            writer: Box::new(writer),
+        }
+    }
+
+    fn tcp(socket: TcpStream, limits: Limits) -> Self {
+        prepare(&socket, limits);
+        let (reader, writer) = socket.into_split();
+        Self {
+            reader: Box::new(reader),
+            writer: Box::new(writer),
+        }
+    }
+
+    fn unix(socket: UnixStream) -> Self {
+        let (reader, writer) = socket.into_split();
+        Self {
+            reader: Box::new(reader),
+            writer: Box::new(writer),
+        }
+    }
+}
+
+fn prepare(socket: &TcpStream, limits: Limits) {
+    // Fails only for a broken connection, which the handshake then reports.
+    let _ = end_if_silent(socket, limits.silence);
+}
+
+/// Returns the dialer for connections to other members, with an optional source address.
+pub(crate) fn dialer(limits: Limits, source: Option<IpAddr>) -> Dialer {
+    Dialer::within(limits.connect)
+        .resending(limits.retry)
+        .from(source)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_depend_on_the_election_timeout() {
+        let limits = Limits::of(Duration::from_secs(2));
+        assert_eq!(limits.silence, Duration::from_secs(6));
+        let brief = Limits::of(Duration::from_millis(50));
+        assert_eq!(brief.silence, Limits::SILENCE_MIN);
+    }
+
+    #[test]
+    fn peer_urls_have_an_address_and_a_host() {
+        let tcp = [
+            (
+                "http://localhost:2380",
+                "localhost:2380",
+                false,
+                "localhost",
+            ),
+            ("http://[::1]:2380/", "[::1]:2380", false, "::1"),
+            ("https://10.0.0.1:2380", "10.0.0.1:2380", true, "10.0.0.1"),
+        ];
+        for (url, address, is_secure, host) in tcp {
+            let place = Place::Tcp(address);
+            let found = Address::of(url);
+            assert_eq!(found, Some(Address { place, is_secure }));
+            assert_eq!(found.unwrap().host(), host);
+        }
+        for (url, path, is_secure, host) in [
+            ("unix:///run/m0.sock", "/run/m0.sock", false, "localhost"),
+            ("unixs:///run/m0.sock", "/run/m0.sock", true, "localhost"),
+            ("unixs://m0.example:m0", "m0.example:m0", true, "m0.example"),
+        ] {
+            let place = Place::Unix(path);
+            let found = Address::of(url);
+            assert_eq!(found, Some(Address { place, is_secure }));
+            assert_eq!(found.unwrap().host(), host);
+        }
+        for url in [
+            "ftp://localhost:2380",
+            "http://localhost",
+            "http://localhost:port",
+            "https://:2380",
+            "http://localhost/x:1",
+            "unix://",
+            "unixs://",
+            "",
+        ] {
+            assert_eq!(Address::of(url), None, "{url}");
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! File operations of the write-ahead log: creates, writes, reads and removes segments.
+//!
+//! Invariants: a segment gets its name only after all of its blocks have been written and synced,
+//! so later writes do not change metadata. Writes with `sync` are durable on completion. A failed
+//! sync is reported once and never retried. Writes use direct I/O if it is supported (`direct_io`),
+//! unless syncs are disabled.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+use fated_core::{
+    kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Fault, SegmentId},
+    wal::{LogFiles, parse_segment_name, remove_unfinished, segment_name, unfinished_name},
+};
+use fated_lmdb::{disk_error, sync_path};
+use fated_platform::failpoint;
+
+use super::{
+    direct_io::{Output, Way},
+    io_queues::IoWorker,
+    metrics::Metrics,
+};
+
+/// Number of segments that the WAL queue keeps open: the current and the next one.
+const SEGMENTS_OPEN_MAX: usize = 2;
+/// Name of the file for the trial of direct I/O. If a crash leaves it, it is removed like an
+/// incomplete segment.
+const TRIAL: &str = "trial.tmp";
+
+/// The directory of the log.
+#[derive(Clone, Debug)]
+pub struct WalDir {
+    path: PathBuf,
+    fsync: bool,
+    way: Way,
+}
+
+impl WalDir {
+    /// Opens or creates the directory, and removes incomplete segments.
+    pub fn open(path: &Path, fsync: bool) -> Result<Self, Fault> {
+        create_private(path)?;
+        let mut dir = Self {
+            path: path.to_owned(),
+            fsync,
+            way: Way::Cached,
+        };
+        remove_unfinished(&mut dir.files())?;
+        // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
+        if fsync {
+            dir.way = io_mode_of(path)?;
+        }
+        Ok(dir)
+    }
+
+    /// Returns an interface to the segments for reading the log at startup.
+    pub fn files(&self) -> SegmentFiles<'_> {
+        SegmentFiles {
+            dir: self,
+            rewritten: None,
+        }
+    }
+
+    /// Returns the path of a segment.
+    pub fn file(&self, segment: SegmentId) -> PathBuf {
+        self.path.join(segment_name(segment))
+    }
+
+    fn prepare(&self, segment: SegmentId, bytes: u64) -> Result<(), DiskError> {
+        let target = self.file(segment);
+        let temporary = self.path.join(unfinished_name(&segment_name(segment)));
+        let write = || -> io::Result<()> {
+            let mut output = self.way.create(&temporary)?;
+            output.write_zeros(bytes)?;
+            if self.fsync {
+                output.sync_all()?;
+            }
+            fs::rename(&temporary, &target)
+        };
+        write().map_err(|error| {
+            let error = disk_error(&temporary, &error);
+            // Removes the incomplete segment, which would waste space on a full disk.
+            let _ = fs::remove_file(&temporary);
+            error
+        })?;
+        self.sync_directory()
+    }
+
+    fn remove(&self, before: SegmentId) -> Result<(), DiskError> {
+        let names = names(&self.path)?;
+        let mut old: Vec<SegmentId> = names
+            .iter()
+            .filter_map(|name| parse_segment_name(name))
+            .filter(|segment| *segment < before)
+            .collect();
+        // Removes the oldest first, so that a crash in between leaves no gap.
+        old.sort_unstable();
+        for segment in old {
+            self.remove_file(&segment_name(segment))?;
+        }
+        self.sync_directory()
+    }
+
+    fn remove_file(&self, name: &str) -> Result<(), DiskError> {
+        let file = self.path.join(name);
+        fs::remove_file(&file).map_err(|error| disk_error(&file, &error))
+    }
+
+    fn sync_directory(&self) -> Result<(), DiskError> {
+        if !self.fsync {
+            return Ok(());
+        }
+        sync_path(&self.path)
+    }
+}
+
+/// Access to the segments at startup.
+#[derive(Debug)]
+pub struct SegmentFiles<'a> {
+    dir: &'a WalDir,
+    /// File that was written last. It is synced with the same descriptor, so that no write error is
+    /// missed.
+    rewritten: Option<Output>,
+}
+
+impl SegmentFiles<'_> {
+    fn attempt<T>(
+        &self,
+        segment: SegmentId,
+        act: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> Result<T, Fault> {
+        let path = self.dir.file(segment);
+        act(&path).map_err(|error| disk_error(&path, &error).into())
+    }
+}
+
+impl LogFiles for SegmentFiles<'_> {
+    type Stop = Fault;
+
+    fn names(&mut self) -> Result<Vec<String>, Fault> {
+        Ok(names(&self.dir.path)?)
+    }
+
+    fn remove(&mut self, name: &str) -> Result<(), Fault> {
+        Ok(self.dir.remove_file(name)?)
+    }
+
+    fn sync_names(&mut self) -> Result<(), Fault> {
+        Ok(self.dir.sync_directory()?)
+    }
+
+    fn is_begun(&mut self, segment: SegmentId) -> Result<bool, Fault> {
+        let start = self.attempt(segment, |path| self.dir.way.read_start(path))?;
+        Ok(start.iter().any(|byte| *byte != 0))
+    }
+
+    fn read_durable(&mut self, segment: SegmentId) -> Result<Vec<u8>, Fault> {
+        if self.dir.fsync {
+            self.attempt(segment, |path| File::open(path)?.sync_data())?;
+        }
+        self.read(segment)
+    }
+
+    fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, Fault> {
+        self.attempt(segment, |path| self.dir.way.read(path))
+    }
+
+    fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), Fault> {
+        if self.dir.fsync {
+            self.rewritten = Some(self.attempt(segment, |path| {
+                let mut output = self.dir.way.open_for_write(path, content.len())?;
+                output.write_all_at(content, 0)?;
+                Ok(output)
+            })?);
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self, segment: SegmentId) -> Result<(), Fault> {
+        match self.rewritten.take() {
+            Some(output) => self.attempt(segment, |_| output.sync_all()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The worker of `IoQueue::Wal`, which appends to the log.
+#[derive(Debug)]
+pub struct WalWriter {
+    dir: WalDir,
+    open: BTreeMap<SegmentId, Output>,
+    metrics: Metrics,
+}
+
+impl WalWriter {
+    /// Creates a writer for the directory.
+    pub fn new(dir: WalDir, metrics: Metrics) -> Self {
+        Self {
+            dir,
+            open: BTreeMap::new(),
+            metrics,
+        }
+    }
+
+    fn write(
+        &mut self,
+        segment: SegmentId,
+        offset: u64,
+        bytes: &[u8],
+        sync: bool,
+    ) -> Result<(), DiskError> {
+        let path = self.dir.file(segment);
+        let failed = |error: io::Error| disk_error(&path, &error);
+        let output = match self.open.entry(segment) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(vacant) => vacant.insert(self.dir.way.open(&path).map_err(failed)?),
+        };
+        let began = Instant::now();
+        output.write_all_at(bytes, offset).map_err(failed)?;
+        let written = Instant::now();
+        self.metrics.on_write(bytes.len(), written - began);
+        if sync && self.dir.fsync {
+            failpoint::hit("walBeforeSync");
+            output.sync_data().map_err(failed)?;
+            self.metrics.on_fsync(written.elapsed());
+            failpoint::hit("walAfterSync");
+        }
+        // Closes the oldest segments, which are not written again.
+        while self.open.len() > SEGMENTS_OPEN_MAX {
+            self.open.pop_first();
+        }
+        Ok(())
+    }
+}
+
+impl IoWorker for WalWriter {
+    fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
+        match op {
+            DiskOp::WalWrite {
+                segment,
+                offset,
+                bytes,
+                sync,
+            } => self.write(segment, offset, &bytes, sync)?,
+            other => return Err(foreign("WAL", &other)),
+        }
+        Ok(DiskOutcome::Done)
+    }
+}
+
+/// The worker of `IoQueue::Keep`, which creates segments and removes old ones.
+#[derive(Debug)]
+pub struct SegmentWorker {
+    dir: WalDir,
+}
+
+impl SegmentWorker {
+    /// Creates a worker for the directory.
+    pub fn new(dir: WalDir) -> Self {
+        Self { dir }
+    }
+}
+
+impl IoWorker for SegmentWorker {
+    fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
+        match op {
+            DiskOp::WalPrepare { segment, bytes } => self.dir.prepare(segment, bytes)?,
+            DiskOp::WalRemove { before } => self.dir.remove(before)?,
+            other => return Err(foreign("Keep", &other)),
+        }
+        Ok(DiskOutcome::Done)
+    }
+}
+
+/// Creates a directory that only its owner can access, and its parents.
+pub fn create_private(path: &Path) -> Result<(), DiskError> {
+    let missing = path.ancestors().take_while(|path| !path.exists());
+    let missing: Vec<&Path> = missing.filter(|path| path.file_name().is_some()).collect();
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|error| disk_error(path, &error))?;
+    // A new directory is durable after its parent directory has been synced.
+    for made in missing {
+        match made.parent() {
+            Some(above) if above.as_os_str().is_empty() => sync_path(Path::new("."))?,
+            Some(above) => sync_path(above)?,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns the I/O mode for files in the directory.
+fn io_mode_of(directory: &Path) -> Result<Way, DiskError> {
+    let trial = directory.join(TRIAL);
+    let way = Way::of(&trial);
+    match fs::remove_file(&trial) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error(&trial, &error)),
+        Ok(()) | Err(_) => Ok(way),
+    }
+}
+
+/// Returns the error for an operation on the wrong queue. This is a bug, but a panic of the I/O
+/// thread would not be noticed.
+pub(super) fn foreign(queue: &str, op: &DiskOp) -> DiskError {
+    let detail = format!(
+        "an operation of the {:?} queue reached the {queue} queue",
+        op.queue()
+    );
+    DiskError::new(DiskErrorKind::Io, detail)
+}
+
+fn names(path: &Path) -> Result<Vec<String>, DiskError> {
+    let failed = |error: io::Error| disk_error(path, &error);
+    let mut names = Vec::new();
+    for entry in fs::read_dir(path).map_err(failed)? {
+        if let Ok(name) = entry.map_err(failed)?.file_name().into_string() {
+            names.push(name);
+        }
+    }
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use fated_core::wal::read_log;
+
+    use super::*;
+
+    fn write(segment: u64, offset: u64, bytes: &'static [u8]) -> DiskOp {
+        DiskOp::WalWrite {
+            segment: SegmentId::new(segment),
+            offset,
+            bytes: Bytes::from_static(bytes),
+            sync: true,
+        }
+    }
+
+    fn prepare(segment: u64) -> DiskOp {
+        DiskOp::WalPrepare {
+            segment: SegmentId::new(segment),
+            bytes: 512 * 600,
+        }
+    }
+
+    #[test]
+    fn segments_are_prepared_written_and_removed() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = WalDir::open(&home.path().join("member/wal"), true).unwrap();
+        let mut keeper = SegmentWorker::new(dir.clone());
+        let mut writer = WalWriter::new(dir.clone(), Metrics::default());
+        let missing = writer.run(write(1, 0, &[1; 512])).unwrap_err();
+        assert_eq!(missing.kind, DiskErrorKind::Missing);
+        for segment in 1..=4 {
+            keeper.run(prepare(segment)).unwrap();
+            writer.run(write(segment, 1024, &[7; 512])).unwrap();
+        }
+        let third = SegmentId::new(3);
+        let mut files = dir.files();
+        let content = files.read(third).unwrap();
+        let mut expected = vec![0; 512 * 600];
+        expected[1024..1536].fill(7);
+        assert_eq!(content, expected);
+        files.write(third, &content).unwrap();
+        files.sync(third).unwrap();
+        assert_eq!(content, files.read_durable(third).unwrap());
+        assert!(!files.is_begun(third).unwrap(), "its first sector is blank");
+        writer.run(write(3, 0, &[7; 512])).unwrap();
+        assert!(files.is_begun(third).unwrap());
+        let before = SegmentId::new(3);
+        keeper.run(DiskOp::WalRemove { before }).unwrap();
+        let mut left = names(&dir.path).unwrap();
+        left.sort_unstable();
+        assert_eq!(left, [segment_name(third), segment_name(SegmentId::new(4))]);
+        assert!(writer.run(prepare(9)).is_err(), "a wrong queue is refused");
+    }
+
+    #[test]
+    fn only_unfinished_segments_are_removed() {
+        let home = tempfile::tempdir().unwrap();
+        fs::write(home.path().join("0000000000000001.wal.tmp"), b"half").unwrap();
+        fs::write(home.path().join("README"), b"mine").unwrap();
+        fs::write(home.path().join("1.wal"), b"not ours").unwrap();
+        let dir = WalDir::open(home.path(), true).unwrap();
+        assert_eq!(read_log(&mut dir.files()).unwrap().snapshot(), None);
+        let mut left = names(home.path()).unwrap();
+        left.sort();
+        assert_eq!(left, ["1.wal", "README"]);
+    }
+}

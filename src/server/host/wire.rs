@@ -1,0 +1,119 @@
+//! Reads and writes the link protocol of `host::wire` on sockets. Memory for a payload is allocated
+//! in steps as its bytes arrive, so that a wrong length does not cause a large allocation.
+
+use bytes::{Bytes, BytesMut};
+use fated_core::host::wire::{HANDSHAKE_BYTES, HEADER_BYTES, Header};
+pub(super) use fated_core::host::wire::{Handshake, Heard, Verdict, header};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// Bytes allocated at a time for a payload.
+const READ_STEP_BYTES: usize = 1024 * 1024;
+
+/// Waits for the first byte. Returns `None` if the other side closes the connection without sending
+/// data, like a port check.
+pub(super) async fn read_first<R: AsyncRead + Unpin>(from: &mut R) -> Option<u8> {
+    let mut first = [0];
+    let read = from.read(&mut first).await;
+    // A reset connection is treated like a closed one.
+    read.is_ok_and(|count| count > 0).then_some(first[0])
+}
+
+/// Reads the rest of the other side's handshake after its first byte.
+pub(super) async fn read_handshake<R: AsyncRead + Unpin>(
+    first: u8,
+    from: &mut R,
+) -> Result<Heard, String> {
+    let mut bytes = [0; HANDSHAKE_BYTES];
+    bytes[0] = first;
+    from.read_exact(&mut bytes[1..]).await.map_err(text)?;
+    Handshake::decode(&bytes)
+}
+
+/// Sends a handshake.
+pub(super) async fn write_handshake<W: AsyncWrite + Unpin>(
+    to: &mut W,
+    handshake: &Handshake,
+) -> Result<(), String> {
+    to.write_all(&handshake.encode()).await.map_err(text)?;
+    to.flush().await.map_err(text)
+}
+
+/// Sends one frame.
+pub(super) async fn write_frame<W: AsyncWrite + Unpin>(
+    to: &mut W,
+    payload: &[u8],
+) -> Result<(), String> {
+    to.write_all(&header(payload)).await.map_err(text)?;
+    to.write_all(payload).await.map_err(text)?;
+    to.flush().await.map_err(text)
+}
+
+/// Reads one frame. Returns `None` if the other side closed the link between two frames.
+pub(super) async fn read_frame<R: AsyncRead + Unpin>(
+    from: &mut R,
+) -> Result<Option<Bytes>, String> {
+    let mut header = [0; HEADER_BYTES];
+    if from.read(&mut header[..1]).await.map_err(text)? == 0 {
+        return Ok(None);
+    }
+    from.read_exact(&mut header[1..]).await.map_err(text)?;
+    let header = Header::decode(&header)?;
+    let length = header.length();
+    let mut payload = BytesMut::new();
+    while payload.len() < length {
+        let left = length - payload.len();
+        payload.reserve(left.min(READ_STEP_BYTES));
+        let step = payload.capacity() - payload.len();
+        let mut part = (&mut *from).take(left.min(step) as u64);
+        if part.read_buf(&mut payload).await.map_err(text)? == 0 {
+            break; // The link ended within the frame, which `Header::check` reports.
+        }
+    }
+    header.check(&payload)?;
+    Ok(Some(payload.freeze()))
+}
+
+fn text(error: std::io::Error) -> String {
+    error.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn read_all(mut bytes: &[u8]) -> Result<Vec<Bytes>, String> {
+        let mut frames = Vec::new();
+        while let Some(frame) = read_frame(&mut bytes).await? {
+            frames.push(frame);
+        }
+        Ok(frames)
+    }
+
+    #[tokio::test]
+    async fn damaged_frames_are_rejected() {
+        let payloads: [&[u8]; 3] = [b"a", b"second frame", &[7; 5000]];
+        let mut stream = Vec::new();
+        for payload in payloads {
+            stream.extend_from_slice(&header(payload));
+            stream.extend_from_slice(payload);
+        }
+        let frames = read_all(&stream).await.unwrap();
+        assert_eq!(frames, payloads.map(Bytes::copy_from_slice).to_vec());
+        for at in (0..stream.len()).step_by(7).chain(0..30) {
+            let mut damaged = stream.clone();
+            damaged[at] ^= 1;
+            assert!(read_all(&damaged).await.is_err(), "byte {at}");
+        }
+        for cut in [3, 8, 9 + 4, 9 + 10, stream.len() - 1] {
+            assert!(read_all(&stream[..cut]).await.is_err(), "cut at {cut}");
+        }
+    }
+
+    #[tokio::test]
+    async fn oversized_frames_allocate_no_memory() {
+        let mut stream = u32::MAX.to_le_bytes().to_vec();
+        stream.extend_from_slice(&[0; 4]);
+        assert!(read_all(&stream).await.unwrap_err().contains("not allowed"));
+        assert!(read_all(&[0; 8]).await.is_err(), "an empty frame");
+    }
+}

@@ -1,0 +1,214 @@
+//! The audit log: one line for each call of a client, formatted and written by separate threads.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc,
+        mpsc::{SyncSender, sync_channel},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use fated_core::kernel::{
+    ApiError, AuthRequest, AuthResponse, Credentials, Identity, Request, Response, TokenDigest,
+    WallTime,
+};
+use fated_http2::ResponseSink;
+use serde_json::json;
+
+use crate::{
+    api::{
+        Handle,
+        audit::{Audit, Done},
+        handle::Answer,
+    },
+    host::log::{Log, LogOutput, Records, timestamp},
+};
+
+/// Time for which calls are collected before they are written.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Timeout for requesting the user of a token from the core.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of tokens whose users are cached.
+const NAMES_MAX: usize = 10_000;
+/// Size in bytes from which collected lines are written.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// Thread that formats the lines.
+pub(crate) struct Writer {
+    audit: Arc<Audit>,
+    thread: JoinHandle<()>,
+}
+
+impl Writer {
+    /// Starts the thread. From now on, all connections record their calls.
+    pub fn begin(handle: &Handle, output: &LogOutput, log: &Log) -> io::Result<Self> {
+        let records = Records::open(output)?;
+        log.reopen_with(records.clone());
+        let audit = Arc::new(Audit::default());
+        handle.tell_audit(Arc::clone(&audit));
+        let names = Names {
+            handle: handle.clone(),
+            known: BTreeMap::new(),
+        };
+        let (collected, log) = (Arc::clone(&audit), log.clone());
+        let thread = thread::Builder::new()
+            .name("audit".to_owned())
+            .spawn(move || write(&collected, names, &records, &log))?;
+        Ok(Self { audit, thread })
+    }
+
+    /// Writes the remaining calls and ends the thread.
+    pub fn end(self) {
+        self.audit.close();
+        // The thread panics only because of a bug, and the process exits anyway.
+        let _ = self.thread.join();
+    }
+}
+
+fn write(audit: &Audit, mut names: Names, records: &Records, log: &Log) {
+    loop {
+        let collected = audit.collect(PAUSE);
+        let mut clock = Clock::default();
+        let mut lines = String::with_capacity(PIECE_BYTES);
+        for done in &collected.done {
+            let user = names.of(done);
+            done.write(clock.text(done.at), &user, &mut lines);
+            if lines.len() > PIECE_BYTES {
+                records.write(std::mem::take(&mut lines));
+            }
+        }
+        if collected.lost > 0 {
+            let now = SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default();
+            let now = WallTime::from_nanos(u64::try_from(now.as_nanos()).unwrap_or_default());
+            let line = json!({ "ts": timestamp(now), "lost": collected.lost });
+            lines.push_str(&format!("{line}\n"));
+            let fields = [("calls", json!(collected.lost))];
+            log.warn(
+                "the audit log is written too slowly and lacks calls",
+                &fields,
+            );
+        }
+        records.write(lines);
+        if collected.over {
+            return records.flush();
+        }
+    }
+}
+
+/// Formats the timestamps of lines. Reuses the part that is the same within a second.
+#[derive(Default)]
+struct Clock {
+    second: u64,
+    /// Last timestamp. Its first `common` bytes are the same within a second.
+    text: String,
+    common: usize,
+}
+
+impl Clock {
+    /// Formats a time like [`timestamp`].
+    fn text(&mut self, at: SystemTime) -> &str {
+        let at = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        if self.text.is_empty() || self.second != at.as_secs() {
+            self.second = at.as_secs();
+            self.text = timestamp(WallTime::from_nanos(
+                self.second.saturating_mul(1_000_000_000),
+            ));
+            self.common = self.text.len() - 1;
+        }
+        self.text.truncate(self.common);
+        let mut micros = at.subsec_micros();
+        if micros > 0 {
+            let mut digits = *b".000000";
+            for digit in digits[1..].iter_mut().rev() {
+                *digit += (micros % 10) as u8;
+                micros /= 10;
+            }
+            let digits = std::str::from_utf8(&digits).unwrap_or_default();
+            self.text.push_str(digits.trim_end_matches('0'));
+        }
+        self.text.push('Z');
+        &self.text
+    }
+}
+
+/// Cache of the users to whom tokens belong.
+struct Names {
+    handle: Handle,
+    known: BTreeMap<TokenDigest, String>,
+}
+
+impl Names {
+    fn of(&mut self, done: &Done) -> String {
+        match &done.identity {
+            Identity::Nobody | Identity::Forged | Identity::Member => String::new(),
+            Identity::Certificate(user) | Identity::Signed { user, .. } => user.to_string(),
+            Identity::Token(token) => {
+                if let Some(user) = self.known.get(token) {
+                    return user.clone();
+                }
+                // The core may have stopped after the last calls, and it forgets expired tokens. So
+                // the logins of the API layer are searched, too. An unknown token is not cached,
+                // because it may become known.
+                let asked = self.ask(*token);
+                let issued = || self.handle.logins().issued_to(token);
+                let Some(user) = asked.or_else(issued) else {
+                    return String::new();
+                };
+                if self.known.len() == NAMES_MAX {
+                    self.known.clear();
+                }
+                self.known.insert(*token, user.clone());
+                user
+            }
+        }
+    }
+
+    fn ask(&self, token: TokenDigest) -> Option<String> {
+        let (sender, answer) = sync_channel(1);
+        let request = Request::Auth(AuthRequest::Holder(token));
+        let asked = self
+            .handle
+            .ask(Credentials::MEMBER, request, Arc::new(Ear(sender)));
+        asked.ok()?;
+        match answer.recv_timeout(HOLDER_TIMEOUT) {
+            Ok(Ok(Response::Auth(AuthResponse::Holder { user, .. }))) => user,
+            Ok(_) | Err(_) => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Ear(SyncSender<Answer>);
+
+impl ResponseSink<Response, ApiError> for Ear {
+    fn on_response(&self, answer: Answer) {
+        // The receiver may have timed out.
+        let _ = self.0.try_send(answer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_those_of_the_log() {
+        let mut clock = Clock::default();
+        for nanos in [
+            0,
+            5_000,
+            1_000_000_000,
+            1_999_999_999,
+            1_100_000_000,
+            86_400_120_000_000,
+        ] {
+            let at = UNIX_EPOCH + Duration::from_nanos(nanos);
+            assert_eq!(clock.text(at), timestamp(WallTime::from_nanos(nanos)));
+        }
+    }
+}

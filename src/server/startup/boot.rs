@@ -1,0 +1,512 @@
+//! Creates a node from a validated configuration: locks the data directory, recovers the log and
+//! determines the ids.
+
+use std::{net::IpAddr, time::Duration};
+
+use fated_core::{
+    backend::{Backend, View},
+    kernel::{ClusterId, Entropy, EntryId, Fault},
+    membership::{
+        BootstrapError, Cluster, InitialCluster, Member, assign_ids, cluster_id, initial_members,
+        parse_initial_cluster, parse_urls, verify_advertised, verify_local,
+    },
+    node::{InitialMember, Node, NodeConfig, boot::recover},
+};
+use fated_lmdb::sync_path;
+use fated_platform::failpoint;
+use serde_json::{Value, json};
+
+use super::{
+    bootstrap::{self, Bootstrap},
+    cluster_info::{self, PeerAccess},
+    join,
+    resolve::Resolver,
+    storage::{self, Store},
+};
+use crate::{
+    config::{ClusterState, ServerConfig, security::Secured},
+    host::{
+        io_queues::IoWorkers,
+        lock::DirLock,
+        log::Log,
+        metrics::Metrics,
+        wal::{WalDir, create_private},
+    },
+    size_text,
+};
+
+/// Timeout of a joining member for requests to the members of the running cluster.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of an initial member for requests to members that may have founded the cluster before.
+/// Initial members that start together do not respond to each other, so each of them waits this
+/// long.
+const INITIAL_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A node with the resources that it needs.
+pub struct Booted {
+    /// The node.
+    pub node: Node<Store>,
+    /// Settings of the node, including its ids.
+    pub config: NodeConfig,
+    /// Workers for its disk operations.
+    pub io_queues: IoWorkers,
+    /// Lock that prevents other processes from using the data.
+    pub lock: DirLock,
+}
+
+/// Creates a node from the data directory, or founds a new member there.
+pub fn boot(
+    config: &ServerConfig,
+    tls: &Secured,
+    source: Option<IpAddr>,
+    log: &Log,
+    metrics: &Metrics,
+) -> Result<Booted, Fault> {
+    let access = PeerAccess {
+        tls: tls.peers.as_ref(),
+        source,
+    };
+    let member_dir = config.data_dir.join("member");
+    create_private(&member_dir)?;
+    let lock = DirLock::take(&config.data_dir)?;
+    let wal = WalDir::open(&config.wal_dir, config.fsync)?;
+    if config.fsync {
+        for directory in [config.data_dir.as_path(), &member_dir] {
+            sync_path(directory)?;
+        }
+    }
+    let store = storage::open_store(&member_dir)?;
+    let recovered = recover(&mut wal.files(), &store)?;
+    shrink(config, &store, log)?;
+    let mut node_config = config.node.clone();
+    match &recovered {
+        Some(found) => {
+            let (cluster, member) = found.header;
+            let fields = [
+                ("cluster-id", json!(format!("{:x}", cluster.get()))),
+                ("local-member-id", json!(format!("{:x}", member.get()))),
+                ("commit-index", json!(found.hard_state.commit.get())),
+            ];
+            let message = "restarting local member; bootstrap flags are ignored";
+            log.info(message, &fields);
+            if let Some(torn) = &found.torn {
+                log.warn(&torn.to_string(), &[]);
+            }
+            node_config.cluster = cluster;
+            node_config.member = member;
+            // Ids are derived from URLs and the token, so flags for another cluster match no member
+            // of this one.
+            if let Ok((_, told)) = initial_members_of(config, None) {
+                node_config.initial_members = told;
+            }
+            let blank =
+                found.first == EntryId::ZERO && found.entries.is_empty() && !has_members(&store)?;
+            if blank && (config.cluster_state == ClusterState::Existing || joins(config)) {
+                refresh_peer_addresses(config, tls, access, &mut node_config, log)?;
+            }
+        }
+        None if joins(config) => add_self_to_cluster(config, tls, &mut node_config, log)?,
+        None => {
+            let mut resolver = Resolver::new(log);
+            bootstrap_member(
+                &bootstrap::resolved(config, log)?,
+                access,
+                &mut node_config,
+                &mut resolver,
+            )?;
+        }
+    }
+    if config.node.force_new_cluster && recovered.is_some() {
+        reject_running_peers(&store, access, &node_config)?;
+        log.warn("forcing restart member", &ids(&node_config));
+    }
+    let io_queues = storage::io_queues(&wal, &store, metrics);
+    let io_queues = match failpoint::ENABLED {
+        true => super::failpoints::io_queues(io_queues),
+        false => io_queues,
+    };
+    let entropy = Entropy::from_seed(seed());
+    let node = Node::boot(&node_config, recovered, store.clone(), entropy)?;
+    // Each record has been read once, and most of them will not be needed soon.
+    store.give_back_map();
+    Ok(Booted {
+        node,
+        config: node_config,
+        io_queues,
+        lock,
+    })
+}
+
+/// Returns true if the store contains members. After a restore from a backup, it does. If the
+/// member joined and was stopped before its first snapshot arrived, it does not.
+fn has_members(store: &Store) -> Result<bool, Fault> {
+    let cluster = Cluster::load(&View::new(store.clone())?)?;
+    Ok(cluster.members().next().is_some())
+}
+
+/// Defragments the store if that frees at least `--bootstrap-defrag-threshold-megabytes`.
+fn shrink(config: &ServerConfig, store: &Store, log: &Log) -> Result<(), Fault> {
+    let megabytes = config.settings.bootstrap_defrag_megabytes;
+    if megabytes == 0 {
+        return Ok(());
+    }
+    let size = store.size()?;
+    let free = size.file_bytes.saturating_sub(size.used_bytes);
+    let threshold = megabytes.saturating_mul(1024 * 1024);
+    let fields = [
+        ("current-db-size-bytes", json!(size.file_bytes)),
+        ("current-db-size", json!(size_text(size.file_bytes))),
+        ("current-db-size-in-use-bytes", json!(size.used_bytes)),
+        ("current-db-size-in-use", json!(size_text(size.used_bytes))),
+        ("bootstrap-defrag-threshold-bytes", json!(threshold)),
+        ("bootstrap-defrag-threshold", json!(size_text(threshold))),
+    ];
+    if free < threshold {
+        log.info("Skipping defragmentation", &fields);
+        return Ok(());
+    }
+    log.info("defragmenting before the start", &fields);
+    store.defragment()?;
+    Ok(())
+}
+
+/// Determines the ids and members of a new cluster, or joins an existing one.
+fn bootstrap_member(
+    config: &ServerConfig,
+    access: PeerAccess<'_>,
+    node: &mut NodeConfig,
+    resolver: &mut Resolver<'_>,
+) -> Result<(), Fault> {
+    if config.cluster_state == ClusterState::Existing {
+        return join_cluster(config, access, node, resolver);
+    }
+    let (cluster, mut members) =
+        initial_members_of(config, Some(resolver)).map_err(Fault::State)?;
+    let own = members
+        .iter()
+        .find(|member| member.name == config.node.name);
+    node.member = own.expect("the local name was verified").id;
+    node.cluster = cluster;
+    let others = members.iter().filter(|member| member.id != node.member);
+    let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
+    if let Ok(running) = cluster_info::ask(&urls, access, INITIAL_TIMEOUT)
+        && let Some(reason) = cluster_info::initial_member_conflict(&running, cluster, node.member)
+    {
+        return Err(Fault::State(reason));
+    }
+    if matches!(config.bootstrap, Bootstrap::Srv { .. }) {
+        // The records have no names, and the numbers that replace them differ between members.
+        members.iter_mut().for_each(|member| member.name.clear());
+    }
+    node.initial_members = members;
+    Ok(())
+}
+
+/// Determines the id and the peers of a member that was added to a running cluster, by a request to
+/// that cluster.
+fn join_cluster(
+    config: &ServerConfig,
+    access: PeerAccess<'_>,
+    node: &mut NodeConfig,
+    resolver: &mut Resolver<'_>,
+) -> Result<(), Fault> {
+    let state = |error: BootstrapError| Fault::State(error.to_string());
+    let mut initial = parse_initial_cluster(&config.initial_cluster).map_err(state)?;
+    verify_local(&initial, &node.name).map_err(state)?;
+    let running = fetch_running_cluster(&initial, access, &node.name)?;
+    let unresolved = adopt_running_urls(&mut initial, &running.members, resolver);
+    // This error takes precedence over those about outdated flags.
+    let same_urls = |member: &&Member| member.peer_urls == initial[&node.name];
+    let known = running.members.iter().find(same_urls);
+    if let Some(known) = known.filter(|known| known.started()) {
+        return Err(Fault::State(format!(
+            "member {:x} has run before, and its data is not in this data directory; restore the \
+             directory, or remove the member and add it anew",
+            known.id.get()
+        )));
+    }
+    let ids = assign_ids(&initial, &running.members).map_err(|error| {
+        let more = unresolved.map(|reason| format!(", last resolver error ({reason})"));
+        Fault::State(format!("{error}{}", more.unwrap_or_default()))
+    })?;
+    node.member = ids[&node.name];
+    node.cluster = running.cluster;
+    node.joining = true;
+    node.initial_members = to_initial_members(&running);
+    Ok(())
+}
+
+/// Replaces URLs in `initial` by those of the running members if both resolve to the same
+/// addresses. Returns the reason of the last comparison that failed.
+fn adopt_running_urls(
+    initial: &mut InitialCluster,
+    running: &[Member],
+    resolver: &mut Resolver<'_>,
+) -> Option<String> {
+    let sorted = |member: &Member| {
+        let mut urls = member.peer_urls.clone();
+        urls.sort_unstable();
+        urls
+    };
+    let theirs: Vec<Vec<String>> = running.iter().map(sorted).collect();
+    let mut last = None;
+    for urls in &theirs {
+        if initial.values().any(|own| own == urls) {
+            continue;
+        }
+        let unknown = initial.values_mut().filter(|own| !theirs.contains(own));
+        for own in unknown {
+            match resolver.compare(own, urls) {
+                Ok(()) => {
+                    own.clone_from(urls);
+                    break;
+                }
+                Err(reason) => last = Some(reason),
+            }
+        }
+    }
+    last
+}
+
+fn joins(config: &ServerConfig) -> bool {
+    !config.join.is_empty()
+}
+
+/// Returns access to the members that `--join` names.
+fn members<'a>(config: &'a ServerConfig, tls: &'a Secured) -> join::Members<'a> {
+    join::Members {
+        urls: &config.join,
+        tls: tls.clients.as_ref(),
+    }
+}
+
+/// Has this member added to a running cluster, and takes its id and its peers from the response.
+fn add_self_to_cluster(
+    config: &ServerConfig,
+    tls: &Secured,
+    node: &mut NodeConfig,
+    log: &Log,
+) -> Result<(), Fault> {
+    let advertised = config.advertise_peer.iter().map(ToString::to_string);
+    let advertised: Vec<String> = advertised.collect();
+    let peer_urls = parse_urls(&advertised).map_err(|error| Fault::State(error.to_string()))?;
+    let applicant = join::Applicant {
+        name: &node.name,
+        peer_urls: &peer_urls,
+    };
+    let slot = join::take_slot(members(config, tls), &applicant, log)?;
+    node.member = slot.member;
+    node.cluster = slot.running.cluster;
+    node.joining = true;
+    node.initial_members = to_initial_members(&slot.running);
+    log.info("the cluster has added this member", &ids(node));
+    Ok(())
+}
+
+fn ids(node: &NodeConfig) -> [(&'static str, Value); 2] {
+    [
+        ("cluster-id", json!(format!("{:x}", node.cluster.get()))),
+        ("local-member-id", json!(format!("{:x}", node.member.get()))),
+    ]
+}
+
+/// Rejects `--force-new-cluster` while another member runs. Both would continue as separate
+/// clusters with diverging data.
+fn reject_running_peers(
+    store: &Store,
+    access: PeerAccess<'_>,
+    node: &NodeConfig,
+) -> Result<(), Fault> {
+    let view = View::new(store.clone())?;
+    let cluster = Cluster::load(&view)?;
+    for other in cluster.members().filter(|other| other.id != node.member) {
+        if let Ok(running) = cluster_info::ask(&other.peer_urls, access, INITIAL_TIMEOUT)
+            && running.cluster == node.cluster
+        {
+            return Err(Fault::State(format!(
+                "--force-new-cluster: member {:x} at {} still runs; if the cluster can be saved, \
+                 remove the flag, else stop that member for good first",
+                other.id.get(),
+                other.peer_urls.join(",")
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Requests the addresses of the other members, for a member that has an id but no state yet.
+fn refresh_peer_addresses(
+    config: &ServerConfig,
+    tls: &Secured,
+    access: PeerAccess<'_>,
+    node: &mut NodeConfig,
+    log: &Log,
+) -> Result<(), Fault> {
+    let running = if joins(config) {
+        join::look(members(config, tls), log)?
+    } else {
+        let initial = parse_initial_cluster(&config.initial_cluster);
+        let initial = initial.map_err(|error| Fault::State(error.to_string()))?;
+        fetch_running_cluster(&initial, access, &node.name)?
+    };
+    if running.cluster != node.cluster {
+        return Err(Fault::State(
+            "the members that were asked run another cluster than the one this data directory was \
+             begun for; correct --initial-cluster or --join, or remove the directory"
+                .to_owned(),
+        ));
+    }
+    node.joining = true;
+    node.initial_members = to_initial_members(&running);
+    Ok(())
+}
+
+fn fetch_running_cluster(
+    initial: &InitialCluster,
+    access: PeerAccess<'_>,
+    own: &str,
+) -> Result<cluster_info::Running, Fault> {
+    let others = initial.iter().filter(|(name, _)| *name != own);
+    let urls: Vec<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
+    cluster_info::ask(&urls, access, JOIN_TIMEOUT).map_err(|reasons| {
+        Fault::State(format!(
+            "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
+             the given URLs ({reasons}); start a member of the running cluster, or correct \
+             --initial-cluster"
+        ))
+    })
+}
+
+fn to_initial_members(running: &cluster_info::Running) -> Vec<InitialMember> {
+    let members = running.members.iter();
+    let told = members.map(|member| InitialMember {
+        id: member.id,
+        name: member.name.clone(),
+        peer_urls: member.peer_urls.clone(),
+    });
+    told.collect()
+}
+
+/// Returns the id and the members of the initial cluster, validated by etcd's rules: this member is
+/// among them at the URLs that it advertises, and no URL occurs twice. A member that has data
+/// passes no `resolver`, because its URLs may have changed since.
+fn initial_members_of(
+    config: &ServerConfig,
+    resolver: Option<&mut Resolver<'_>>,
+) -> Result<(ClusterId, Vec<InitialMember>), String> {
+    let text = |error: BootstrapError| error.to_string();
+    let initial = parse_initial_cluster(&config.initial_cluster).map_err(text)?;
+    let own = &config.node.name;
+    verify_local(&initial, own).map_err(text)?;
+    if let Some(resolver) = resolver {
+        let advertised = config.advertise_peer.iter().map(ToString::to_string);
+        let advertised: Vec<String> = advertised.collect();
+        if let Err(error) = verify_advertised(&initial, own, &advertised) {
+            let same = resolver.compare(&advertised, &initial[own]);
+            same.map_err(|reason| format!("{error} ({reason})"))?;
+        }
+    }
+    members_of(&initial, &config.token).map_err(text)
+}
+
+/// Derives the ids of a new cluster and its members from their URLs and the token.
+pub fn members_of(
+    initial: &InitialCluster,
+    token: &str,
+) -> Result<(ClusterId, Vec<InitialMember>), BootstrapError> {
+    let members = initial_members(initial, token)?;
+    let cluster = cluster_id(members.iter().map(|member| member.id));
+    let members = members.into_iter().map(|member| InitialMember {
+        id: member.id,
+        name: member.name,
+        peer_urls: member.peer_urls,
+    });
+    Ok((cluster, members.collect()))
+}
+
+/// Returns a different seed for each boot. The standard library seeds its hashers from the system's
+/// random number generator.
+pub(crate) fn seed() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    let wall = crate::host::clock::Clock::wall().as_nanos();
+    RandomState::new().hash_one((wall, std::process::id()))
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_core::kernel::effect::LogLevel;
+
+    use super::*;
+    use crate::{
+        config::args::Args,
+        host::log::{LogFormat, LogOutput},
+    };
+
+    fn founded(arguments: &[&str]) -> Result<NodeConfig, String> {
+        let arguments = arguments.iter().map(|text| (*text).to_owned());
+        let config = ServerConfig::from_args(&Args::parse(arguments, []).unwrap()).unwrap();
+        let mut node = config.node.clone();
+        let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
+        let founded = bootstrap_member(
+            &config,
+            PeerAccess::default(),
+            &mut node,
+            &mut Resolver::new(&log),
+        );
+        founded.map_err(|fault| fault.to_string())?;
+        Ok(node)
+    }
+
+    #[test]
+    fn all_initial_members_compute_equal_ids() {
+        let cluster = "--initial-cluster=a=http://h:1,b=http://h:2,c=http://h:3";
+        let member = |name: &str, port: u16| {
+            let name = format!("--name={name}");
+            let url = format!("--initial-advertise-peer-urls=http://h:{port}");
+            founded(&[&name, &url, cluster]).unwrap()
+        };
+        let (a, b) = (member("a", 1), member("b", 2));
+        assert_eq!(a.cluster, b.cluster);
+        assert_eq!(a.initial_members, b.initial_members);
+        assert_ne!(a.member, b.member);
+        let other = founded(&["--initial-cluster-token=t"]).unwrap();
+        assert_ne!(other.cluster, founded(&[]).unwrap().cluster);
+    }
+
+    #[test]
+    fn sizes_are_shown_as_in_etcds_log() {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (512, "512 B"),
+            (25_000, "25 kB"),
+            (1_500_000, "1.5 MB"),
+            (104_857_600, "105 MB"),
+            (2_147_483_648, "2.1 GB"),
+        ] {
+            assert_eq!(size_text(bytes), text);
+        }
+    }
+
+    #[test]
+    fn a_member_must_be_named_at_its_own_urls() {
+        for (arguments, reason) in [
+            (
+                &["--name=x", "--initial-cluster=a=http://h:1"][..],
+                "couldn't find local name",
+            ),
+            (&["--initial-cluster=default=http://h:1"], "missing from"),
+            (
+                &["--initial-cluster=default=http://h:1,b=http://h:1"],
+                "duplicate url",
+            ),
+            (&["--initial-cluster=default"], "name=url"),
+            (
+                &["--initial-cluster-state=existing"],
+                "cannot fetch cluster info from peer urls",
+            ),
+        ] {
+            let refused = founded(arguments).unwrap_err();
+            assert!(refused.contains(reason), "{arguments:?}: {refused}");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Requests the list of members from running members, before this process has data.
+//!
+//! A new member of a running cluster takes its id from the response. An initial member sends the
+//! request as well. If it has lost its data, it must not start again under its old id: it may have
+//! voted, and it may have acknowledged writes that only one other member has.
+//!
+//! Nothing else runs in this process yet, so these functions may block.
+
+use std::{
+    io::{Read, Write},
+    net::IpAddr,
+    os::unix::net::UnixStream,
+    thread,
+    time::Duration,
+};
+
+use fated_core::{
+    host::wire::{HANDSHAKE_BYTES, HEADER_BYTES, Handshake, Header, Heard, Verdict},
+    kernel::{ClusterId, MemberId},
+    membership::Member,
+};
+use fated_net::Dialer;
+use fated_proto::etcdserverpb::MemberListResponse;
+use fated_tls::Tls;
+use prost::Message;
+
+use crate::host::socket::{Address, NO_TLS, Place};
+
+/// Minimum timeout for members with TLS. They perform a handshake first, and may look up the name
+/// of the client.
+const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// Cluster id and members that a running member reports.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Running {
+    pub cluster: ClusterId,
+    pub members: Vec<Member>,
+}
+
+/// Settings for connections to other members before this one runs.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct PeerAccess<'a> {
+    /// TLS settings for members that use it.
+    pub tls: Option<&'a Tls>,
+    /// Source address of connections. The system chooses it if this is `None`.
+    pub source: Option<IpAddr>,
+}
+
+/// Sends requests to all URLs concurrently. Returns the first successful response in the order of
+/// the URLs, or the errors of all.
+pub(crate) fn ask(
+    urls: &[String],
+    access: PeerAccess<'_>,
+    timeout: Duration,
+) -> Result<Running, String> {
+    let answers: Vec<Result<Running, String>> = thread::scope(|scope| {
+        let asked = urls.iter();
+        let asked = asked.map(|url| scope.spawn(move || fetch_cluster_info(url, access, timeout)));
+        let asked: Vec<_> = asked.collect();
+        let answers = asked.into_iter().zip(urls);
+        let answers = answers.map(|(thread, url)| {
+            let answer = thread.join().expect("asking does not panic");
+            answer.map_err(|reason| format!("{url}: {reason}"))
+        });
+        answers.collect()
+    });
+    let mut reasons = Vec::new();
+    for answer in answers {
+        match answer {
+            Ok(running) => return Ok(running),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    Err(reasons.join("; "))
+}
+
+fn fetch_cluster_info(
+    url: &str,
+    access: PeerAccess<'_>,
+    timeout: Duration,
+) -> Result<Running, String> {
+    let address = Address::of(url);
+    let address = address.ok_or("only http(s)://host:port and unix(s)://path can be asked")?;
+    let (tls, timeout) = match address.is_secure {
+        true => (
+            Some(access.tls.ok_or(NO_TLS)?),
+            timeout.max(SECURE_TIMEOUT_MIN),
+        ),
+        false => (None, timeout),
+    };
+    let host = address.host();
+    let text = |error: std::io::Error| error.to_string();
+    match address.place {
+        Place::Tcp(place) => {
+            let dialer = Dialer::within(timeout)
+                .resending(timeout / 4)
+                .from(access.source);
+            let stream = dialer.connect_blocking(place).map_err(text)?;
+            stream.set_read_timeout(Some(timeout)).map_err(text)?;
+            stream.set_write_timeout(Some(timeout)).map_err(text)?;
+            exchange_with_optional_tls(stream, host, tls).map_err(text)?
+        }
+        Place::Unix(path) => {
+            let stream = UnixStream::connect(path).map_err(text)?;
+            stream.set_read_timeout(Some(timeout)).map_err(text)?;
+            stream.set_write_timeout(Some(timeout)).map_err(text)?;
+            exchange_with_optional_tls(stream, host, tls).map_err(text)?
+        }
+    }
+}
+
+fn exchange_with_optional_tls<S: Read + Write>(
+    stream: S,
+    host: &str,
+    tls: Option<&Tls>,
+) -> Result<Result<Running, String>, std::io::Error> {
+    match tls {
+        Some(tls) => converse(tls.connect_blocking(stream, host)?),
+        None => converse(stream),
+    }
+}
+
+fn converse<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, std::io::Error> {
+    stream.write_all(&Handshake::INQUIRY.encode())?;
+    let mut handshake = [0; HANDSHAKE_BYTES];
+    stream.read_exact(&mut handshake)?;
+    let answer = match Handshake::decode(&handshake) {
+        Ok(Heard::Handshake(answer)) if answer.verdict == Verdict::Welcome => answer,
+        Ok(Heard::Handshake(answer)) => return Ok(Err(answer.verdict.reason().to_owned())),
+        Ok(Heard::OtherVersion) => return Ok(Err(Verdict::Version.reason().to_owned())),
+        Err(reason) => return Ok(Err(reason)),
+    };
+    let mut header = [0; HEADER_BYTES];
+    stream.read_exact(&mut header)?;
+    let header = match Header::decode(&header) {
+        Ok(header) => header,
+        Err(reason) => return Ok(Err(reason)),
+    };
+    let mut payload = Vec::new();
+    stream
+        .take(header.length() as u64)
+        .read_to_end(&mut payload)?;
+    Ok(header.check(&payload).and_then(|()| {
+        let list = MemberListResponse::decode(payload.as_slice());
+        let list = list.map_err(|error| error.to_string())?;
+        let members: Vec<Member> = list.members.into_iter().map(Member::from_wire).collect();
+        if members.is_empty() {
+            return Err("the member itself has only begun to join".to_owned());
+        }
+        Ok(Running {
+            cluster: answer.cluster,
+            members,
+        })
+    }))
+}
+
+/// Returns the reason why an initial member must not start beside the running members: their
+/// cluster has used its id before, or their cluster was restored and this member was not.
+pub(crate) fn initial_member_conflict(
+    running: &Running,
+    cluster: ClusterId,
+    own: MemberId,
+) -> Option<String> {
+    let known = running.members.iter().find(|member| member.id == own);
+    if running.cluster != cluster {
+        // Member ids do not depend on the cluster id. If this member has client URLs, it has run in
+        // the other cluster, which the new one replaces.
+        let awaited = known.is_some_and(|member| member.client_urls.is_empty());
+        return awaited.then(|| {
+            format!(
+                "cluster ID mismatch: the running members belong to cluster {:x} and wait for this \
+                 member, whose flags make cluster {:x}; if that cluster was restored from a \
+                 backup, restore this member from the same file with the same flags, else correct \
+                 --initial-cluster",
+                running.cluster.get(),
+                cluster.get()
+            )
+        });
+    }
+    match known {
+        // Initial members have names from the beginning. A member has run if it has published its
+        // client URLs.
+        Some(member) if member.client_urls.is_empty() => None,
+        Some(_) => Some(format!(
+            "member {:x} has already been bootstrapped, and its data is not in this data \
+             directory; restore the directory, or remove the member from the cluster and add a \
+             new one with --initial-cluster-state=existing",
+            own.get()
+        )),
+        None => Some(format!(
+            "member {:x} was removed from the running cluster; add a new member and start it with \
+             --initial-cluster-state=existing",
+            own.get()
+        )),
+    }
+}

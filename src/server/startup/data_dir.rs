@@ -1,0 +1,238 @@
+//! Decides whether a new member may be founded in a directory. An empty store next to etcd's data
+//! would look like a complete loss of data, and files of another program indicate a wrong path.
+//!
+//! Invariants: a directory that contains a member is always accepted. Nothing is written before the
+//! decision.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use fated_core::{kernel::Fault, wal::parse_segment_name};
+use fated_lmdb::disk_error;
+use serde_json::json;
+
+use crate::{
+    config::{ServerConfig, args::Args},
+    host::log::Log,
+};
+
+/// Names that do not prevent a new member: those of the file system, of etcd's generated
+/// certificates, and of an earlier attempt.
+const IGNORED_FILE_NAMES: [&str; 4] = ["lost+found", "fixtures", "LOCK", "member"];
+/// Files that identify the stores of other programs. Most of these have directories as well.
+const MARKERS: [&str; 8] = [
+    "PG_VERSION",
+    "ibdata1",
+    "WiredTiger",
+    "dump.rdb",
+    "CURRENT",
+    "data.mdb",
+    "raft.db",
+    "myid",
+];
+/// Maximum number of names in an error text.
+const SHOWN_MAX: usize = 5;
+
+/// Rejects a directory with other data, in which no member may be founded.
+pub(crate) fn check(config: &ServerConfig, args: &Args, log: &Log) -> Result<(), Fault> {
+    let dir = &config.data_dir;
+    let etcds = find_etcd_data(dir)?.or(etcds_log(&config.wal_dir)?);
+    // A log in a separate directory does not turn etcd's data into that of a member.
+    if has_member(dir)? || (etcds.is_none() && has_segments(&config.wal_dir)?) {
+        if let Some(found) = etcds {
+            let fields = [("path", json!(found))];
+            log.warn(
+                "data of etcd lies beside this member's; it is not used",
+                &fields,
+            );
+        }
+        return Ok(());
+    }
+    if let Some(found) = etcds {
+        return Err(Fault::State(etcd_data_error(dir, &found, "")));
+    }
+    if args.text("data-dir").is_empty() {
+        let beside = PathBuf::from(format!("{}.etcd", config.node.name));
+        if let Some(found) = find_etcd_data(&beside)? {
+            let anyway = format!(
+                "; to begin with an empty store all the same, give --data-dir={}",
+                dir.display()
+            );
+            return Err(Fault::State(etcd_data_error(&beside, &found, &anyway)));
+        }
+    }
+    reject_foreign_data(config, args, log)
+}
+
+/// Formats the error for a directory with etcd's data. It explains how to migrate.
+pub fn etcd_data_error(dir: &Path, found: &Path, more: &str) -> String {
+    let name = found.file_name().unwrap_or_default();
+    let store = match name == "db" || found == dir {
+        true => found.to_owned(),
+        false => dir.join("member/snap/db"),
+    };
+    format!(
+        "{} holds the data of etcd ({}); an empty store is not founded in its place. Stop etcd, \
+         and make a new data directory of its store with fatedutl snapshot restore {} \
+         --skip-hash-check; or, while etcd runs, copy its keys with fatedctl make-mirror{more}",
+        dir.display(),
+        found.display(),
+        store.display()
+    )
+}
+
+/// Rejects files that identify other stores, and a directory whose subdirectory contains a member.
+/// Other files cause only a warning, as in etcd: images and administrators store notes and backups
+/// there.
+fn reject_foreign_data(config: &ServerConfig, args: &Args, log: &Log) -> Result<(), Fault> {
+    let dir = &config.data_dir;
+    let mut others = Vec::new();
+    for name in names(dir)? {
+        let path = dir.join(&name);
+        if IGNORED_FILE_NAMES.contains(&&*name)
+            || name.starts_with('.')
+            || is_configured(&path, config, args)
+        {
+            continue;
+        }
+        let is_file = !path.is_dir();
+        if is_file && MARKERS.contains(&&*name) {
+            others.push(name);
+            continue;
+        }
+        if !is_file && let Some(found) = find_etcd_data(&path).unwrap_or_default() {
+            return Err(Fault::State(etcd_data_error(&path, &found, "")));
+        }
+        if !is_file && has_member(&path).unwrap_or_default() {
+            return Err(Fault::State(format!(
+                "{} holds no member, but {} does; give --data-dir={} to start that one, or a \
+                 directory of its own for a new one",
+                dir.display(),
+                path.display(),
+                path.display()
+            )));
+        }
+        let fields = [("filename", json!(name)), ("data-dir", json!(dir))];
+        log.warn("found invalid file under data directory", &fields);
+    }
+    if others.is_empty() {
+        return Ok(());
+    }
+    let more = if others.len() > SHOWN_MAX {
+        ", ..."
+    } else {
+        ""
+    };
+    others.truncate(SHOWN_MAX);
+    Err(Fault::State(format!(
+        "{} holds no member, but files of something else ({}{more}); a member needs a directory of \
+         its own: give one that is new or empty, as in --data-dir={}",
+        dir.display(),
+        others.join(", "),
+        dir.join("fated").display()
+    )))
+}
+
+/// Returns true if the path is or contains something that the configuration names: the directory of
+/// the log, log files, or the configuration file.
+fn is_configured(path: &Path, config: &ServerConfig, args: &Args) -> bool {
+    let outputs = args.list("log-outputs").into_iter().map(Path::new);
+    let file = args.file.as_deref().map(Path::new);
+    let mut given = outputs.chain(file).chain([config.wal_dir.as_path()]);
+    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    given.any(|given| absolute(given).starts_with(absolute(path)))
+}
+
+/// Returns the path of etcd's data. `dir` may be its data directory or a subdirectory of that.
+pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
+    let is_snapshot = |name: &String| {
+        let stem = name.strip_suffix(".snap").or(name.strip_suffix(".snap.db"));
+        stem.is_some_and(|stem| stem.split('-').all(is_hex))
+    };
+    for inner in [dir.join("member"), dir.to_owned()] {
+        for snap in [inner.join("snap"), inner.clone()] {
+            let name = match is_bolt(&snap.join("db")) {
+                true => Some("db".to_owned()),
+                false => names(&snap)?.into_iter().find(is_snapshot),
+            };
+            if let Some(name) = name {
+                return Ok(Some(snap.join(name)));
+            }
+        }
+        if let Some(found) = etcds_log(&inner.join("wal"))? {
+            return Ok(Some(found));
+        }
+    }
+    // The path may be that of a snapshot file.
+    Ok(is_bolt(dir).then(|| dir.to_owned()))
+}
+
+/// Returns a segment of etcd's log. Its name contains a number and the first index, while segments
+/// of fated have only a number.
+fn etcds_log(dir: &Path) -> Result<Option<PathBuf>, Fault> {
+    let is_segment = |name: &String| {
+        let stem = name.strip_suffix(".wal");
+        let parts = stem.and_then(|stem| stem.split_once('-'));
+        parts.is_some_and(|(number, index)| is_hex(number) && is_hex(index))
+    };
+    Ok(names(dir)?
+        .into_iter()
+        .find(is_segment)
+        .map(|name| dir.join(name)))
+}
+
+/// Returns true if the text is a number in the format of etcd's file names.
+fn is_hex(text: &str) -> bool {
+    text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns true if the file is a bbolt store, which has this number after the header of its first
+/// page.
+fn is_bolt(path: &Path) -> bool {
+    const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
+    const AT: usize = 16;
+    // Opening a pipe would block until its other end is opened.
+    if !fs::metadata(path).is_ok_and(|about| about.is_file()) {
+        return false;
+    }
+    let mut start = [0; AT + MAGIC.len()];
+    let read =
+        fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut start));
+    read.is_ok() && start[AT..] == MAGIC
+}
+
+pub fn has_member(dir: &Path) -> Result<bool, Fault> {
+    let member = dir.join("member");
+    let has_store = names(&member)?
+        .iter()
+        .any(|name| name.starts_with("store-"));
+    Ok(has_store || has_segments(&member.join("wal"))?)
+}
+
+fn has_segments(dir: &Path) -> Result<bool, Fault> {
+    Ok(names(dir)?
+        .iter()
+        .any(|name| parse_segment_name(name).is_some()))
+}
+
+/// Returns the sorted names in a directory. Empty if the directory does not exist.
+fn names(dir: &Path) -> Result<Vec<String>, Fault> {
+    let entries = match fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) => {
+            return match error.kind() {
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(Vec::new()),
+                _ => Err(Fault::Disk(disk_error(dir, &error))),
+            };
+        }
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(|error| Fault::Disk(disk_error(dir, &error)))?;
+        names.push(entry.file_name().to_string_lossy().into_owned());
+    }
+    names.sort_unstable();
+    Ok(names)
+}

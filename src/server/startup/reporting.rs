@@ -1,0 +1,127 @@
+//! Reports of a running server: slow requests, traces, the audit log and changes of the log level.
+
+use std::time::Duration;
+
+use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
+use serde_json::json;
+
+use super::audit::Writer;
+use crate::{
+    api::{
+        Handle,
+        slow::{Listener, SlowLog, SlowRequest},
+        trace::{self, Tracer},
+    },
+    config::settings::Settings,
+    host::{
+        clock::Clock,
+        log::{Log, timestamp},
+    },
+};
+
+/// Connects the reports of the API layer to the log. Returns the writer of the audit log if that is
+/// enabled.
+pub(crate) fn begin(
+    handle: &Handle,
+    settings: &Settings,
+    log: &Log,
+) -> Result<Option<Writer>, Fault> {
+    handle.tell_slow(SlowLog::new(Requests {
+        limit: settings.slow_request,
+        log: log.clone(),
+    }));
+    let lines = log.clone();
+    let sent_away = move |client: &str, reason: &str| {
+        let fields = [("remote-addr", json!(client)), ("reason", json!(reason))];
+        lines.warn("closed the connection of a client", &fields);
+    };
+    handle.instruments().tell_sent_away(Box::new(sent_away));
+    let dial = log.clone();
+    handle.tell_log_level(move |level| set_level(&dial, level));
+    if let Some(tracing) = &settings.tracing {
+        trace(handle, tracing, log)?;
+    }
+    let audit = settings.audit.as_ref();
+    let audit = audit
+        .map(|output| Writer::begin(handle, output, log))
+        .transpose();
+    audit.map_err(|error| Fault::State(format!("cannot begin --audit-log: {error}")))
+}
+
+/// Sends the last traces and writes the last lines of the audit log.
+pub(crate) async fn end(handle: Handle, audit: Option<Writer>) {
+    let stopping = tokio::task::spawn_blocking(move || {
+        if let Some(audit) = audit {
+            audit.end();
+        }
+        if let Some(tracer) = handle.instruments().rpcs().tracer() {
+            tracer.stop();
+        }
+    });
+    // The task panics only because of a bug, and the process exits anyway.
+    let _ = stopping.await;
+}
+
+/// Logs each request that exceeds the limit, or all requests at level debug.
+struct Requests {
+    limit: Duration,
+    log: Log,
+}
+
+impl Listener for Requests {
+    fn limit(&self) -> Duration {
+        match self.log.writes(LogLevel::Debug) {
+            true => Duration::ZERO,
+            false => self.limit,
+        }
+    }
+
+    fn tell(&self, request: SlowRequest) {
+        let took = u64::try_from(request.took.as_nanos()).unwrap_or(u64::MAX);
+        let began = WallTime::from_nanos(Clock::wall().as_nanos().saturating_sub(took));
+        let fields = [
+            ("start time", json!(timestamp(began))),
+            ("time spent", json!(format!("{:?}", request.took))),
+            ("response type", json!(request.method)),
+            ("request count", json!(request.request_count)),
+            ("request size", json!(request.request_size)),
+            ("response count", json!(request.response_count)),
+            ("response size", json!(request.response_size)),
+            ("request content", json!(request.content)),
+        ];
+        match self.log.writes(LogLevel::Debug) {
+            true => self.log.debug("request stats", &fields),
+            false => self.log.warn("request stats", &fields),
+        }
+    }
+}
+
+/// Changes the log level. Logs the change while the old or the new level includes the line.
+fn set_level(log: &Log, level: LogLevel) {
+    let fields = [("level", json!(format!("{level:?}").to_lowercase()))];
+    let message = "the level of the log was set";
+    let before = log.writes(LogLevel::Info);
+    if before {
+        log.info(message, &fields);
+    }
+    log.set_level(level);
+    if !before {
+        log.info(message, &fields);
+    }
+}
+
+fn trace(handle: &Handle, settings: &trace::Settings, log: &Log) -> Result<(), Fault> {
+    let tracer = Tracer::start(settings).map_err(|reason| {
+        let address = &settings.address;
+        Fault::State(format!("--distributed-tracing-address {address}: {reason}"))
+    })?;
+    handle.instruments().rpcs().trace(tracer);
+    let fields = [
+        ("address", json!(settings.address)),
+        ("service-name", json!(settings.service)),
+        ("service-instance-id", json!(settings.instance)),
+        ("sampling-rate", json!(settings.samples_per_million)),
+    ];
+    log.info("distributed tracing setup enabled", &fields);
+    Ok(())
+}

@@ -1,0 +1,553 @@
+//! Runs a server from its command line to its shutdown.
+
+use std::{io::Write, net::IpAddr, process::ExitCode, sync::Arc, time::Duration};
+
+use fated_core::{
+    kernel::{
+        ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem,
+        redact::redact,
+    },
+    reactor,
+};
+use fated_net::ListenOptions;
+use fated_platform as platform;
+use fated_platform::failpoint;
+use fated_proto::etcdserverpb::MemberListRequest;
+use fated_tls::{Bound, Tls};
+use prometheus::Registry;
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
+
+use super::{
+    boot::{self, Booted},
+    data_dir, hashes, listen, reporting, tokens,
+};
+use crate::{
+    api::{
+        Handle, end_nodes, follow_events,
+        metrics::{Detail, FEATURES, Feature, Instruments},
+        serve::{Listener, Service, Traffic},
+    },
+    config::{
+        self, ServerConfig, advertised,
+        args::{Args, Stop},
+        logging,
+        security::Secured,
+        shown::shown_token,
+        urls::Url,
+    },
+    embedded::Owner,
+    host::{
+        Answers, TokioHost, events,
+        links::{Directory, Identity, Links},
+        log::Log,
+        metrics::Metrics,
+        socket::PeerListener,
+        supervisor::Supervisor,
+    },
+};
+
+/// Time for clients to receive their last responses. An unresponsive client uses all of it, and the
+/// whole shutdown must take at most two seconds.
+const GOODBYE: Duration = Duration::from_secs(1);
+/// Runs the program. Reports its state to the supervisor.
+pub fn main(supervisor: &Supervisor) -> ExitCode {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let arguments = std::env::args_os()
+        .skip(1)
+        .map(|argument| argument.to_string_lossy().into_owned());
+    let args = match Args::parse(arguments, variables) {
+        Ok(args) => args,
+        Err(Stop::Print(text)) => {
+            // The reader may have closed the pipe.
+            let _ = std::io::stdout().write_all(text.as_bytes());
+            return ExitCode::SUCCESS;
+        }
+        Err(Stop::Usage(text)) => {
+            eprint!("{}", redact(&text));
+            return ExitCode::from(2);
+        }
+        Err(Stop::Fatal(text)) => return refuse(&text),
+    };
+    if failpoint::ENABLED
+        && let Err(text) = super::failpoints::start()
+    {
+        return refuse(&text);
+    }
+    let opened = logging::log_config(&args).and_then(|log| {
+        let opened = Log::open(log.level_min, log.format, &log.outputs);
+        opened.map_err(|error| error.to_string())
+    });
+    let log = match opened {
+        Ok(log) => log,
+        Err(text) => return refuse(&text),
+    };
+    let owner = Owner {
+        supervisor: supervisor.clone(),
+        program: None,
+    };
+    let code = match run(&args, &log, owner) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(text) => {
+            supervisor.status(&redact(&text));
+            log.error(&text, &[]);
+            ExitCode::FAILURE
+        }
+    };
+    log.flush();
+    code
+}
+
+/// Prints an error that occurs before the log is open.
+fn refuse(text: &str) -> ExitCode {
+    eprintln!("fated: {}", redact(text));
+    ExitCode::FAILURE
+}
+
+/// Runs a server until it has stopped. Returns the reason if it has failed.
+pub(crate) fn run(args: &Args, log: &Log, owner: Owner) -> Result<(), String> {
+    log_arguments(args, log);
+    let args = &advertised::with_own_address(args, log);
+    let config = ServerConfig::from_args(args)
+        .map_err(|reason| format!("failed to verify flags: {reason}"))?;
+    data_dir::check(&config, args, log).map_err(|fault| fault.to_string())?;
+    raise_file_limit();
+    if config.settings.memory_lock {
+        lock_memory()?;
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| format!("cannot start the runtime: {error}"))?;
+    match serve(&config, log, owner, &runtime).unwrap_or_else(|fault| fault) {
+        Fault::Stopped => {
+            log.info("closed the server", &[]);
+            Ok(())
+        }
+        // The operator has removed the member, and a restart would not change that.
+        Fault::Removed => {
+            log.warn(&Fault::Removed.to_string(), &[]);
+            Ok(())
+        }
+        fault @ (Fault::Disk(_) | Fault::Log(_) | Fault::State(_)) => Err(fault.to_string()),
+    }
+}
+
+/// Raises the soft limit of open files to the hard limit. Each client needs a file descriptor, and
+/// a store that cannot open files stops.
+pub fn raise_file_limit() {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    // On failure, the limit remains unchanged.
+    let _ = setrlimit(Resource::Nofile, limit);
+}
+
+/// Locks each page in memory after its first access, including pages of the store.
+fn lock_memory() -> Result<(), String> {
+    platform::lock_memory().map_err(|error| {
+        format!(
+            "--memory-mlock: cannot lock memory: {error}; raise the limit of locked memory \
+             (ulimit -l, or LimitMEMLOCK=infinity), or remove the flag"
+        )
+    })
+}
+
+fn log_arguments(args: &Args, log: &Log) {
+    if let Some(path) = &args.file {
+        let message = "loaded server configuration, other configuration command line flags and \
+                     environment variables will be ignored if provided";
+        log.info(message, &[("path", json!(path))]);
+    }
+    for key in &args.unknown_keys {
+        log.warn(
+            "this key of the configuration file means nothing",
+            &[("key", json!(key))],
+        );
+    }
+    for (name, value) in &args.used_variables {
+        let fields = [
+            ("variable-name", json!(name)),
+            ("variable-value", json!(value)),
+        ];
+        log.info("recognized and used environment variable", &fields);
+    }
+    for variable in &args.unknown_variables {
+        let message = "unrecognized environment variable; it has no effect";
+        let name = ("environment-variable", json!(variable));
+        let advice = "users and passwords are set with fatedctl user add and fatedctl auth enable";
+        match variable.contains("PASSWORD") {
+            true => log.warn(message, &[name, ("advice", json!(advice))]),
+            false => log.warn(message, &[name]),
+        }
+    }
+    for (flag, message) in &args.former {
+        let fields = [("flag-name", json!(flag)), ("instead", json!(message))];
+        log.warn("flag of a former version", &fields);
+    }
+    let unknown = tokens::unknown_options(args.text("auth-token"));
+    if !unknown.is_empty() {
+        let fields = [
+            ("options", json!(unknown)),
+            ("valid", json!(tokens::OPTIONS)),
+        ];
+        log.warn("unknown options of --auth-token have no effect", &fields);
+    }
+    let limit = config::REQUEST_BYTES_LIMIT;
+    if usize::try_from(args.unsigned("max-request-bytes")).map_or(true, |given| given > limit) {
+        let message = "--max-request-bytes exceeds what members can exchange; the limit counts";
+        log.warn(message, &[("limit", json!(limit))]);
+    }
+    let inert = args.inert();
+    if !inert.is_empty() {
+        let fields = [("flags", json!(inert))];
+        log.warn("these flags have no effect yet", &fields);
+    }
+}
+
+/// Sockets for members and for clients.
+struct Listeners {
+    peers: Vec<PeerListener>,
+    clients: Vec<(Listener, Traffic)>,
+}
+
+/// Runs the server until the member halts. Returns the reason.
+fn serve(
+    config: &ServerConfig,
+    log: &Log,
+    owner: Owner,
+    runtime: &Runtime,
+) -> Result<Fault, Fault> {
+    log.info("starting a server", &summary(config));
+    let secured = config.security.open(log)?;
+    let listeners = runtime.block_on(bind(config, &secured))?;
+    let binds = config.settings.gates.enabled("SetMemberLocalAddr");
+    let source = binds.then(|| listen::member_address(&config.advertise_peer, log));
+    let source = source.flatten();
+    let registry = Registry::new();
+    let metrics = Metrics::new(&registry);
+    // Runs outside of the runtime because it blocks on disks and other members.
+    let booted = boot::boot(config, &secured, source, log, &metrics)?;
+    let measured = (registry, metrics);
+    runtime.block_on(run_member(
+        config,
+        log,
+        owner,
+        (listeners, secured.peers, source),
+        booted,
+        measured,
+    ))
+}
+
+async fn bind(config: &ServerConfig, tls: &Secured) -> Result<Listeners, Fault> {
+    Ok(Listeners {
+        peers: bind_peers(config, tls.peers.as_ref()).await?,
+        clients: bind_all_clients(config, tls.clients.as_ref()).await?,
+    })
+}
+
+async fn run_member(
+    config: &ServerConfig,
+    log: &Log,
+    owner: Owner,
+    (listeners, peer_tls, source): (Listeners, Option<Tls>, Option<IpAddr>),
+    booted: Booted,
+    (registry, metrics): (Registry, Metrics),
+) -> Result<Fault, Fault> {
+    let Booted {
+        mut node,
+        config: node_config,
+        io_queues,
+        lock,
+    } = booted;
+    let queue = events();
+    let supervisor = owner.supervisor.clone();
+    owner
+        .on_started(&queue.0, log)
+        .map_err(signal_handler_error)?;
+    let identity = Identity {
+        cluster: node_config.cluster,
+        member: node_config.member,
+        timeout: node_config.election,
+        source,
+    };
+    let instruments = instruments(config, registry, &metrics);
+    let handle = Handle::measured(queue.0.clone(), config.api.clone(), instruments);
+    let audit = reporting::begin(&handle, &config.settings, log)?;
+    hashes::begin(&handle, &config.settings, node_config.member, log);
+    if config.api.v2 {
+        tokio::spawn(end_nodes(handle.clone()));
+        tokio::spawn(follow_events(handle.clone()));
+    }
+    let directory = directory(handle.clone());
+    let links = Links::open(
+        identity,
+        peer_tls,
+        listeners.peers,
+        queue.0.clone(),
+        directory,
+        log.clone(),
+        metrics.clone(),
+    );
+    let responder = Responder {
+        handle: handle.clone(),
+        log: log.clone(),
+        owner,
+        addresses: served(config),
+    };
+    let (stop, stopped) = watch::channel(false);
+    let service = Service::new(handle.clone());
+    let mut serving = JoinSet::new();
+    for (listener, traffic) in listeners.clients {
+        serving.spawn(service.only(traffic).serve(listener, stopped.clone()));
+    }
+    let host = TokioHost::new(
+        queue,
+        io_queues,
+        links,
+        Box::new(responder),
+        log.clone(),
+        &metrics,
+    )
+    .map_err(disk_thread_error)?;
+    let mut host = host
+        .tell_slow_steps(config.settings.slow_apply)
+        .watched_by(supervisor.clone());
+    let fault = match failpoint::ENABLED {
+        true => {
+            reactor::run(
+                &mut node,
+                &mut super::failpoints::FailingHost::new(&mut host),
+            )
+            .await
+        }
+        false => reactor::run(&mut node, &mut host).await,
+    };
+    supervisor.stopping();
+    handle.close();
+    drop(stopped);
+    stop.send_replace(true);
+    // Each connection holds a receiver until it is closed.
+    let farewell = async {
+        while serving.join_next().await.is_some() {}
+        drop(service);
+        stop.closed().await;
+    };
+    let _ = tokio::time::timeout(GOODBYE, farewell).await;
+    reporting::end(handle, audit).await;
+    for url in config.listen_peer.iter().filter(|url| !url.is_tcp()) {
+        // The file may have been removed already.
+        let _ = std::fs::remove_file(&url.address);
+    }
+    drop(lock);
+    Ok(fault)
+}
+
+fn signal_handler_error(error: std::io::Error) -> Fault {
+    Fault::State(format!("cannot listen for signals: {error}"))
+}
+
+fn disk_thread_error(error: std::io::Error) -> Fault {
+    Fault::State(format!(
+        "cannot start the threads of the disk: {error}; raise the limit of threads (ulimit -u, or \
+         TasksMax=)"
+    ))
+}
+
+/// Creates the metrics of the API layer.
+fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> Instruments {
+    let metrics = metrics.clone();
+    let stalled = Arc::new(move || metrics.stalled());
+    let detail = match config.settings.http.extensive_metrics {
+        true => Detail::Extensive,
+        false => Detail::Basic,
+    };
+    let process = registry.register(platform::process_metrics());
+    process.expect("a registry takes one set");
+    let instruments = Instruments::new(registry, detail, stalled);
+    let gates = &config.settings.gates;
+    let features = FEATURES.map(|gate| Feature {
+        open: gates.enabled(gate.name),
+        ..gate
+    });
+    instruments.set_build(&config.api.version, &features);
+    instruments
+}
+
+/// Returns the function that provides joining members with the list of members.
+fn directory(handle: Handle) -> Directory {
+    Arc::new(move || {
+        let request = MemberListRequest::default();
+        let answer = handle.call(Credentials::MEMBER, Request::MemberList(request));
+        Box::pin(async move {
+            match answer.await {
+                Ok(Response::MemberList(list)) => Some(list.encode_to_vec().into()),
+                Ok(_) | Err(_) => None,
+            }
+        })
+    })
+}
+
+/// Returns the most important settings for the log.
+fn summary(config: &ServerConfig) -> Vec<(&'static str, Value)> {
+    let list = |urls: &[Url]| json!(urls.iter().map(Url::to_string).collect::<Vec<_>>());
+    let node = &config.node;
+    vec![
+        ("etcd-version", json!(config::ETCD_VERSION)),
+        ("fated-version", json!(env!("CARGO_PKG_VERSION"))),
+        ("name", json!(node.name)),
+        ("data-dir", json!(config.data_dir)),
+        ("wal-dir", json!(config.wal_dir)),
+        ("heartbeat-interval", json!(format!("{:?}", node.heartbeat))),
+        ("election-timeout", json!(format!("{:?}", node.election))),
+        ("snapshot-count", json!(node.snapshot_count)),
+        ("snapshot-catchup-entries", json!(node.catchup_entries)),
+        ("initial-advertise-peer-urls", list(&config.advertise_peer)),
+        ("listen-peer-urls", list(&config.listen_peer)),
+        ("advertise-client-urls", list(&config.advertise_client)),
+        ("listen-client-urls", list(&config.listen_client)),
+        ("initial-cluster", json!(config.initial_cluster)),
+        ("initial-cluster-token", json!(shown_token(&config.token))),
+        ("quota-backend-bytes", json!(node.quota_bytes)),
+        ("max-request-bytes", json!(node.request_bytes_max)),
+        ("max-concurrent-streams", json!(config.api.streams_max)),
+        ("pre-vote", json!(node.pre_vote)),
+        ("unsafe-no-fsync", json!(!config.fsync)),
+    ]
+}
+
+async fn bind_peers(config: &ServerConfig, tls: Option<&Tls>) -> Result<Vec<PeerListener>, Fault> {
+    let mut listeners = Vec::new();
+    for url in &config.listen_peer {
+        let bound = bind_one(url, config).await?;
+        listeners.push(match (tls.filter(|_| url.is_secure()), bound) {
+            (Some(tls), bound) => PeerListener::Tls(tls.listen(bound)),
+            (None, Bound::Tcp(listener)) => PeerListener::Tcp(listener),
+            (None, Bound::Unix(listener, _)) => PeerListener::Unix(listener),
+        });
+    }
+    Ok(listeners)
+}
+
+async fn bind_one(url: &Url, config: &ServerConfig) -> Result<Bound, Fault> {
+    let options = ListenOptions {
+        reuse_port: config.settings.shared_ports,
+    };
+    let bound = listen::bind(url, options).await;
+    bound.map_err(|error| Fault::State(format!("cannot listen on {url}: {error}")))
+}
+
+/// Returns the protocols of the client URLs: all, unless HTTP has its own URLs.
+fn traffic(config: &ServerConfig) -> Traffic {
+    match config.settings.http.listen.is_empty() {
+        true => Traffic::Both,
+        false => Traffic::Grpc,
+    }
+}
+
+/// A client URL with its protocols, for the log.
+struct Served {
+    address: String,
+    traffic: Traffic,
+    is_secure: bool,
+}
+
+/// Returns all client URLs with their protocols.
+fn served(config: &ServerConfig) -> Vec<Served> {
+    let clients = config.listen_client.iter();
+    let clients = clients.map(|url| (url, traffic(config)));
+    let http = config.settings.http.listen.iter();
+    let http = http.map(|url| (url, Traffic::Http));
+    let served = clients.chain(http).map(|(url, traffic)| Served {
+        address: url.to_string(),
+        traffic,
+        is_secure: url.is_secure(),
+    });
+    served.collect()
+}
+
+async fn bind_all_clients(
+    config: &ServerConfig,
+    tls: Option<&Tls>,
+) -> Result<Vec<(Listener, Traffic)>, Fault> {
+    let http = &config.settings.http;
+    let kinds = [
+        (&config.listen_client, traffic(config)),
+        (&http.listen, Traffic::Http),
+        (&http.listen_metrics, Traffic::Metrics),
+    ];
+    let mut listeners = Vec::new();
+    for (urls, traffic) in kinds {
+        for endpoint in listen::endpoints(urls) {
+            let bound = bind_one(endpoint.url, config).await?;
+            let listener = match (tls.filter(|_| endpoint.is_secure), bound) {
+                (Some(tls), bound) if endpoint.is_plain => {
+                    Listener::Tls(tls.listen(bound).and_plain())
+                }
+                (Some(tls), bound) => Listener::Tls(tls.listen(bound)),
+                (None, Bound::Tcp(listener)) => Listener::Tcp(listener),
+                (None, Bound::Unix(listener, path)) => Listener::Unix(listener, path),
+            };
+            listeners.push((listener, traffic));
+        }
+    }
+    Ok(listeners)
+}
+
+/// Passes responses of the core to the API layer.
+struct Responder {
+    handle: Handle,
+    log: Log,
+    owner: Owner,
+    addresses: Vec<Served>,
+}
+
+impl Answers for Responder {
+    fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
+        self.handle.reply(call, result);
+    }
+
+    fn stream(&self, stream: StreamId, item: StreamItem) {
+        self.handle.stream_item(stream, item);
+    }
+
+    fn ready(&self) {
+        for served in &self.addresses {
+            let message = match served.is_secure {
+                true => "serving client traffic securely",
+                false => "serving client traffic insecurely; this is strongly discouraged!",
+            };
+            let traffic = match served.traffic {
+                Traffic::Both => "grpc+http",
+                Traffic::Grpc => "grpc",
+                Traffic::Http => "http",
+                Traffic::Metrics => "metrics",
+            };
+            let fields = [
+                ("traffic", json!(traffic)),
+                ("address", json!(served.address)),
+            ];
+            self.log.info(message, &fields);
+        }
+        self.handle.set_ready();
+        self.log.info("ready to serve client requests", &[]);
+        if let Some(program) = &self.owner.program {
+            return program.on_ready();
+        }
+        // As in etcd, these lines are logged even without a service manager.
+        self.log.info("notifying init daemon", &[]);
+        match self.owner.supervisor.ready() {
+            Ok(()) => {
+                let message = "successfully notified init daemon";
+                self.log.info(message, &[]);
+            }
+            Err(error) => {
+                let fields = [("error", json!(error.to_string()))];
+                let message = "failed to notify systemd for readiness";
+                self.log.error(message, &fields);
+            }
+        }
+    }
+}

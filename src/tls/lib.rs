@@ -1,0 +1,57 @@
+//! TLS: certificate files, verification, handshakes and connections.
+//!
+//! [`Tls`] is the TLS configuration for one kind of traffic, either of clients or of members.
+//! `state` has the current configuration and reloads changed files, which `pem` parses. `checker`
+//! runs the checks of each handshake, `trust` verifies certificate chains, and `origin` checks that
+//! the address of a member matches its certificate. `listener` accepts connections and `dial` opens
+//! them. Handshakes run on a separate thread (`thread`), because one signature takes as long as
+//! hundreds of reads. Afterwards the socket moves to the runtime of the caller.
+//!
+//! Invariants:
+//! - Every handshake verifies the certificate. Session resumption is disabled.
+//! - A changed file takes effect within ten seconds. Existing connections remain open, except those
+//!   with a revoked certificate.
+//! - The number and duration of incomplete handshakes are limited. At the limit, a new connection
+//!   aborts the oldest handshake.
+
+mod certificate;
+mod checker;
+pub mod ciphers;
+mod connections;
+mod der;
+mod dial;
+mod expiry;
+mod files;
+#[doc(hidden)]
+pub mod fuzz;
+pub mod key;
+mod listener;
+pub mod made;
+mod origin;
+mod own;
+pub mod pem;
+mod plain;
+mod reason;
+mod report;
+pub mod settings;
+pub mod short_rsa;
+mod signature;
+mod socket;
+mod state;
+mod stream;
+mod system;
+mod thread;
+mod trust;
+mod watched;
+
+pub use self::{
+    certificate::{ClientCertificate, check_nameless},
+    dial::Protocol,
+    listener::{Accepted, Bound, Listener, Transport},
+    origin::NamesOf,
+    own::OwnMade,
+    reason::text as reason_of,
+    report::Write,
+    state::{Party, Tls},
+    stream::Stream,
+};
