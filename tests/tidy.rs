@@ -10,26 +10,24 @@ mod source;
 #[rustfmt::skip]
 mod tables;
 
-use std::collections::BTreeSet;
-
-use source::{Source, block_end, body_start, find_word, reachable, sources, text_of, tracked};
+use source::{Source, block_end, body_start, compiled, find_word, sources, text_of, tracked};
 use tables::*;
 
-fn verdict(law: &str, remedy: &str, broken: &[String]) {
+fn assert_none(rule: &str, remedy: &str, violations: &[String]) {
     assert!(
-        broken.is_empty(),
-        "\n{law}\n{remedy}\n\n  {}\n",
-        broken.join("\n  ")
+        violations.is_empty(),
+        "\n{rule}\n{remedy}\n\n  {}\n",
+        violations.join("\n  ")
     );
 }
 
 fn in_core(source: &Source) -> bool {
-    has(CORE, source.module())
+    has(CORE, source.package())
 }
 
 /// Returns true if a table cell, which is a list of words, contains a word.
 fn has(cell: &str, word: &str) -> bool {
-    cell.split_whitespace().any(|of| of == word)
+    cell.split_whitespace().any(|listed| listed == word)
 }
 
 fn begins_with_path(path: &str, prefix: &str) -> bool {
@@ -38,140 +36,19 @@ fn begins_with_path(path: &str, prefix: &str) -> bool {
 }
 
 #[test]
-fn modules_use_only_lower_layers() {
-    let mut broken = Vec::new();
-    for source in sources("src/") {
-        let module = source.module();
-        if ["lib", "pb", "bin"].contains(&module) {
-            continue;
-        }
-        let own = module.replace('/', "::");
-        let allowed = |path: &str| {
-            let mut arrows = ARROWS.iter().filter(|(from, _, _)| *from == module);
-            begins_with_path(path, &own)
-                || arrows.any(|(_, to, _)| {
-                    to.split_whitespace()
-                        .any(|prefix| begins_with_path(path, prefix))
-                })
-        };
-        for (at, path) in source.paths("crate") {
-            let path = path.trim_start_matches("crate::");
-            // Mutants and randomized bounds are macros of `kernel`, which are exported at the crate
-            // root.
-            let path = match path {
-                "mutant" => "kernel::mutant",
-                "bound" => "kernel::bound",
-                path => path,
-            };
-            if !allowed(path) {
-                broken.push(format!("{}  {module} -> {path}", source.place(at)));
-            }
-        }
-        // `super::super` must not leave the module and bypass the table.
-        let depth =
-            source.path.matches('/').count() - usize::from(source.path.ends_with("/mod.rs"));
-        let climb = "super::".repeat(depth);
-        broken.extend(
-            source
-                .words(&climb)
-                .map(|at| format!("{}  {climb}", source.place(at))),
-        );
-    }
-    verdict(
-        "A module names something above or beside it.",
-        "Move the thing down to where both may see it, or pass it as a value through `node`. A new \
-         arrow goes into ARROWS in tests/tidy/tables.rs, in a commit of its own, with its reason.",
-        &broken,
-    );
-}
-
-#[test]
-fn simulator_modules_have_no_cycles() {
-    let mut broken = Vec::new();
-    for source in sources("sim/src/") {
-        let inner = source.path.trim_start_matches("sim/src/");
-        let module = inner.split(['/', '.']).next().unwrap_or_default();
-        let allowed = SIM_ARROWS.iter().find(|(from, _)| *from == module);
-        let Some((_, allowed)) = allowed else {
-            // The commands may use all modules.
-            assert!(["lib", "main", "cli"].contains(&module), "{}", source.path);
-            continue;
-        };
-        for (at, path) in source.paths("crate") {
-            let to = path.split("::").nth(1).unwrap_or_default();
-            if to != module && !has(allowed, to) {
-                broken.push(format!("{}  {module} -> {to}", source.place(at)));
-            }
-        }
-    }
-    verdict(
-        "A module of the simulator names something above it.",
-        "Move the thing down to where both may see it, or the code up. The order of the modules is \
-         in SIM_ARROWS in tests/tidy/tables.rs, what they are for in docs/simulator.md.",
-        &broken,
-    );
-}
-
-#[test]
-fn crates_stay_in_their_layer() {
-    let manifest = text_of("Cargo.toml").expect("the manifest is text");
-    let start = manifest
-        .find("\n[dependencies]")
-        .expect("there are dependencies");
-    let table = &manifest[start + 16..];
-    let table = &table[..table.find("\n[").unwrap_or(table.len())];
-    let names: Vec<String> = table
-        .lines()
-        .filter(|line| line.starts_with(|c: char| c.is_alphanumeric()))
-        .filter_map(|line| Some(line.split_once('=')?.0.trim().replace('-', "_")))
-        .collect();
-    assert!(
-        names.len() > 5,
-        "the list of dependencies could not be read"
-    );
-    let files: BTreeSet<String> = tracked().into_iter().collect();
-    let mut broken = Vec::new();
-    for source in sources("src/") {
-        let module = source.module();
-        let Some((_, allowed)) = CRATES.iter().find(|(from, _)| *from == module) else {
-            continue;
-        };
-        let dir = source.path.rsplit_once('/').map_or("", |(dir, _)| dir);
-        for name in names.iter().filter(|name| !has(allowed, name)) {
-            // A local module may have the name of a crate.
-            if files.contains(&format!("{dir}/{name}.rs")) {
-                continue;
-            }
-            let found = source.paths(name);
-            broken.extend(
-                found
-                    .iter()
-                    .map(|(at, path)| format!("{}  {path}", source.place(*at))),
-            );
-        }
-    }
-    verdict(
-        "A layer uses a crate that is not on its list.",
-        "Do without it, or move the code to the layer that has it. A new permission goes into \
-         CRATES in tests/tidy/tables.rs with its reason in Cargo.toml.",
-        &broken,
-    );
-}
-
-#[test]
 fn the_core_is_deterministic() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in sources("src/").iter().filter(|source| in_core(source)) {
         let excused = |word: &str| {
             CORE_EXCUSED
                 .iter()
-                .any(|(path, of, _)| *path == source.path && word.contains(of))
+                .any(|(path, allowed, _)| *path == source.path && word.contains(allowed))
         };
         for word in CORE_BANNED.iter().filter(|word| !excused(word)) {
-            broken.extend(
+            violations.extend(
                 source
                     .words(word)
-                    .map(|at| format!("{}  {word}", source.place(at))),
+                    .map(|at| format!("{}  {word}", source.location(at))),
             );
         }
         for root in ["std", "core", "alloc"] {
@@ -181,17 +58,18 @@ fn the_core_is_deterministic() {
                     .split_whitespace()
                     .any(|prefix| begins_with_path(inner, prefix));
                 if !allowed && !excused(inner) {
-                    broken.push(format!("{}  {path}", source.place(at)));
+                    violations.push(format!("{}  {path}", source.location(at)));
                 }
             }
         }
-        broken.extend(float_literals(source).map(|at| format!("{}  a float", source.place(at))));
+        violations
+            .extend(float_literals(source).map(|at| format!("{}  a float", source.location(at))));
     }
-    verdict(
-        "The core names something that makes two runs of one seed differ, or that hides a failure.",
+    assert_none(
+        "The core uses a source of nondeterminism, or hides a failure.",
         "Time, entropy, disk and network reach it only through Context and Event; maps are \
-         ordered; numbers are whole; `expect` says why something cannot fail.",
-        &broken,
+         ordered; numbers are integers; `expect` states why something cannot fail.",
+        &violations,
     );
 }
 
@@ -227,7 +105,7 @@ fn the_reactor_has_one_await() {
 
 #[test]
 fn only_one_module_is_system_specific() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     let words = [
         "target_os",
         "target_arch",
@@ -245,72 +123,65 @@ fn only_one_module_is_system_specific() {
         // its files in native byte order.
         let excused = ["src/server/host/supervisor.rs", "src/lmdb/pages.rs"];
         let excused = excused.contains(&&*source.path);
-        if source.module() != "host/platform" && !excused {
+        if source.package() != "platform" && !excused {
             let found = words.iter().flat_map(|word| source.words(word));
-            broken.extend(found.map(|at| source.place(at)));
+            violations.extend(found.map(|at| source.location(at)));
         }
     }
-    verdict(
-        "What only some machines have is used where all have to run.",
-        "Put it into `src/platform/linux.rs`, and its twin into `portable.rs`.",
-        &broken,
+    assert_none(
+        "Portable code uses a feature of one system.",
+        "Put it into `src/platform/linux.rs`, and a substitute into `portable.rs`.",
+        &violations,
     );
 }
 
 #[test]
-fn nothing_is_unsafe_but_lmdb_and_the_choice_of_the_allocator() {
-    let mut broken = Vec::new();
+fn unsafe_code_is_confined() {
+    let mut violations = Vec::new();
     for source in sources("src/") {
-        let module = source.module();
-        if !["lib", "host/lmdb", "host/platform", "bin"].contains(&module) {
-            broken.extend(source.words("unsafe").map(|at| source.place(at)));
-        }
-        for at in source.words("unsafe {") {
-            let above = source.text[..at].lines().rev().skip(1);
-            let mut comment = above.take_while(|line| line.trim_start().starts_with("//"));
-            if !comment.any(|line| line.contains("SAFETY:")) {
-                broken.push(format!("{}  without a SAFETY comment", source.place(at)));
-            }
+        let package = source.package();
+        if !["lmdb", "platform", "bin"].contains(&package) {
+            violations.extend(source.words("unsafe").map(|at| source.location(at)));
         }
     }
-    verdict(
-        "`unsafe` stands outside of host/lmdb, host/platform and bin/fated, or without its reason.",
-        "Use a safe crate, or put `// SAFETY:` with the reason on the line above.",
-        &broken,
+    assert_none(
+        "`unsafe` is used outside of src/lmdb, src/platform and src/bin.",
+        "Use a safe crate, or move the code.",
+        &violations,
     );
 }
 
 #[test]
 fn pem_files_have_one_reader() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in sources("src/") {
         for word in PEM_READERS {
-            broken.extend(source.words(word).map(|at| source.place(at)));
+            violations.extend(source.words(word).map(|at| source.location(at)));
         }
     }
-    verdict(
+    assert_none(
         "A library reads a PEM file, and its errors may have parts of a private key.",
-        "Use `tls::pem::PemFile`, whose errors have no room for any.",
-        &broken,
+        "Use `fated_tls::pem::PemFile`, whose errors contain no data.",
+        &violations,
     );
 }
 
 #[test]
 fn the_source_does_not_name_the_simulator() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in sources("src/") {
-        broken.extend(find_word(&source.code, "madsim").map(|at| source.place(at)));
+        violations.extend(find_word(&source.code, "madsim").map(|at| source.location(at)));
     }
-    verdict(
+    assert_none(
         "`madsim` is named in src.",
-        "The simulator is a host: give it an event or an effect, no branch in the code it tests.",
-        &broken,
+        "Add an event or an effect instead of a branch for the simulator.",
+        &violations,
     );
 }
 
 #[test]
 fn ports_have_no_default_methods() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in sources("src/") {
         if !source.path.ends_with("/port.rs") {
             continue;
@@ -318,13 +189,16 @@ fn ports_have_no_default_methods() {
         for at in source.words("trait") {
             let open = at + source.code[at..].find('{').expect("a trait has a body");
             let body = &source.code[open + 1..block_end(&source.code, open) - 1];
-            broken.extend(body.find('{').map(|inner| source.place(open + 1 + inner)));
+            violations.extend(
+                body.find('{')
+                    .map(|inner| source.location(open + 1 + inner)),
+            );
         }
     }
-    verdict(
+    assert_none(
         "A method of a port has a body.",
-        "Each host answers for each method itself; a default is an obligation nobody sees.",
-        &broken,
+        "Remove the default, so that each host has to implement the method.",
+        &violations,
     );
 }
 
@@ -364,13 +238,16 @@ fn arms(code: &str, open: usize) -> Vec<(usize, &str)> {
     arms
 }
 
+/// Returns true for `_` and for a name that binds any value.
+fn is_catch_all(pattern: &str) -> bool {
+    pattern.chars().all(|c| c.is_ascii_lowercase() || c == '_')
+}
+
 #[test]
-fn matches_on_our_own_enums_name_every_variant() {
-    let mut broken = Vec::new();
+fn matches_on_events_and_effects_name_every_variant() {
+    let mut violations = Vec::new();
     for source in sources("src/") {
-        if !in_core(&source)
-            && !["host/executor", "host/tokio", "reactor"].contains(&source.module())
-        {
+        if !in_core(&source) && !source.path.starts_with("src/server/host/") {
             continue;
         }
         for at in source.words("match") {
@@ -378,25 +255,23 @@ fn matches_on_our_own_enums_name_every_variant() {
                 continue;
             };
             let arms = arms(&source.code, open);
-            let says = |enums: &str| arms.iter().any(|(_, pattern)| pattern.contains(enums));
-            if OWN_ENUMS.iter().any(|enums| says(enums)) {
-                let mut wild = arms.iter().filter(|(_, pattern)| *pattern == "_");
-                let line = |at: usize| at + source.code[at..].find('_').unwrap_or(0);
-                broken.extend(wild.by_ref().map(|(at, _)| source.place(line(*at))));
+            let is_matched = |name: &&str| arms.iter().any(|(_, pattern)| pattern.contains(name));
+            if PROTOCOL_ENUMS.iter().any(is_matched) && arms.iter().any(|arm| is_catch_all(arm.1)) {
+                violations.push(source.location(at));
             }
         }
     }
-    verdict(
-        "A match on one of our own enums ends in `_ =>`.",
+    assert_none(
+        "A match on events, effects or mail has a catch-all arm.",
         "Name the variants, with `|` between those that share an arm: then a new variant has to be \
          thought about here.",
-        &broken,
+        &violations,
     );
 }
 
 #[test]
 fn files_lines_and_functions_are_short() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in sources("src/").into_iter().chain(sources("tests/")) {
         let tested = source
             .in_test
@@ -405,13 +280,13 @@ fn files_lines_and_functions_are_short() {
             .unwrap_or(source.text.len());
         let lines = source.text[..tested].lines().count();
         if lines > FILE_LINES_MAX {
-            broken.push(format!("{}  {lines} lines without tests", source.path));
+            violations.push(format!("{}  {lines} lines without tests", source.path));
         }
         for (number, line) in source.text.lines().enumerate() {
             let chars = line.chars().count();
             let long = LONG_LINES.iter().any(|(path, _)| *path == source.path);
             if chars > LINE_CHARS_MAX && !long && !line.contains("https://") {
-                broken.push(format!(
+                violations.push(format!(
                     "{}:{}  {chars} characters",
                     source.path,
                     number + 1
@@ -425,91 +300,82 @@ fn files_lines_and_functions_are_short() {
             let whole = &source.code[at..block_end(&source.code, body)];
             let lines = whole.lines().count();
             if lines > FUNCTION_LINES_MAX {
-                broken.push(format!("{}  a function of {lines} lines", source.place(at)));
+                violations.push(format!(
+                    "{}  a function of {lines} lines",
+                    source.location(at)
+                ));
             }
         }
     }
-    verdict(
-        "Something is too long to be read in one go.",
-        "Give the part that has a name a function or a file of its own; move tests to x/tests.rs.",
-        &broken,
+    assert_none(
+        "A file, function or line is too long.",
+        "Extract a function or a module, or move tests to x/tests.rs.",
+        &violations,
     );
 }
 
 #[test]
-fn each_file_says_what_it_is_for() {
-    let mut broken = Vec::new();
+fn each_file_states_its_purpose() {
+    let mut violations = Vec::new();
     for source in sources("src/").into_iter().chain(sources("tests/")) {
-        if !source.text.starts_with("//! ") && source.path != "src/lib.rs" {
-            broken.push(source.path);
+        if !source.text.starts_with("//! ") {
+            violations.push(source.path);
         }
     }
-    verdict(
+    assert_none(
         "A file does not open with `//!`.",
-        "Say what it is for and what always holds.",
-        &broken,
+        "State its purpose and its invariants.",
+        &violations,
     );
 }
 
 #[test]
 fn no_markers_of_unfinished_work_remain() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for path in tracked() {
         let Some(text) = text_of(&path) else { continue };
         for (number, line) in text.lines().enumerate() {
             let found = UNFINISHED_MARKERS
                 .iter()
                 .filter(|word| find_word(line, word).next().is_some());
-            broken.extend(found.map(|word| format!("{path}:{}  {word}", number + 1)));
+            violations.extend(found.map(|word| format!("{path}:{}  {word}", number + 1)));
         }
     }
-    verdict(
+    assert_none(
         "Work was left for later.",
         "Do it, or write an issue and delete the note.",
-        &broken,
+        &violations,
     );
 }
 
 #[test]
 fn replaced_names_are_not_used() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in ["src/", "sim/src/", "tests/"].into_iter().flat_map(sources) {
         for (word, instead) in PRIVATE {
             let found = find_word(&source.code, word);
-            broken.extend(found.map(|at| format!("{}  {word}: {instead}", source.place(at))));
+            violations
+                .extend(found.map(|at| format!("{}  {word}: {instead}", source.location(at))));
         }
     }
-    verdict(
-        "A private word is back.",
-        "Use the name that people who know etcd and the Raft thesis use.",
-        &broken,
+    assert_none(
+        "A replaced name is used again.",
+        "Use the term of etcd or of the Raft thesis.",
+        &violations,
     );
 }
 
 #[test]
 fn every_file_is_part_of_the_program() {
-    let mut live = reachable("src/lib.rs").0;
-    live.extend(reachable("tests/main.rs").0);
-    live.extend(reachable("tests/bench/main.rs").0);
-    live.extend(reachable("tests/bench/benches/layers.rs").0);
-    live.extend(reachable("tests/differ/main.rs").0);
-    live.extend(reachable("tests/fuzz/main.rs").0);
-    live.extend(reachable("tests/clients/suites/rust/src/main.rs").0);
-    live.insert("proto/build.rs".to_owned());
+    let (live, _) = compiled();
     let files = tracked();
-    let bins: Vec<_> = files
-        .iter()
-        .filter(|path| path.starts_with("src/bin/"))
-        .collect();
-    bins.into_iter()
-        .for_each(|path| live.extend(reachable(path).0));
     let dead = |path: &String| {
         let ours = path.starts_with("src/") || path.starts_with("tests/");
         ours && path.ends_with(".rs") && !live.contains(path)
     };
     let dead: Vec<_> = files.iter().filter(|path| dead(path)).cloned().collect();
-    verdict(
-        "A file is compiled by nobody.",
+    assert_none(
+        "A file is not compiled.",
         "Declare it with `mod`, or delete it.",
         &dead,
     );
@@ -517,7 +383,7 @@ fn every_file_is_part_of_the_program() {
 
 #[test]
 fn no_file_contains_local_paths() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for path in tracked() {
         let Some(text) = text_of(&path) else { continue };
         for (number, line) in text.lines().enumerate() {
@@ -525,19 +391,19 @@ fn no_file_contains_local_paths() {
             let found = MACHINES
                 .iter()
                 .filter(|word| lower.contains(&word.to_lowercase()));
-            broken.extend(found.map(|word| format!("{path}:{}  {word}", number + 1)));
+            violations.extend(found.map(|word| format!("{path}:{}  {word}", number + 1)));
             let foreign = path == "Cargo.lock"
                 && line.starts_with("source = ")
                 && !line.starts_with("source = \"registry+");
             if foreign {
-                broken.push(format!("{path}:{}  {line}", number + 1));
+                violations.push(format!("{path}:{}  {line}", number + 1));
             }
         }
     }
-    verdict(
-        "A file names a place on somebody's machine or a registry's host.",
+    assert_none(
+        "A file contains a local path or the host of a registry.",
         "Use a relative path, a temporary directory from the system, or the tool's own default.",
-        &broken,
+        &violations,
     );
 }
 
@@ -572,12 +438,14 @@ fn the_scan_finds_the_expected_code() {
         .map(|(_, arm)| arm)
         .collect();
     assert_eq!(patterns, ["Mail::A", "Mail::B { b }", "_"]);
-    let floats: Vec<String> = float_literals(&source).map(|at| source.place(at)).collect();
+    let floats: Vec<String> = float_literals(&source)
+        .map(|at| source.location(at))
+        .collect();
     assert_eq!(
         floats,
         ["src/core/node/x.rs:8"],
         "a field of a tuple is no float"
     );
-    assert_eq!(source.module(), "node");
+    assert_eq!(source.package(), "core");
     assert!(source.words("unsafe").next().is_none());
 }

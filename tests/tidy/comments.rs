@@ -1,6 +1,6 @@
 //! Checks that comments are plain technical English. `docs/style.md` has the rules.
 
-use super::{source::sources, verdict};
+use super::{assert_none, source::sources};
 
 /// First words of doc comments that describe an item as a riddle.
 const OPENERS: &str = "What Whatever Who Whoever Whose Whom Where How That Which";
@@ -31,25 +31,25 @@ fn comments_are_plain() {
                 continues = false;
                 continue;
             };
-            let place = || format!("{}:{}  {text}", source.path, index + 1);
+            let location = || format!("{}:{}  {text}", source.path, index + 1);
             let mut words = text.split(|letter: char| !letter.is_alphanumeric());
             let first = words.clone().next().unwrap_or_default();
             if is_doc && !continues && OPENERS.split(' ').any(|opener| opener == first) {
-                openers.push(place());
+                openers.push(location());
             }
             if words.any(|word| PEOPLE.split_whitespace().any(|of| of == word)) {
-                people.push(place());
+                people.push(location());
             }
             (continues, lines) = (is_doc, lines + 1);
         }
     }
-    verdict(
+    assert_none(
         "A doc comment does not begin with a statement.",
         "Begin with a noun phrase, or with a verb in the third person (`Returns ...`).",
         &openers,
     );
     if people.len() * 1000 > lines * PEOPLE_PER_MILLE {
-        verdict(
+        assert_none(
             "Too many comments treat programs as people.",
             "Name the actor and the mechanism: a member sends, receives, stores, replies, stops.",
             &people,

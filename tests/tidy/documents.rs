@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, path::Path};
 
 use super::{
+    assert_none,
     source::{root, text_of, tracked},
-    verdict,
 };
 
 /// Maximum number of lines of a page. A longer one covers more than one topic.
@@ -55,7 +55,7 @@ fn has_heading(text: &str, name: &str) -> bool {
 
 #[test]
 fn links_of_documents_lead_somewhere() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in documents() {
         let folder = Path::new(&path).parent().expect("a file is in a folder");
         for (line, link) in each(&text, links) {
@@ -71,34 +71,34 @@ fn links_of_documents_lead_somewhere() {
             let leads = name.is_empty()
                 || std::fs::read_to_string(&target).is_ok_and(|text| has_heading(&text, name));
             if !is_there || !leads {
-                broken.push(format!("{path}:{line}  {link}"));
+                violations.push(format!("{path}:{line}  {link}"));
             }
         }
     }
-    verdict(
+    assert_none(
         "A link leads nowhere.",
         "Name the file and the heading as they are now.",
-        &broken,
+        &violations,
     );
 }
 
 #[test]
 fn documents_name_files_that_exist() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in documents() {
         for (line, name) in each(&text, quoted) {
             let is_ours = ["src/", "sim/", "tests/", "proto/", "docs/"];
             let is_ours = is_ours.iter().any(|folder| name.starts_with(folder));
             let is_path = !name.contains([' ', '*', '{']) && !name.contains("NAME");
             if is_ours && is_path && !root().join(name).exists() {
-                broken.push(format!("{path}:{line}  {name}"));
+                violations.push(format!("{path}:{line}  {name}"));
             }
         }
     }
-    verdict(
+    assert_none(
         "A document names a file that is not there.",
         "Name the file that has its work now.",
-        &broken,
+        &violations,
     );
 }
 
@@ -130,19 +130,19 @@ fn documents_name_code_that_exists() {
         let mut files = known.iter();
         files.any(|file| path.iter().all(|name| file.contains(name)))
     };
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in documents() {
         for (line, quoted) in each(&text, quoted) {
             let is_code = quoted.contains("::") && !quoted.contains(['(', '<', '/', '[']);
             if is_code && !paths(quoted).iter().all(is_there) {
-                broken.push(format!("{path}:{line}  {quoted}"));
+                violations.push(format!("{path}:{line}  {quoted}"));
             }
         }
     }
-    verdict(
+    assert_none(
         "A document names code that is not there.",
         "Name it as the source does now.",
-        &broken,
+        &violations,
     );
 }
 
@@ -150,7 +150,7 @@ fn documents_name_code_that_exists() {
 fn documents_have_one_topic() {
     let long = documents().filter(|(_, text)| text.lines().count() > LINES_MAX);
     let long: Vec<_> = long.map(|(path, _)| path).collect();
-    verdict(
+    assert_none(
         "A document is too long to look something up in it.",
         "Give one of its topics a page of its own, and the README a line for it.",
         &long,

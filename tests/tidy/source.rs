@@ -6,6 +6,7 @@ use std::{
     collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
+    sync::OnceLock,
 };
 
 /// A Rust source file.
@@ -56,11 +57,11 @@ pub fn text_of(path: &str) -> Option<String> {
 
 /// Returns every Rust file below a directory.
 pub fn sources(under: &str) -> Vec<Source> {
-    let tests = reachable("src/lib.rs").1;
-    let wanted = |path: &String| path.starts_with(under) && path.ends_with(".rs");
+    let (_, tests) = compiled();
+    let is_source = |path: &String| path.starts_with(under) && path.ends_with(".rs");
     tracked()
         .into_iter()
-        .filter(wanted)
+        .filter(is_source)
         .map(|path| {
             let text = text_of(&path).expect("source is text");
             let code = blank(&text);
@@ -79,20 +80,13 @@ pub fn sources(under: &str) -> Vec<Source> {
 }
 
 impl Source {
-    /// Returns the top module of a file in `src`: `raft`, `host/tokio`, `lib`.
-    pub fn module(&self) -> &str {
-        let inner = self.path.strip_prefix("src/").unwrap_or(&self.path);
-        let inner = inner.strip_suffix(".rs").unwrap_or(inner);
-        let mut ends = inner.match_indices('/').map(|(at, _)| at);
-        let first = ends.next().unwrap_or(inner.len());
-        match &inner[..first] {
-            "host" => &inner[..ends.next().unwrap_or(inner.len())],
-            name => name,
-        }
+    /// Returns the folder of a file below `src`, such as `core`.
+    pub fn package(&self) -> &str {
+        self.path.split('/').nth(1).unwrap_or_default()
     }
 
     /// Returns `path:line` of a byte offset.
-    pub fn place(&self, at: usize) -> String {
+    pub fn location(&self, at: usize) -> String {
         let line = self.text[..at].matches('\n').count() + 1;
         format!("{}:{line}", self.path)
     }
@@ -226,11 +220,23 @@ fn mark_tests(code: &str) -> Vec<bool> {
     marks
 }
 
-/// Returns the files reachable from a root file through `mod` declarations, and those that only
-/// tests use.
-pub fn reachable(start: &str) -> (BTreeSet<String>, BTreeSet<String>) {
+/// Returns the files that are part of a crate, and those of them that only tests use.
+pub fn compiled() -> &'static (BTreeSet<String>, BTreeSet<String>) {
+    static FILES: OnceLock<(BTreeSet<String>, BTreeSet<String>)> = OnceLock::new();
+    FILES.get_or_init(follow_modules)
+}
+
+fn is_crate_root(path: &str) -> bool {
+    let (dir, name) = path.rsplit_once('/').unwrap_or_default();
+    (path.starts_with("src/") || path.starts_with("tests/"))
+        && (["lib.rs", "main.rs", "build.rs"].contains(&name)
+            || ["src/bin", "tests/bench/benches"].contains(&dir))
+}
+
+fn follow_modules() -> (BTreeSet<String>, BTreeSet<String>) {
     let (mut all, mut tests) = (BTreeSet::new(), BTreeSet::new());
-    let mut open = vec![(start.to_owned(), false)];
+    let roots = tracked().into_iter().filter(|path| is_crate_root(path));
+    let mut open: Vec<_> = roots.map(|path| (path, false)).collect();
     while let Some((path, is_test)) = open.pop() {
         let code = blank(&text_of(&path).expect("source is text"));
         let marks = mark_tests(&code);

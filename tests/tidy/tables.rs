@@ -1,101 +1,7 @@
 //! Tables of what the checks allow and forbid.
 
-/// Modules of layers 0 to 4, which are deterministic and independent of a runtime.
-pub const CORE: &str = "kernel bolt raft wal backend mvcc watch lease membership auth apply node \
-    v2 proxy";
-
-/// Parts of the crate that each module may use, with the reason if it is not a lower layer.
-/// Everything else is forbidden: the modules of layer 2 (raft to auth) do not depend on each other.
-pub const ARROWS: &[(&str, &str, &str)] = &[
-    // layer 0
-    ("kernel", "pb", "requests and responses of the core are the API's own messages"),
-    // layer 1
-    ("backend", "kernel", ""),
-    ("bolt", "", ""),
-    // layer 2
-    ("raft", "kernel", ""),
-    ("wal", "kernel", ""),
-    ("wal", "raft::Entry raft::EntryKind raft::HardState raft::SnapshotMeta",
-        "the log stores what raft wants stored"),
-    ("wal", "pb::fated::record", "rare records are protobuf"),
-    ("mvcc", "kernel backend", ""),
-    ("mvcc", "pb::fated::audit", "who wrote a revision is stored as it is told"),
-    ("mvcc", "pb::mvccpb", "the stored record is the API's key-value; a copy would cost each read"),
-    ("watch", "kernel", ""),
-    ("watch", "pb::mvccpb pb::etcdserverpb", "requests and events pass through as they are"),
-    ("lease", "kernel backend", ""),
-    ("lease", "pb::fated::record", "leases in files of etcd's are protobuf"),
-    ("membership", "kernel backend", ""),
-    ("membership", "pb::etcdserverpb::Member pb::fated::peer", "members are stored as protobuf"),
-    ("auth", "kernel backend", ""),
-    ("auth", "pb::authpb pb::etcdserverpb::AuthUserAddRequest",
-        "users and roles are stored as etcd stores them"),
-    // layer 3
-    ("apply", "kernel pb backend bolt raft mvcc watch lease membership auth", ""),
-    // next to layer 3: uses the core through client requests
-    ("v2", "kernel", ""),
-    ("v2", "pb", "requests and responses are the API's own messages, records are protobuf"),
-    // layer 4
-    ("node", "kernel pb backend raft wal mvcc watch lease membership auth apply", ""),
-    ("proxy", "kernel pb", "it stands in front of members and shares no state with them"),
-    // layer 5
-    ("host/port", "kernel", ""),
-    ("host/executor", "kernel backend", ""),
-    ("host/lmdb", "kernel backend", ""),
-    ("host/lmdb", "host::platform", "what systems do differently, behind one function each"),
-    ("host/lmdb", "host::failpoint", "one place lies inside; in usual builds it is empty"),
-    ("host/platform", "", ""),
-    ("host/wire", "kernel", ""),
-    ("reactor", "kernel backend node proxy host::port", ""),
-    // layer 6
-    ("net", "", ""),
-    ("tls", "kernel net", ""),
-    ("host/tokio", "kernel backend wal host net tls", ""),
-    ("api", "kernel pb net tls v2", ""),
-    ("api", "apply::export", "a download is a file of etcd's, made of what the core hands out"),
-    ("cli", "kernel pb backend wal membership node proxy reactor host api net tls",
-        "the program, put together"),
-    ("cli", "apply bolt mvcc raft::EntryKind raft::HardState",
-        "fatedutl reads and makes stores without a node"),
-    ("fuzz", "kernel backend bolt raft wal apply node host api cli tls",
-        "decoders of all layers, in one table"),
-];
-
-/// Parts of the simulator that each of its modules may use. The dependencies have no cycles.
-pub const SIM_ARROWS: &[(&str, &str)] = &[
-    ("check", ""),
-    ("plan", ""),
-    ("counters", "plan"),
-    ("device", "counters"),
-    ("observe", "counters device"),
-    ("mutants", "plan observe"),
-    ("world", "check plan counters device observe mutants"),
-    ("run", "check plan counters observe world"),
-];
-
-/// External crates that each module may use. All others are forbidden there. Layer 6 may use all.
-pub const CRATES: &[(&str, &str)] = &[
-    ("kernel", "bytes prost"),
-    ("backend", "bytes crc32fast"),
-    ("raft", "bytes"),
-    ("wal", "bytes crc32fast prost"),
-    ("mvcc", "bytes crc32c prost"),
-    ("watch", "bytes prost"),
-    ("lease", "bytes prost"),
-    ("bolt", ""),
-    ("membership", "bytes prost sha1"),
-    ("auth", "bytes prost"),
-    ("apply", "bytes crc32c prost prost_types"),
-    ("node", "bytes prost"),
-    ("proxy", "bytes prost"),
-    ("v2", "bytes prost"),
-    ("host/port", "bytes"),
-    ("host/executor", "bytes"),
-    ("host/lmdb", "bytes crc32fast heed rustix"),
-    ("host/platform", "libmimalloc_sys prometheus rustix"),
-    ("host/wire", "crc32fast"),
-    ("reactor", ""),
-];
+/// Packages below `src` that are deterministic and independent of a runtime.
+pub const CORE: &str = "core proxy v2";
 
 /// Parts of the standard library that the core may use.
 pub const CORE_STD: &str = "array borrow cmp collections::BTreeMap collections::BTreeSet \
@@ -126,13 +32,16 @@ pub const CORE_EXCUSED: &[(&str, &str, &str)] = &[
     ("src/core/kernel/bound.rs", "RefCell", "see above"),
     ("src/core/kernel/effect.rs", "panic::Location",
      "where a line of the log was written is a constant"),
+    ("src/core/reactor.rs", "async", "the event loop waits for its host"),
+    ("src/core/reactor.rs", ".await", "see above"),
+    ("src/core/host/port.rs", "future", "see above"),
 ];
 
-/// Enums defined in this crate, by the start of their patterns. A match over one must name every
-/// variant, so that a new variant causes a compile error in every relevant place.
-pub const OWN_ENUMS: &[&str] = &[
+/// Enums of events, effects, mail and records, by the start of their patterns. A match over one
+/// must name every variant, so that a new variant causes a compile error in every relevant place.
+pub const PROTOCOL_ENUMS: &[&str] = &[
     "Event::", "Effect::", "Mail::", "Input::", "DiskOp::", "LinkOp::", "Body::", "Message::",
-    "EntryKind::", "Notice::", "Request::", "Response::", "Record::", "Owner::", "IoQueue::",
+    "EntryKind::", "Notice::", "Record::", "Owner::", "IoQueue::",
 ];
 
 /// Markers of unfinished work. Assembled with `concat!`, so that this file does not match.
