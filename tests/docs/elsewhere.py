@@ -15,7 +15,6 @@ FOLLOWED_BY = {
 # Page, first line of the block, and the reason.
 NOT_RUN = [
     ("README.md", "cargo test", "it takes minutes, and .ci/run begins with it"),
-    ("docs/architecture.md", "6  cli                 flags, boot, start", "a list of modules"),
     ("docs/benchmarks.md", "cargo build --release", "it measures for minutes"),
     ("docs/benchmarks.md", "tests/clients/install", "it measures for an hour"),
     ("docs/benchmarks.md", "cargo bench-server load put", "it measures for minutes"),
