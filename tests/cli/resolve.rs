@@ -1,10 +1,10 @@
 //! Members with host names in one setting and addresses in another.
 
-use std::{fs, net::UdpSocket, thread, time::Duration};
+use std::{fs, time::Duration};
 
-use simple_dns::{CLASS, Name, Packet, RCODE, ResourceRecord, rdata::RData, rdata::SRV};
-
-use crate::support::{Server, mounts::Mounts, permit::Permit, server::Plan, wait_for};
+use crate::support::{
+    Server, dns::name_server, mounts::Mounts, permit::Permit, server::Plan, wait_for,
+};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -58,39 +58,6 @@ fn a_name_and_an_address_can_be_one_host() {
     stranger.wait_log("resolved urls: ", SOON);
 }
 
-/// Starts a DNS server with the SRV record of one name. Returns its address.
-fn name_server(known: &'static str, port: u16) -> String {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let address = socket.local_addr().unwrap().to_string();
-    thread::spawn(move || {
-        let mut buffer = [0; 512];
-        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
-            let Ok(question) = Packet::parse(&buffer[..length]) else {
-                continue;
-            };
-            let asked = question.questions[0].clone();
-            let mut answer = Packet::new_reply(question.id());
-            if asked.qname.to_string() == known {
-                let srv = SRV {
-                    priority: 0,
-                    weight: 0,
-                    port,
-                    target: Name::new_unchecked("127.0.0.1"),
-                };
-                let name = asked.qname.clone();
-                let record = ResourceRecord::new(name, CLASS::IN, 60, RData::SRV(srv));
-                answer.answers.push(record);
-            } else {
-                *answer.rcode_mut() = RCODE::NameError;
-            }
-            answer.questions.push(asked);
-            let bytes = answer.build_bytes_vec().unwrap();
-            socket.send_to(&bytes, from).unwrap();
-        }
-    });
-    address
-}
-
 /// Goal: a short domain is resolved with the search domains of the machine, as in Go's resolver.
 #[test]
 fn a_short_domain_is_searched_for() {
@@ -108,7 +75,7 @@ fn a_short_domain_is_searched_for() {
         return;
     };
     let mut plan = Plan::new("m1", home.path(), &[]);
-    let server = name_server("_etcd-server._tcp.blue.svc.example", plan.peer_port);
+    let server = name_server("_etcd-server._tcp.blue.svc.example", vec![plan.peer_port]);
     plan.initial_cluster = String::new();
     plan.prefix = mounts.prefix();
     plan.flags = vec![

@@ -19,14 +19,16 @@ use crate::support::{
 
 const SOON: Duration = Duration::from_secs(20);
 
-struct Member {
+/// A member whose failpoints can be set over HTTP. Its process is killed on drop.
+pub struct FailpointMember {
     plan: Plan,
     port: u16,
     child: Child,
 }
 
-impl Member {
-    fn start(plan: Plan, failpoints: &str) -> Self {
+impl FailpointMember {
+    /// Starts the process with this value of `GOFAIL_FAILPOINTS`.
+    pub fn start(plan: Plan, failpoints: &str) -> Self {
         let port = free_port();
         let mut command = command(&plan.arguments());
         command.stdout(std::process::Stdio::null());
@@ -39,7 +41,8 @@ impl Member {
         Self { plan, port, child }
     }
 
-    fn client(&self) -> Client {
+    /// Returns a new client with a timeout of one second.
+    pub fn client(&self) -> Client {
         Client::new(&format!("http://127.0.0.1:{}", self.plan.client_port))
             .with_timeout(Duration::from_secs(1))
     }
@@ -49,7 +52,8 @@ impl Member {
         wait_for(SOON, || client.status().ok()).expect("the member serves");
     }
 
-    fn set(&self, name: &str, terms: &str) {
+    /// Sets the terms of a failpoint.
+    pub fn set(&self, name: &str, terms: &str) {
         let length = terms.len();
         let header = format!("PUT /{name} HTTP/1.1\r\nContent-Length: {length}\r\n\r\n");
         let mut socket = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
@@ -72,7 +76,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for FailpointMember {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -87,7 +91,7 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     let plan = Plan::new("m0", home.path(), &[]);
-    let mut member = Member::start(plan, "");
+    let mut member = FailpointMember::start(plan, "");
     member.wait_ready();
     let mut acknowledged = Vec::new();
     for name in [
@@ -143,7 +147,7 @@ fn a_failpoint_sleeps_for_the_configured_time() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     let plan = Plan::new("m0", home.path(), &[]);
-    let member = Member::start(plan, "beforePublishing=1*sleep(100)->off");
+    let member = FailpointMember::start(plan, "beforePublishing=1*sleep(100)->off");
     member.wait_ready();
     let client = member.client();
     client.put("k", "1").unwrap();
@@ -168,8 +172,8 @@ fn lease_and_stream_failpoints_end_the_process() {
     plans
         .iter_mut()
         .for_each(|plan| plan.initial_cluster = cluster.join(","));
-    let mut members = plans.map(|plan| Member::start(plan, ""));
-    members.iter().for_each(Member::wait_ready);
+    let mut members = plans.map(|plan| FailpointMember::start(plan, ""));
+    members.iter().for_each(FailpointMember::wait_ready);
     let lease = wait_for(SOON, || members[0].client().grant(600, 0).ok());
     let lease = lease.expect("a leader").id;
     let stream = |client: &Client| {
@@ -186,7 +190,7 @@ fn lease_and_stream_failpoints_end_the_process() {
         ("beforeServeHTTPLeaseRenew", true),
         ("beforeLookupWhenForwardLeaseTimeToLive", true),
     ] {
-        let leads = |member: &Member| {
+        let leads = |member: &FailpointMember| {
             let status = member.client().status().ok()?;
             Some(status.leader == status.header?.member_id)
         };

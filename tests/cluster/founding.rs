@@ -1,11 +1,10 @@
 //! Bootstrap of clusters through DNS and through the discovery service.
 
-use std::{net::UdpSocket, path::Path, thread, time::Duration};
-
-use simple_dns::{CLASS, Name, Packet, RCODE, ResourceRecord, rdata::RData, rdata::SRV};
+use std::{path::Path, thread, time::Duration};
 
 use crate::support::{
     Server,
+    dns::name_server,
     permit::Permit,
     server::{Plan, READY_LIMIT},
     wait_for,
@@ -79,48 +78,13 @@ fn members_bootstrap_by_the_discovery_service() {
     assert_one_cluster(&members);
 }
 
-/// Starts a DNS server with only the SRV records of the members. Returns its address.
-fn name_server(ports: Vec<u16>) -> String {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let address = socket.local_addr().unwrap().to_string();
-    thread::spawn(move || {
-        let mut buffer = [0; 512];
-        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
-            let Ok(question) = Packet::parse(&buffer[..length]) else {
-                continue;
-            };
-            let asked = question.questions[0].clone();
-            let mut answer = Packet::new_reply(question.id());
-            if asked.qname.to_string() == "_etcd-server-blue._tcp.cluster.example" {
-                for port in &ports {
-                    let srv = SRV {
-                        priority: 0,
-                        weight: 0,
-                        port: *port,
-                        target: Name::new_unchecked("127.0.0.1"),
-                    };
-                    let name = asked.qname.clone();
-                    let record = ResourceRecord::new(name, CLASS::IN, 60, RData::SRV(srv));
-                    answer.answers.push(record);
-                }
-            } else {
-                *answer.rcode_mut() = RCODE::NameError;
-            }
-            answer.questions.push(asked);
-            let bytes = answer.build_bytes_vec().unwrap();
-            socket.send_to(&bytes, from).unwrap();
-        }
-    });
-    address
-}
-
 #[test]
 fn members_bootstrap_by_dns_records() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     let plan = |name: &str, flags: &[String]| initial_member(name, home.path(), flags);
     let ports = ["a", "b"].map(|name| plan(name, &[]).plan().peer_port);
-    let resolver = name_server(ports.to_vec());
+    let resolver = name_server("_etcd-server-blue._tcp.cluster.example", ports.to_vec());
     let flags = [
         "--discovery-srv=cluster.example".to_owned(),
         "--discovery-srv-name=blue".to_owned(),

@@ -14,6 +14,7 @@
 
 pub mod client;
 pub mod cluster;
+pub mod dns;
 pub mod log;
 pub mod mounts;
 pub mod namespaces;
