@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 /// Model of a store: a map and the index of the last entry.
 #[derive(Clone, Default, PartialEq, Debug)]
-struct Model {
+struct StoreModel {
     pairs: BTreeMap<(Bucket, Bytes), Bytes>,
     index: u64,
 }
@@ -27,7 +27,7 @@ struct Model {
 /// A bucket, a key, and the new value or `None` to delete it.
 type Write = (Bucket, Bytes, Option<Bytes>);
 
-impl Model {
+impl StoreModel {
     /// Applies writes to the model and returns the equivalent batch for a backend.
     fn step(&mut self, writes: &[Write]) -> WriteBatch {
         let mut batch = WriteBatch::default();
@@ -60,7 +60,7 @@ impl Model {
 }
 
 /// Asserts that the content of a snapshot equals the model.
-fn check<S: ReadSnapshot>(snapshot: &S, model: &Model) {
+fn check<S: ReadSnapshot>(snapshot: &S, model: &StoreModel) {
     for bucket in Bucket::ALL {
         assert_eq!(
             collect(snapshot, bucket, &[], None),
@@ -172,7 +172,7 @@ fn writes() -> impl Strategy<Value = Vec<Write>> {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum BackendAction {
     Commit(Vec<Write>),
     Hold,
     Release(Index),
@@ -185,36 +185,36 @@ enum Act {
     Abandon(Vec<Write>, bool),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn any_action() -> impl Strategy<Value = BackendAction> {
     prop_oneof![
-        8 => writes().prop_map(Act::Commit),
-        2 => Just(Act::Hold),
-        1 => any::<Index>().prop_map(Act::Release),
+        8 => writes().prop_map(BackendAction::Commit),
+        2 => Just(BackendAction::Hold),
+        1 => any::<Index>().prop_map(BackendAction::Release),
         6 => (bucket(), key(), proptest::option::of(key()))
-            .prop_map(|(bucket, from, to)| Act::Read(bucket, from, to)),
-        1 => Just(Act::Reopen),
-        6 => (1..6000_usize).prop_map(Act::Rewrite),
-        1 => Just(Act::RemoveReplaced),
-        1 => (writes(), 1..20_000_usize).prop_map(|(w, bytes)| Act::Transfer(w, bytes)),
-        1 => (writes(), any::<bool>()).prop_map(|(w, seal)| Act::Abandon(w, seal)),
+            .prop_map(|(bucket, from, to)| BackendAction::Read(bucket, from, to)),
+        1 => Just(BackendAction::Reopen),
+        6 => (1..6000_usize).prop_map(BackendAction::Rewrite),
+        1 => Just(BackendAction::RemoveReplaced),
+        1 => (writes(), 1..20_000_usize).prop_map(|(w, bytes)| BackendAction::Transfer(w, bytes)),
+        1 => (writes(), any::<bool>()).prop_map(|(w, seal)| BackendAction::Abandon(w, seal)),
     ]
 }
 
 /// Both backends, the model, and open snapshots with the model at their time.
-struct Pair {
+struct BackendPair {
     dir: TempDir,
     lmdb: Option<Executor<Lmdb>>,
     memory: Executor<Memory>,
-    model: Model,
-    held: Vec<(
+    model: StoreModel,
+    open_snapshots: Vec<(
         <Lmdb as Backend>::Snapshot,
         <Memory as Backend>::Snapshot,
-        Model,
+        StoreModel,
     )>,
     next_id: u64,
 }
 
-impl Pair {
+impl BackendPair {
     fn new() -> Self {
         let dir = directory();
         let lmdb = Executor::new(Lmdb::open(dir.path()).unwrap());
@@ -222,8 +222,8 @@ impl Pair {
             dir,
             lmdb: Some(lmdb),
             memory: Executor::new(Memory::default()),
-            model: Model::default(),
-            held: Vec::new(),
+            model: StoreModel::default(),
+            open_snapshots: Vec::new(),
             next_id: 1,
         }
     }
@@ -237,43 +237,44 @@ impl Pair {
         SnapshotId::new(self.next_id)
     }
 
-    fn run(&mut self, act: &Act) {
-        match act {
-            Act::Commit(writes) => {
+    fn run(&mut self, action: &BackendAction) {
+        match action {
+            BackendAction::Commit(writes) => {
                 let batch = Arc::new(self.model.step(writes));
                 let commit = DiskOp::Commit { batch };
                 self.lmdb().execute(&commit).unwrap();
                 self.memory.execute(&commit).unwrap();
             }
-            Act::Hold => {
+            BackendAction::Hold => {
                 let lmdb = self.lmdb().backend().snapshot().unwrap();
                 let memory = self.memory.backend().snapshot().unwrap();
-                self.held.push((lmdb, memory, self.model.clone()));
+                self.open_snapshots.push((lmdb, memory, self.model.clone()));
             }
-            Act::Release(index) => {
-                if !self.held.is_empty() {
-                    self.held.swap_remove(index.index(self.held.len()));
+            BackendAction::Release(index) => {
+                if !self.open_snapshots.is_empty() {
+                    self.open_snapshots
+                        .swap_remove(index.index(self.open_snapshots.len()));
                 }
             }
-            Act::Read(bucket, from, to) => self.read(*bucket, from, to.as_deref()),
-            Act::Reopen => {
-                self.held.clear();
+            BackendAction::Read(bucket, from, to) => self.read(*bucket, from, to.as_deref()),
+            BackendAction::Reopen => {
+                self.open_snapshots.clear();
                 self.lmdb = None;
                 self.lmdb = Some(Executor::new(Lmdb::open(self.dir.path()).unwrap()));
                 self.memory = Executor::new(self.memory.backend().after_crash());
             }
-            Act::Rewrite(bytes_max) => {
+            BackendAction::Rewrite(bytes_max) => {
                 let bytes_max = *bytes_max;
                 let part = DiskOp::Defragment { bytes_max };
                 self.lmdb().execute(&part).unwrap();
                 self.memory.execute(&part).unwrap();
             }
-            Act::RemoveReplaced => {
+            BackendAction::RemoveReplaced => {
                 self.lmdb().execute(&DiskOp::RemoveReplaced).unwrap();
                 self.memory.execute(&DiskOp::RemoveReplaced).unwrap();
             }
-            Act::Transfer(writes, bytes_max) => self.transfer(writes, *bytes_max),
-            Act::Abandon(writes, seal) => self.abandon(writes, *seal),
+            BackendAction::Transfer(writes, bytes_max) => self.transfer(writes, *bytes_max),
+            BackendAction::Abandon(writes, seal) => self.abandon(writes, *seal),
         }
     }
 
@@ -305,7 +306,7 @@ impl Pair {
     /// Stages a snapshot without installing it.
     fn abandon(&mut self, writes: &[Write], seal: bool) {
         let id = self.id();
-        let batch = Model::default().step(writes);
+        let batch = StoreModel::default().step(writes);
         let (lmdb, memory) = (self.lmdb().backend(), self.memory.backend());
         lmdb.stage_open(id).unwrap();
         memory.stage_open(id).unwrap();
@@ -328,7 +329,7 @@ impl Pair {
         check(&lmdb.snapshot().unwrap(), &self.model);
         check(&memory.snapshot().unwrap(), &self.model);
         assert_eq!(lmdb.sealed().unwrap(), memory.sealed().unwrap());
-        for (lmdb, memory, model) in &self.held {
+        for (lmdb, memory, model) in &self.open_snapshots {
             check(lmdb, model);
             check(memory, model);
         }
@@ -342,10 +343,10 @@ proptest! {
     /// keep the content of their time. Method: random operations, with a complete comparison after
     /// each.
     #[test]
-    fn backends_agree(acts in vec(act(), 1..40)) {
-        let mut pair = Pair::new();
-        for act in &acts {
-            pair.run(act);
+    fn backends_agree(acts in vec(any_action(), 1..40)) {
+        let mut pair = BackendPair::new();
+        for action in &acts {
+            pair.run(action);
             pair.check();
         }
     }

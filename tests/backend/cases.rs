@@ -8,7 +8,7 @@ use fated_core::{
 
 use super::*;
 
-fn numbered(bucket: Bucket, key: u64, value: &[u8]) -> Write {
+fn numbered_write(bucket: Bucket, key: u64, value: &[u8]) -> Write {
     let key = Bytes::copy_from_slice(&key.to_be_bytes());
     (bucket, key, Some(Bytes::copy_from_slice(value)))
 }
@@ -58,11 +58,11 @@ fn churn_stays_bounded() {
 fn defragmentation_gives_space_back() {
     let dir = directory();
     let lmdb = Lmdb::open(dir.path()).unwrap();
-    let mut model = Model::default();
+    let mut model = StoreModel::default();
     for part in 0..20_u64 {
         let keys = part * 500..(part + 1) * 500;
         let writes: Vec<Write> = keys
-            .map(|key| numbered(Bucket::Key, key, &[7; 100]))
+            .map(|key| numbered_write(Bucket::Key, key, &[7; 100]))
             .collect();
         lmdb.commit(&model.step(&writes)).unwrap();
     }
@@ -90,7 +90,7 @@ fn defragmentation_gives_space_back() {
     assert_eq!(size, lmdb.size().unwrap());
     check(&before, &before_model);
     check(&lmdb.snapshot().unwrap(), &model);
-    lmdb.commit(&model.step(&[numbered(Bucket::Key, 1, b"back")]))
+    lmdb.commit(&model.step(&[numbered_write(Bucket::Key, 1, b"back")]))
         .unwrap();
     check(&lmdb.snapshot().unwrap(), &model);
 }
@@ -100,11 +100,11 @@ fn defragmentation_gives_space_back() {
 fn damaged_snapshot_is_refused() {
     let source = Executor::new(Memory::default());
     let writes: Vec<Write> = (0..500)
-        .map(|key| numbered(Bucket::Key, key, b"value"))
+        .map(|key| numbered_write(Bucket::Key, key, b"value"))
         .collect();
     source
         .backend()
-        .commit(&Model::default().step(&writes))
+        .commit(&StoreModel::default().step(&writes))
         .unwrap();
     let id = SnapshotId::new(3);
     let chunks = read_all(&source, id, 2_000);
@@ -124,7 +124,10 @@ fn damaged_snapshot_is_refused() {
         let error = target.execute(&DiskOp::StageInstall { id }).unwrap_err();
         assert_eq!(error.kind, DiskErrorKind::Missing, "{error}");
     }
-    check(&target.backend().snapshot().unwrap(), &Model::default());
+    check(
+        &target.backend().snapshot().unwrap(),
+        &StoreModel::default(),
+    );
     transfer(&source, &target, id, 1_000).unwrap();
     let installed = target.backend().snapshot().unwrap();
     assert_eq!(installed.extent().unwrap().records, 500);
@@ -135,9 +138,9 @@ fn damaged_snapshot_is_refused() {
 fn snapshots_are_read_during_commits() {
     let dir = directory();
     let executor = Executor::new(Lmdb::open(dir.path()).unwrap());
-    let mut model = Model::default();
+    let mut model = StoreModel::default();
     let writes: Vec<Write> = (0..2_000)
-        .map(|key| numbered(Bucket::Key, key, &[1; 50]))
+        .map(|key| numbered_write(Bucket::Key, key, &[1; 50]))
         .collect();
     executor.backend().commit(&model.step(&writes)).unwrap();
     let pinned = model.clone();
@@ -168,7 +171,7 @@ fn snapshots_are_read_during_commits() {
         copy.backend().contents()
     });
     for round in 0..50_u64 {
-        let batch = Arc::new(model.step(&[numbered(Bucket::Key, round * 7, b"changed")]));
+        let batch = Arc::new(model.step(&[numbered_write(Bucket::Key, round * 7, b"changed")]));
         executor.execute(&DiskOp::Commit { batch }).unwrap();
     }
     executor.backend().defragment().unwrap();
@@ -193,9 +196,9 @@ fn log_operations_are_refused() {
 #[test]
 fn memory_after_crash() {
     let memory = Memory::default();
-    let mut model = Model::default();
+    let mut model = StoreModel::default();
     memory
-        .commit(&model.step(&[numbered(Bucket::Key, 1, b"a")]))
+        .commit(&model.step(&[numbered_write(Bucket::Key, 1, b"a")]))
         .unwrap();
     let id = SnapshotId::new(9);
     memory.stage_open(id).unwrap();
@@ -205,7 +208,7 @@ fn memory_after_crash() {
     let sealed = memory.after_crash();
     let contents = memory.contents();
     memory
-        .commit(&model.clone().step(&[numbered(Bucket::Key, 2, b"b")]))
+        .commit(&model.clone().step(&[numbered_write(Bucket::Key, 2, b"b")]))
         .unwrap();
     assert_eq!(unsealed.sealed().unwrap(), None);
     assert_eq!(sealed.sealed().unwrap().map(|(id, _)| id), Some(id));

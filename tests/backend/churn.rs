@@ -38,18 +38,18 @@ struct ChurnWorkload {
     keys: u64,
     /// Minimum size of a value in bytes, and by how much it varies.
     value: u64,
-    varies: u64,
+    value_spread: u64,
     operations: u64,
     /// Operations per batch, which represents a tenth of a second.
     batch: u64,
     compact_every: u64,
-    kept: i64,
+    retained_revisions: i64,
 }
 
 /// Pseudorandom numbers that are the same in every run.
-struct Numbers(u64);
+struct ChurnRandom(u64);
 
-impl Numbers {
+impl ChurnRandom {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -57,15 +57,15 @@ impl Numbers {
         self.0 % bound
     }
 
-    fn operation(&mut self, habit: &ChurnWorkload) -> Body {
-        let key: Bytes = format!("/registry/things/{:08}", self.below(habit.keys)).into();
+    fn operation(&mut self, workload: &ChurnWorkload) -> Body {
+        let key: Bytes = format!("/registry/things/{:08}", self.below(workload.keys)).into();
         if self.below(10) == 0 {
             return Body::DeleteRange(DeleteRangeRequest {
                 key,
                 ..Default::default()
             });
         }
-        let length = habit.value + self.below(habit.varies + 1);
+        let length = workload.value + self.below(workload.value_spread + 1);
         Body::Put(PutRequest {
             key,
             value: vec![b'v'; length as usize].into(),
@@ -75,7 +75,7 @@ impl Numbers {
 }
 
 /// A state machine on a backend, committed and compacted like in the applier.
-struct Run<B: Backend> {
+struct ChurnRun<B: Backend> {
     backend: B,
     machine: StateMachine<B>,
     index: u64,
@@ -88,7 +88,7 @@ struct Run<B: Backend> {
     rewritten_bytes: u64,
 }
 
-impl<B: Backend> Run<B> {
+impl<B: Backend> ChurnRun<B> {
     fn new(backend: B) -> Self {
         let machine = StateMachine::load(backend.clone(), 1).expect("an empty store");
         Self {
@@ -157,45 +157,49 @@ impl<B: Backend> Run<B> {
         sliced.more
     }
 
-    fn live(mut self, habit: &ChurnWorkload, beside: Option<&mut Run<Memory>>) -> Self {
-        let mut numbers = Numbers(88_172_645_463_325_252);
-        let mut beside = beside;
-        for number in 1..=habit.operations {
-            let mut bodies = vec![numbers.operation(habit)];
-            if number % habit.compact_every == 0 {
+    fn run_workload(
+        mut self,
+        workload: &ChurnWorkload,
+        reference: Option<&mut ChurnRun<Memory>>,
+    ) -> Self {
+        let mut numbers = ChurnRandom(88_172_645_463_325_252);
+        let mut reference = reference;
+        for number in 1..=workload.operations {
+            let mut bodies = vec![numbers.operation(workload)];
+            if number % workload.compact_every == 0 {
                 bodies.push(Body::Compact(CompactionRequest {
-                    revision: self.machine.store().revision() - habit.kept,
+                    revision: self.machine.store().revision() - workload.retained_revisions,
                     physical: false,
                 }));
             }
             for body in bodies {
-                if let Some(beside) = &mut beside {
-                    beside.apply(body.clone());
+                if let Some(reference) = &mut reference {
+                    reference.apply(body.clone());
                 }
                 self.apply(body);
             }
             if number % 10 == 0 && self.machine.store().compaction_running() {
                 self.slice();
             }
-            if number % habit.batch == 0 {
+            if number % workload.batch == 0 {
                 self.commit();
-                if let Some(beside) = &mut beside {
-                    while beside.slice() {}
+                if let Some(reference) = &mut reference {
+                    while reference.slice() {}
                 }
             }
         }
         while self.slice() {}
         self.commit();
-        if let Some(beside) = beside {
-            while beside.slice() {}
-            beside.commit();
+        if let Some(reference) = reference {
+            while reference.slice() {}
+            reference.commit();
         }
         self
     }
 }
 
 /// Result of a run.
-struct End {
+struct ChurnResult {
     file: u64,
     /// Size of a file with the same records in full pages.
     packed: u64,
@@ -209,11 +213,11 @@ const RECORD_HEADER_BYTES: u64 = 10;
 impl ChurnWorkload {
     /// Runs the workload and stops between two compactions. History that is not compacted counts as
     /// live.
-    fn end(&self, mut beside: Option<&mut Run<Memory>>) -> End {
+    fn run_to_end(&self, mut reference: Option<&mut ChurnRun<Memory>>) -> ChurnResult {
         let directory = super::directory();
         let lmdb = Lmdb::open(directory.path()).expect("opened");
-        let run = Run::new(lmdb.clone()).live(self, beside.as_deref_mut());
-        if let Some(memory) = beside {
+        let run = ChurnRun::new(lmdb.clone()).run_workload(self, reference.as_deref_mut());
+        if let Some(memory) = reference {
             assert_eq!(
                 run.machine.hash_backend().expect("read"),
                 memory.machine.hash_backend().expect("read"),
@@ -241,7 +245,7 @@ impl ChurnWorkload {
             "{}: {estimate} estimated, {packed} packed",
             self.name
         );
-        End {
+        ChurnResult {
             file,
             packed,
             put,
@@ -263,15 +267,15 @@ fn record_bytes<S: ReadSnapshot>(snapshot: &S) -> u64 {
     bytes
 }
 
-const COMMON: ChurnWorkload = ChurnWorkload {
+const BASE_WORKLOAD: ChurnWorkload = ChurnWorkload {
     name: "",
     keys: 20_000,
     value: 0,
-    varies: 0,
+    value_spread: 0,
     operations: 58_000,
     batch: 1000,
     compact_every: 4000,
-    kept: 1000,
+    retained_revisions: 1000,
 };
 
 /// Goal: after a long run of puts, overwrites, deletes and compactions, the file size is close to
@@ -281,34 +285,34 @@ const COMMON: ChurnWorkload = ChurnWorkload {
 /// between commits.
 #[test]
 fn a_long_life_needs_no_defragmentation() {
-    let habits = [
+    let workloads = [
         ChurnWorkload {
             name: "16 bytes",
             value: 16,
             keys: 60_000,
             operations: 130_000,
-            ..COMMON
+            ..BASE_WORKLOAD
         },
         ChurnWorkload {
             name: "64 bytes",
             value: 64,
             keys: 40_000,
             operations: 90_000,
-            ..COMMON
+            ..BASE_WORKLOAD
         },
         ChurnWorkload {
             name: "256 bytes",
             value: 256,
-            ..COMMON
+            ..BASE_WORKLOAD
         },
         ChurnWorkload {
             name: "50 to 1650 bytes",
             value: 50,
-            varies: 1600,
+            value_spread: 1600,
             keys: 20_000,
             operations: 60_000,
             batch: 400,
-            ..COMMON
+            ..BASE_WORKLOAD
         },
         ChurnWorkload {
             name: "4 KiB",
@@ -317,8 +321,8 @@ fn a_long_life_needs_no_defragmentation() {
             operations: 12_600,
             batch: 200,
             compact_every: 1200,
-            kept: 300,
-            ..COMMON
+            retained_revisions: 300,
+            ..BASE_WORKLOAD
         },
         ChurnWorkload {
             name: "100 KiB",
@@ -327,28 +331,28 @@ fn a_long_life_needs_no_defragmentation() {
             operations: 1470,
             batch: 20,
             compact_every: 100,
-            kept: 30,
-            ..COMMON
+            retained_revisions: 30,
+            ..BASE_WORKLOAD
         },
     ];
-    let mut memory = Run::new(Memory::default());
-    for (number, habit) in habits.iter().enumerate() {
-        let End {
+    let mut memory = ChurnRun::new(Memory::default());
+    for (number, workload) in workloads.iter().enumerate() {
+        let ChurnResult {
             file,
             packed,
             put,
             rewritten,
-        } = habit.end((number == 3).then_some(&mut memory));
+        } = workload.run_to_end((number == 3).then_some(&mut memory));
         assert!(
             rewritten <= put * REWRITTEN_PERCENT_MAX / 100,
             "{}: {rewritten} bytes rewritten for {put}",
-            habit.name
+            workload.name
         );
-        assert!(packed > 4 << 20, "{} left little: {packed}", habit.name);
+        assert!(packed > 4 << 20, "{} left little: {packed}", workload.name);
         assert!(
             file <= packed * FILE_PERCENT_MAX / 100,
             "{}: {file} bytes for {packed}",
-            habit.name
+            workload.name
         );
     }
 }

@@ -8,7 +8,7 @@ use super::*;
 /// A step on a view. `Finish` completes the oldest commit in the queue, `Learn` reports it to the
 /// view.
 #[derive(Clone, Debug)]
-enum Step {
+enum ViewStep {
     Write(Write),
     Cut,
     Finish,
@@ -17,27 +17,27 @@ enum Step {
     Read(Bucket, Bytes, Option<Bytes>, usize),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ViewStep> {
     let value = proptest::option::weighted(0.7, vec(any::<u8>(), 0..4).prop_map(Bytes::from));
     prop_oneof![
-        12 => (bucket(), key(), value).prop_map(Step::Write),
-        2 => Just(Step::Cut),
-        2 => Just(Step::Finish),
-        2 => Just(Step::Learn),
-        1 => Just(Step::Refresh),
+        12 => (bucket(), key(), value).prop_map(ViewStep::Write),
+        2 => Just(ViewStep::Cut),
+        2 => Just(ViewStep::Finish),
+        2 => Just(ViewStep::Learn),
+        1 => Just(ViewStep::Refresh),
         6 => (bucket(), key(), proptest::option::of(key()), 0..6_usize)
-            .prop_map(|(bucket, from, to, limit)| Step::Read(bucket, from, to, limit)),
+            .prop_map(|(bucket, from, to, limit)| ViewStep::Read(bucket, from, to, limit)),
     ]
 }
 
-fn run_view<B: Backend>(backend: B, steps: &[Step]) {
+fn run_view<B: Backend>(backend: B, steps: &[ViewStep]) {
     let mut view = View::new(backend.clone()).unwrap();
-    let mut model = Model::default();
+    let mut model = StoreModel::default();
     let mut submitted = std::collections::VecDeque::new();
-    let mut unlearned = 0;
+    let mut unreported_commits = 0;
     for step in steps {
         match step.clone() {
-            Step::Write((bucket, key, value)) => {
+            ViewStep::Write((bucket, key, value)) => {
                 model.step(&[(bucket, key.clone(), value.clone())]);
                 match value {
                     Some(value) => view.put(bucket, key, value),
@@ -48,41 +48,41 @@ fn run_view<B: Backend>(backend: B, steps: &[Step]) {
                     model.index,
                 );
             }
-            Step::Cut => submitted.extend(view.cut()),
-            Step::Finish => {
+            ViewStep::Cut => submitted.extend(view.cut()),
+            ViewStep::Finish => {
                 if let Some(batch) = submitted.pop_front() {
                     backend.commit(&batch).unwrap();
-                    unlearned += 1;
+                    unreported_commits += 1;
                 }
             }
-            Step::Learn => {
-                if unlearned > 0 {
-                    unlearned -= 1;
+            ViewStep::Learn => {
+                if unreported_commits > 0 {
+                    unreported_commits -= 1;
                     view.committed().unwrap();
                 }
             }
-            Step::Refresh => view.refresh().unwrap(),
-            Step::Read(bucket, from, to, limit) => {
+            ViewStep::Refresh => view.refresh().unwrap(),
+            ViewStep::Read(bucket, from, to, limit) => {
                 let mut expected = model.range(bucket, &from, to.as_deref());
                 expected.truncate(limit + 1);
                 assert_eq!(
-                    visit_some(&view, bucket, &from, to.as_deref(), limit),
+                    visit_up_to(&view, bucket, &from, to.as_deref(), limit),
                     expected
                 );
                 let value = model.pairs.get(&(bucket, from.clone()));
                 assert_eq!(view.get(bucket, &from).unwrap().as_ref(), value);
             }
         }
-        assert_eq!(view.in_flight(), submitted.len() + unlearned);
+        assert_eq!(view.in_flight(), submitted.len() + unreported_commits);
     }
     for bucket in Bucket::ALL {
-        let all = visit_some(&view, bucket, &[], None, usize::MAX);
+        let all = visit_up_to(&view, bucket, &[], None, usize::MAX);
         assert_eq!(all, model.range(bucket, &[], None));
     }
 }
 
 /// Reads up to `limit` keys, plus the one at which the visitor stops.
-fn visit_some<B: Backend>(
+fn visit_up_to<B: Backend>(
     view: &View<B>,
     bucket: Bucket,
     from: &[u8],
@@ -125,7 +125,7 @@ proptest! {
     #[test]
     fn large_snapshots(seeds in vec(any::<u16>(), 1..2_000), ascending in any::<bool>()) {
         let memory = Memory::default();
-        let mut model = Model::default();
+        let mut model = StoreModel::default();
         for (at, part) in seeds.chunks(300).enumerate() {
             let before = (memory.contents(), model.clone());
             let writes: Vec<Write> = part

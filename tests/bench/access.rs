@@ -24,7 +24,7 @@ const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
     Method::new("/etcdserverpb.Auth/Authenticate");
 
 #[derive(Args, Clone, Debug)]
-pub struct Access {
+pub struct AccessOptions {
     /// CA certificate file for https endpoints
     #[arg(long)]
     ca: Option<PathBuf>,
@@ -38,13 +38,13 @@ static TLS: OnceLock<TlsConnector> = OnceLock::new();
 static TOKEN: OnceLock<HeaderValue> = OnceLock::new();
 
 /// Connection with or without TLS.
-pub type Socket = Pin<Box<dyn Both>>;
+pub type Socket = Pin<Box<dyn Transport>>;
 /// Combines the traits of a readable and writable connection.
-pub trait Both: AsyncRead + AsyncWrite + Send {}
-impl<S: AsyncRead + AsyncWrite + Send> Both for S {}
+pub trait Transport: AsyncRead + AsyncWrite + Send {}
+impl<S: AsyncRead + AsyncWrite + Send> Transport for S {}
 
 /// Loads the CA and requests the token for all later connections.
-pub async fn begin(options: &Access, endpoint: &str) -> Result<(), String> {
+pub async fn init(options: &AccessOptions, endpoint: &str) -> Result<(), String> {
     if let Some(path) = &options.ca {
         let mut authorities = RootCertStore::empty();
         for authority in CertificateDer::pem_file_iter(path).map_err(text)? {
@@ -68,11 +68,11 @@ pub async fn begin(options: &Access, endpoint: &str) -> Result<(), String> {
             name: name.to_owned(),
             password: password.to_owned(),
         };
-        let answer = Conn::open(endpoint)
+        let response = Conn::open(endpoint)
             .await?
-            .ask(&AUTHENTICATE, &request)
+            .call(&AUTHENTICATE, &request)
             .await?;
-        let token = HeaderValue::try_from(answer.token).map_err(text)?;
+        let token = HeaderValue::try_from(response.token).map_err(text)?;
         TOKEN.get_or_init(|| token);
     }
     Ok(())

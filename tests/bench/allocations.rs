@@ -12,13 +12,13 @@ mod counting {
 
     use crate::ALLOCATOR;
 
-    struct Counting;
+    struct CountingAllocator;
 
     #[global_allocator]
-    static COUNTING: Counting = Counting;
+    static COUNTING_ALLOCATOR: CountingAllocator = CountingAllocator;
 
     // SAFETY: every call is forwarded unchanged to an allocator that fulfills the contract.
-    unsafe impl GlobalAlloc for Counting {
+    unsafe impl GlobalAlloc for CountingAllocator {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             ALLOCATION_COUNT.fetch_add(1, Ordering::Relaxed);
             // SAFETY: the caller fulfills the same contract.

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use crate::{
     client::{Conn, text},
     fill, flood,
-    puts::{self, Delays, Plan},
+    puts::{self, Latencies, PutPlan},
     record::{Measurements, rounded},
     server::{Cluster, Member, connect},
     workload::value,
@@ -64,8 +64,8 @@ pub struct Options {
 }
 
 /// Result of one phase of one server.
-struct Phase {
-    delays: Delays,
+struct PhaseResult {
+    latencies: Latencies,
     peak_mib: f64,
     /// Processor time of the server, in hundredths of a second.
     ticks: u64,
@@ -98,9 +98,9 @@ async fn measure(options: &Options, at: usize) -> Result<(), String> {
     let binary = &options.server[at];
     let name = binary.file_name().unwrap_or_default().to_string_lossy();
     let (idle, beside, message) = phases(options, binary).await?;
-    tell(&name, "single", options, &idle);
-    tell(&name, "beside", options, &beside);
-    let ratio = beside.delays.millis(0.99) / idle.delays.millis(0.99);
+    print_phase(&name, "single", options, &idle);
+    print_phase(&name, "beside", options, &beside);
+    let ratio = beside.latencies.millis(0.99) / idle.latencies.millis(0.99);
     println!();
     println!("{name}: p99 beside the load is {ratio:.2} times p99 alone; the load: {message}");
     println!();
@@ -108,7 +108,10 @@ async fn measure(options: &Options, at: usize) -> Result<(), String> {
 }
 
 /// Runs both phases of a server. Returns their results and the summary of the load process.
-async fn phases(options: &Options, binary: &Path) -> Result<(Phase, Phase, String), String> {
+async fn phases(
+    options: &Options,
+    binary: &Path,
+) -> Result<(PhaseResult, PhaseResult, String), String> {
     let cluster = Cluster::start(binary, &options.directory, 1, &options.server_flag).await?;
     let server = &cluster.members[0];
     let mut channels = Vec::new();
@@ -120,7 +123,7 @@ async fn phases(options: &Options, binary: &Path) -> Result<(Phase, Phase, Strin
     // Waits until the server has finished the background work caused by filling.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let idle = phase(options, server, &channels).await?;
-    let mut load = Load::start(options, &server.endpoint).await?;
+    let mut load = LoadProcess::start(options, &server.endpoint).await?;
     let beside = phase(options, server, &channels).await?;
     Ok((idle, beside, load.end().await?))
 }
@@ -147,65 +150,69 @@ pub async fn measurements(
     let mut measurements = Measurements::new();
     let mut note =
         |name: &str, measurement| measurements.insert(name.to_owned(), rounded(measurement));
-    note("alone_p50_ms", idle.delays.millis(0.5));
-    note("alone_p99_ms", idle.delays.millis(0.99));
-    note("p50_ms", beside.delays.millis(0.5));
-    note("p99_ms", beside.delays.millis(0.99));
+    note("alone_p50_ms", idle.latencies.millis(0.5));
+    note("alone_p99_ms", idle.latencies.millis(0.99));
+    note("p50_ms", beside.latencies.millis(0.5));
+    note("p99_ms", beside.latencies.millis(0.99));
     note(
         "p99_ratio",
-        beside.delays.millis(0.99) / idle.delays.millis(0.99),
+        beside.latencies.millis(0.99) / idle.latencies.millis(0.99),
     );
     note("alone_peak_mib", idle.peak_mib);
     note("peak_mib", beside.peak_mib);
     measurements.insert(
         "errors".into(),
-        (idle.delays.failed + beside.delays.failed).into(),
+        (idle.latencies.failed + beside.latencies.failed).into(),
     );
     Ok(measurements)
 }
 
-fn tell(name: &str, phase: &str, options: &Options, seen: &Phase) {
-    let delays = &seen.delays;
+fn print_phase(name: &str, phase: &str, options: &Options, seen: &PhaseResult) {
+    let latencies = &seen.latencies;
     println!(
         "| {name} | {phase} | {} | {} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} | {}% |",
-        delays.count(),
-        delays.failed,
-        delays.millis(0.5),
-        delays.millis(0.99),
-        delays.millis(0.999),
-        delays.longest(),
+        latencies.count(),
+        latencies.failed,
+        latencies.millis(0.5),
+        latencies.millis(0.99),
+        latencies.millis(0.999),
+        latencies.longest(),
         seen.peak_mib,
         seen.ticks / options.seconds.max(1),
     );
 }
 
-async fn phase(options: &Options, server: &Member, channels: &[Channel]) -> Result<Phase, String> {
+async fn phase(
+    options: &Options,
+    server: &Member,
+    channels: &[Channel],
+) -> Result<PhaseResult, String> {
     server.reset_peak_memory()?;
-    let lasting = |seconds| Plan {
+    let plan_for = |seconds| PutPlan {
         per_second: options.rate,
-        lasts: Duration::from_secs(seconds),
+        duration: Duration::from_secs(seconds),
         keys: options.keys.max(1),
         value_bytes: options.value_bytes,
     };
-    puts::run(channels, lasting(options.warm_up)).await;
-    let plan = lasting(options.seconds);
+    puts::run(channels, plan_for(options.warm_up)).await;
+    let plan = plan_for(options.seconds);
     let before = server.ticks()?;
-    let delays = puts::run(channels, plan).await;
-    Ok(Phase {
-        delays,
+    let latencies = puts::run(channels, plan).await;
+    Ok(PhaseResult {
+        latencies,
         peak_mib: server.memory_mib("VmHWM:")?,
         ticks: server.ticks()? - before,
     })
 }
 
 /// The process that generates the load.
-struct Load {
+struct LoadProcess {
     child: Child,
     input: Option<ChildStdin>,
     output: Lines<BufReader<ChildStdout>>,
 }
 
-impl Load {
+impl LoadProcess {
     /// Starts the process and waits until its watchers are created.
     async fn start(options: &Options, endpoint: &str) -> Result<Self, String> {
         let this = std::env::current_exe().map_err(|error| error.to_string())?;

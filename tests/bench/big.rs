@@ -1,25 +1,28 @@
 //! Compares random puts into a large store with random puts into a small one.
 
 use crate::{
-    cells::{Sizes, Subject, large_quota},
+    cells::{RowSizes, ServerUnderTest, large_quota},
     fill,
     record::{Measurements, rounded},
-    workload::{self, Spec, Workload, connections, value},
+    workload::{self, Workload, WorkloadSpec, connections, value},
 };
 
 /// Size of a value in bytes. The key and the revision add little to it.
 const VALUE_BYTES: usize = 1024;
 
 /// Measures the small store and then the large one.
-pub async fn measure(subject: &Subject<'_>, sizes: &Sizes) -> Result<Measurements, String> {
-    let small = at(subject, sizes, sizes.small_mb).await?;
-    let mut measurements = at(subject, sizes, sizes.big_mb).await?;
-    let of = |measurements: &Measurements| {
+pub async fn measure(
+    subject: &ServerUnderTest<'_>,
+    sizes: &RowSizes,
+) -> Result<Measurements, String> {
+    let small = measure_size(subject, sizes, sizes.small_mb).await?;
+    let mut measurements = measure_size(subject, sizes, sizes.big_mb).await?;
+    let extract = |measurements: &Measurements| {
         measurements
             .get("p99_ms")
             .and_then(serde_json::Value::as_f64)
     };
-    let (Some(little), Some(much)) = (of(&small), of(&measurements)) else {
+    let (Some(little), Some(much)) = (extract(&small), extract(&measurements)) else {
         return Err("no delays".to_owned());
     };
     for (name, measurement) in small {
@@ -29,19 +32,23 @@ pub async fn measure(subject: &Subject<'_>, sizes: &Sizes) -> Result<Measurement
     Ok(measurements)
 }
 
-async fn at(subject: &Subject<'_>, sizes: &Sizes, megabytes: u64) -> Result<Measurements, String> {
+async fn measure_size(
+    subject: &ServerUnderTest<'_>,
+    sizes: &RowSizes,
+    megabytes: u64,
+) -> Result<Measurements, String> {
     // The data exceeds the default quota.
     let cluster = subject.start_with(1, &[large_quota()]).await?;
     let conns = connections(&cluster.endpoints(), 10).await?;
     let keys = megabytes * 1_000_000 / VALUE_BYTES as u64;
     fill::run(&conns[0], keys, &value(VALUE_BYTES)).await?;
-    let spec = Spec {
+    let spec = WorkloadSpec {
         rate: sizes.big_rate,
         keys,
         value_bytes: VALUE_BYTES,
-        seconds: sizes.seconds_of_big(),
+        seconds: sizes.big_phase_seconds(),
         warm_up: 3.0,
-        ..Spec::new(100, 10)
+        ..WorkloadSpec::new(100, 10)
     };
     let mut measurements =
         workload::run(Workload::Put, &spec, &cluster.endpoints(), &cluster).await?;

@@ -11,10 +11,10 @@ use tokio::time::sleep;
 use crate::{
     beside, big, compaction, leases, many,
     record::{Measurements, rounded},
-    rows::{Kind, Row, Side},
+    rows::{Row, RowKind, ServerKind},
     server::Cluster,
-    stolen::Ticks,
-    workload::{self, Metrics, Spec, Workload},
+    stolen::CpuTicks,
+    workload::{self, Metrics, Workload, WorkloadSpec},
 };
 
 /// Number of syncs to measure. Their median is the current latency of the disk.
@@ -28,7 +28,7 @@ const BESIDE_SECONDS: u64 = 15;
 
 /// Sizes and durations of the rows.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Sizes {
+pub struct RowSizes {
     /// Measured seconds of each cell
     #[arg(long, default_value_t = 5.0)]
     pub seconds: f64,
@@ -67,22 +67,22 @@ pub struct Sizes {
     pub big_seconds: f64,
 }
 
-impl Sizes {
+impl RowSizes {
     /// Returns the measured seconds of each half of `big`. In a shorter run, a single stall
     /// determines the 99th percentile.
-    pub fn seconds_of_big(&self) -> f64 {
+    pub fn big_phase_seconds(&self) -> f64 {
         self.seconds.max(self.big_seconds)
     }
 }
 
 /// Server to measure, with its data directory.
-pub struct Subject<'a> {
-    pub side: Side,
+pub struct ServerUnderTest<'a> {
+    pub side: ServerKind,
     pub binary: &'a Path,
     pub directory: &'a Path,
 }
 
-impl Subject<'_> {
+impl ServerUnderTest<'_> {
     /// Starts a cluster with a new data directory.
     pub async fn start(&self, members: usize) -> Result<Cluster, String> {
         self.start_with(members, &[]).await
@@ -91,8 +91,8 @@ impl Subject<'_> {
     /// Starts a cluster with a new data directory and these flags.
     pub async fn start_with(&self, members: usize, flags: &[String]) -> Result<Cluster, String> {
         match self.side {
-            Side::Null => Cluster::start_null(self.directory).await,
-            Side::Etcd | Side::Fated => {
+            ServerKind::Null => Cluster::start_null(self.directory).await,
+            ServerKind::Etcd | ServerKind::Fated => {
                 Cluster::start(self.binary, self.directory, members, flags).await
             }
         }
@@ -108,37 +108,37 @@ impl Metrics for Cluster {
 /// Measures a cell.
 pub async fn measure(
     row: &Row,
-    subject: &Subject<'_>,
-    sizes: &Sizes,
+    subject: &ServerUnderTest<'_>,
+    sizes: &RowSizes,
 ) -> Result<Measurements, String> {
-    let (begun, ticks) = (Instant::now(), Ticks::now());
+    let (started_at, ticks) = (Instant::now(), CpuTicks::now());
     let sync = sync_millis(subject.directory).map_err(|error| error.to_string())?;
     let mut measurements = match &row.kind {
-        Kind::Load(workload, spec) => {
-            let spec = Spec {
+        RowKind::Load(workload, spec) => {
+            let spec = WorkloadSpec {
                 seconds: seconds(*workload, sizes),
                 ..spec.clone()
             };
             load(row, subject, *workload, &spec).await?
         }
-        Kind::Steady => {
-            let spec = Spec {
+        RowKind::Steady => {
+            let spec = WorkloadSpec {
                 seconds: sizes.steady_seconds,
-                ..Spec::new(100, 10)
+                ..WorkloadSpec::new(100, 10)
             };
             load(row, subject, Workload::Put, &spec).await?
         }
-        Kind::Many => many::measure(subject, sizes.keys).await?,
-        Kind::ManyPuts => many::puts(subject, sizes.keys).await?,
-        Kind::LeasesHeld => leases::held(subject, sizes.leases).await?,
-        Kind::LeasesEnding => leases::ending(subject, sizes).await?,
-        Kind::Compaction => compaction::measure(subject, sizes).await?,
-        Kind::Beside => {
+        RowKind::Many => many::measure(subject, sizes.keys).await?,
+        RowKind::ManyPuts => many::puts(subject, sizes.keys).await?,
+        RowKind::LeasesHeld => leases::measure_grants(subject, sizes.leases).await?,
+        RowKind::LeasesEnding => leases::measure_expiry(subject, sizes).await?,
+        RowKind::Compaction => compaction::measure(subject, sizes).await?,
+        RowKind::Beside => {
             let seconds = (sizes.seconds as u64).max(BESIDE_SECONDS);
             beside::measurements(subject.binary, subject.directory, seconds).await?
         }
-        Kind::Big => big::measure(subject, sizes).await?,
-        Kind::Idle => idle(subject).await?,
+        RowKind::Big => big::measure(subject, sizes).await?,
+        RowKind::Idle => idle(subject).await?,
     };
     measurements.insert("sync_ms".into(), rounded(sync));
     if let Some(p50) = measurements
@@ -147,21 +147,21 @@ pub async fn measure(
     {
         measurements.insert("p50_less_sync_ms".into(), rounded(p50 - sync));
     }
-    measurements.insert("wall_s".into(), rounded(begun.elapsed().as_secs_f64()));
-    let stolen = Ticks::now().percent_since(ticks);
+    measurements.insert("wall_s".into(), rounded(started_at.elapsed().as_secs_f64()));
+    let stolen = CpuTicks::now().percent_since(ticks);
     measurements.insert("stolen_percent".into(), rounded(stolen));
     Ok(measurements)
 }
 
 async fn load(
     row: &Row,
-    subject: &Subject<'_>,
+    subject: &ServerUnderTest<'_>,
     workload: Workload,
-    spec: &Spec,
+    spec: &WorkloadSpec,
 ) -> Result<Measurements, String> {
     let cluster = match row.kind {
         // Ten minutes of puts exceed the default quota.
-        Kind::Steady => subject.start_with(row.members, &[large_quota()]).await?,
+        RowKind::Steady => subject.start_with(row.members, &[large_quota()]).await?,
         _ => subject.start(row.members).await?,
     };
     let mut measurements = workload::run(workload, spec, &cluster.endpoints(), &cluster).await?;
@@ -174,7 +174,7 @@ async fn load(
 }
 
 /// Returns the measured seconds of a cell.
-fn seconds(workload: Workload, sizes: &Sizes) -> f64 {
+fn seconds(workload: Workload, sizes: &RowSizes) -> f64 {
     match workload {
         // With few puts, the 99th percentile is the slowest one.
         Workload::WatchLatency => sizes.seconds.max(sizes.latency_seconds),
@@ -188,23 +188,23 @@ pub fn large_quota() -> String {
 }
 
 /// Estimates the seconds for one pair of a row that was never measured. Tends to overestimate.
-pub fn guess(row: &Row, sizes: &Sizes) -> f64 {
+pub fn estimate_seconds(row: &Row, sizes: &RowSizes) -> f64 {
     let cells = row.sides().len() as f64;
     match row.kind {
-        Kind::Load(workload, _) => cells * (seconds(workload, sizes) + 3.0),
-        Kind::Many => cells * 15.0 + sizes.keys as f64 / 10_000.0,
-        Kind::ManyPuts => sizes.keys as f64 / 10_000.0,
-        Kind::LeasesHeld => sizes.leases as f64 / 10_000.0,
-        Kind::LeasesEnding => sizes.ending_seconds as f64 + 10.0,
-        Kind::Compaction => 2.0 * sizes.seconds + sizes.history as f64 / 20_000.0,
-        Kind::Beside => 2.0 * sizes.seconds.max(BESIDE_SECONDS as f64) + 20.0,
-        Kind::Steady => sizes.steady_seconds + 5.0,
-        Kind::Big => 2.0 * sizes.seconds_of_big() + sizes.big_mb as f64 / 20.0 + 20.0,
-        Kind::Idle => cells * 5.0,
+        RowKind::Load(workload, _) => cells * (seconds(workload, sizes) + 3.0),
+        RowKind::Many => cells * 15.0 + sizes.keys as f64 / 10_000.0,
+        RowKind::ManyPuts => sizes.keys as f64 / 10_000.0,
+        RowKind::LeasesHeld => sizes.leases as f64 / 10_000.0,
+        RowKind::LeasesEnding => sizes.ending_seconds as f64 + 10.0,
+        RowKind::Compaction => 2.0 * sizes.seconds + sizes.history as f64 / 20_000.0,
+        RowKind::Beside => 2.0 * sizes.seconds.max(BESIDE_SECONDS as f64) + 20.0,
+        RowKind::Steady => sizes.steady_seconds + 5.0,
+        RowKind::Big => 2.0 * sizes.big_phase_seconds() + sizes.big_mb as f64 / 20.0 + 20.0,
+        RowKind::Idle => cells * 5.0,
     }
 }
 
-async fn idle(subject: &Subject<'_>) -> Result<Measurements, String> {
+async fn idle(subject: &ServerUnderTest<'_>) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     sleep(IDLE).await;
     let mut measurements = Measurements::new();
@@ -222,10 +222,10 @@ fn sync_millis(directory: &Path) -> std::io::Result<f64> {
     file.seek(SeekFrom::Start(0))?;
     let mut micros = Vec::new();
     for _ in 0..SYNCS {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         file.write_all(&[2; SYNC_BYTES])?;
         file.sync_data()?;
-        micros.push(begun.elapsed().as_micros());
+        micros.push(started_at.elapsed().as_micros());
     }
     micros.sort_unstable();
     Ok(micros[SYNCS / 2] as f64 / 1000.0)

@@ -22,7 +22,7 @@ const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Flow-control window of a connection.
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Limit of concurrent streams until the server has sent its own.
-const STREAMS_AT_FIRST: usize = 1 << 20;
+const INITIAL_STREAM_LIMIT: usize = 1 << 20;
 /// Length of the prefix of a gRPC message: a flag and the message length.
 const PREFIX_BYTES: usize = 5;
 
@@ -75,7 +75,7 @@ impl Conn {
         builder
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .initial_max_send_streams(STREAMS_AT_FIRST)
+            .initial_max_send_streams(INITIAL_STREAM_LIMIT)
             .max_send_buffer_size(CONNECTION_WINDOW_BYTES as usize);
         let (send, connection) = builder.handshake::<_, Bytes>(io).await.map_err(text)?;
         // Pending calls on this connection fail when it ends.
@@ -100,26 +100,26 @@ impl Conn {
     }
 
     /// Opens another connection to the same server.
-    pub async fn again(&self) -> Result<Self, String> {
+    pub async fn open_another(&self) -> Result<Self, String> {
         Self::open(&self.origin).await
     }
 
     /// Makes a call and decodes the response.
-    pub async fn ask<Q: Message, A: Message + Default>(
+    pub async fn call<Q: Message, A: Message + Default>(
         &mut self,
         method: &Method<Q, A>,
-        question: &Q,
+        message: &Q,
     ) -> Result<A, String> {
-        let mut body = self.begin(method.path, frame(question), true).await?;
-        let mut held = BytesMut::new();
+        let mut body = self.begin(method.path, frame(message), true).await?;
+        let mut buffer = BytesMut::new();
         while let Some(chunk) = body.chunk().await? {
-            held.extend_from_slice(&chunk);
+            buffer.extend_from_slice(&chunk);
         }
         body.finish().await?;
-        if held.len() < PREFIX_BYTES {
+        if buffer.len() < PREFIX_BYTES {
             return Err("an answer without a message".to_owned());
         }
-        A::decode(&held[PREFIX_BYTES..]).map_err(text)
+        A::decode(&buffer[PREFIX_BYTES..]).map_err(text)
     }
 
     /// Makes a call with an encoded body and returns the number of response bytes.
@@ -142,12 +142,17 @@ impl Conn {
         let body = self.begin(method.path, first, false).await?;
         Ok(Stream {
             body,
-            held: BytesMut::new(),
+            buffer: BytesMut::new(),
             types: PhantomData,
         })
     }
 
-    async fn begin(&mut self, path: &'static str, body: Bytes, last: bool) -> Result<Body, String> {
+    async fn begin(
+        &mut self,
+        path: &'static str,
+        body: Bytes,
+        last: bool,
+    ) -> Result<ResponseBody, String> {
         if !std::ptr::eq(self.path, path) {
             let uri = format!("{}{path}", self.origin);
             *self.template.uri_mut() = uri.parse().map_err(text)?;
@@ -155,11 +160,11 @@ impl Conn {
         }
         poll_fn(|cx| self.send.poll_ready(cx)).await.map_err(text)?;
         let request = self.template.clone();
-        let (answer, mut send) = self.send.send_request(request, false).map_err(text)?;
+        let (response, mut send) = self.send.send_request(request, false).map_err(text)?;
         send.send_data(body, last).map_err(text)?;
-        Ok(Body {
+        Ok(ResponseBody {
             send,
-            prefix: Some(answer),
+            prefix: Some(response),
             body: None,
             status: None,
         })
@@ -167,7 +172,7 @@ impl Conn {
 }
 
 /// A response that is being received.
-struct Body {
+struct ResponseBody {
     /// Kept because dropping the sending half resets the stream.
     send: SendStream<Bytes>,
     prefix: Option<ResponseFuture>,
@@ -176,7 +181,7 @@ struct Body {
     status: Option<Result<(), String>>,
 }
 
-impl Body {
+impl ResponseBody {
     async fn chunk(&mut self) -> Result<Option<Bytes>, String> {
         if let Some(prefix) = self.prefix.take() {
             let (prefix, body) = prefix.await.map_err(text)?.into_parts();
@@ -222,8 +227,8 @@ fn status(headers: &HeaderMap) -> Option<Result<(), String>> {
 
 /// A bidirectional stream.
 pub struct Stream<Q, A> {
-    body: Body,
-    held: BytesMut,
+    body: ResponseBody,
+    buffer: BytesMut,
     types: PhantomData<fn(Q) -> A>,
 }
 
@@ -242,11 +247,11 @@ impl<Q: Message, A: Message + Default> Stream<Q, A> {
     /// Receives the next message without decoding it.
     pub async fn raw(&mut self) -> Result<Bytes, String> {
         loop {
-            if let Some(message) = cut(&mut self.held) {
+            if let Some(message) = split_message(&mut self.buffer) {
                 return Ok(message);
             }
             match self.body.chunk().await? {
-                Some(chunk) => self.held.extend_from_slice(&chunk),
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => return Err("the stream ended".to_owned()),
             }
         }
@@ -254,14 +259,14 @@ impl<Q: Message, A: Message + Default> Stream<Q, A> {
 }
 
 /// Removes a complete message from the front of the buffer.
-fn cut(held: &mut BytesMut) -> Option<Bytes> {
-    let prefix = held.get(1..PREFIX_BYTES)?;
+fn split_message(buffer: &mut BytesMut) -> Option<Bytes> {
+    let prefix = buffer.get(1..PREFIX_BYTES)?;
     let length = u32::from_be_bytes(prefix.try_into().expect("four bytes")) as usize;
-    if held.len() < PREFIX_BYTES + length {
+    if buffer.len() < PREFIX_BYTES + length {
         return None;
     }
-    held.advance(PREFIX_BYTES);
-    Some(held.split_to(length).freeze())
+    buffer.advance(PREFIX_BYTES);
+    Some(buffer.split_to(length).freeze())
 }
 
 /// Converts an error to text.

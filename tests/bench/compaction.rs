@@ -15,87 +15,90 @@ use tokio::{
 };
 
 use crate::{
-    cells::{Sizes, Subject},
+    cells::{RowSizes, ServerUnderTest},
     fill, key,
     methods::{COMPACT, STATUS},
-    record::{Measurements, Record, rounded},
-    workload::{self, Spec, Workload, connections, value},
+    record::{Measurements, Recorder, rounded},
+    workload::{self, Workload, WorkloadSpec, connections, value},
 };
 
 /// Number of keys in the history.
 const KEYS: u64 = 10_000;
 /// Timeout of a compaction.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the clients to finish.
-const REST_LIMIT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of completed puts at a point in time.
-struct Moment {
+struct PutSample {
     at: Instant,
     done: u64,
 }
 
-impl Moment {
-    fn now(record: &Record) -> Self {
+impl PutSample {
+    fn now(recorder: &Recorder) -> Self {
         Self {
             at: Instant::now(),
-            done: record.done(),
+            done: recorder.done(),
         }
     }
 
     /// Returns the puts per second since then.
-    fn rate(&self, record: &Record) -> f64 {
-        (record.done() - self.done) as f64 / self.at.elapsed().as_secs_f64()
+    fn rate(&self, recorder: &Recorder) -> f64 {
+        (recorder.done() - self.done) as f64 / self.at.elapsed().as_secs_f64()
     }
 }
 
 /// Measures the three phases.
-pub async fn measure(subject: &Subject<'_>, sizes: &Sizes) -> Result<Measurements, String> {
+pub async fn measure(
+    subject: &ServerUnderTest<'_>,
+    sizes: &RowSizes,
+) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), 10).await?;
-    let mut asking = workload::connections(&cluster.endpoints(), 1)
+    let mut admin_conns = workload::connections(&cluster.endpoints(), 1)
         .await?
         .remove(0);
-    let named = |number| Bytes::from(key(number % KEYS));
-    fill::numbered(&conns[0], sizes.history, &value(256), named).await?;
-    let spec = Spec {
+    let key_for = |number| Bytes::from(key(number % KEYS));
+    fill::write_numbered(&conns[0], sizes.history, &value(256), key_for).await?;
+    let spec = WorkloadSpec {
         keys: KEYS,
-        ..Spec::new(100, 10)
+        ..WorkloadSpec::new(100, 10)
     };
-    let record = Arc::new(Record::new());
+    let recorder = Arc::new(Recorder::new());
     let mut clients = JoinSet::new();
-    workload::start(&mut clients, Workload::Put, &spec, &conns, &record);
+    workload::start(&mut clients, Workload::Put, &spec, &conns, &recorder);
     let phase = Duration::from_secs_f64(sizes.seconds);
     sleep(phase.min(Duration::from_secs(2))).await;
-    record.open();
-    let before = Moment::now(&record);
+    recorder.open();
+    let before = PutSample::now(&recorder);
     sleep(phase).await;
-    let before = before.rate(&record);
-    let status = asking.ask(&STATUS, &StatusRequest {}).await?;
+    let before = before.rate(&recorder);
+    let status = admin_conns.call(&STATUS, &StatusRequest {}).await?;
     let compact = CompactionRequest {
         revision: status.header.unwrap_or_default().revision,
         // The response is sent when the compaction is complete.
         physical: true,
     };
-    let during = Moment::now(&record);
-    let compacted = timeout(LIMIT, asking.ask(&COMPACT, &compact)).await;
+    let during = PutSample::now(&recorder);
+    let compacted = timeout(TIMEOUT, admin_conns.call(&COMPACT, &compact)).await;
     compacted.map_err(|_| "the compaction does not end".to_owned())??;
-    let lasted = during.at.elapsed().as_secs_f64();
-    let during = during.rate(&record);
-    let after = Moment::now(&record);
+    let elapsed = during.at.elapsed().as_secs_f64();
+    let during = during.rate(&recorder);
+    let after = PutSample::now(&recorder);
     sleep(phase).await;
-    let after = after.rate(&record);
-    record.close();
-    let resting = async { while clients.join_next().await.is_some() {} };
-    let rested = timeout(REST_LIMIT, resting).await;
-    rested.map_err(|_| "clients wait for answers that do not come".to_owned())?;
-    let mut measurements = record.measurements();
+    let after = after.rate(&recorder);
+    recorder.close();
+    let drain = async { while clients.join_next().await.is_some() {} };
+    let drained = timeout(DRAIN_TIMEOUT, drain).await;
+    drained.map_err(|_| "clients wait for answers that do not come".to_owned())?;
+    let mut measurements = recorder.measurements();
     let mut note =
         |name: &str, measurement| measurements.insert(name.to_owned(), rounded(measurement));
     note("rate_before", before);
     note("rate_during", during);
     note("rate_after", after);
-    note("compaction_s", lasted);
+    note("compaction_s", elapsed);
     note("rate_ratio", during / f64::midpoint(before, after));
     note("peak_mib", cluster.peak_mib()?);
     note("disk_mib", cluster.disk_mib());

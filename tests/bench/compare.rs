@@ -13,11 +13,11 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::{
-    cells::{self, Sizes, Subject},
+    cells::{self, RowSizes, ServerUnderTest},
     client::text,
     plot,
     results::{Binaries, Binary, Results, measurement},
-    rows::{self, Row, Side},
+    rows::{self, Row, ServerKind},
     table,
 };
 
@@ -57,7 +57,7 @@ pub struct Options {
     #[arg(long, default_value = "tests/bench/plots")]
     plots: PathBuf,
     #[command(flatten)]
-    sizes: Sizes,
+    sizes: RowSizes,
 }
 
 /// Measures the missing pairs and writes the table and the plots of all results.
@@ -68,13 +68,13 @@ pub async fn run(options: &Options) -> Result<(), String> {
             println!(
                 "{:18} {}{}",
                 row.name,
-                row.what,
+                row.description,
                 if row.long { " (long)" } else { "" }
             );
         }
         return Ok(());
     }
-    let chosen = chosen(&all, &options.row)?;
+    let chosen = select_rows(&all, &options.row)?;
     let binaries = binaries(options)?;
     let mut results = Results::open(&options.results)?;
     let ends = options
@@ -86,8 +86,8 @@ pub async fn run(options: &Options) -> Result<(), String> {
         match measure(row, options, &binaries, &mut results, ends).await {
             Ok(whole) => over |= !whole,
             // A failed row does not prevent the measurement of the others.
-            Err(why) => {
-                println!("{}: FAILED: {why}", row.name);
+            Err(error) => {
+                println!("{}: FAILED: {error}", row.name);
                 failed.push(row.name);
             }
         }
@@ -107,7 +107,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
     }
 }
 
-fn chosen<'a>(all: &'a [Row], names: &[String]) -> Result<Vec<&'a Row>, String> {
+fn select_rows<'a>(all: &'a [Row], names: &[String]) -> Result<Vec<&'a Row>, String> {
     if names.is_empty() {
         return Ok(all.iter().filter(|row| !row.long).collect());
     }
@@ -120,21 +120,21 @@ fn chosen<'a>(all: &'a [Row], names: &[String]) -> Result<Vec<&'a Row>, String> 
 
 fn binaries(options: &Options) -> Result<Binaries, String> {
     let this = std::env::current_exe().map_err(text)?;
-    let mut binaries = Binaries::from([(Side::Null, Binary::look(&this)?)]);
+    let mut binaries = Binaries::from([(ServerKind::Null, Binary::inspect(&this)?)]);
     if let Some(fated) = &options.fated {
-        binaries.insert(Side::Fated, Binary::look(fated)?);
+        binaries.insert(ServerKind::Fated, Binary::inspect(fated)?);
     }
     if let Some(etcd) = &options.etcd {
-        binaries.insert(Side::Etcd, Binary::look(etcd)?);
+        binaries.insert(ServerKind::Etcd, Binary::inspect(etcd)?);
     }
     Ok(binaries)
 }
 
 /// Returns the servers to measure for a row.
-fn sides(row: &Row, options: &Options) -> Vec<Side> {
+fn sides(row: &Row, options: &Options) -> Vec<ServerKind> {
     let mut sides = row.sides();
-    if options.with_etcd && !sides.contains(&Side::Etcd) {
-        sides.insert(0, Side::Etcd);
+    if options.with_etcd && !sides.contains(&ServerKind::Etcd) {
+        sides.insert(0, ServerKind::Etcd);
     }
     sides
 }
@@ -148,7 +148,7 @@ async fn measure(
     ends: Option<Instant>,
 ) -> Result<bool, String> {
     let sides = sides(row, options);
-    let mut lasts = Duration::from_secs_f64(cells::guess(row, &options.sizes));
+    let mut duration = Duration::from_secs_f64(cells::estimate_seconds(row, &options.sizes));
     while results.pairs(row.name, &sides, binaries).len() < options.pairs {
         let earlier = results.pairs(row.name, &sides, binaries);
         if let Some(pair) = earlier.last() {
@@ -156,9 +156,9 @@ async fn measure(
                 .values()
                 .filter_map(|cell| measurement(cell, "wall_s"))
                 .sum();
-            lasts = Duration::from_secs_f64(wall);
+            duration = Duration::from_secs_f64(wall);
         }
-        if ends.is_some_and(|ends| Instant::now() + lasts > ends) {
+        if ends.is_some_and(|ends| Instant::now() + duration > ends) {
             return Ok(false);
         }
         let pair = results.next_pair(row.name);
@@ -166,13 +166,13 @@ async fn measure(
             let binary = binaries
                 .get(side)
                 .ok_or_else(|| format!("{} needs --{}", row.name, side.name()))?;
-            let subject = Subject {
+            let subject = ServerUnderTest {
                 side: *side,
                 binary: &binary.path,
                 directory: &options.directory,
             };
             let cell = cells::measure(row, &subject, &options.sizes).await;
-            let cell = cell.map_err(|why| format!("{}: {why}", side.name()))?;
+            let cell = cell.map_err(|error| format!("{}: {error}", side.name()))?;
             println!(
                 "{} {} {}: {}",
                 row.name,

@@ -29,7 +29,7 @@ use fated_server::{
 use prometheus::Registry;
 use tempfile::TempDir;
 
-use self::responder::{Measurements, Responder};
+use self::responder::{CoreMeasurements, Responder};
 
 #[derive(Flags)]
 pub struct Options {
@@ -85,28 +85,28 @@ impl Operation {
 
 /// Parameters of a run.
 #[derive(Clone, Copy)]
-struct Plan {
+struct CorePlan {
     op: Operation,
     in_flight: u64,
     keys: u64,
     value_bytes: usize,
-    lasts: Duration,
+    duration: Duration,
 }
 
 /// Runs the benchmark and prints the result as one line of JSON.
 pub async fn run(options: &Options) -> Result<(), String> {
-    let plan = Plan {
+    let plan = CorePlan {
         op: options.op,
         in_flight: options.in_flight.max(1),
         keys: options.keys.max(1),
         value_bytes: options.value_bytes,
-        lasts: Duration::from_secs(options.seconds),
+        duration: Duration::from_secs(options.seconds),
     };
     let home = TempDir::new_in(&options.directory).map_err(|error| error.to_string())?;
     let log = home.path().join("log").display().to_string();
     let data = format!("--data-dir={}", home.path().join("data").display());
-    let given = [data].into_iter().chain(options.flags.iter().cloned());
-    let args = Args::parse(given, []).map_err(|stop| format!("{stop:?}"))?;
+    let arguments = [data].into_iter().chain(options.flags.iter().cloned());
+    let args = Args::parse(arguments, []).map_err(|stop| format!("{stop:?}"))?;
     let config = ServerConfig::from_args(&args)?;
     let outputs = [LogOutput::File(log)];
     let log = Log::open(LogLevel::Warn, LogFormat::Json, &outputs);
@@ -121,11 +121,12 @@ async fn drive(
     config: &ServerConfig,
     log: &Log,
     registry: &Registry,
-    plan: Plan,
-) -> Result<Measurements, String> {
+    plan: CorePlan,
+) -> Result<CoreMeasurements, String> {
     let metrics = Metrics::new(registry);
-    let told = |fault: Fault| fault.to_string();
-    let mut booted = boot::boot(config, &Secured::default(), None, log, &metrics).map_err(told)?;
+    let fault_text = |fault: Fault| fault.to_string();
+    let mut booted =
+        boot::boot(config, &Secured::default(), None, log, &metrics).map_err(fault_text)?;
     let queue = events();
     let identity = Identity {
         cluster: booted.config.cluster,
@@ -133,13 +134,13 @@ async fn drive(
         timeout: booted.config.election,
         source: None,
     };
-    let nobody = Arc::new(|| Box::pin(async { None }) as _);
+    let no_op = Arc::new(|| Box::pin(async { None }) as _);
     let links = Links::open(
         identity,
         None,
         Vec::new(),
         queue.0.clone(),
-        nobody,
+        no_op,
         log.clone(),
         metrics.clone(),
     );

@@ -12,7 +12,7 @@ const KV_VALUE: u64 = 5;
 
 /// Extracted fields of a watch response.
 #[derive(Default, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct WatchSummary {
     pub created: bool,
     pub canceled: bool,
     /// Number of the put of each event.
@@ -20,17 +20,17 @@ pub struct Answer {
 }
 
 /// Parses a watch response. Returns `None` if it is malformed.
-pub fn read(message: &[u8]) -> Option<Answer> {
-    let mut answer = Answer::default();
+pub fn read(message: &[u8]) -> Option<WatchSummary> {
+    let mut response = WatchSummary::default();
     for field in Fields(message) {
         match field? {
-            (CREATED, Value::Number(set)) => answer.created = set != 0,
-            (CANCELED, Value::Number(set)) => answer.canceled = set != 0,
-            (EVENTS, Value::Bytes(event)) => answer.numbers.push(number(event)?),
+            (CREATED, Value::Number(set)) => response.created = set != 0,
+            (CANCELED, Value::Number(set)) => response.canceled = set != 0,
+            (EVENTS, Value::Bytes(event)) => response.numbers.push(number(event)?),
             _ => {}
         }
     }
-    Some(answer)
+    Some(response)
 }
 
 /// Returns the number of the put of an event, or 0 if its value has none.
@@ -47,10 +47,10 @@ fn number(event: &[u8]) -> Option<u64> {
 }
 
 /// Returns the bytes of a field, if present.
-fn inner(message: &[u8], wanted: u64) -> Option<Option<&[u8]>> {
+fn inner(message: &[u8], expected: u64) -> Option<Option<&[u8]>> {
     for field in Fields(message) {
         if let (number, Value::Bytes(bytes)) = field?
-            && number == wanted
+            && number == expected
         {
             return Some(Some(bytes));
         }

@@ -22,22 +22,22 @@ const WORKERS: u64 = 10;
 
 /// Writes `keys` keys with this value.
 pub async fn run(conn: &Conn, keys: u64, value: &Bytes) -> Result<(), String> {
-    let named = |number| Bytes::from(key(number));
-    numbered(conn, keys, value, named).await
+    let key_for = |number| Bytes::from(key(number));
+    write_numbered(conn, keys, value, key_for).await
 }
 
-/// Writes the keys that `named` returns for the numbers below `keys`.
-pub async fn numbered(
+/// Writes the keys that `key_for` returns for the numbers below `keys`.
+pub async fn write_numbered(
     conn: &Conn,
     keys: u64,
     value: &Bytes,
-    named: impl Fn(u64) -> Bytes + Clone + Send + 'static,
+    key_for: impl Fn(u64) -> Bytes + Clone + Send + 'static,
 ) -> Result<(), String> {
     let mut workers = JoinSet::new();
     let next = Arc::new(AtomicU64::new(0));
     for _ in 0..WORKERS {
         let (mut conn, value) = (conn.clone(), value.clone());
-        let (named, next) = (named.clone(), Arc::clone(&next));
+        let (key_for, next) = (key_for.clone(), Arc::clone(&next));
         workers.spawn(async move {
             loop {
                 let from = next.fetch_add(BATCH, Ordering::Relaxed);
@@ -45,9 +45,9 @@ pub async fn numbered(
                     return Ok::<(), String>(());
                 }
                 let numbers = from..keys.min(from + BATCH);
-                let puts = numbers.map(|number| Request::RequestPut(put(named(number), &value)));
+                let puts = numbers.map(|number| Request::RequestPut(put(key_for(number), &value)));
                 let filled = conn.count(&TXN, frame(&txn(puts))).await;
-                filled.map_err(|why| format!("filling: {why}"))?;
+                filled.map_err(|reason| format!("filling: {reason}"))?;
             }
         });
     }

@@ -53,7 +53,7 @@ pub struct Options {
 
 /// Totals of the ranges.
 #[derive(Default)]
-struct Sum {
+struct RangeTotals {
     ranges: AtomicU64,
     failed: AtomicU64,
     bytes: AtomicU64,
@@ -63,34 +63,34 @@ struct Sum {
 
 /// Generates the load until standard input ends, and then prints a summary.
 pub async fn run(options: &Options) -> Result<(), String> {
-    let silent = silent(options).await?;
-    let sum = Arc::new(Sum::default());
+    let silent = open_unread_streams(options).await?;
+    let totals = Arc::new(RangeTotals::default());
     for _ in 0..options.ranges {
         let channel = server::connect(&options.endpoint).await?;
-        let sum = Arc::clone(&sum);
+        let totals = Arc::clone(&totals);
         let keys = options.range_keys;
         tokio::spawn(async move {
-            while !sum.stop.load(Ordering::Relaxed) {
-                read(&channel, keys, &sum).await;
+            while !totals.stop.load(Ordering::Relaxed) {
+                read(&channel, keys, &totals).await;
             }
         });
     }
-    say("ready")?;
+    print_line("ready")?;
     let mut rest = Vec::new();
     let ended = tokio::io::stdin().read_to_end(&mut rest).await;
     ended.map_err(|error| error.to_string())?;
-    sum.stop.store(true, Ordering::Relaxed);
-    let ranges = sum.ranges.load(Ordering::Relaxed);
-    let mean = sum.micros.load(Ordering::Relaxed) / ranges.max(1) / 1000;
-    let mib = sum.bytes.load(Ordering::Relaxed) >> 20;
-    let failed = sum.failed.load(Ordering::Relaxed);
-    say(&format!(
+    totals.stop.store(true, Ordering::Relaxed);
+    let ranges = totals.ranges.load(Ordering::Relaxed);
+    let mean = totals.micros.load(Ordering::Relaxed) / ranges.max(1) / 1000;
+    let mib = totals.bytes.load(Ordering::Relaxed) >> 20;
+    let failed = totals.failed.load(Ordering::Relaxed);
+    print_line(&format!(
         "{ranges} ranges of {mean} ms each, {mib} MiB, {failed} failed, {} silent streams",
         silent.len()
     ))
 }
 
-fn say(line: &str) -> Result<(), String> {
+fn print_line(line: &str) -> Result<(), String> {
     let mut output = std::io::stdout();
     writeln!(output, "{line}")
         .and_then(|()| output.flush())
@@ -98,12 +98,12 @@ fn say(line: &str) -> Result<(), String> {
 }
 
 /// An open stream that is never read.
-type Silent = (
+type UnreadStream = (
     mpsc::UnboundedSender<WatchRequest>,
     tonic::Streaming<fated::pb::etcdserverpb::WatchResponse>,
 );
 
-async fn silent(options: &Options) -> Result<Vec<Silent>, String> {
+async fn open_unread_streams(options: &Options) -> Result<Vec<UnreadStream>, String> {
     let mut silent = Vec::new();
     let mut channels = Vec::new();
     for _ in 0..options.watch_connections.max(1) {
@@ -121,7 +121,7 @@ async fn silent(options: &Options) -> Result<Vec<Silent>, String> {
 }
 
 /// Opens a stream with this number of watches on all keys.
-async fn watch(channel: &Channel, watches: u64) -> Result<Silent, String> {
+async fn watch(channel: &Channel, watches: u64) -> Result<UnreadStream, String> {
     let (requests, stream) = mpsc::unbounded_channel();
     for _ in 0..watches {
         let create = WatchCreateRequest {
@@ -142,17 +142,17 @@ async fn watch(channel: &Channel, watches: u64) -> Result<Silent, String> {
     Ok((requests, items))
 }
 
-async fn read(channel: &Channel, keys: u64, sum: &Sum) {
-    let begun = Instant::now();
+async fn read(channel: &Channel, keys: u64, totals: &RangeTotals) {
+    let started_at = Instant::now();
     match range(channel.clone(), keys).await {
         Ok(bytes) => {
-            let micros = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-            sum.ranges.fetch_add(1, Ordering::Relaxed);
-            sum.bytes.fetch_add(bytes, Ordering::Relaxed);
-            sum.micros.fetch_add(micros, Ordering::Relaxed);
+            let micros = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            totals.ranges.fetch_add(1, Ordering::Relaxed);
+            totals.bytes.fetch_add(bytes, Ordering::Relaxed);
+            totals.micros.fetch_add(micros, Ordering::Relaxed);
         }
         Err(_) => {
-            sum.failed.fetch_add(1, Ordering::Relaxed);
+            totals.failed.fetch_add(1, Ordering::Relaxed);
             time::sleep(PAUSE).await;
         }
     }
@@ -178,7 +178,7 @@ async fn range(mut channel: Channel, keys: u64) -> Result<u64, String> {
     ready.await.map_err(|error| error.to_string())?;
     let response = channel.call(request).await;
     let response = response.map_err(|error| error.to_string())?;
-    let fine = |headers: &http::HeaderMap| {
+    let is_success = |headers: &http::HeaderMap| {
         headers
             .get("grpc-status")
             .is_some_and(|status| status == "0")
@@ -190,7 +190,7 @@ async fn range(mut channel: Channel, keys: u64) -> Result<u64, String> {
         if let Some(data) = frame.data_ref() {
             bytes += data.len() as u64;
         }
-        whole |= frame.trailers_ref().is_some_and(fine);
+        whole |= frame.trailers_ref().is_some_and(is_success);
     }
     match whole {
         true => Ok(bytes),

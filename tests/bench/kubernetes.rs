@@ -25,7 +25,7 @@ use crate::{
     client::{Conn, frame},
     fill,
     methods::{GRANT, KEEP_ALIVE, RANGE, TXN, WATCH, get, range, swap, watch},
-    record::Record,
+    record::Recorder,
     workload::value,
 };
 
@@ -66,12 +66,12 @@ const KINDS: [&str; 25] = [
 const NODE_LEASE_SECONDS: i64 = 40;
 
 /// Known mod revisions of the objects. 0 if unknown.
-pub struct Known {
+pub struct KnownObjects {
     revisions: Vec<AtomicI64>,
     value: Bytes,
 }
 
-impl Known {
+impl KnownObjects {
     /// Returns a state without known revisions.
     pub fn new() -> Self {
         let unknown = || AtomicI64::new(0);
@@ -98,21 +98,25 @@ fn object(number: u64) -> Bytes {
 
 /// Writes all objects.
 pub async fn fill(conn: &Conn) -> Result<(), String> {
-    fill::numbered(conn, PODS + NODES, &value(VALUE_BYTES), object).await
+    fill::write_numbered(conn, PODS + NODES, &value(VALUE_BYTES), object).await
 }
 
 /// Runs one operation.
-pub async fn once(conn: &mut Conn, known: &Known, drawn: u64) -> Result<(), String> {
-    let which = drawn / 100;
-    match drawn % 100 {
-        0..45 => update(conn, known, which % PODS).await,
-        45..60 => update(conn, known, PODS + which % NODES).await,
+pub async fn run_operation(
+    conn: &mut Conn,
+    objects: &KnownObjects,
+    random: u64,
+) -> Result<(), String> {
+    let selector = random / 100;
+    match random % 100 {
+        0..45 => update(conn, objects, selector % PODS).await,
+        45..60 => update(conn, objects, PODS + selector % NODES).await,
         60..95 => {
-            let request = frame(&get(object(which % PODS)));
+            let request = frame(&get(object(selector % PODS)));
             conn.count(&RANGE, request).await.map(|_| ())
         }
         _ => {
-            let from = format!("/registry/pods/ns-{:02}/", which % NAMESPACES);
+            let from = format!("/registry/pods/ns-{:02}/", selector % NAMESPACES);
             let request = RangeRequest {
                 limit: LIST_LIMIT,
                 ..range(from, "/registry/pods0")
@@ -123,18 +127,18 @@ pub async fn once(conn: &mut Conn, known: &Known, drawn: u64) -> Result<(), Stri
 }
 
 /// Updates an object. Retries with the current revision if the known one is outdated.
-async fn update(conn: &mut Conn, known: &Known, number: u64) -> Result<(), String> {
-    let revision = &known.revisions[number as usize];
+async fn update(conn: &mut Conn, objects: &KnownObjects, number: u64) -> Result<(), String> {
+    let revision = &objects.revisions[number as usize];
     loop {
         let request = swap(
             object(number),
-            &known.value,
+            &objects.value,
             revision.load(Ordering::Relaxed),
         );
-        let answer = conn.ask(&TXN, &request).await?;
-        let now = match answer.succeeded {
-            true => answer.header.unwrap_or_default().revision,
-            false => match answer
+        let response = conn.call(&TXN, &request).await?;
+        let now = match response.succeeded {
+            true => response.header.unwrap_or_default().revision,
+            false => match response
                 .responses
                 .into_iter()
                 .next()
@@ -147,14 +151,14 @@ async fn update(conn: &mut Conn, known: &Known, number: u64) -> Result<(), Strin
             },
         };
         revision.fetch_max(now, Ordering::Relaxed);
-        if answer.succeeded {
+        if response.succeeded {
             return Ok(());
         }
     }
 }
 
 /// Starts the watches and the lease renewals.
-pub async fn background(conns: &[Conn], record: &Arc<Record>) -> Result<JoinSet<()>, String> {
+pub async fn background(conns: &[Conn], recorder: &Arc<Recorder>) -> Result<JoinSet<()>, String> {
     let mut tasks = JoinSet::new();
     let kinds = std::iter::repeat_n(KINDS, API_SERVERS).flatten();
     for (kind, conn) in kinds.zip(conns.iter().cycle()) {
@@ -169,11 +173,11 @@ pub async fn background(conns: &[Conn], record: &Arc<Record>) -> Result<JoinSet<
         if !stream.next().await?.created {
             return Err("an event before the watch".to_owned());
         }
-        let record = Arc::clone(record);
+        let recorder = Arc::clone(recorder);
         tasks.spawn(async move {
             loop {
-                if let Err(why) = stream.raw().await {
-                    return record.fail(why);
+                if let Err(error) = stream.raw().await {
+                    return recorder.fail(error);
                 }
             }
         });
@@ -181,23 +185,23 @@ pub async fn background(conns: &[Conn], record: &Arc<Record>) -> Result<JoinSet<
     let mut conn = conns[0].clone();
     let mut leases = Vec::new();
     for _ in 0..NODES {
-        let asked = LeaseGrantRequest {
+        let request = LeaseGrantRequest {
             ttl: NODE_LEASE_SECONDS,
             id: 0,
         };
-        leases.push(conn.ask(&GRANT, &asked).await?.id);
+        leases.push(conn.call(&GRANT, &request).await?.id);
     }
-    let record = Arc::clone(record);
+    let recorder = Arc::clone(recorder);
     tasks.spawn(async move {
-        if let Err(why) = keep(conn, leases).await {
-            record.fail(why);
+        if let Err(error) = renew_leases(conn, leases).await {
+            recorder.fail(error);
         }
     });
     Ok(tasks)
 }
 
 /// Renews the leases every second.
-async fn keep(mut conn: Conn, leases: Vec<i64>) -> Result<(), String> {
+async fn renew_leases(mut conn: Conn, leases: Vec<i64>) -> Result<(), String> {
     let first = LeaseKeepAliveRequest { id: leases[0] };
     let mut stream = conn.stream(&KEEP_ALIVE, frame(&first)).await?;
     stream.next().await?;

@@ -18,10 +18,10 @@ use fated::pb::{
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    cells::{Sizes, Subject},
+    cells::{RowSizes, ServerUnderTest},
     client::{Conn, frame, text},
     methods::{GRANT, KEEP_ALIVE, LEASES, PUT, WATCH, put, watch},
-    record::{Measurements, Record, rounded},
+    record::{Measurements, Recorder, rounded},
     workload::{connections, value},
 };
 
@@ -32,10 +32,10 @@ const LONG_TTL: i64 = 24 * 60 * 60;
 /// Number of concurrent renewals on a stream.
 const CONCURRENT_RENEWALS: usize = 100;
 /// Timeout for the expiry of all leases.
-const END_LIMIT: Duration = Duration::from_secs(180);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Calls `each` with the numbers below `count` from `CLIENTS` concurrent clients.
-async fn spread<F, Done>(conns: &[Conn], count: u64, each: F) -> Result<(), String>
+/// Calls `action` with the numbers below `count` from `CLIENTS` concurrent clients.
+async fn for_each_concurrently<F, Done>(conns: &[Conn], count: u64, action: F) -> Result<(), String>
 where
     F: Fn(Conn, u64) -> Done + Clone + Send + 'static,
     Done: Future<Output = Result<(), String>> + Send,
@@ -43,14 +43,14 @@ where
     let next = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
     for (_, conn) in (0..CLIENTS).zip(conns.iter().cycle()) {
-        let (conn, next, each) = (conn.clone(), Arc::clone(&next), each.clone());
+        let (conn, next, action) = (conn.clone(), Arc::clone(&next), action.clone());
         clients.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= count {
                     return Ok::<(), String>(());
                 }
-                each(conn.clone(), number).await?;
+                action(conn.clone(), number).await?;
             }
         });
     }
@@ -61,34 +61,37 @@ where
 }
 
 /// Grants `count` leases and then lists them.
-pub async fn held(subject: &Subject<'_>, count: u64) -> Result<Measurements, String> {
+pub async fn measure_grants(
+    subject: &ServerUnderTest<'_>,
+    count: u64,
+) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), CONNECTIONS).await?;
-    let record = Arc::new(Record::new());
-    let granting = Arc::clone(&record);
+    let recorder = Arc::new(Recorder::new());
+    let granting = Arc::clone(&recorder);
     let cpu = cluster.cpu_seconds()?;
-    record.open();
-    let granted = spread(&conns, count, move |mut conn, number| {
-        let record = Arc::clone(&granting);
+    recorder.open();
+    let granted = for_each_concurrently(&conns, count, move |mut conn, number| {
+        let recorder = Arc::clone(&granting);
         async move {
-            let begun = Instant::now();
-            let asked = LeaseGrantRequest {
+            let started_at = Instant::now();
+            let request = LeaseGrantRequest {
                 ttl: LONG_TTL,
                 id: id(number),
             };
-            conn.count(&GRANT, frame(&asked)).await?;
-            record.note(begun);
+            conn.count(&GRANT, frame(&request)).await?;
+            recorder.note(started_at);
             Ok(())
         }
     });
     granted.await?;
-    record.close();
+    recorder.close();
     let cpu = cluster.cpu_seconds()? - cpu;
     let found = conns[0]
         .clone()
-        .ask(&LEASES, &LeaseLeasesRequest {})
+        .call(&LEASES, &LeaseLeasesRequest {})
         .await?;
-    let mut measurements = record.measurements();
+    let mut measurements = recorder.measurements();
     measurements.insert("cpu_us_per_op".into(), rounded(cpu * 1e6 / count as f64));
     measurements.insert("held".into(), found.leases.len().into());
     let share = found.leases.len() as f64 / count as f64;
@@ -103,7 +106,10 @@ pub async fn held(subject: &Subject<'_>, count: u64) -> Result<Measurements, Str
 ///
 /// The expected expiry is computed from the time at which the renewal was sent, so the delay is
 /// never underestimated.
-pub async fn ending(subject: &Subject<'_>, sizes: &Sizes) -> Result<Measurements, String> {
+pub async fn measure_expiry(
+    subject: &ServerUnderTest<'_>,
+    sizes: &RowSizes,
+) -> Result<Measurements, String> {
     let (count, ttl) = (sizes.leases_ending, sizes.ending_seconds);
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), CONNECTIONS).await?;
@@ -115,24 +121,24 @@ pub async fn ending(subject: &Subject<'_>, sizes: &Sizes) -> Result<Measurements
     });
     let mut stream = watcher.stream(&WATCH, frame(&create)).await?;
     stream.next().await?;
-    spread(&conns, count, move |conn, number| {
+    for_each_concurrently(&conns, count, move |conn, number| {
         grant_with_key(conn, number, ttl)
     })
     .await?;
-    let begun = Instant::now();
-    let ends = renewed(&conns, count).await?;
-    let renewing = begun.elapsed();
+    let started_at = Instant::now();
+    let ends = renew_all(&conns, count).await?;
+    let renewing = started_at.elapsed();
     let mut late = Vec::new();
     let cpu = cluster.cpu_seconds()?;
-    let going = async {
+    let collect_deletions = async {
         while late.len() < ends.len() {
-            let answer = stream.next().await?;
-            record_revoke_delays(&answer, &ends, &mut late);
+            let response = stream.next().await?;
+            record_revoke_delays(&response, &ends, &mut late);
         }
         Ok::<(), String>(())
     };
-    let gone = timeout(END_LIMIT, going).await;
-    gone.map_err(|_| format!("keys of {count} leases are still there"))??;
+    let deleted = timeout(EXPIRY_TIMEOUT, collect_deletions).await;
+    deleted.map_err(|_| format!("keys of {count} leases are still there"))??;
     let cpu = cluster.cpu_seconds()? - cpu;
     late.sort_by(f64::total_cmp);
     let mut measurements = Measurements::new();
@@ -158,11 +164,11 @@ fn id(number: u64) -> i64 {
 
 /// Grants a lease and attaches a key to it.
 async fn grant_with_key(mut conn: Conn, number: u64, ttl: i64) -> Result<(), String> {
-    let asked = LeaseGrantRequest {
+    let query = LeaseGrantRequest {
         ttl,
         id: id(number),
     };
-    conn.count(&GRANT, frame(&asked)).await?;
+    conn.count(&GRANT, frame(&query)).await?;
     let request = PutRequest {
         lease: id(number),
         ..put(format!("e{number:07}"), &value(8))
@@ -171,7 +177,7 @@ async fn grant_with_key(mut conn: Conn, number: u64, ttl: i64) -> Result<(), Str
 }
 
 /// Renews all leases as fast as possible. Returns the expected expiry of each.
-async fn renewed(conns: &[Conn], count: u64) -> Result<Vec<Instant>, String> {
+async fn renew_all(conns: &[Conn], count: u64) -> Result<Vec<Instant>, String> {
     let mut streams = JoinSet::new();
     for (first, conn) in (0..).zip(conns.iter().cloned()) {
         let own: Vec<u64> = (first..count).step_by(conns.len()).collect();
@@ -188,17 +194,17 @@ async fn renewed(conns: &[Conn], count: u64) -> Result<Vec<Instant>, String> {
 
 /// Renews leases over one stream, in batches of `CONCURRENT_RENEWALS`.
 async fn renew(mut conn: Conn, own: Vec<u64>) -> Result<Vec<(u64, Instant)>, String> {
-    let asked = |number| LeaseKeepAliveRequest { id: id(number) };
+    let request = |number| LeaseKeepAliveRequest { id: id(number) };
     let mut ends = Vec::new();
     let Some(first) = own.first() else {
         return Ok(ends);
     };
-    let mut stream = conn.stream(&KEEP_ALIVE, frame(&asked(*first))).await?;
+    let mut stream = conn.stream(&KEEP_ALIVE, frame(&request(*first))).await?;
     stream.next().await?;
     for together in own.chunks(CONCURRENT_RENEWALS) {
         let sent = Instant::now();
         for number in together {
-            stream.send(&asked(*number))?;
+            stream.send(&request(*number))?;
         }
         for number in together {
             let ttl = u64::try_from(stream.next().await?.ttl).unwrap_or(0);
@@ -212,13 +218,13 @@ async fn renew(mut conn: Conn, own: Vec<u64>) -> Result<Vec<(u64, Instant)>, Str
 }
 
 /// Records the delay in seconds of each deleted key.
-fn record_revoke_delays(answer: &WatchResponse, ends: &[Instant], late: &mut Vec<f64>) {
+fn record_revoke_delays(response: &WatchResponse, ends: &[Instant], late: &mut Vec<f64>) {
     let now = Instant::now();
-    let gone = answer
+    let deleted = response
         .events
         .iter()
         .filter(|event| event.r#type() == EventType::Delete);
-    for event in gone {
+    for event in deleted {
         let key = event.kv.as_ref().map_or(&[][..], |kv| &kv.key);
         let number = std::str::from_utf8(key)
             .ok()

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{
     access,
     server::{blocks_mib, cpu_ticks, memory_mib},
-    workload::{self, Metrics, Spec, Workload},
+    workload::{self, Metrics, Workload, WorkloadSpec},
 };
 
 #[derive(Args)]
@@ -26,9 +26,9 @@ pub struct Options {
     #[arg(long)]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
-    access: access::Access,
+    access: access::AccessOptions,
     #[command(flatten)]
-    spec: Spec,
+    spec: WorkloadSpec,
 }
 
 /// The servers' processes.
@@ -46,17 +46,17 @@ pub async fn run(options: &Options) -> Result<(), String> {
     let (workload, spec) = (options.workload, &options.spec);
     let metrics = Processes(&options.pid);
     let first = options.endpoint.first().ok_or("no endpoint was given")?;
-    access::begin(&options.access, first).await?;
+    access::init(&options.access, first).await?;
     let mut measurements = workload::run(workload, spec, &options.endpoint, &metrics).await?;
     measurements.insert("workload".into(), format!("{workload:?}").into());
     measurements.insert("clients".into(), spec.clients.into());
     measurements.insert("connections".into(), spec.connections.into());
-    let mut most = 0.0_f64;
+    let mut peak = 0.0_f64;
     for pid in &options.pid {
-        most = most.max(memory_mib(*pid, "VmHWM:")?);
+        peak = peak.max(memory_mib(*pid, "VmHWM:")?);
     }
-    if most > 0.0 {
-        measurements.insert("peak_mib".into(), most.into());
+    if peak > 0.0 {
+        measurements.insert("peak_mib".into(), peak.into());
     }
     if let Some(data) = &options.data_dir {
         measurements.insert("disk_mib".into(), blocks_mib(data).into());

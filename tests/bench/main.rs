@@ -76,7 +76,7 @@ async fn main() -> ExitCode {
     // Returning normally stops the started servers and removes their data.
     let done = tokio::select! {
         done = run(&command) => done,
-        () = stopped() => Err("it was told to stop".to_owned()),
+        () = wait_for_signal() => Err("it was told to stop".to_owned()),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -99,7 +99,7 @@ async fn run(command: &Command) -> Result<(), String> {
 }
 
 /// Waits for SIGINT or SIGTERM.
-async fn stopped() {
+async fn wait_for_signal() {
     let (Ok(mut interrupt), Ok(mut terminate)) = (
         signal(SignalKind::interrupt()),
         signal(SignalKind::terminate()),

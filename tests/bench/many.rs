@@ -13,12 +13,12 @@ use fated::pb::etcdserverpb::{RangeRequest, SnapshotRequest};
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
-    cells::Subject,
+    cells::ServerUnderTest,
     client::{Conn, frame},
     fill, key,
     methods::{PUT, RANGE, RANGE_STREAM, SNAPSHOT, get, put, range},
-    record::{Measurements, Record, rounded},
-    rows::Side,
+    record::{Measurements, Recorder, rounded},
+    rows::ServerKind,
     server::{Cluster, Member, memory_mib},
     workload::{connections, value},
 };
@@ -31,7 +31,7 @@ const RANGES: usize = 3;
 /// Time for a server to become idle before its memory is measured.
 const IDLE_TIME: Duration = Duration::from_secs(3);
 /// Interval of memory measurements during a range.
-const LOOK: Duration = Duration::from_millis(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 /// Number of clients and connections for single puts.
 const CLIENTS: usize = 100;
 const CONNECTIONS: usize = 10;
@@ -39,16 +39,16 @@ const CONNECTIONS: usize = 10;
 const LAST_PUTS: u64 = 1000;
 
 /// Loads the keys in transactions and runs all measurements.
-pub async fn measure(subject: &Subject<'_>, keys: u64) -> Result<Measurements, String> {
+pub async fn measure(subject: &ServerUnderTest<'_>, keys: u64) -> Result<Measurements, String> {
     let mut cluster = subject.start(1).await?;
     let mut conn = Conn::open(&cluster.members[0].endpoint).await?;
     let mut measurements = Measurements::new();
     let mut note =
         |name: &str, measurement| measurements.insert(name.to_owned(), rounded(measurement));
     let cpu = cluster.cpu_seconds()?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     fill::run(&conn, keys, &value(VALUE_BYTES)).await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     note("seconds", seconds);
     note("rate", keys as f64 / seconds);
     note(
@@ -61,18 +61,18 @@ pub async fn measure(subject: &Subject<'_>, keys: u64) -> Result<Measurements, S
     note("loaded_rss_mib", member.memory_mib("VmRSS:")?);
     note("loaded_anon_mib", member.memory_mib("RssAnon:")?);
     note("disk_mib", cluster.disk_mib());
-    if subject.side == Side::Fated {
-        let (adds, seconds) = streamed(&mut conn, member, keys).await?;
+    if subject.side == ServerKind::Fated {
+        let (adds, seconds) = measure_range_stream(&mut conn, member, keys).await?;
         note("range_stream_adds_mib", adds);
         note("range_stream_s", seconds);
     }
-    let (adds, mapped, seconds) = unary(&mut conn, member, keys).await?;
+    let (adds, mapped, seconds) = measure_range(&mut conn, member, keys).await?;
     note("range_adds_mib", adds);
     note("range_adds_rss_mib", mapped);
     note("range_s", seconds);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let bytes = conn.count(&SNAPSHOT, frame(&SnapshotRequest {})).await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     note("snapshot_mib", bytes as f64 / f64::from(1 << 20));
     note("snapshot_s", seconds);
     note(
@@ -108,30 +108,30 @@ pub async fn measure(subject: &Subject<'_>, keys: u64) -> Result<Measurements, S
 async fn restart(cluster: &mut Cluster, signal: &str, keys: u64) -> Result<f64, String> {
     let member = &mut cluster.members[0];
     member.stop(signal).await?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     member.spawn()?;
     member.ready().await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     let mut conn = Conn::open(&member.endpoint).await?;
     let request = RangeRequest {
         count_only: true,
         ..range("k", "l")
     };
-    let found = conn.ask(&RANGE, &request).await?.count;
+    let found = conn.call(&RANGE, &request).await?.count;
     match u64::try_from(found) == Ok(keys) {
         true => Ok(seconds),
         false => Err(format!("{found} of {keys} keys after {signal}")),
     }
 }
 
-fn large(keys: u64) -> RangeRequest {
+fn large_range(keys: u64) -> RangeRequest {
     range(key(0), key(RANGE_KEYS.min(keys)))
 }
 
 /// Returns an error if the response is too small for the requested values.
-fn whole(bytes: u64, keys: u64) -> Result<(), String> {
-    let least = RANGE_KEYS.min(keys) * VALUE_BYTES as u64;
-    match bytes > least {
+fn check_size(bytes: u64, keys: u64) -> Result<(), String> {
+    let bytes_min = RANGE_KEYS.min(keys) * VALUE_BYTES as u64;
+    match bytes > bytes_min {
         true => Ok(()),
         false => Err(format!(
             "a range of {bytes} bytes, which is less than its values"
@@ -141,20 +141,24 @@ fn whole(bytes: u64, keys: u64) -> Result<(), String> {
 
 /// Reads a large range. Returns the increase of private memory and of total memory in MiB, and the
 /// median time in seconds.
-async fn unary(conn: &mut Conn, member: &Member, keys: u64) -> Result<(f64, f64, f64), String> {
+async fn measure_range(
+    conn: &mut Conn,
+    member: &Member,
+    keys: u64,
+) -> Result<(f64, f64, f64), String> {
     let mut seconds = Vec::new();
     member.reset_peak_memory()?;
     let before = member.memory_mib("VmRSS:")?;
-    let looking = Looking::start(member.pid())?;
+    let sampler = MemorySampler::start(member.pid())?;
     let mut adds = 0.0;
     let mut mapped = 0.0;
     for number in 0..RANGES {
-        let begun = Instant::now();
-        whole(conn.count(&RANGE, frame(&large(keys))).await?, keys)?;
-        seconds.push(begun.elapsed().as_secs_f64());
+        let started_at = Instant::now();
+        check_size(conn.count(&RANGE, frame(&large_range(keys))).await?, keys)?;
+        seconds.push(started_at.elapsed().as_secs_f64());
         // Later ranges reuse the memory of the first one, so only the first one is measured.
         if number == 0 {
-            adds = looking.adds_mib();
+            adds = sampler.growth_mib();
             mapped = member.memory_mib("VmHWM:")? - before;
         }
     }
@@ -164,59 +168,66 @@ async fn unary(conn: &mut Conn, member: &Member, keys: u64) -> Result<(f64, f64,
 
 /// Reads a large range with `RangeStream`. Returns the increase of private memory in MiB and the
 /// time in seconds.
-async fn streamed(conn: &mut Conn, member: &Member, keys: u64) -> Result<(f64, f64), String> {
-    let looking = Looking::start(member.pid())?;
-    let begun = Instant::now();
-    whole(conn.count(&RANGE_STREAM, frame(&large(keys))).await?, keys)?;
-    Ok((looking.adds_mib(), begun.elapsed().as_secs_f64()))
+async fn measure_range_stream(
+    conn: &mut Conn,
+    member: &Member,
+    keys: u64,
+) -> Result<(f64, f64), String> {
+    let sampler = MemorySampler::start(member.pid())?;
+    let started_at = Instant::now();
+    check_size(
+        conn.count(&RANGE_STREAM, frame(&large_range(keys))).await?,
+        keys,
+    )?;
+    Ok((sampler.growth_mib(), started_at.elapsed().as_secs_f64()))
 }
 
 /// Samples the private memory of a process until it is dropped.
-struct Looking {
+struct MemorySampler {
     before: u64,
     /// Highest value so far, in KiB.
-    most: Arc<AtomicU64>,
+    peak: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
-impl Looking {
+impl MemorySampler {
     fn start(pid: u32) -> Result<Self, String> {
-        let look = move || memory_mib(pid, "RssAnon:").map(|mib| (mib * 1024.0) as u64);
-        let before = look()?;
-        let most = Arc::new(AtomicU64::new(before));
+        let sample = move || memory_mib(pid, "RssAnon:").map(|mib| (mib * 1024.0) as u64);
+        let before = sample()?;
+        let peak = Arc::new(AtomicU64::new(before));
         let stop = Arc::new(AtomicBool::new(false));
-        let (seen, ended) = (Arc::clone(&most), Arc::clone(&stop));
+        let (seen, ended) = (Arc::clone(&peak), Arc::clone(&stop));
         thread::spawn(move || {
             while !ended.load(Ordering::Relaxed) {
-                seen.fetch_max(look().unwrap_or(0), Ordering::Relaxed);
-                thread::sleep(LOOK);
+                seen.fetch_max(sample().unwrap_or(0), Ordering::Relaxed);
+                thread::sleep(SAMPLE_INTERVAL);
             }
         });
-        Ok(Self { before, most, stop })
+        Ok(Self { before, peak, stop })
     }
 
-    fn adds_mib(&self) -> f64 {
-        (self.most.load(Ordering::Relaxed) - self.before) as f64 / 1024.0
+    fn growth_mib(&self) -> f64 {
+        (self.peak.load(Ordering::Relaxed) - self.before) as f64 / 1024.0
     }
 }
 
-impl Drop for Looking {
+impl Drop for MemorySampler {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
 /// Loads the keys with single puts.
-pub async fn puts(subject: &Subject<'_>, keys: u64) -> Result<Measurements, String> {
+pub async fn puts(subject: &ServerUnderTest<'_>, keys: u64) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), CONNECTIONS).await?;
-    let record = Arc::new(Record::new());
+    let recorder = Arc::new(Recorder::new());
     let next = Arc::new(AtomicU64::new(0));
     let cpu = cluster.cpu_seconds()?;
     let mut clients = JoinSet::new();
-    record.open();
+    recorder.open();
     for (_, conn) in (0..CLIENTS).zip(conns.iter().cycle()) {
-        let (mut conn, next, record) = (conn.clone(), Arc::clone(&next), Arc::clone(&record));
+        let (mut conn, next, recorder) = (conn.clone(), Arc::clone(&next), Arc::clone(&recorder));
         clients.spawn(async move {
             let value = value(VALUE_BYTES);
             loop {
@@ -224,23 +235,23 @@ pub async fn puts(subject: &Subject<'_>, keys: u64) -> Result<Measurements, Stri
                 if number >= keys {
                     return;
                 }
-                let begun = Instant::now();
+                let started_at = Instant::now();
                 match conn.count(&PUT, frame(&put(key(number), &value))).await {
-                    Ok(_) => record.note(begun),
-                    Err(why) => record.fail(why),
+                    Ok(_) => recorder.note(started_at),
+                    Err(error) => recorder.fail(error),
                 }
             }
         });
     }
     while clients.join_next().await.is_some() {}
-    record.close();
+    recorder.close();
     let cpu = cluster.cpu_seconds()? - cpu;
-    let mut measurements = record.measurements();
+    let mut measurements = recorder.measurements();
     measurements.insert("cpu_us_per_op".into(), rounded(cpu * 1e6 / keys as f64));
     measurements.insert("peak_mib".into(), rounded(cluster.peak_mib()?));
     measurements.insert("disk_mib".into(), rounded(cluster.disk_mib()));
     let mut conn = conns[0].clone();
-    let last = conn.ask(&RANGE, &get(key(keys - 1))).await?;
+    let last = conn.call(&RANGE, &get(key(keys - 1))).await?;
     match last.count {
         1 => Ok(measurements),
         _ => Err("the last key is not there".to_owned()),

@@ -37,7 +37,7 @@ pub struct Options {
 
 /// Serves until the process ends.
 pub async fn run(options: &Options) -> Result<(), String> {
-    let null = Null {
+    let null = NullService {
         value: Bytes::from(vec![b'n'; VALUE_BYTES]),
     };
     tonic::transport::Server::builder()
@@ -51,7 +51,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
 
 /// Service that stores nothing.
 #[derive(Clone)]
-struct Null {
+struct NullService {
     value: Bytes,
 }
 
@@ -68,7 +68,7 @@ fn header() -> Option<ResponseHeader> {
 type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl Kv for Null {
+impl Kv for NullService {
     type RangeStreamStream = Messages<RangeStreamResponse>;
 
     async fn range(
@@ -132,18 +132,18 @@ impl Kv for Null {
 }
 
 #[tonic::async_trait]
-impl Lease for Null {
+impl Lease for NullService {
     type LeaseKeepAliveStream = Messages<LeaseKeepAliveResponse>;
 
     async fn lease_grant(
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let asked = request.into_inner();
+        let query = request.into_inner();
         Ok(Response::new(LeaseGrantResponse {
             header: header(),
-            id: asked.id.max(1),
-            ttl: asked.ttl,
+            id: query.id.max(1),
+            ttl: query.ttl,
             error: String::new(),
         }))
     }
@@ -159,14 +159,14 @@ impl Lease for Null {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let answers = request.into_inner().map(|asked| {
-            asked.map(|asked| LeaseKeepAliveResponse {
+        let responses = request.into_inner().map(|query| {
+            query.map(|query| LeaseKeepAliveResponse {
                 header: header(),
-                id: asked.id,
+                id: query.id,
                 ttl: 100,
             })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lease_time_to_live(

@@ -15,7 +15,7 @@ use crate::{
     client::{Conn, Stream, frame},
     key, kubernetes,
     methods::{GRANT, KEEP_ALIVE, PUT, RANGE, TXN, get, put, range, swap, txn},
-    workload::{Spec, Workload, scattered, value},
+    workload::{Workload, WorkloadSpec, scramble, value},
 };
 
 /// Number of keys in a large range.
@@ -32,21 +32,21 @@ const KEEP_ALIVES: u64 = 10;
 const LEASE_TTL: i64 = 100;
 
 /// State shared by the clients of a run.
-pub struct Shared {
+pub struct WorkloadState {
     keys: u64,
     value: Bytes,
     next: AtomicU64,
-    known: kubernetes::Known,
+    objects: kubernetes::KnownObjects,
 }
 
-impl Shared {
+impl WorkloadState {
     /// Creates the state for a run.
-    pub fn new(spec: &Spec) -> Self {
+    pub fn new(spec: &WorkloadSpec) -> Self {
         Self {
             keys: spec.keys.max(1),
             value: value(spec.value_bytes),
             next: AtomicU64::new(0),
-            known: kubernetes::Known::new(),
+            objects: kubernetes::KnownObjects::new(),
         }
     }
 }
@@ -56,22 +56,22 @@ pub struct Client {
     workload: Workload,
     number: u64,
     conn: Conn,
-    shared: Arc<Shared>,
+    shared: Arc<WorkloadState>,
     /// Last known mod revision of the client's own key.
     revision: i64,
-    leases: Option<Leases>,
+    leases: Option<LeaseSession>,
     done: u64,
 }
 
 /// Current lease of a client and its keep-alive stream.
-struct Leases {
+struct LeaseSession {
     id: i64,
     stream: Option<Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>>,
 }
 
 impl Client {
     /// Creates a client.
-    pub fn new(workload: Workload, number: u64, conn: Conn, shared: Arc<Shared>) -> Self {
+    pub fn new(workload: Workload, number: u64, conn: Conn, shared: Arc<WorkloadState>) -> Self {
         Self {
             workload,
             number,
@@ -84,54 +84,56 @@ impl Client {
     }
 
     /// Runs one operation.
-    pub async fn once(&mut self) -> Result<(), String> {
+    pub async fn run_operation(&mut self) -> Result<(), String> {
         self.done += 1;
-        let drawn = scattered(self.shared.next.fetch_add(1, Ordering::Relaxed));
+        let random = scramble(self.shared.next.fetch_add(1, Ordering::Relaxed));
         match self.workload {
-            Workload::Put => self.put(drawn).await,
-            Workload::Range | Workload::WatchLatency => self.get(drawn, Read::Linearizable).await,
+            Workload::Put => self.put(random).await,
+            Workload::Range | Workload::WatchLatency => {
+                self.get(random, ReadConsistency::Linearizable).await
+            }
             Workload::RangeSerializable | Workload::WatchGet => {
-                self.get(drawn, Read::Serializable).await
+                self.get(random, ReadConsistency::Serializable).await
             }
             Workload::Connect => {
-                let request = frame(&get(self.key(drawn)));
-                let mut conn = self.conn.again().await?;
+                let request = frame(&get(self.key(random)));
+                let mut conn = self.conn.open_another().await?;
                 conn.count(&RANGE, request).await.map(|_| ())
             }
-            Workload::RangeMany => self.many(drawn).await,
-            Workload::TxnPut => self.txn_put(drawn).await,
-            Workload::TxnMixed => self.txn_mixed(drawn).await,
+            Workload::RangeMany => self.range_many(random).await,
+            Workload::TxnPut => self.txn_put(random).await,
+            Workload::TxnMixed => self.txn_mixed(random).await,
             Workload::Cas => self.cas().await,
-            Workload::Stm => self.stm(drawn).await,
-            Workload::Mixed if drawn.is_multiple_of(10) => self.put(drawn / 10).await,
-            Workload::Mixed => self.get(drawn / 10, Read::Linearizable).await,
+            Workload::Stm => self.stm(random).await,
+            Workload::Mixed if random.is_multiple_of(10) => self.put(random / 10).await,
+            Workload::Mixed => self.get(random / 10, ReadConsistency::Linearizable).await,
             Workload::Kubernetes => {
-                kubernetes::once(&mut self.conn, &self.shared.known, drawn).await
+                kubernetes::run_operation(&mut self.conn, &self.shared.objects, random).await
             }
             Workload::Lease => self.lease().await,
-            Workload::Watch | Workload::WatchMany => self.put(drawn).await,
+            Workload::Watch | Workload::WatchMany => self.put(random).await,
         }
     }
 
-    fn key(&self, drawn: u64) -> Bytes {
-        key(drawn % self.shared.keys).into()
+    fn key(&self, random: u64) -> Bytes {
+        key(random % self.shared.keys).into()
     }
 
-    async fn put(&mut self, drawn: u64) -> Result<(), String> {
-        let request = put(self.key(drawn), &self.shared.value);
+    async fn put(&mut self, random: u64) -> Result<(), String> {
+        let request = put(self.key(random), &self.shared.value);
         self.conn.count(&PUT, frame(&request)).await.map(|_| ())
     }
 
-    async fn get(&mut self, drawn: u64, read: Read) -> Result<(), String> {
+    async fn get(&mut self, random: u64, read: ReadConsistency) -> Result<(), String> {
         let request = RangeRequest {
-            serializable: read == Read::Serializable,
-            ..get(self.key(drawn))
+            serializable: read == ReadConsistency::Serializable,
+            ..get(self.key(random))
         };
         self.conn.count(&RANGE, frame(&request)).await.map(|_| ())
     }
 
-    async fn many(&mut self, drawn: u64) -> Result<(), String> {
-        let from = drawn % self.shared.keys.saturating_sub(MANY_KEYS).max(1);
+    async fn range_many(&mut self, random: u64) -> Result<(), String> {
+        let from = random % self.shared.keys.saturating_sub(MANY_KEYS).max(1);
         let request = range(key(from), key(from + MANY_KEYS));
         let bytes = self.conn.count(&RANGE, frame(&request)).await?;
         match bytes > MANY_KEYS.min(self.shared.keys) * self.shared.value.len() as u64 {
@@ -140,17 +142,17 @@ impl Client {
         }
     }
 
-    async fn txn_put(&mut self, drawn: u64) -> Result<(), String> {
-        let from = drawn % self.shared.keys;
+    async fn txn_put(&mut self, random: u64) -> Result<(), String> {
+        let from = random % self.shared.keys;
         let puts = (from..from + TXN_PUTS)
             .map(|number| Request::RequestPut(put(key(number), &self.shared.value)));
         let request = frame(&txn(puts));
         self.conn.count(&TXN, request).await.map(|_| ())
     }
 
-    async fn txn_mixed(&mut self, drawn: u64) -> Result<(), String> {
-        let from = drawn / 2 % self.shared.keys.saturating_sub(TXN_KEYS).max(1);
-        let operation = match drawn % 2 {
+    async fn txn_mixed(&mut self, random: u64) -> Result<(), String> {
+        let from = random / 2 % self.shared.keys.saturating_sub(TXN_KEYS).max(1);
+        let operation = match random % 2 {
             0 => Request::RequestRange(range(key(from), key(from + TXN_KEYS))),
             _ => Request::RequestPut(put(key(from), &self.shared.value)),
         };
@@ -162,11 +164,11 @@ impl Client {
     async fn cas(&mut self) -> Result<(), String> {
         let own = Bytes::from(format!("c{:07}", self.number));
         let request = swap(own, &self.shared.value, self.revision);
-        let answer = self.conn.ask(&TXN, &request).await?;
-        match answer.succeeded {
-            true => self.revision = answer.header.unwrap_or_default().revision,
+        let response = self.conn.call(&TXN, &request).await?;
+        match response.succeeded {
+            true => self.revision = response.header.unwrap_or_default().revision,
             false => {
-                let read = answer
+                let read = response
                     .responses
                     .into_iter()
                     .next()
@@ -181,13 +183,13 @@ impl Client {
         Ok(())
     }
 
-    async fn stm(&mut self, drawn: u64) -> Result<(), String> {
-        let shared = Bytes::from(key(drawn % STM_KEYS));
+    async fn stm(&mut self, random: u64) -> Result<(), String> {
+        let shared = Bytes::from(key(random % STM_KEYS));
         loop {
-            let read = self.conn.ask(&RANGE, &get(shared.clone())).await?;
+            let read = self.conn.call(&RANGE, &get(shared.clone())).await?;
             let revision = read.kvs.first().map_or(0, |kv| kv.mod_revision);
             let request = swap(shared.clone(), &self.shared.value, revision);
-            if self.conn.ask(&TXN, &request).await?.succeeded {
+            if self.conn.call(&TXN, &request).await?.succeeded {
                 return Ok(());
             }
         }
@@ -195,23 +197,23 @@ impl Client {
 
     async fn lease(&mut self) -> Result<(), String> {
         if self.done % (KEEP_ALIVES + 1) == 1 {
-            let asked = LeaseGrantRequest {
+            let request = LeaseGrantRequest {
                 ttl: LEASE_TTL,
                 id: 0,
             };
-            let granted = self.conn.ask(&GRANT, &asked).await?;
+            let granted = self.conn.call(&GRANT, &request).await?;
             let stream = self.leases.take().and_then(|leases| leases.stream);
-            self.leases = Some(Leases {
+            self.leases = Some(LeaseSession {
                 id: granted.id,
                 stream,
             });
             return Ok(());
         }
         let leases = self.leases.as_mut().ok_or("no lease was granted")?;
-        let asked = LeaseKeepAliveRequest { id: leases.id };
+        let request = LeaseKeepAliveRequest { id: leases.id };
         match &mut leases.stream {
-            Some(stream) => stream.send(&asked)?,
-            None => leases.stream = Some(self.conn.stream(&KEEP_ALIVE, frame(&asked)).await?),
+            Some(stream) => stream.send(&request)?,
+            None => leases.stream = Some(self.conn.stream(&KEEP_ALIVE, frame(&request)).await?),
         }
         let stream = leases.stream.as_mut().expect("it is open");
         match stream.next().await? {
@@ -223,7 +225,7 @@ impl Client {
 
 /// Consistency of a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Read {
+enum ReadConsistency {
     Linearizable,
     Serializable,
 }

@@ -11,25 +11,25 @@ use tonic::transport::Channel;
 use crate::key;
 
 /// Upper limit of recorded latencies.
-const DELAY_MAX: Duration = Duration::from_secs(60);
+const LATENCY_MAX: Duration = Duration::from_secs(60);
 
 /// Parameters of the puts.
 #[derive(Clone, Copy)]
-pub struct Plan {
+pub struct PutPlan {
     pub per_second: u64,
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Number of keys.
     pub keys: u64,
     pub value_bytes: usize,
 }
 
 /// Latencies of one phase.
-pub struct Delays {
+pub struct Latencies {
     micros: Histogram<u64>,
     pub failed: u64,
 }
 
-impl Delays {
+impl Latencies {
     /// Returns the latency at this quantile, in milliseconds.
     pub fn millis(&self, quantile: f64) -> f64 {
         to_millis(self.micros.value_at_quantile(quantile))
@@ -50,19 +50,19 @@ fn to_millis(micros: u64) -> f64 {
 }
 
 /// Sends the puts over these connections, round robin.
-pub async fn run(channels: &[Channel], plan: Plan) -> Delays {
+pub async fn run(channels: &[Channel], plan: PutPlan) -> Latencies {
     let (report, mut reports) = mpsc::unbounded_channel();
     let value = Bytes::from(vec![b'w'; plan.value_bytes]);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let gap = Duration::from_secs(1) / u32::try_from(plan.per_second.max(1)).unwrap_or(u32::MAX);
     for (number, channel) in (0_u64..).zip(channels.iter().cycle()) {
-        let due = begun + gap * u32::try_from(number).unwrap_or(u32::MAX);
-        if due.duration_since(begun) >= plan.lasts {
+        let due = started_at + gap * u32::try_from(number).unwrap_or(u32::MAX);
+        if due.duration_since(started_at) >= plan.duration {
             break;
         }
         time::sleep_until(due.into()).await;
         let request = PutRequest {
-            key: key(scattered(number) % plan.keys).into(),
+            key: key(scramble(number) % plan.keys).into(),
             value: value.clone(),
             ..PutRequest::default()
         };
@@ -75,20 +75,20 @@ pub async fn run(channels: &[Channel], plan: Plan) -> Delays {
         });
     }
     drop(report);
-    let longest = u64::try_from(DELAY_MAX.as_micros()).expect("a minute");
+    let longest = u64::try_from(LATENCY_MAX.as_micros()).expect("a minute");
     let micros = Histogram::new_with_bounds(1, longest, 3).expect("sound bounds");
-    let mut delays = Delays { micros, failed: 0 };
-    while let Some((delay, taken)) = reports.recv().await {
+    let mut latencies = Latencies { micros, failed: 0 };
+    while let Some((delay, succeeded)) = reports.recv().await {
         let micros = u64::try_from(delay.as_micros()).unwrap_or(longest);
-        delays.micros.saturating_record(micros);
-        delays.failed += u64::from(!taken);
+        latencies.micros.saturating_record(micros);
+        latencies.failed += u64::from(!succeeded);
     }
-    delays
+    latencies
 }
 
 /// Returns numbers that are the same in every run and have no pattern that the server could
 /// exploit.
-fn scattered(number: u64) -> u64 {
+fn scramble(number: u64) -> u64 {
     let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed ^ (mixed >> 32)
 }

@@ -12,7 +12,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Map, Value};
 
 /// Upper limit of recorded latencies.
-const DELAY_MAX: Duration = Duration::from_secs(60);
+const LATENCY_MAX: Duration = Duration::from_secs(60);
 /// Minimum number of full seconds for a meaningful worst second.
 const SECONDS_MIN: usize = 3;
 /// Limit of stolen CPU time in percent. Seconds above it are ignored.
@@ -22,11 +22,11 @@ const STOLEN_MAX: f64 = 1.0;
 pub type Measurements = Map<String, Value>;
 
 /// Recorder of one run, shared by its clients.
-pub struct Record {
-    inner: Mutex<Inner>,
+pub struct Recorder {
+    inner: Mutex<RecorderState>,
 }
 
-struct Inner {
+struct RecorderState {
     open: Option<Instant>,
     closed: Option<Instant>,
     micros: Histogram<u64>,
@@ -36,11 +36,11 @@ struct Inner {
     first_failure: Option<String>,
 }
 
-impl Record {
+impl Recorder {
     /// Creates a recorder that is not open yet.
     pub fn new() -> Self {
-        let longest = u64::try_from(DELAY_MAX.as_micros()).expect("a minute");
-        let inner = Inner {
+        let longest = u64::try_from(LATENCY_MAX.as_micros()).expect("a minute");
+        let inner = RecorderState {
             open: None,
             closed: None,
             micros: Histogram::new_with_bounds(1, longest, 3).expect("sound bounds"),
@@ -74,8 +74,8 @@ impl Record {
         self.lock().done
     }
 
-    /// Records an operation that started at `begun` and ends now.
-    pub fn note(&self, begun: Instant) {
+    /// Records an operation that started at `started_at` and ends now.
+    pub fn note(&self, started_at: Instant) {
         let mut inner = self.lock();
         let Some(open) = inner.open.filter(|_| inner.closed.is_none()) else {
             return;
@@ -87,16 +87,16 @@ impl Record {
         }
         inner.by_second[second] += 1;
         inner.done += 1;
-        let micros = u64::try_from((now - begun).as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from((now - started_at).as_micros()).unwrap_or(u64::MAX);
         inner.micros.saturating_record(micros);
     }
 
     /// Records a failure, even before `open`, because any failure invalidates the run.
-    pub fn fail(&self, why: String) {
+    pub fn fail(&self, error: String) {
         let mut inner = self.lock();
         if inner.closed.is_none() {
             inner.failed += 1;
-            inner.first_failure.get_or_insert(why);
+            inner.first_failure.get_or_insert(error);
         }
     }
 
@@ -130,8 +130,8 @@ impl Record {
             measurements.insert("by_second".into(), by_second.into());
         }
         measurements.insert("errors".into(), inner.failed.into());
-        if let Some(why) = &inner.first_failure {
-            measurements.insert("first_error".into(), why.clone().into());
+        if let Some(error) = &inner.first_failure {
+            measurements.insert("first_error".into(), error.clone().into());
         }
         measurements
     }
@@ -140,26 +140,26 @@ impl Record {
     /// seconds with stolen CPU time. Returns `None` if too few remain.
     pub fn worst_whole_second(&self, stolen: &[f64]) -> Option<(f64, usize)> {
         let by_second = self.lock().by_second(stolen.len());
-        let kept = by_second.iter().zip(stolen);
-        let kept: Vec<u64> = kept
+        let valid = by_second.iter().zip(stolen);
+        let valid: Vec<u64> = valid
             .filter(|(_, percent)| **percent < STOLEN_MAX)
             .map(|(done, _)| *done)
             .collect();
-        let worst = *kept.iter().min()?;
-        let mean = kept.iter().sum::<u64>() as f64 / kept.len() as f64;
-        (kept.len() >= SECONDS_MIN && mean > 0.0).then(|| (worst as f64 / mean, kept.len()))
+        let worst = *valid.iter().min()?;
+        let mean = valid.iter().sum::<u64>() as f64 / valid.len() as f64;
+        (valid.len() >= SECONDS_MIN && mean > 0.0).then(|| (worst as f64 / mean, valid.len()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, RecorderState> {
         self.inner.lock().expect("nobody panics while holding it")
     }
 }
 
-impl Inner {
+impl RecorderState {
     /// Returns the number of operations in each of the first seconds.
     fn by_second(&self, seconds: usize) -> Vec<u64> {
-        let of = |second: usize| self.by_second.get(second).copied().unwrap_or(0);
-        (0..seconds).map(of).collect()
+        let value_for = |second: usize| self.by_second.get(second).copied().unwrap_or(0);
+        (0..seconds).map(value_for).collect()
     }
 }
 
@@ -178,11 +178,15 @@ mod tests {
 
     #[test]
     fn seconds_with_stolen_time_are_ignored() {
-        let record = Record::new();
-        record.lock().by_second = vec![10, 2, 30, 20];
-        let of = |stolen: &[f64]| record.worst_whole_second(stolen);
-        assert_eq!(of(&[0.0, 5.0, 0.9, 0.0]), Some((0.5, 3)));
-        assert_eq!(of(&[0.0, 0.0, 0.0, 9.0]), Some((2.0 / 14.0, 3)));
-        assert_eq!(of(&[0.0, 5.0, 1.0, 0.0]), None, "two seconds say nothing");
+        let recorder = Recorder::new();
+        recorder.lock().by_second = vec![10, 2, 30, 20];
+        let value_for = |stolen: &[f64]| recorder.worst_whole_second(stolen);
+        assert_eq!(value_for(&[0.0, 5.0, 0.9, 0.0]), Some((0.5, 3)));
+        assert_eq!(value_for(&[0.0, 0.0, 0.0, 9.0]), Some((2.0 / 14.0, 3)));
+        assert_eq!(
+            value_for(&[0.0, 5.0, 1.0, 0.0]),
+            None,
+            "two seconds say nothing"
+        );
     }
 }

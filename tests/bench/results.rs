@@ -14,7 +14,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{client::text, record::Measurements, rows::Side};
+use crate::{client::text, record::Measurements, rows::ServerKind};
 
 /// Binary of a server, identified by its content.
 pub struct Binary {
@@ -26,17 +26,17 @@ pub struct Binary {
 
 impl Binary {
     /// Reads the hash and the version of a binary.
-    pub fn look(path: &Path) -> Result<Self, String> {
+    pub fn inspect(path: &Path) -> Result<Self, String> {
         let bytes = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
         let mut hasher = DefaultHasher::new();
         hasher.write(&bytes);
-        let told = Command::new(path).arg("--version").output().map_err(text)?;
-        let told = String::from_utf8_lossy(&told.stdout).into_owned();
+        let reported = Command::new(path).arg("--version").output().map_err(text)?;
+        let reported = String::from_utf8_lossy(&reported.stdout).into_owned();
         // fated first prints the version of etcd that it is compatible with.
-        let own = told
+        let own = reported
             .lines()
             .find_map(|line| line.strip_prefix("fated Version: "));
-        let first = told.lines().next().unwrap_or("unknown");
+        let first = reported.lines().next().unwrap_or("unknown");
         let first = first.strip_prefix("etcd Version: ").unwrap_or(first);
         Ok(Self {
             path: path.to_owned(),
@@ -47,7 +47,7 @@ impl Binary {
 }
 
 /// Binaries of the compared servers.
-pub type Binaries = BTreeMap<Side, Binary>;
+pub type Binaries = BTreeMap<ServerKind, Binary>;
 
 /// Results so far and the path of their file.
 pub struct Results {
@@ -56,7 +56,7 @@ pub struct Results {
 }
 
 /// Cells of a pair, by server.
-pub type Pair = BTreeMap<Side, Measurements>;
+pub type CellPair = BTreeMap<ServerKind, Measurements>;
 
 impl Results {
     /// Loads earlier results.
@@ -80,7 +80,7 @@ impl Results {
     pub fn add(
         &mut self,
         (row, pair): (&str, u64),
-        (side, binary): (Side, &Binary),
+        (side, binary): (ServerKind, &Binary),
         mut measurements: Measurements,
     ) -> Result<(), String> {
         measurements.insert("row".into(), row.into());
@@ -103,15 +103,15 @@ impl Results {
 
     /// Returns the complete pairs of a row: those with results of all these servers with these
     /// binaries.
-    pub fn pairs(&self, row: &str, sides: &[Side], binaries: &Binaries) -> Vec<Pair> {
-        let mut by_number: BTreeMap<u64, Pair> = BTreeMap::new();
+    pub fn pairs(&self, row: &str, sides: &[ServerKind], binaries: &Binaries) -> Vec<CellPair> {
+        let mut by_number: BTreeMap<u64, CellPair> = BTreeMap::new();
         for line in &self.lines {
-            let told = |name: &str| line.get(name).and_then(Value::as_str).unwrap_or("");
+            let field = |name: &str| line.get(name).and_then(Value::as_str).unwrap_or("");
             let number = line.get("pair").and_then(Value::as_u64);
             for (side, binary) in binaries {
-                if told("row") == row
-                    && told("server") == side.name()
-                    && told("binary") == binary.hash
+                if field("row") == row
+                    && field("server") == side.name()
+                    && field("binary") == binary.hash
                     && let Some(number) = number
                 {
                     by_number
@@ -121,19 +121,20 @@ impl Results {
                 }
             }
         }
-        let whole = |pair: &Pair| sides.iter().all(|side| pair.contains_key(side));
+        let whole = |pair: &CellPair| sides.iter().all(|side| pair.contains_key(side));
         by_number.into_values().filter(whole).collect()
     }
 
     /// Returns the next unused pair number of a row.
     pub fn next_pair(&self, row: &str) -> u64 {
-        let of = |line: &Measurements| match line.get("row").and_then(Value::as_str) == Some(row) {
-            true => line.get("pair").and_then(Value::as_u64),
-            false => None,
-        };
+        let pair_number =
+            |line: &Measurements| match line.get("row").and_then(Value::as_str) == Some(row) {
+                true => line.get("pair").and_then(Value::as_u64),
+                false => None,
+            };
         self.lines
             .iter()
-            .filter_map(of)
+            .filter_map(pair_number)
             .max()
             .map_or(1, |last| last + 1)
     }

@@ -3,17 +3,17 @@
 //! Targets are ratios to a server measured on the same machine at the same time, or absolute
 //! measurements of fated where the row specifies it.
 
-use crate::workload::{Spec, Workload};
+use crate::workload::{Workload, WorkloadSpec};
 
 /// Server to measure.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Side {
+pub enum ServerKind {
     Etcd,
     Fated,
     Null,
 }
 
-impl Side {
+impl ServerKind {
     /// Returns the name in files and tables.
     pub fn name(self) -> &'static str {
         match self {
@@ -41,7 +41,7 @@ pub enum Bound {
 
 impl Bound {
     /// Returns true if a measurement is within the bound.
-    pub fn holds(self, measurement: f64) -> bool {
+    pub fn is_met_by(self, measurement: f64) -> bool {
         match self {
             Self::AtLeast(bound) => measurement >= bound,
             Self::AtMost(bound) => measurement <= bound,
@@ -66,9 +66,9 @@ pub struct Target {
 
 /// Method of measuring a row.
 #[derive(Clone, Debug)]
-pub enum Kind {
+pub enum RowKind {
     /// A workload on a new cluster
-    Load(Workload, Spec),
+    Load(Workload, WorkloadSpec),
     /// Many keys loaded with transactions, then ranges, a snapshot and restarts
     Many,
     /// Many keys loaded with single puts
@@ -93,9 +93,9 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Row {
     pub name: &'static str,
-    pub what: &'static str,
+    pub description: &'static str,
     pub members: usize,
-    pub kind: Kind,
+    pub kind: RowKind,
     pub targets: Vec<Target>,
     /// Whether the row takes minutes. Such a row runs only if it is named.
     pub long: bool,
@@ -103,21 +103,30 @@ pub struct Row {
 
 impl Row {
     /// Returns the servers to measure, in order.
-    pub fn sides(&self) -> Vec<Side> {
-        let needs = |wanted| self.targets.iter().any(|target| target.against == wanted);
+    pub fn sides(&self) -> Vec<ServerKind> {
+        let has_reference = |reference| {
+            self.targets
+                .iter()
+                .any(|target| target.against == reference)
+        };
         let mut sides = Vec::new();
-        if needs(TargetReference::Etcd) {
-            sides.push(Side::Etcd);
+        if has_reference(TargetReference::Etcd) {
+            sides.push(ServerKind::Etcd);
         }
-        sides.push(Side::Fated);
-        if needs(TargetReference::Null) {
-            sides.push(Side::Null);
+        sides.push(ServerKind::Fated);
+        if has_reference(TargetReference::Null) {
+            sides.push(ServerKind::Null);
         }
         sides
     }
 
     /// Adds a target.
-    fn must(mut self, measurement: &'static str, against: TargetReference, bound: Bound) -> Self {
+    fn with_target(
+        mut self,
+        measurement: &'static str,
+        against: TargetReference,
+        bound: Bound,
+    ) -> Self {
         self.targets.push(Target {
             measurement,
             against,
@@ -126,31 +135,31 @@ impl Row {
         self
     }
 
-    fn rate(self, least: f64) -> Self {
-        self.must("rate", TargetReference::Etcd, Bound::AtLeast(least))
+    fn rate(self, min: f64) -> Self {
+        self.with_target("rate", TargetReference::Etcd, Bound::AtLeast(min))
     }
 
-    fn null(self, least: f64) -> Self {
-        self.must("rate", TargetReference::Null, Bound::AtLeast(least))
+    fn null(self, min: f64) -> Self {
+        self.with_target("rate", TargetReference::Null, Bound::AtLeast(min))
     }
 
-    fn cpu(self, most: f64) -> Self {
-        self.must("cpu_us_per_op", TargetReference::Etcd, Bound::AtMost(most))
+    fn cpu(self, max: f64) -> Self {
+        self.with_target("cpu_us_per_op", TargetReference::Etcd, Bound::AtMost(max))
     }
 
-    fn p99(self, most: f64) -> Self {
-        self.must("p99_ms", TargetReference::Etcd, Bound::AtMost(most))
+    fn p99(self, max: f64) -> Self {
+        self.with_target("p99_ms", TargetReference::Etcd, Bound::AtMost(max))
     }
 
     fn own(self, measurement: &'static str, bound: Bound) -> Self {
-        self.must(measurement, TargetReference::Itself, bound)
+        self.with_target(measurement, TargetReference::Itself, bound)
     }
 
     fn etcd(self, measurement: &'static str, bound: Bound) -> Self {
-        self.must(measurement, TargetReference::Etcd, bound)
+        self.with_target(measurement, TargetReference::Etcd, bound)
     }
 
-    fn three(mut self) -> Self {
+    fn three_members(mut self) -> Self {
         self.members = 3;
         self
     }
@@ -161,10 +170,10 @@ impl Row {
     }
 }
 
-fn row(name: &'static str, what: &'static str, kind: Kind) -> Row {
+fn row(name: &'static str, description: &'static str, kind: RowKind) -> Row {
     Row {
         name,
-        what,
+        description,
         members: 1,
         kind,
         targets: Vec::new(),
@@ -173,23 +182,27 @@ fn row(name: &'static str, what: &'static str, kind: Kind) -> Row {
 }
 
 /// Returns a row for a workload with ten clients per connection.
-fn load(name: &'static str, what: &'static str, workload: Workload, clients: usize) -> Row {
-    let spec = Spec::new(clients, clients.div_ceil(10));
-    row(name, what, Kind::Load(workload, spec))
+fn load(name: &'static str, description: &'static str, workload: Workload, clients: usize) -> Row {
+    let spec = WorkloadSpec::new(clients, clients.div_ceil(10));
+    row(name, description, RowKind::Load(workload, spec))
 }
 
 /// Returns a row for a read workload. It has fewer keys, which take less time to write.
-fn range(name: &'static str, what: &'static str, workload: Workload, clients: usize) -> Row {
-    let spec = Spec {
+fn range(name: &'static str, description: &'static str, workload: Workload, clients: usize) -> Row {
+    let spec = WorkloadSpec {
         keys: 10_000,
-        ..Spec::new(clients, clients.div_ceil(10))
+        ..WorkloadSpec::new(clients, clients.div_ceil(10))
     };
-    row(name, what, Kind::Load(workload, spec))
+    row(name, description, RowKind::Load(workload, spec))
 }
 
 /// Returns a row for a watch workload over ten connections.
-fn watch(name: &'static str, what: &'static str, workload: Workload, writers: usize) -> Row {
-    row(name, what, Kind::Load(workload, Spec::new(writers, 10)))
+fn watch(name: &'static str, description: &'static str, workload: Workload, writers: usize) -> Row {
+    row(
+        name,
+        description,
+        RowKind::Load(workload, WorkloadSpec::new(writers, 10)),
+    )
 }
 
 /// Returns all rows.
@@ -218,7 +231,7 @@ pub fn all() -> Vec<Row> {
             Workload::Put,
             100,
         )
-        .three()
+        .three_members()
         .rate(2.5)
         .cpu(0.35)
         .p99(0.5),
@@ -228,7 +241,7 @@ pub fn all() -> Vec<Row> {
             Workload::Put,
             1000,
         )
-        .three()
+        .three_members()
         .rate(2.5)
         .cpu(0.35)
         .p99(0.5),
@@ -246,15 +259,15 @@ pub fn all() -> Vec<Row> {
         .rate(1.5)
         .null(0.85)
         .cpu(0.5),
-        row("lease-held", "1,000,000 live leases", Kind::LeasesHeld)
+        row("lease-held", "1,000,000 live leases", RowKind::LeasesHeld)
             .own("held_share", AtLeast(1.0)),
         row(
             "lease-ending",
             "50,000 leases that end at once",
-            Kind::LeasesEnding,
+            RowKind::LeasesEnding,
         )
         .own("late_max_s", AtMost(1.0)),
-        row("many", "1,000,000 keys of 8 + 256 bytes", Kind::Many)
+        row("many", "1,000,000 keys of 8 + 256 bytes", RowKind::Many)
             .rate(2.5)
             .cpu(0.35)
             .etcd("loaded_rss_mib", AtMost(0.35))
@@ -268,30 +281,38 @@ pub fn all() -> Vec<Row> {
         row(
             "many-puts",
             "load of 1,000,000 keys by single puts, 100 clients",
-            Kind::ManyPuts,
+            RowKind::ManyPuts,
         )
         .rate(2.5)
         .cpu(0.35),
         row(
             "compaction",
             "puts while a large history is compacted",
-            Kind::Compaction,
+            RowKind::Compaction,
         )
         .own("rate_ratio", AtLeast(0.95)),
         row(
             "beside",
             "puts beside ten ranges of 100,000 keys and silent watchers",
-            Kind::Beside,
+            RowKind::Beside,
         )
         .own("p99_ratio", AtMost(1.5)),
-        row("steady", "ten minutes of puts, 100 clients", Kind::Steady)
-            .own("worst_second", AtLeast(0.7))
-            .long(),
-        row("big", "random puts into 10 GB against 100 MB", Kind::Big)
+        row(
+            "steady",
+            "ten minutes of puts, 100 clients",
+            RowKind::Steady,
+        )
+        .own("worst_second", AtLeast(0.7))
+        .long(),
+        row("big", "random puts into 10 GB against 100 MB", RowKind::Big)
             .own("p99_ratio", AtMost(2.0))
             .long(),
-        row("idle", "data directory of an idle new member", Kind::Idle)
-            .own("disk_mib", AtMost(20.0)),
+        row(
+            "idle",
+            "data directory of an idle new member",
+            RowKind::Idle,
+        )
+        .own("disk_mib", AtMost(20.0)),
     ]);
     rows
 }
@@ -322,7 +343,7 @@ fn ranges() -> Vec<Row> {
             Workload::Range,
             100,
         )
-        .three()
+        .three_members()
         .rate(1.8)
         .cpu(0.45),
         range(

@@ -20,11 +20,11 @@ use crate::{
 };
 
 /// Timeout for a server to become ready.
-const READY_LIMIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval of readiness checks.
-const READY_PAUSE: Duration = Duration::from_millis(5);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for a server to stop after a signal.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flow-control window. Long-lived etcd clients reach a similar size.
 const WINDOW_BYTES: u32 = 1024 * 1024;
 /// Unit of `st_blocks` in bytes.
@@ -123,11 +123,11 @@ impl Cluster {
 
     /// Returns the highest peak memory of any member since the last reset, in MiB.
     pub fn peak_mib(&self) -> Result<f64, String> {
-        let mut most = 0.0_f64;
+        let mut peak = 0.0_f64;
         for member in &self.members {
-            most = most.max(member.memory_mib("VmHWM:")?);
+            peak = peak.max(member.memory_mib("VmHWM:")?);
         }
-        Ok(most)
+        Ok(peak)
     }
 
     /// Returns the disk usage of the first member in MiB.
@@ -175,11 +175,11 @@ impl Member {
 
     /// Waits until a linearizable read succeeds.
     pub async fn ready(&mut self) -> Result<(), String> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let left = READY_LIMIT.saturating_sub(begun.elapsed());
-            let asked = timeout(left, served(&self.endpoint)).await;
-            if let Ok(Ok(())) = asked {
+            let left = READY_TIMEOUT.saturating_sub(started_at.elapsed());
+            let probe = timeout(left, served(&self.endpoint)).await;
+            if let Ok(Ok(())) = probe {
                 return Ok(());
             }
             let ended = self
@@ -187,7 +187,7 @@ impl Member {
                 .as_mut()
                 .and_then(|child| child.try_wait().ok())
                 .flatten();
-            if ended.is_some() || asked.is_err() {
+            if ended.is_some() || probe.is_err() {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
                 let last: Vec<_> = log.lines().rev().take(5).collect();
                 return Err(format!(
@@ -195,7 +195,7 @@ impl Member {
                     self.binary.display()
                 ));
             }
-            sleep(READY_PAUSE).await;
+            sleep(READY_POLL_INTERVAL).await;
         }
     }
 
@@ -209,14 +209,14 @@ impl Member {
             .arg(child.id().to_string())
             .status();
         sent.map_err(text)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while child.try_wait().map_err(text)?.is_none() {
-            if begun.elapsed() > STOP_LIMIT {
+            if started_at.elapsed() > STOP_TIMEOUT {
                 child.kill().map_err(text)?;
                 child.wait().map_err(text)?;
                 return Err(format!("it does not end by {signal}"));
             }
-            sleep(READY_PAUSE).await;
+            sleep(READY_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -285,19 +285,19 @@ pub fn blocks_mib(path: &Path) -> f64 {
 /// Makes a linearizable read on a new connection.
 async fn served(endpoint: &str) -> Result<(), String> {
     let mut conn = Conn::open(endpoint).await?;
-    conn.ask(&RANGE, &get("?")).await.map(|_| ())
+    conn.call(&RANGE, &get("?")).await.map(|_| ())
 }
 
 fn blocks(path: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(path) else {
         return 0;
     };
-    let of = |entry: fs::DirEntry| match entry.metadata() {
+    let entry_blocks = |entry: fs::DirEntry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => blocks(&entry.path()),
         Ok(meta) => meta.blocks(),
         Err(_) => 0,
     };
-    entries.flatten().map(of).sum()
+    entries.flatten().map(entry_blocks).sum()
 }
 
 /// Opens a new tonic connection.

@@ -7,13 +7,13 @@ use clap::{Args, CommandFactory, FromArgMatches, ValueEnum};
 
 use crate::{
     beside,
-    cells::{self, Sizes, Subject},
+    cells::{self, RowSizes, ServerUnderTest},
     client::Conn,
     null,
     results::measurement,
-    rows::{self, Kind, Side},
+    rows::{self, RowKind, ServerKind},
     server::Cluster,
-    workload::{self, Spec, Workload},
+    workload::{self, Workload, WorkloadSpec},
 };
 
 /// Returns the server binary of the test build. A separate `cargo build` would recompile much.
@@ -30,20 +30,20 @@ fn fated() -> PathBuf {
     deps.parent().expect("so is that").join("fated")
 }
 
-fn spec() -> Spec {
-    Spec {
+fn spec() -> WorkloadSpec {
+    WorkloadSpec {
         keys: 2000,
         watchers: 50,
         seconds: 0.3,
         warm_up: 0.2,
-        ..Spec::new(10, 2)
+        ..WorkloadSpec::new(10, 2)
     }
 }
 
-fn sizes() -> Sizes {
-    let command = Sizes::augment_args(clap::Command::new("sizes"));
-    let defaults = Sizes::from_arg_matches(&command.get_matches_from(["sizes"]));
-    Sizes {
+fn sizes() -> RowSizes {
+    let command = RowSizes::augment_args(clap::Command::new("sizes"));
+    let defaults = RowSizes::from_arg_matches(&command.get_matches_from(["sizes"]));
+    RowSizes {
         seconds: 0.3,
         keys: 2000,
         leases: 200,
@@ -68,7 +68,7 @@ async fn every_load_works() {
         .expect("it starts");
     for workload in Workload::value_variants() {
         let done = workload::run(*workload, &spec(), &cluster.endpoints(), &cluster).await;
-        let measurements = done.unwrap_or_else(|why| panic!("{workload:?}: {why}"));
+        let measurements = done.unwrap_or_else(|error| panic!("{workload:?}: {error}"));
         assert_eq!(
             measurement(&measurements, "errors"),
             Some(0.0),
@@ -82,24 +82,24 @@ async fn every_load_works() {
 }
 
 /// Measures rows of these kinds and checks that they return the measurements of their targets.
-async fn assert_rows_are_measured(wanted: impl Fn(&Kind) -> bool) {
+async fn assert_rows_are_measured(filter: impl Fn(&RowKind) -> bool) {
     let (binary, directory) = (fated(), std::env::temp_dir());
-    let subject = Subject {
-        side: Side::Fated,
+    let subject = ServerUnderTest {
+        side: ServerKind::Fated,
         binary: &binary,
         directory: &directory,
     };
-    for row in rows::all().iter().filter(|row| wanted(&row.kind)) {
+    for row in rows::all().iter().filter(|row| filter(&row.kind)) {
         let done = cells::measure(row, &subject, &sizes()).await;
-        let measurements = done.unwrap_or_else(|why| panic!("{}: {why}", row.name));
+        let measurements = done.unwrap_or_else(|error| panic!("{}: {error}", row.name));
         let stolen = measurement(&measurements, "stolen_percent").expect("each cell tells it");
         assert!((0.0..=100.0).contains(&stolen), "{}: {stolen}", row.name);
         for target in &row.targets {
             let seen = measurement(&measurements, target.measurement);
             // Such a short run has no full seconds.
-            let known = seen.is_some() || target.measurement == "worst_second";
+            let is_reported = seen.is_some() || target.measurement == "worst_second";
             assert!(
-                known,
+                is_reported,
                 "{}: no {} in {measurements:?}",
                 row.name, target.measurement
             );
@@ -109,19 +109,25 @@ async fn assert_rows_are_measured(wanted: impl Fn(&Kind) -> bool) {
 
 #[tokio::test]
 async fn many_keys_work() {
-    assert_rows_are_measured(|kind| matches!(kind, Kind::Many | Kind::ManyPuts | Kind::Idle)).await;
+    assert_rows_are_measured(|kind| {
+        matches!(kind, RowKind::Many | RowKind::ManyPuts | RowKind::Idle)
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn leases_work() {
-    assert_rows_are_measured(|kind| matches!(kind, Kind::LeasesHeld | Kind::LeasesEnding)).await;
+    assert_rows_are_measured(|kind| matches!(kind, RowKind::LeasesHeld | RowKind::LeasesEnding))
+        .await;
 }
 
 #[tokio::test]
 async fn long_rows_work() {
-    // `Kind::Beside` is excluded because it takes long. It has a separate command.
-    assert_rows_are_measured(|kind| matches!(kind, Kind::Compaction | Kind::Steady | Kind::Big))
-        .await;
+    // `RowKind::Beside` is excluded because it takes long. It has a separate command.
+    assert_rows_are_measured(|kind| {
+        matches!(kind, RowKind::Compaction | RowKind::Steady | RowKind::Big)
+    })
+    .await;
 }
 
 /// Option names are unique.
@@ -134,9 +140,9 @@ fn command_options_are_valid() {
 #[tokio::test]
 async fn beside_reports_a_missing_server() {
     let (binary, directory) = (PathBuf::from("no-such-server"), std::env::temp_dir());
-    let told = beside::measurements(&binary, &directory, 1).await;
-    let why = told.expect_err("there is no server");
-    assert!(why.contains("cannot start no-such-server"), "{why}");
+    let result = beside::measurements(&binary, &directory, 1).await;
+    let error = result.expect_err("there is no server");
+    assert!(error.contains("cannot start no-such-server"), "{error}");
 }
 
 /// Connection errors and wrong responses are counted as failures.

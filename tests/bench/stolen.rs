@@ -9,33 +9,33 @@ use std::{fs, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 /// Index of the stolen time in the fields of a `cpu` line.
-const STOLEN: usize = 7;
+const STEAL_FIELD: usize = 7;
 /// Number of fields that add up to the total. Later fields are included in earlier ones.
-const NUMBERS: usize = 8;
+const TOTAL_FIELDS: usize = 8;
 
 /// CPU time since boot, in ticks.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Ticks {
+pub struct CpuTicks {
     /// Total time of all CPUs.
     all: u64,
     /// Stolen part of it.
     stolen: u64,
 }
 
-impl Ticks {
+impl CpuTicks {
     /// Returns the current values, or zeros if the system does not report them.
     pub fn now() -> Self {
-        let told = fs::read_to_string("/proc/stat").unwrap_or_default();
-        Self::of(&told)
+        let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+        Self::parse(&stat)
     }
 
-    fn of(told: &str) -> Self {
-        let line = told.lines().find_map(|line| line.strip_prefix("cpu "));
-        let numbers = line.unwrap_or("").split_whitespace().take(NUMBERS);
+    fn parse(stat: &str) -> Self {
+        let line = stat.lines().find_map(|line| line.strip_prefix("cpu "));
+        let numbers = line.unwrap_or("").split_whitespace().take(TOTAL_FIELDS);
         let numbers: Vec<u64> = numbers.map(|number| number.parse().unwrap_or(0)).collect();
         Self {
             all: numbers.iter().sum(),
-            stolen: numbers.get(STOLEN).copied().unwrap_or(0),
+            stolen: numbers.get(STEAL_FIELD).copied().unwrap_or(0),
         }
     }
 
@@ -48,16 +48,16 @@ impl Ticks {
 
 /// Waits for `seconds` and returns the stolen percentage of each full second.
 pub async fn by_second(seconds: f64) -> Vec<f64> {
-    let begun = Instant::now();
-    let mut before = Ticks::now();
+    let started_at = Instant::now();
+    let mut before = CpuTicks::now();
     let mut percents = Vec::new();
     for second in 1..=seconds as u64 {
-        sleep_until(begun + Duration::from_secs(second)).await;
-        let now = Ticks::now();
+        sleep_until(started_at + Duration::from_secs(second)).await;
+        let now = CpuTicks::now();
         percents.push(now.percent_since(before));
         before = now;
     }
-    sleep_until(begun + Duration::from_secs_f64(seconds)).await;
+    sleep_until(started_at + Duration::from_secs_f64(seconds)).await;
     percents
 }
 
@@ -67,12 +67,12 @@ mod tests {
 
     #[test]
     fn the_stolen_share_is_relative_to_all_time() {
-        let before = Ticks::of("cpu  10 0 10 70 10 0 0 0 0 0\ncpu0 1 2 3\n");
-        let after = Ticks::of("cpu  20 0 20 140 20 0 0 100 20 0\n");
+        let before = CpuTicks::parse("cpu  10 0 10 70 10 0 0 0 0 0\ncpu0 1 2 3\n");
+        let after = CpuTicks::parse("cpu  20 0 20 140 20 0 0 100 20 0\n");
         assert_eq!((before.all, before.stolen), (100, 0));
         assert_eq!((after.all, after.stolen), (300, 100));
         assert!((after.percent_since(before) - 50.0).abs() < 1e-9);
         assert!(before.percent_since(before) < 1e-9);
-        assert_eq!(Ticks::of("nothing"), Ticks::default());
+        assert_eq!(CpuTicks::parse("nothing"), CpuTicks::default());
     }
 }

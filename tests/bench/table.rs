@@ -3,60 +3,60 @@
 use std::{fmt::Write, fs};
 
 use crate::{
-    cells::Sizes,
-    results::{Binaries, Pair, Results, measurement},
-    rows::{Bound, Row, Side, Target, TargetReference},
+    cells::RowSizes,
+    results::{Binaries, CellPair, Results, measurement},
+    rows::{Bound, Row, ServerKind, Target, TargetReference},
 };
 
 /// Result of a target.
 pub struct Verdict {
     /// Ratios of the pairs, or absolute measurements, in ascending order.
-    pub seen: Vec<f64>,
+    pub ratios: Vec<f64>,
     pub median: f64,
     pub met: bool,
 }
 
 impl Verdict {
     /// Computes the verdict from the pairs of a row. Returns `None` without measurements.
-    pub fn of(target: &Target, pairs: &[Pair]) -> Option<Self> {
-        let mut seen: Vec<_> = pairs
+    pub fn from_pairs(target: &Target, pairs: &[CellPair]) -> Option<Self> {
+        let mut ratios: Vec<_> = pairs
             .iter()
             .filter_map(|pair| ratio(target, pair))
             .collect();
-        if seen.is_empty() {
+        if ratios.is_empty() {
             return None;
         }
-        seen.sort_by(f64::total_cmp);
-        let median = median(&seen);
+        ratios.sort_by(f64::total_cmp);
+        let median = median(&ratios);
         let failed = pairs
             .iter()
-            .flat_map(Pair::values)
+            .flat_map(CellPair::values)
             .any(|cell| measurement(cell, "errors").is_some_and(|errors| errors > 0.0));
         Some(Self {
-            met: target.bound.holds(median) && !failed,
+            met: target.bound.is_met_by(median) && !failed,
             median,
-            seen,
+            ratios,
         })
     }
 
     fn spread(&self) -> String {
         format!(
             "{} to {}",
-            short(self.seen[0]),
-            short(self.seen[self.seen.len() - 1])
+            format_short(self.ratios[0]),
+            format_short(self.ratios[self.ratios.len() - 1])
         )
     }
 }
 
-fn ratio(target: &Target, pair: &Pair) -> Option<f64> {
-    let ours = measurement(pair.get(&Side::Fated)?, target.measurement)?;
+fn ratio(target: &Target, pair: &CellPair) -> Option<f64> {
+    let fated_value = measurement(pair.get(&ServerKind::Fated)?, target.measurement)?;
     let other = match target.against {
-        TargetReference::Itself => return Some(ours),
-        TargetReference::Etcd => Side::Etcd,
-        TargetReference::Null => Side::Null,
+        TargetReference::Itself => return Some(fated_value),
+        TargetReference::Etcd => ServerKind::Etcd,
+        TargetReference::Null => ServerKind::Null,
     };
-    let theirs = measurement(pair.get(&other)?, target.measurement)?;
-    (theirs > 0.0).then_some(ours / theirs)
+    let reference_value = measurement(pair.get(&other)?, target.measurement)?;
+    (reference_value > 0.0).then_some(fated_value / reference_value)
 }
 
 /// Returns the median of sorted measurements.
@@ -69,7 +69,7 @@ fn median(sorted: &[f64]) -> f64 {
 }
 
 /// Formats a measurement with about three significant digits.
-fn short(measurement: f64) -> String {
+fn format_short(measurement: f64) -> String {
     let size = measurement.abs();
     match size {
         100.0.. => format!("{measurement:.0}"),
@@ -79,7 +79,7 @@ fn short(measurement: f64) -> String {
     }
 }
 
-fn told(target: &Target) -> String {
+fn format_bound(target: &Target) -> String {
     let bound = match target.bound {
         Bound::AtLeast(_) => "at least",
         Bound::AtMost(_) => "at most",
@@ -87,7 +87,7 @@ fn told(target: &Target) -> String {
     format!("{bound} {}", target.bound.measurement())
 }
 
-fn named(target: &Target) -> String {
+fn target_label(target: &Target) -> String {
     let against = match target.against {
         TargetReference::Itself => "",
         TargetReference::Etcd => " against etcd",
@@ -100,15 +100,15 @@ fn named(target: &Target) -> String {
 pub fn verdicts(row: &Row, results: &Results, binaries: &Binaries) -> Vec<String> {
     let pairs = results.pairs(row.name, &row.sides(), binaries);
     let line = |target: &Target| {
-        let what = format!("{}: {}", row.name, named(target));
-        match Verdict::of(target, &pairs) {
-            None => format!("{what}: not measured"),
+        let description = format!("{}: {}", row.name, target_label(target));
+        match Verdict::from_pairs(target, &pairs) {
+            None => format!("{description}: not measured"),
             Some(verdict) => format!(
-                "{what} is {} ({}, {} pairs), must be {}: {}",
-                short(verdict.median),
+                "{description} is {} ({}, {} pairs), must be {}: {}",
+                format_short(verdict.median),
                 verdict.spread(),
-                verdict.seen.len(),
-                told(target),
+                verdict.ratios.len(),
+                format_bound(target),
                 if verdict.met { "met" } else { "MISSED" },
             ),
         }
@@ -117,64 +117,75 @@ pub fn verdicts(row: &Row, results: &Results, binaries: &Binaries) -> Vec<String
 }
 
 /// Returns the document with the results of all rows.
-pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &Sizes) -> String {
+pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &RowSizes) -> String {
     let mut text = String::new();
-    let mut say = |line: &str| writeln!(text, "{line}").expect("memory does not fail");
-    say("# What was measured\n");
-    say("Written by `cargo bench-server compare`;");
-    say("[benchmarks](../../docs/benchmarks.md) tells how a row is measured again.");
-    say("A measurement is the median of the pairs, with the least and the greatest.");
-    say("Within a pair the servers ran one after the other, with fresh data and default flags,");
-    say("every write synced, server and load on the same cores.\n");
-    say(&format!("Machine: {}.", machine()));
-    for (side, binary) in binaries.iter().filter(|(side, _)| **side != Side::Null) {
+    let mut write_line = |line: &str| writeln!(text, "{line}").expect("memory does not fail");
+    write_line("# What was measured\n");
+    write_line("Written by `cargo bench-server compare`;");
+    write_line("[benchmarks](../../docs/benchmarks.md) tells how a row is measured again.");
+    write_line("A measurement is the median of the pairs, with the least and the greatest.");
+    write_line(
+        "Within a pair the servers ran one after the other, with fresh data and default flags,",
+    );
+    write_line("every write synced, server and load on the same cores.\n");
+    write_line(&format!("Machine: {}.", machine()));
+    for (side, binary) in binaries
+        .iter()
+        .filter(|(side, _)| **side != ServerKind::Null)
+    {
         let (name, version) = (side.name(), &binary.version);
-        say(&format!(
+        write_line(&format!(
             "Version of {name}: {version}, binary {}.",
             binary.hash
         ));
     }
-    say(&format!(
+    write_line(&format!(
         "Seconds that count in a cell: {}.\n",
         sizes.seconds
     ));
-    say("## Targets\n");
-    say("| row | what | measurement | seen | spread | pairs | target | |");
-    say("|---|---|---|---|---|---|---|---|");
+    write_line("## Targets\n");
+    write_line("| row | what | measurement | seen | spread | pairs | target | |");
+    write_line("|---|---|---|---|---|---|---|---|");
     for row in rows {
         let pairs = results.pairs(row.name, &row.sides(), binaries);
         for target in &row.targets {
-            let seen = match Verdict::of(target, &pairs) {
+            let ratios = match Verdict::from_pairs(target, &pairs) {
                 None => "not measured | | ".to_owned(),
                 Some(verdict) => format!(
                     "{} | {} | {}",
-                    short(verdict.median),
+                    format_short(verdict.median),
                     verdict.spread(),
-                    verdict.seen.len()
+                    verdict.ratios.len()
                 ),
             };
-            let met = Verdict::of(target, &pairs).map_or("", |verdict| match verdict.met {
+            let met = Verdict::from_pairs(target, &pairs).map_or("", |verdict| match verdict.met {
                 true => "met",
                 false => "**missed**",
             });
-            say(&format!(
-                "| {} | {} | {} | {seen} | {} | {met} |",
+            write_line(&format!(
+                "| {} | {} | {} | {ratios} | {} | {met} |",
                 row.name,
-                row.what,
-                named(target),
-                told(target),
+                row.description,
+                target_label(target),
+                format_bound(target),
             ));
         }
     }
-    say("\n## Loads\n");
-    say("Medians. `CPU` is the server's processor time per operation, of all members together;");
-    say("`own` is that of the load. `memory` is the greatest (`VmHWM`) of any member, `disk` the");
-    say("blocks of the first one's data directory. `sync` is the median of small synced writes");
-    say(
+    write_line("\n## Loads\n");
+    write_line(
+        "Medians. `CPU` is the server's processor time per operation, of all members together;",
+    );
+    write_line(
+        "`own` is that of the load. `memory` is the greatest (`VmHWM`) of any member, `disk` the",
+    );
+    write_line(
+        "blocks of the first one's data directory. `sync` is the median of small synced writes",
+    );
+    write_line(
         "right before. `stolen` is what others had of the machine's processors while a cell ran.\n",
     );
-    loads(&mut text, rows, results, binaries);
-    others(&mut text, rows, results, binaries);
+    write_loads(&mut text, rows, results, binaries);
+    write_extra_measurements(&mut text, rows, results, binaries);
     text
 }
 
@@ -194,27 +205,28 @@ const COLUMNS: [(&str, &str); 12] = [
 ];
 
 /// Returns the median of a measurement of one server, or `None` if it was not measured.
-fn medians(pairs: &[Pair], side: Side, name: &str) -> Option<f64> {
-    let of = |pair: &Pair| measurement(pair.get(&side)?, name);
-    let mut seen: Vec<_> = pairs.iter().filter_map(of).collect();
-    seen.sort_by(f64::total_cmp);
-    (!seen.is_empty()).then(|| median(&seen))
+fn medians(pairs: &[CellPair], side: ServerKind, name: &str) -> Option<f64> {
+    let value_for = |pair: &CellPair| measurement(pair.get(&side)?, name);
+    let mut ratios: Vec<_> = pairs.iter().filter_map(value_for).collect();
+    ratios.sort_by(f64::total_cmp);
+    (!ratios.is_empty()).then(|| median(&ratios))
 }
 
-fn loads(text: &mut String, rows: &[Row], results: &Results, binaries: &Binaries) {
+fn write_loads(text: &mut String, rows: &[Row], results: &Results, binaries: &Binaries) {
     let names: Vec<_> = COLUMNS.iter().map(|(_, column)| *column).collect();
     writeln!(text, "| row | server | {} | errors |", names.join(" | ")).expect("memory");
     writeln!(text, "|---|---|{}---|", "---|".repeat(names.len())).expect("memory");
     for row in rows {
         let pairs = results.pairs(row.name, &row.sides(), binaries);
-        for side in [Side::Etcd, Side::Fated, Side::Null] {
+        for side in [ServerKind::Etcd, ServerKind::Fated, ServerKind::Null] {
             if medians(&pairs, side, "rate").is_none() {
                 continue;
             }
-            let cell =
-                |(name, _): &(&str, &str)| medians(&pairs, side, name).map_or(String::new(), short);
+            let cell = |(name, _): &(&str, &str)| {
+                medians(&pairs, side, name).map_or(String::new(), format_short)
+            };
             let cells: Vec<_> = COLUMNS.iter().map(cell).collect();
-            let failed = |pair: &Pair| measurement(pair.get(&side)?, "errors");
+            let failed = |pair: &CellPair| measurement(pair.get(&side)?, "errors");
             let failed: f64 = pairs.iter().filter_map(failed).sum();
             let name = side.name();
             let line = format!(
@@ -228,7 +240,12 @@ fn loads(text: &mut String, rows: &[Row], results: &Results, binaries: &Binaries
 }
 
 /// Writes the measurements that only some rows have.
-fn others(text: &mut String, rows: &[Row], results: &Results, binaries: &Binaries) {
+fn write_extra_measurements(
+    text: &mut String,
+    rows: &[Row],
+    results: &Results,
+    binaries: &Binaries,
+) {
     writeln!(text, "\n## Other measurements\n").expect("memory");
     writeln!(
         text,
@@ -249,19 +266,19 @@ fn others(text: &mut String, rows: &[Row], results: &Results, binaries: &Binarie
     };
     for row in rows {
         let pairs = results.pairs(row.name, &row.sides(), binaries);
-        let Some(cell) = pairs.first().and_then(|pair| pair.get(&Side::Fated)) else {
+        let Some(cell) = pairs.first().and_then(|pair| pair.get(&ServerKind::Fated)) else {
             continue;
         };
         for name in cell.keys().filter(|name| !common(name)) {
-            let of = |side| medians(&pairs, side, name).map_or(String::new(), short);
-            if of(Side::Fated).is_empty() {
+            let value_for = |side| medians(&pairs, side, name).map_or(String::new(), format_short);
+            if value_for(ServerKind::Fated).is_empty() {
                 continue;
             }
             let line = format!(
                 "| {} | `{name}` | {} | {} |",
                 row.name,
-                of(Side::Etcd),
-                of(Side::Fated)
+                value_for(ServerKind::Etcd),
+                value_for(ServerKind::Fated)
             );
             writeln!(text, "{line}").expect("memory");
         }
@@ -296,16 +313,16 @@ mod tests {
     use super::*;
     use crate::record::Measurements;
 
-    fn pair(etcd: f64, fated: f64, errors: u64) -> Pair {
+    fn pair(etcd: f64, fated: f64, errors: u64) -> CellPair {
         let cell = |rate: f64, errors: u64| {
             let mut measurements = Measurements::new();
             measurements.insert("rate".into(), rate.into());
             measurements.insert("errors".into(), errors.into());
             measurements
         };
-        Pair::from([
-            (Side::Etcd, cell(etcd, 0)),
-            (Side::Fated, cell(fated, errors)),
+        CellPair::from([
+            (ServerKind::Etcd, cell(etcd, 0)),
+            (ServerKind::Fated, cell(fated, errors)),
         ])
     }
 
@@ -317,16 +334,17 @@ mod tests {
             against: TargetReference::Etcd,
             bound: Bound::AtLeast(2.0),
         };
-        let verdict = |pairs: &[Pair]| Verdict::of(&target, pairs).expect("something was seen");
+        let verdict =
+            |pairs: &[CellPair]| Verdict::from_pairs(&target, pairs).expect("something was seen");
         let good = verdict(&[
             pair(10.0, 5.0, 0),
             pair(10.0, 21.0, 0),
             pair(100.0, 210.0, 0),
         ]);
-        assert!(good.met && good.seen == [0.5, 2.1, 2.1]);
+        assert!(good.met && good.ratios == [0.5, 2.1, 2.1]);
         let even = verdict(&[pair(10.0, 10.0, 0), pair(10.0, 29.0, 0)]);
         assert!(!even.met && (even.median - 1.95).abs() < 1e-9);
         assert!(!verdict(&[pair(10.0, 30.0, 1)]).met, "operations failed");
-        assert!(Verdict::of(&target, &[]).is_none());
+        assert!(Verdict::from_pairs(&target, &[]).is_none());
     }
 }

@@ -24,31 +24,31 @@ use crate::{
     client::{Conn, Stream, frame},
     events, key,
     methods::{PUT, WATCH, put, watch},
-    record::Record,
-    workload::{self, Spec, Workload, value},
+    record::Recorder,
+    workload::{self, Workload, WorkloadSpec, value},
 };
 
 /// Number of streams for the watchers of one key, as in etcd's benchmark tool.
 const STREAMS: usize = 10;
 /// Maximum number of puts with pending events.
-const RING: usize = 1 << 14;
+const PENDING_PUTS_MAX: usize = 1 << 14;
 /// Puts per second of the latency workload.
 const LATENCY_RATE: u64 = 20;
 /// Timeout for the creation of the watches.
-const CREATE_LIMIT: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of past events of the watched key, as in etcd's benchmark tool.
 const PAST_EVENTS: usize = 8;
 
-type Watching = Stream<WatchRequest, WatchResponse>;
+type WatchStream = Stream<WatchRequest, WatchResponse>;
 
 /// Puts with pending events.
 struct PendingPuts {
-    slots: Mutex<Vec<Slot>>,
+    slots: Mutex<Vec<PendingPut>>,
     next: AtomicU64,
 }
 
-struct Slot {
-    begun: Instant,
+struct PendingPut {
+    started_at: Instant,
     /// Number of pending events.
     left: usize,
     done: Option<oneshot::Sender<()>>,
@@ -56,13 +56,17 @@ struct Slot {
 
 impl PendingPuts {
     fn new() -> Self {
-        let empty = || Slot {
-            begun: Instant::now(),
+        let empty = || PendingPut {
+            started_at: Instant::now(),
             left: 0,
             done: None,
         };
         Self {
-            slots: Mutex::new(std::iter::repeat_with(empty).take(RING).collect()),
+            slots: Mutex::new(
+                std::iter::repeat_with(empty)
+                    .take(PENDING_PUTS_MAX)
+                    .collect(),
+            ),
             next: AtomicU64::new(1),
         }
     }
@@ -72,20 +76,21 @@ impl PendingPuts {
     fn begin(&self, watchers: usize) -> (u64, oneshot::Receiver<()>) {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (done, all) = oneshot::channel();
-        self.slots.lock().expect("nobody panics while holding it")[place(number)] = Slot {
-            begun: Instant::now(),
-            left: watchers,
-            done: Some(done),
-        };
+        self.slots.lock().expect("nobody panics while holding it")[slot_index(number)] =
+            PendingPut {
+                started_at: Instant::now(),
+                left: watchers,
+                done: Some(done),
+            };
         (number, all)
     }
 
     /// Records received events.
-    fn came(&self, numbers: &[u64], record: &Record) {
+    fn record_events(&self, numbers: &[u64], recorder: &Recorder) {
         let mut slots = self.slots.lock().expect("nobody panics while holding it");
         for number in numbers.iter().filter(|number| **number > 0) {
-            let slot = &mut slots[place(*number)];
-            record.note(slot.begun);
+            let slot = &mut slots[slot_index(*number)];
+            recorder.note(slot.started_at);
             slot.left = slot.left.saturating_sub(1);
             if slot.left == 0
                 && let Some(done) = slot.done.take()
@@ -97,8 +102,8 @@ impl PendingPuts {
     }
 }
 
-fn place(number: u64) -> usize {
-    usize::try_from(number).expect("few") % RING
+fn slot_index(number: u64) -> usize {
+    usize::try_from(number).expect("few") % PENDING_PUTS_MAX
 }
 
 /// Returns true if a workload starts its own writers.
@@ -123,16 +128,16 @@ pub fn has_own_writers(workload: Workload) -> bool {
 /// Starts the watchers and then the writers.
 pub async fn start(
     workload: Workload,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     conns: &[Conn],
-    record: &Arc<Record>,
+    recorder: &Arc<Recorder>,
 ) -> Result<JoinSet<()>, String> {
     let mut tasks = JoinSet::new();
     if workload == Workload::WatchGet {
-        start_gets(&mut tasks, spec, conns, record).await?;
+        start_gets(&mut tasks, spec, conns, recorder).await?;
         return Ok(tasks);
     }
-    let board = Arc::new(PendingPuts::new());
+    let pending = Arc::new(PendingPuts::new());
     // Number of keys and watchers per key, then number of streams and watches per stream.
     let (keys, watchers) = match workload {
         Workload::WatchMany => (spec.watchers, 1),
@@ -145,7 +150,7 @@ pub async fn start(
     let watchers = watchers.min(per_stream * streams);
     for (number, conn) in (0..streams).zip(conns.iter().cycle()) {
         let stream = open(conn, number % keys, per_stream).await?;
-        tasks.spawn(read(stream, Arc::clone(&board), Arc::clone(record)));
+        tasks.spawn(read(stream, Arc::clone(&pending), Arc::clone(recorder)));
     }
     if workload == Workload::WatchLatency {
         let conn = Conn::clone(&conns[0]);
@@ -153,8 +158,8 @@ pub async fn start(
             conn,
             spec.clone(),
             watchers,
-            board,
-            Arc::clone(record),
+            pending,
+            Arc::clone(recorder),
         ));
         return Ok(tasks);
     }
@@ -163,17 +168,17 @@ pub async fn start(
             conn: conn.clone(),
             filler: value(spec.value_bytes.saturating_sub(8)),
             watchers,
-            board: Arc::clone(&board),
+            pending: Arc::clone(&pending),
         };
         // Distributes the keys over the writers if there are enough.
         let own: Vec<_> = (number % keys..keys).step_by(spec.clients).collect();
-        tasks.spawn(write(writer, own, Arc::clone(record)));
+        tasks.spawn(write(writer, own, Arc::clone(recorder)));
     }
     Ok(tasks)
 }
 
 /// Opens a stream with this number of watches and waits until they are created.
-async fn open(conn: &Conn, number: usize, watches: usize) -> Result<Watching, String> {
+async fn open(conn: &Conn, number: usize, watches: usize) -> Result<WatchStream, String> {
     let create = || {
         watch(WatchCreateRequest {
             key: key(number as u64).into(),
@@ -193,24 +198,24 @@ async fn open(conn: &Conn, number: usize, watches: usize) -> Result<Watching, St
         }
         Ok(stream)
     };
-    let created = timeout(CREATE_LIMIT, created).await;
+    let created = timeout(CREATE_TIMEOUT, created).await;
     created.map_err(|_| "the watches are not created".to_owned())?
 }
 
-async fn read(mut stream: Watching, board: Arc<PendingPuts>, record: Arc<Record>) {
+async fn read(mut stream: WatchStream, pending: Arc<PendingPuts>, recorder: Arc<Recorder>) {
     loop {
         let message = match stream.raw().await {
             Ok(message) => match events::read(&message) {
-                Some(answer) if !answer.canceled => {
-                    board.came(&answer.numbers, &record);
+                Some(response) if !response.canceled => {
+                    pending.record_events(&response.numbers, &recorder);
                     continue;
                 }
                 Some(_) => "a watch was canceled".to_owned(),
                 None => "an answer that cannot be read".to_owned(),
             },
-            Err(why) => why,
+            Err(error) => error,
         };
-        return record.fail(message);
+        return recorder.fail(message);
     }
 }
 
@@ -219,13 +224,13 @@ struct Writer {
     conn: Conn,
     filler: Bytes,
     watchers: usize,
-    board: Arc<PendingPuts>,
+    pending: Arc<PendingPuts>,
 }
 
 impl Writer {
     /// Sends a put. The receiver completes when every watcher has received the event.
     async fn put(&mut self, number: usize) -> Result<oneshot::Receiver<()>, String> {
-        let (hash, all) = self.board.begin(self.watchers);
+        let (hash, all) = self.pending.begin(self.watchers);
         let mut value = BytesMut::with_capacity(8 + self.filler.len());
         value.put_u64(hash);
         value.extend_from_slice(&self.filler);
@@ -235,25 +240,25 @@ impl Writer {
     }
 }
 
-async fn write(mut writer: Writer, own: Vec<usize>, record: Arc<Record>) {
+async fn write(mut writer: Writer, own: Vec<usize>, recorder: Arc<Recorder>) {
     for number in own.into_iter().cycle() {
-        if record.is_closed() {
+        if recorder.is_closed() {
             return;
         }
         match writer.put(number).await {
             // An error only means that the board was dropped.
             Ok(all) => drop(all.await),
-            Err(why) => return record.fail(why),
+            Err(error) => return recorder.fail(error),
         }
     }
 }
 
 async fn write_at_rate(
     conn: Conn,
-    spec: Spec,
+    spec: WorkloadSpec,
     watchers: usize,
-    board: Arc<PendingPuts>,
-    record: Arc<Record>,
+    pending: Arc<PendingPuts>,
+    recorder: Arc<Recorder>,
 ) {
     let rate = if spec.rate == 0 {
         LATENCY_RATE
@@ -263,17 +268,17 @@ async fn write_at_rate(
     let gap = Duration::from_secs_f64(1.0 / rate as f64);
     let mut due = Instant::now();
     let mut puts = JoinSet::new();
-    while !record.is_closed() {
+    while !recorder.is_closed() {
         let mut writer = Writer {
             conn: conn.clone(),
             filler: value(spec.value_bytes.saturating_sub(8)),
             watchers,
-            board: Arc::clone(&board),
+            pending: Arc::clone(&pending),
         };
-        let record = Arc::clone(&record);
+        let recorder = Arc::clone(&recorder);
         puts.spawn(async move {
-            if let Err(why) = writer.put(0).await {
-                record.fail(why);
+            if let Err(error) = writer.put(0).await {
+                recorder.fail(error);
             }
         });
         due += gap;
@@ -285,9 +290,9 @@ async fn write_at_rate(
 /// reads.
 async fn start_gets(
     tasks: &mut JoinSet<()>,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     conns: &[Conn],
-    record: &Arc<Record>,
+    recorder: &Arc<Recorder>,
 ) -> Result<(), String> {
     let mut conn = conns[0].clone();
     for _ in 0..PAST_EVENTS {
@@ -295,24 +300,24 @@ async fn start_gets(
         conn.count(&PUT, frame(&request)).await?;
     }
     for (_, conn) in (0..spec.clients).zip(conns.iter().cycle()) {
-        let (mut conn, record) = (conn.clone(), Arc::clone(record));
+        let (mut conn, recorder) = (conn.clone(), Arc::clone(recorder));
         tasks.spawn(async move {
-            while !record.is_closed() {
-                if let Err(why) = past(&mut conn).await {
-                    return record.fail(why);
+            while !recorder.is_closed() {
+                if let Err(error) = write_history(&mut conn).await {
+                    return recorder.fail(error);
                 }
             }
         });
     }
-    let single = Spec {
+    let single = WorkloadSpec {
         clients: 1,
         ..spec.clone()
     };
-    workload::start(tasks, Workload::WatchGet, &single, conns, record);
+    workload::start(tasks, Workload::WatchGet, &single, conns, recorder);
     Ok(())
 }
 
-async fn past(conn: &mut Conn) -> Result<(), String> {
+async fn write_history(conn: &mut Conn) -> Result<(), String> {
     let create = watch(WatchCreateRequest {
         key: key(0).into(),
         start_revision: 1,

@@ -20,14 +20,14 @@ use tokio::{
 use crate::{
     client::Conn,
     fill, kubernetes,
-    operation::{Client, Shared},
-    record::{Measurements, Record, rounded},
+    operation::{Client, WorkloadState},
+    record::{Measurements, Recorder, rounded},
     server::cpu_ticks,
     stolen, watching,
 };
 
 /// Timeout for the clients to finish.
-const REST_LIMIT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Operation that the clients repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -69,7 +69,7 @@ pub enum Workload {
 
 /// Parameters of a workload.
 #[derive(Args, Clone, Debug)]
-pub struct Spec {
+pub struct WorkloadSpec {
     /// Number of clients
     #[arg(long, default_value_t = 100)]
     pub clients: usize,
@@ -96,7 +96,7 @@ pub struct Spec {
     pub warm_up: f64,
 }
 
-impl Spec {
+impl WorkloadSpec {
     /// Creates a specification with default values.
     pub fn new(clients: usize, connections: usize) -> Self {
         Self {
@@ -127,13 +127,13 @@ impl Metrics for () {
 
 /// Returns a value that compresses poorly.
 pub fn value(bytes: usize) -> Bytes {
-    let letter = |number| b'a' + u8::try_from(scattered(number) % 26).expect("a letter");
+    let letter = |number| b'a' + u8::try_from(scramble(number) % 26).expect("a letter");
     (0..bytes as u64).map(letter).collect()
 }
 
 /// Returns numbers that are the same in every run and have no pattern that the server could
 /// exploit.
-pub fn scattered(number: u64) -> u64 {
+pub fn scramble(number: u64) -> u64 {
     let mut mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -152,7 +152,7 @@ pub async fn connections(endpoints: &[String], count: usize) -> Result<Vec<Conn>
 /// Writes the keys that the workload reads, runs it and returns its measurements.
 pub async fn run(
     workload: Workload,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     endpoints: &[String],
     metrics: &impl Metrics,
 ) -> Result<Measurements, String> {
@@ -175,25 +175,25 @@ pub async fn run(
         | Workload::WatchLatency
         | Workload::WatchGet => {}
     }
-    let record = Arc::new(Record::new());
+    let recorder = Arc::new(Recorder::new());
     // Dropping a `JoinSet` aborts its tasks.
     let mut clients = JoinSet::new();
     let background = match workload {
-        Workload::Kubernetes => kubernetes::background(&conns, &record).await?,
+        Workload::Kubernetes => kubernetes::background(&conns, &recorder).await?,
         _ if watching::has_own_writers(workload) => {
-            watching::start(workload, spec, &conns, &record).await?
+            watching::start(workload, spec, &conns, &recorder).await?
         }
         _ => JoinSet::new(),
     };
     if !watching::has_own_writers(workload) {
-        start(&mut clients, workload, spec, &conns, &record);
+        start(&mut clients, workload, spec, &conns, &recorder);
     }
-    let measurements = timed(spec, &record, metrics).await?;
+    let measurements = measure_interval(spec, &recorder, metrics).await?;
     // Waits for open requests, so that the next phase starts with an idle server.
-    let resting = async { while clients.join_next().await.is_some() {} };
-    let rested = timeout(REST_LIMIT, resting).await;
+    let drain = async { while clients.join_next().await.is_some() {} };
+    let drained = timeout(DRAIN_TIMEOUT, drain).await;
     drop(background);
-    rested.map_err(|_| "clients wait for answers that do not come".to_owned())?;
+    drained.map_err(|_| "clients wait for answers that do not come".to_owned())?;
     Ok(measurements)
 }
 
@@ -201,44 +201,44 @@ pub async fn run(
 pub fn start(
     tasks: &mut JoinSet<()>,
     workload: Workload,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     conns: &[Conn],
-    record: &Arc<Record>,
+    recorder: &Arc<Recorder>,
 ) {
-    let shared = Arc::new(Shared::new(spec));
-    let begun = Instant::now();
+    let shared = Arc::new(WorkloadState::new(spec));
+    let started_at = Instant::now();
     for (number, conn) in (0..spec.clients).zip(conns.iter().cycle()) {
         let client = Client::new(workload, number as u64, conn.clone(), Arc::clone(&shared));
-        let pace = (spec.rate > 0).then(|| Pace {
-            begun,
+        let pace = (spec.rate > 0).then(|| RateSchedule {
+            started_at,
             gap: Duration::from_secs_f64(spec.clients as f64 / spec.rate as f64),
             next: number as f64 / spec.clients as f64,
         });
-        tasks.spawn(live(client, pace, Arc::clone(record)));
+        tasks.spawn(run_client(client, pace, Arc::clone(recorder)));
     }
 }
 
 /// Waits for the warm-up and the measured time, and returns the measurements.
-pub async fn timed(
-    spec: &Spec,
-    record: &Record,
+pub async fn measure_interval(
+    spec: &WorkloadSpec,
+    recorder: &Recorder,
     metrics: &impl Metrics,
 ) -> Result<Measurements, String> {
     sleep(Duration::from_secs_f64(spec.warm_up)).await;
     let own = own_cpu();
     let before = metrics.cpu_seconds()?;
-    record.open();
+    recorder.open();
     let stolen = stolen::by_second(spec.seconds).await;
-    record.close();
+    recorder.close();
     let cpu = metrics.cpu_seconds()? - before;
-    let mut measurements = record.measurements();
-    if let Some((worst, seconds)) = record.worst_whole_second(&stolen) {
+    let mut measurements = recorder.measurements();
+    if let Some((worst, seconds)) = recorder.worst_whole_second(&stolen) {
         measurements.insert("worst_whole_second".into(), rounded(worst));
         measurements.insert("whole_seconds".into(), seconds.into());
     }
     let stolen: Vec<_> = stolen.into_iter().map(rounded).collect();
     measurements.insert("stolen_by_second".into(), stolen.into());
-    let done = record.done().max(1) as f64;
+    let done = recorder.done().max(1) as f64;
     measurements.insert("cpu_s".into(), rounded(cpu));
     measurements.insert("cpu_us_per_op".into(), rounded(cpu * 1e6 / done));
     measurements.insert(
@@ -254,17 +254,17 @@ fn own_cpu() -> f64 {
 }
 
 /// Schedule of a client with a fixed rate.
-struct Pace {
-    begun: Instant,
+struct RateSchedule {
+    started_at: Instant,
     gap: Duration,
     /// Time of the next request, in multiples of `gap`.
     next: f64,
 }
 
-impl Pace {
+impl RateSchedule {
     /// Waits for the scheduled time. Returns the start time for the latency.
     async fn due(&mut self) -> Instant {
-        let due = self.begun + self.gap.mul_f64(self.next);
+        let due = self.started_at + self.gap.mul_f64(self.next);
         self.next += 1.0;
         if Instant::now() >= due {
             return due;
@@ -275,16 +275,16 @@ impl Pace {
 }
 
 /// Runs a client until the record is closed.
-async fn live(mut client: Client, mut pace: Option<Pace>, record: Arc<Record>) {
-    while !record.is_closed() {
-        let begun = match &mut pace {
+async fn run_client(mut client: Client, mut pace: Option<RateSchedule>, recorder: Arc<Recorder>) {
+    while !recorder.is_closed() {
+        let started_at = match &mut pace {
             Some(pace) => pace.due().await,
             None => Instant::now(),
         };
-        match client.once().await {
-            Ok(()) => record.note(begun),
-            Err(why) => {
-                record.fail(why);
+        match client.run_operation().await {
+            Ok(()) => recorder.note(started_at),
+            Err(error) => {
+                recorder.fail(error);
                 sleep(Duration::from_millis(10)).await;
             }
         }

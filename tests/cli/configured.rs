@@ -3,12 +3,12 @@
 use std::{fs, path::Path, time::Duration};
 
 use super::{fated, text};
-use crate::support::{Server, permit::Permit, server::Plan};
+use crate::support::{Server, permit::Permit, server::MemberPlan};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a file with the keys of etcd's sample, including obsolete ones.
-fn sample(plan: &Plan) -> String {
+fn sample(plan: &MemberPlan) -> String {
     let client = format!("http://127.0.0.1:{}", plan.client_port);
     let peer = plan.peer_url();
     format!(
@@ -63,8 +63,8 @@ fn sample(plan: &Plan) -> String {
     )
 }
 
-fn configured(home: &Path, name: &str, save: fn(&str) -> Vec<u8>) -> Server {
-    let mut plan = Plan::new(name, home, &[]);
+fn configured_server(home: &Path, name: &str, save: fn(&str) -> Vec<u8>) -> Server {
+    let mut plan = MemberPlan::new(name, home, &[]);
     let path = home.join(format!("{name}.yml"));
     fs::write(&path, save(&sample(&plan))).unwrap();
     plan.flags = vec![format!("--config-file={}", path.display())];
@@ -83,11 +83,11 @@ fn etcds_sample_file_is_accepted_in_any_encoding() {
     };
     let plain = |text: &str| text.as_bytes().to_vec();
     for (name, save) in [("plain", plain as fn(&str) -> Vec<u8>), ("wide", wide)] {
-        let mut server = configured(home.path(), name, save);
+        let mut server = configured_server(home.path(), name, save);
         server.spawn();
         // The log has no ready message, because the file sets the level to warnings.
         let client = server.client();
-        let served = crate::support::wait_for(SOON, || client.put("k", "v").ok());
+        let served = crate::support::wait_for(WAIT_TIMEOUT, || client.put("k", "v").ok());
         assert!(served.is_some(), "{}", server.log().tail());
         let members = client.members().unwrap().members;
         assert_eq!(members[0].name, name);
@@ -132,7 +132,7 @@ fn file_errors_contain_the_line_and_the_cause() {
 fn variables_for_etcd_do_not_prevent_the_start() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let mut server = Server::new(Plan::new("m1", home.path(), &[]));
+    let mut server = Server::new(MemberPlan::new("m1", home.path(), &[]));
     server.plan_mut().variables = [
         ("ETCD_VERSION", "3.5.1"),
         ("ETCD_ENABLE_V2", "true"),

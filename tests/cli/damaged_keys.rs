@@ -43,11 +43,11 @@ const DAMAGES: [(&str, Damage); 11] = [
 fn no_private_key_is_printed() {
     let home = tempfile::tempdir().expect("a directory");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let taken = listener.local_addr().expect("it is bound").port();
+    let used_port = listener.local_addr().expect("it is bound").port();
     let key = KeyPair::generate().expect("a key");
     let pem = key.serialize_pem();
-    let made = rcgen::CertificateParams::default().self_signed(&key);
-    let certificate = made.expect("a certificate").pem();
+    let generated = rcgen::CertificateParams::default().self_signed(&key);
+    let certificate = generated.expect("a certificate").pem();
     let secret = key.serialize_der();
     // All keys of one type start with the same bytes, so the search uses later ones.
     let lines: Vec<&str> = pem.lines().collect();
@@ -63,13 +63,13 @@ fn no_private_key_is_printed() {
         .collect();
     let printed = |text: &str| parts.iter().any(|part| text.contains(part.as_str()));
     assert!(printed(&pem) && printed(&format!("{secret:?}{:?}", pem.as_bytes())));
-    for (what, damage) in DAMAGES {
+    for (label, damage) in DAMAGES {
         let both = format!("{certificate}{pem}");
         for (file, content) in [("key", &pem), ("both", &both)] {
             fs::write(home.path().join(file), damage(content)).expect("written");
         }
         fs::write(home.path().join("crt"), &certificate).expect("written");
-        for (program, arguments) in uses(home.path(), taken) {
+        for (program, arguments) in commands_reading_keys(home.path(), used_port) {
             let output = Command::new(program)
                 .args(&arguments)
                 .env_clear()
@@ -79,22 +79,22 @@ fn no_private_key_is_printed() {
                 .expect("the binary was built with this test");
             let text = [output.stdout, output.stderr].concat();
             let text = String::from_utf8_lossy(&text);
-            assert!(!printed(&text), "{what}, {arguments:?}:\n{text}");
-            assert!(!output.status.success(), "{what}, {arguments:?}:\n{text}");
+            assert!(!printed(&text), "{label}, {arguments:?}:\n{text}");
+            assert!(!output.status.success(), "{label}, {arguments:?}:\n{text}");
         }
     }
 }
 
 /// Returns commands that read the files `key` and `both` of a directory and exit immediately.
-fn uses(home: &Path, taken: u16) -> Vec<(&'static str, Vec<String>)> {
+fn commands_reading_keys(home: &Path, used_port: u16) -> Vec<(&'static str, Vec<String>)> {
     let server = env!("CARGO_BIN_EXE_fated");
     let tool = env!("CARGO_BIN_EXE_fatedctl");
     let data = format!("--data-dir={}", home.join("data").display());
     let of_server = |flags: &str| {
         // The port is in use, so a server that accepts the file exits as well.
-        let url = format!("https://127.0.0.1:{taken}");
+        let url = format!("https://127.0.0.1:{used_port}");
         let urls = format!("--listen-client-urls={url} --advertise-client-urls={url}");
-        let peers = format!("--listen-peer-urls=http://127.0.0.1:{taken}");
+        let peers = format!("--listen-peer-urls=http://127.0.0.1:{used_port}");
         let flags = format!("{data} {urls} {peers} {flags}");
         (
             server,

@@ -3,12 +3,12 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use crate::support::{Server, permit::Permit, server::Plan};
+use crate::support::{Server, permit::Permit, server::MemberPlan};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Writes the first page of an etcd store.
-fn bolt(path: &Path) {
+fn write_bolt_page(path: &Path) {
     let mut page = vec![0; 4096];
     page[16..20].copy_from_slice(&0xED0C_DAED_u32.to_le_bytes());
     write(path, &page);
@@ -19,7 +19,7 @@ fn write(path: &Path, bytes: &[u8]) {
     fs::write(path, bytes).unwrap();
 }
 
-fn etcds_log(dir: &Path) {
+fn write_etcd_log(dir: &Path) {
     write(
         &dir.join("0000000000000000-0000000000000000.wal"),
         &[0; 4096],
@@ -43,17 +43,17 @@ fn files(dir: &Path) -> Vec<String> {
 #[test]
 fn no_empty_store_replaces_existing_data() {
     let _permit = Permit::take(1);
-    type Make = fn(&Path);
-    let cases: [(&str, Make, &str, &str); 11] = [
+    type CreateFiles = fn(&Path);
+    let cases: [(&str, CreateFiles, &str, &str); 11] = [
         (
             "store",
-            |dir| bolt(&dir.join("member/snap/db")),
+            |dir| write_bolt_page(&dir.join("member/snap/db")),
             "",
             "member/snap/db",
         ),
         (
             "log",
-            |dir| etcds_log(&dir.join("member/wal")),
+            |dir| write_etcd_log(&dir.join("member/wal")),
             "",
             "make-mirror",
         ),
@@ -70,15 +70,25 @@ fn no_empty_store_replaces_existing_data() {
         ),
         (
             "elsewhere",
-            |dir| etcds_log(&dir.join("../log")),
+            |dir| write_etcd_log(&dir.join("../log")),
             "--wal-dir=log",
             "make-mirror",
         ),
-        ("inner", |dir| bolt(&dir.join("snap/db")), "", "make-mirror"),
-        ("innermost", |dir| bolt(&dir.join("db")), "", "make-mirror"),
+        (
+            "inner",
+            |dir| write_bolt_page(&dir.join("snap/db")),
+            "",
+            "make-mirror",
+        ),
+        (
+            "innermost",
+            |dir| write_bolt_page(&dir.join("db")),
+            "",
+            "make-mirror",
+        ),
         (
             "parent",
-            |dir| bolt(&dir.join("default.etcd/member/snap/db")),
+            |dir| write_bolt_page(&dir.join("default.etcd/member/snap/db")),
             "",
             "default.etcd",
         ),
@@ -103,25 +113,25 @@ fn no_empty_store_replaces_existing_data() {
             "",
             "dump.rdb",
         ),
-        ("file", |dir| bolt(dir), "", "make-mirror"),
+        ("file", |dir| write_bolt_page(dir), "", "make-mirror"),
     ];
-    for (name, make, flag, told) in cases {
+    for (name, make, flag, expected) in cases {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join(name);
         make(&dir);
         let before = files(home.path());
-        let mut plan = Plan::new(name, home.path(), &[]);
+        let mut plan = MemberPlan::new(name, home.path(), &[]);
         if let Some((flag, place)) = flag.split_once('=') {
             let place = home.path().join(place).display().to_string();
             plan.flags = vec![format!("{flag}={place}")];
         }
         let mut server = Server::new(plan);
         server.spawn();
-        let status = server.wait_exit(SOON);
+        let status = server.wait_exit(WAIT_TIMEOUT);
         assert_eq!(status.code(), Some(1), "{name}");
-        let line = server.wait_log("\"level\":\"error\"", SOON);
-        let names_it = line.contains(&*home.path().to_string_lossy());
-        assert!(names_it && line.contains(told), "{name}: {line}");
+        let line = server.wait_log("\"level\":\"error\"", WAIT_TIMEOUT);
+        let contains_path = line.contains(&*home.path().to_string_lossy());
+        assert!(contains_path && line.contains(expected), "{name}: {line}");
         assert_eq!(files(home.path()), before, "{name}");
     }
 }
@@ -132,16 +142,16 @@ fn no_empty_store_replaces_existing_data() {
 fn etcds_default_directory_is_noticed() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    bolt(&home.path().join("m1.etcd/member/snap/db"));
-    let mut plan = Plan::new("m1", home.path(), &[]);
+    write_bolt_page(&home.path().join("m1.etcd/member/snap/db"));
+    let mut plan = MemberPlan::new("m1", home.path(), &[]);
     plan.data_dir = "".into();
     // Only the member changes its working directory, not the test.
-    let there = format!("cd '{}' && exec \"$0\" \"$@\"", home.path().display());
-    plan.prefix = ["sh", "-c", &there].map(str::to_owned).to_vec();
+    let script = format!("cd '{}' && exec \"$0\" \"$@\"", home.path().display());
+    plan.prefix = ["sh", "-c", &script].map(str::to_owned).to_vec();
     let mut server = Server::new(plan);
     server.spawn();
-    assert_eq!(server.wait_exit(SOON).code(), Some(1));
-    server.wait_log("m1.etcd holds the data of etcd", SOON);
+    assert_eq!(server.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    server.wait_log("m1.etcd holds the data of etcd", WAIT_TIMEOUT);
     assert!(!home.path().join("m1.fated").exists());
     server.plan_mut().data_dir = "m1.fated".into();
     server.start();
@@ -165,13 +175,13 @@ fn unrelated_files_do_not_prevent_a_start() {
     write(&dir.join("member_id"), b"x");
     write(&dir.join("backups/monday.db"), b"x");
     let log = format!("--log-outputs=stderr,{}", dir.join("logs/m1.log").display());
-    let mut server = Server::new(Plan::new("m1", home.path(), &[log]));
+    let mut server = Server::new(MemberPlan::new("m1", home.path(), &[log]));
     server.start();
-    server.wait_log("found invalid file under data directory", SOON);
+    server.wait_log("found invalid file under data directory", WAIT_TIMEOUT);
     server.client().put("k", "v").unwrap();
     server.kill();
-    bolt(&dir.join("member/snap/db"));
+    write_bolt_page(&dir.join("member/snap/db"));
     server.start();
-    server.wait_log("data of etcd lies beside", SOON);
+    server.wait_log("data of etcd lies beside", WAIT_TIMEOUT);
     assert!(server.client().get("k").unwrap().is_some());
 }

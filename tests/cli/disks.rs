@@ -11,21 +11,21 @@ use std::{
 
 use crate::support::{
     Server,
-    mounts::Mounts,
+    mounts::MountNamespace,
     permit::Permit,
-    server::{Plan, READY_LIMIT},
+    server::{MemberPlan, READY_TIMEOUT},
     wait_for,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the test disk: slightly more than the log segments.
-const DISK: &str = "size=200m";
+const DISK_SIZE_OPTION: &str = "size=200m";
 
 /// Starts a member that must exit, and returns its last error.
-fn last_words(mut server: Server) -> String {
+fn last_log_line(mut server: Server) -> String {
     server.spawn();
-    assert_eq!(server.wait_exit(SOON).code(), Some(1));
-    let line = server.wait_log("\"level\":\"error\"", SOON);
+    assert_eq!(server.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    let line = server.wait_log("\"level\":\"error\"", WAIT_TIMEOUT);
     assert!(!line.contains("replace the disk"), "{line}");
     line
 }
@@ -40,13 +40,13 @@ fn words(text: &str) -> Vec<String> {
 fn start_errors_have_a_cause_and_a_remedy() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let plan = |name: &str| Plan::new(name, home.path(), &[]);
+    let plan = |name: &str| MemberPlan::new(name, home.path(), &[]);
     fs::write(home.path().join("file"), "notes").unwrap();
-    let line = last_words(Server::new(plan("file")));
+    let line = last_log_line(Server::new(plan("file")));
     assert!(line.contains("file is no directory"), "{line}");
     fs::create_dir(home.path().join("below")).unwrap();
     fs::write(home.path().join("below/member"), "notes").unwrap();
-    let line = last_words(Server::new(plan("below")));
+    let line = last_log_line(Server::new(plan("below")));
     assert!(line.contains("below/member is no directory"), "{line}");
 
     // Root can bypass the permissions unless it drops the capability.
@@ -58,7 +58,7 @@ fn start_errors_have_a_cause_and_a_remedy() {
         fs::remove_file(denied.join("trial")).unwrap();
         of_others.prefix = words("setpriv --bounding-set=-dac_override,-dac_read_search");
     }
-    let line = last_words(Server::new(of_others));
+    let line = last_log_line(Server::new(of_others));
     assert!(
         line.contains("Permission denied") && line.contains("chown"),
         "{line}"
@@ -67,7 +67,7 @@ fn start_errors_have_a_cause_and_a_remedy() {
     let limited = |name: &str, limit: &str| {
         let mut plan = plan(name);
         plan.prefix = words(&format!("prlimit {limit}"));
-        last_words(Server::new(plan))
+        last_log_line(Server::new(plan))
     };
     let line = limited("files", "--nofile=14");
     assert!(line.contains("ulimit -n"), "{line}");
@@ -88,12 +88,12 @@ fn file_systems_that_take_nothing_are_told_apart() {
     ] {
         let disk = home.path().join(name);
         fs::create_dir(&disk).unwrap();
-        let Some(mounts) = Mounts::disk(test, &disk, options) else {
+        let Some(mounts) = MountNamespace::disk(test, &disk, options) else {
             return;
         };
-        let mut plan = Plan::new("data", &disk, &[]);
+        let mut plan = MemberPlan::new("data", &disk, &[]);
         plan.prefix = mounts.prefix();
-        let line = last_words(Server::new(plan));
+        let line = last_log_line(Server::new(plan));
         assert!(line.contains(remedy), "{name}: {line}");
     }
 }
@@ -118,10 +118,10 @@ fn a_full_disk_costs_no_acknowledged_write() {
     let home = tempfile::tempdir().unwrap();
     let disk = home.path().join("disk");
     fs::create_dir(&disk).unwrap();
-    let Some(mounts) = Mounts::disk(test, &disk, DISK) else {
+    let Some(mounts) = MountNamespace::disk(test, &disk, DISK_SIZE_OPTION) else {
         return;
     };
-    let mut plan = Plan::new("data", &disk, &[]);
+    let mut plan = MemberPlan::new("data", &disk, &[]);
     plan.prefix = mounts.prefix();
     let mut server = Server::new(plan);
     server.start();
@@ -140,8 +140,12 @@ fn a_full_disk_costs_no_acknowledged_write() {
         {
             acknowledged += 1;
         }
-        assert_eq!(server.wait_exit(SOON).code(), Some(1), "round {round}");
-        let line = server.wait_log("no space is left", SOON);
+        assert_eq!(
+            server.wait_exit(WAIT_TIMEOUT).code(),
+            Some(1),
+            "round {round}"
+        );
+        let line = server.wait_log("no space is left", WAIT_TIMEOUT);
         assert!(line.contains(&*disk.to_string_lossy()), "{line}");
         assert!(!line.contains("replace the disk"), "{line}");
         // Reads need no additional disk space.
@@ -149,7 +153,7 @@ fn a_full_disk_costs_no_acknowledged_write() {
         fs::remove_file(&ballast).unwrap();
         server.start();
         let client = server.client();
-        let kept = wait_for(SOON, || client.prefix("k", false).ok()).expect("it serves");
+        let kept = wait_for(WAIT_TIMEOUT, || client.prefix("k", false).ok()).expect("it serves");
         // The failed write may have been applied.
         let count = usize::try_from(kept.count).unwrap();
         assert!(
@@ -171,11 +175,11 @@ fn copies_without_room_are_told() {
     let home = tempfile::tempdir().unwrap();
     let disk = home.path().join("disk");
     fs::create_dir(&disk).unwrap();
-    let Some(mounts) = Mounts::disk(test, &disk, DISK) else {
+    let Some(mounts) = MountNamespace::disk(test, &disk, DISK_SIZE_OPTION) else {
         return;
     };
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=1"].map(str::to_owned);
-    let mut first = Server::new(Plan::new("first", home.path(), &flags));
+    let mut first = Server::new(MemberPlan::new("first", home.path(), &flags));
     first.start();
     let client = first.client();
     for number in 0..40 {
@@ -183,20 +187,20 @@ fn copies_without_room_are_told() {
             .put(format!("k{number}"), vec![b'v'; 1_000_000])
             .unwrap();
     }
-    let mut plan = Plan::new("second", &disk, &[]);
+    let mut plan = MemberPlan::new("second", &disk, &[]);
     plan.join = Some(first.endpoint());
     plan.prefix = mounts.prefix();
     let ballast = mounts.path(&disk.join("ballast"));
     drop(fill(&ballast, 40_000_000));
     let mut second = Server::new(plan);
     second.spawn();
-    assert_eq!(second.wait_exit(READY_LIMIT).code(), Some(1));
-    let line = second.wait_log("no space is left", SOON);
+    assert_eq!(second.wait_exit(READY_TIMEOUT).code(), Some(1));
+    let line = second.wait_log("no space is left", WAIT_TIMEOUT);
     assert!(!line.contains("replace the disk"), "{line}");
     fs::remove_file(&ballast).unwrap();
     second.start();
     let kept = || second.client().get("k39").ok().flatten();
-    assert!(wait_for(SOON, kept).is_some());
+    assert!(wait_for(WAIT_TIMEOUT, kept).is_some());
 
     drop(fill(&ballast, 5_000_000));
     let refused = second.client().defragment().unwrap_err();

@@ -103,7 +103,7 @@ fn flags(help: &str) -> Vec<(String, String)> {
     found
 }
 
-fn ours() -> Vec<(String, String)> {
+fn fated_flags() -> Vec<(String, String)> {
     flags(&text(&fated(&["--help"], &[]).stdout))
 }
 
@@ -115,15 +115,16 @@ fn every_flag_of_etcd_is_known() {
         Some(etcd) => {
             let help = Command::new(etcd).arg("--help").output().expect("it runs");
             let flags = flags(&text(&help.stdout)).into_iter().map(|flag| flag.0);
-            let taken = flags.filter(|name| !["discovery", "discovery-proxy"].contains(&&**name));
-            taken.collect()
+            let accepted =
+                flags.filter(|name| !["discovery", "discovery-proxy"].contains(&&**name));
+            accepted.collect()
         }
     };
     assert!(names.len() > 90, "{names:?}");
-    let ours = ours();
+    let fated_flags = fated_flags();
     let mut arguments = Vec::new();
     for name in &names {
-        let (_, value) = ours
+        let (_, value) = fated_flags
             .iter()
             .find(|flag| flag.0 == *name)
             .unwrap_or_else(|| panic!("--{name} is not known"));
@@ -131,8 +132,13 @@ fn every_flag_of_etcd_is_known() {
     }
     arguments.push("--version".to_owned());
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let taken = fated(&arguments, &[]);
-    assert_eq!(taken.status.code(), Some(0), "{}", text(&taken.stderr));
+    let accepted = fated(&arguments, &[]);
+    assert_eq!(
+        accepted.status.code(),
+        Some(0),
+        "{}",
+        text(&accepted.stderr)
+    );
 }
 
 /// Goal: each key of etcd's file has a meaning. Method: uses a file with all keys and one invalid
@@ -141,10 +147,10 @@ fn every_flag_of_etcd_is_known() {
 fn every_key_of_etcds_file_is_known() {
     let home = tempfile::tempdir().expect("a directory");
     let path = home.path().join("etcd.yml");
-    let ours = ours();
+    let fated_flags = fated_flags();
     let mut file = SECTIONS.to_owned();
     for key in KEYS.split_whitespace() {
-        let (_, value) = ours
+        let (_, value) = fated_flags
             .iter()
             .find(|flag| flag.0 == key)
             .unwrap_or_else(|| panic!("{key} is not known"));

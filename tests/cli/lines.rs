@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::Server;
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn fields(line: &str) -> Value {
     serde_json::from_str(line).expect("one object a line")
@@ -16,7 +16,7 @@ fn fields(line: &str) -> Value {
 #[test]
 fn a_skipped_defragmentation_is_logged() {
     let server = Server::single(&["--bootstrap-defrag-threshold-megabytes=100"]);
-    let line = fields(&server.wait_log("\"msg\":\"Skipping defragmentation\"", SOON));
+    let line = fields(&server.wait_log("\"msg\":\"Skipping defragmentation\"", WAIT_TIMEOUT));
     assert_eq!(line["level"], "info");
     assert_eq!(line["bootstrap-defrag-threshold-bytes"], 104_857_600);
     assert_eq!(line["bootstrap-defrag-threshold"], "105 MB");
@@ -38,12 +38,15 @@ fn hash_comparisons_are_logged() {
         "--compact-hash-check-time=300ms",
     ]);
     let finished = "\"msg\":\"finished compaction hash check\"";
-    let line = fields(&server.wait_log(finished, SOON));
+    let line = fields(&server.wait_log(finished, WAIT_TIMEOUT));
     assert_eq!(line["level"], "info");
     assert_eq!(line["number-of-hashes-checked"], 0);
     let client = server.client();
     client.put("k", "1").unwrap();
     let revision = client.put("k", "2").unwrap().header.unwrap().revision;
     client.compact(revision).unwrap();
-    server.wait_log(&format!("{finished},\"number-of-hashes-checked\":1"), SOON);
+    server.wait_log(
+        &format!("{finished},\"number-of-hashes-checked\":1"),
+        WAIT_TIMEOUT,
+    );
 }

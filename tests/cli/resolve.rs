@@ -3,10 +3,10 @@
 use std::{fs, time::Duration};
 
 use crate::support::{
-    Server, dns::name_server, mounts::Mounts, permit::Permit, server::Plan, wait_for,
+    Server, dns::name_server, mounts::MountNamespace, permit::Permit, server::MemberPlan, wait_for,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Goal: `--initial-cluster` and `--initial-advertise-peer-urls` may refer to a host by name and by
 /// address, for new and for joining members. Different hosts are still distinguished. Method:
@@ -20,11 +20,11 @@ fn a_name_and_an_address_can_be_one_host() {
     let known = "127.0.0.1 localhost\n127.0.0.1 node-1\n127.0.0.1 node-2\n127.0.0.9 node-3\n";
     fs::write(&hosts, known).unwrap();
     let hosts = hosts.to_str().unwrap();
-    let Some(mounts) = Mounts::new(test, "mount --bind \"$0\" /etc/hosts", &[hosts]) else {
+    let Some(mounts) = MountNamespace::new(test, "mount --bind \"$0\" /etc/hosts", &[hosts]) else {
         return;
     };
     let plan = |name: &str| {
-        let mut plan = Plan::new(name, home.path(), &[]);
+        let mut plan = MemberPlan::new(name, home.path(), &[]);
         plan.prefix = mounts.prefix();
         plan
     };
@@ -33,7 +33,7 @@ fn a_name_and_an_address_can_be_one_host() {
     first.initial_cluster = format!("m1=http://node-1:{port}");
     let mut first = Server::new(first);
     first.start();
-    first.wait_log("resolved URL Host", SOON);
+    first.wait_log("resolved URL Host", WAIT_TIMEOUT);
     let client = first.client();
 
     let mut joiner = plan("m2");
@@ -46,16 +46,19 @@ fn a_name_and_an_address_can_be_one_host() {
     let mut joiner = Server::new(joiner);
     joiner.start();
     let shared = || joiner.client().put("k", "v").ok();
-    assert!(wait_for(SOON, shared).is_some());
+    assert!(wait_for(WAIT_TIMEOUT, shared).is_some());
     assert_eq!(joiner.client().members().unwrap().members.len(), 2);
 
-    let mut stranger = plan("m3");
-    stranger.initial_cluster = format!("m3=http://node-3:{}", stranger.peer_port);
-    let mut stranger = Server::new(stranger);
-    stranger.spawn();
-    assert_eq!(stranger.wait_exit(SOON).code(), Some(1));
-    stranger.wait_log("but missing from --initial-advertise-peer-urls", SOON);
-    stranger.wait_log("resolved urls: ", SOON);
+    let mut outsider = plan("m3");
+    outsider.initial_cluster = format!("m3=http://node-3:{}", outsider.peer_port);
+    let mut outsider = Server::new(outsider);
+    outsider.spawn();
+    assert_eq!(outsider.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    outsider.wait_log(
+        "but missing from --initial-advertise-peer-urls",
+        WAIT_TIMEOUT,
+    );
+    outsider.wait_log("resolved urls: ", WAIT_TIMEOUT);
 }
 
 /// Goal: a short domain is resolved with the search domains of the machine, as in Go's resolver.
@@ -71,10 +74,11 @@ fn a_short_domain_is_searched_for() {
     )
     .unwrap();
     let conf = conf.to_str().unwrap();
-    let Some(mounts) = Mounts::new(test, "mount --bind \"$0\" /etc/resolv.conf", &[conf]) else {
+    let Some(mounts) = MountNamespace::new(test, "mount --bind \"$0\" /etc/resolv.conf", &[conf])
+    else {
         return;
     };
-    let mut plan = Plan::new("m1", home.path(), &[]);
+    let mut plan = MemberPlan::new("m1", home.path(), &[]);
     let server = name_server("_etcd-server._tcp.blue.svc.example", vec![plan.peer_port]);
     plan.initial_cluster = String::new();
     plan.prefix = mounts.prefix();

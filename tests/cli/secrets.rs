@@ -19,12 +19,12 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
 
-use crate::support::{Server, permit::Permit, ports::free_port, server::Plan};
+use crate::support::{Server, permit::Permit, ports::free_port, server::MemberPlan};
 
 /// No part of it occurs in the normal output of a program.
 const SECRET: &str = "Zq7vXk3Wj9Qp";
 /// Length of the shortest part to search for.
-const PART: usize = 6;
+const FRAGMENT_LENGTH: usize = 6;
 
 const FATED: &str = env!("CARGO_BIN_EXE_fated");
 const FATEDCTL: &str = env!("CARGO_BIN_EXE_fatedctl");
@@ -34,9 +34,9 @@ const FATEDUTL: &str = env!("CARGO_BIN_EXE_fatedutl");
 struct SecretForms(Vec<String>);
 
 impl SecretForms {
-    fn of(secret: &[u8]) -> Self {
+    fn new(secret: &[u8]) -> Self {
         let mut found = Vec::new();
-        for part in secret.windows(PART) {
+        for part in secret.windows(FRAGMENT_LENGTH) {
             found.push(String::from_utf8_lossy(part).to_lowercase());
             found.push(part.iter().map(|byte| format!("{byte:02x}")).collect());
             for between in [", ", ",", " "] {
@@ -78,7 +78,7 @@ fn check(program: &str, arguments: &[&str], variables: &[(&str, &str)], home: &P
     let output = run(program, arguments, variables, home);
     let place = format!("{program} {arguments:?} {variables:?}");
     let printed = [output.stdout, output.stderr].concat();
-    SecretForms::of(SECRET.as_bytes()).assert_absent(&place, &printed);
+    SecretForms::new(SECRET.as_bytes()).assert_absent(&place, &printed);
 }
 
 /// Goal: the error for an invalid flag or variable of the server does not repeat a value that may
@@ -189,7 +189,7 @@ fn configuration_errors_do_not_contain_secrets() {
 }
 
 /// Returns a PEM key with damage that editors, templates and copying cause.
-fn damaged(pem: &str) -> Vec<(&'static str, Vec<u8>)> {
+fn damaged_keys(pem: &str) -> Vec<(&'static str, Vec<u8>)> {
     let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
     let wide = pem.encode_utf16().flat_map(u16::to_le_bytes);
     let half = &pem[..pem.len() / 2];
@@ -226,12 +226,12 @@ fn damaged_keys_are_not_printed() {
     let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
     // The first bytes are the same for all keys.
     let needles = [
-        SecretForms::of(&key.serialize_der()[40..]),
-        SecretForms::of(&body.as_bytes()[60..]),
+        SecretForms::new(&key.serialize_der()[40..]),
+        SecretForms::new(&body.as_bytes()[60..]),
     ];
     let urls = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1 \
                 --listen-peer-urls=http://127.0.0.1:1 --cert-file=CRT";
-    for (damage, bytes) in damaged(&pem) {
+    for (damage, bytes) in damaged_keys(&pem) {
         fs::write(path("key"), bytes).unwrap();
         for (program, arguments) in [
             (FATED, format!("{urls} --key-file=KEY")),
@@ -311,7 +311,7 @@ fn tools_print_no_secret() {
     }
     for file in fs::read_dir(home.path()).unwrap() {
         let text = fs::read(file.unwrap().path()).unwrap();
-        SecretForms::of(SECRET.as_bytes()).assert_absent("a manual page", &text);
+        SecretForms::new(SECRET.as_bytes()).assert_absent("a manual page", &text);
     }
     for arguments in [
         "--debug --user=root:SECRET get a",
@@ -370,8 +370,8 @@ fn tools_print_no_secret() {
 fn sink() -> (u16, Arc<Mutex<Vec<u8>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let taken = Arc::new(Mutex::new(Vec::new()));
-    let all = Arc::clone(&taken);
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let all = Arc::clone(&received);
     thread::spawn(move || {
         for mut socket in listener.incoming().flatten() {
             let mut bytes = [0; 4096];
@@ -380,11 +380,11 @@ fn sink() -> (u16, Arc<Mutex<Vec<u8>>>) {
             }
         }
     });
-    (port, taken)
+    (port, received)
 }
 
 /// Sends a request and returns the complete response.
-fn ask(port: u16, head: &str, body: &str) -> Vec<u8> {
+fn http_request(port: u16, head: &str, body: &str) -> Vec<u8> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     socket
         .set_read_timeout(Some(Duration::from_secs(10)))
@@ -395,9 +395,9 @@ fn ask(port: u16, head: &str, body: &str) -> Vec<u8> {
          Content-Length: {length}\r\n\r\n{body}"
     );
     socket.write_all(text.as_bytes()).unwrap();
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).unwrap();
-    answer
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).unwrap();
+    response
 }
 
 /// Goal: a member that received secrets in every possible way, with all logs, traces and audits
@@ -423,7 +423,7 @@ fn a_running_member_shows_no_secret() {
         "--distributed-tracing-sampling-rate=1000000".to_owned(),
         format!("--distributed-tracing-address=127.0.0.1:{collector}"),
     ];
-    let mut plan = Plan::new("m0", home.path(), &flags);
+    let mut plan = MemberPlan::new("m0", home.path(), &flags);
     let client = format!("http://root:{SECRET}@127.0.0.1:{}", plan.client_port);
     let again = [
         format!("--listen-client-urls={client}"),
@@ -440,7 +440,7 @@ fn a_running_member_shows_no_secret() {
     let port = plan.client_port;
     let mut server = Server::new(plan);
     server.start();
-    let needles = SecretForms::of(SECRET.as_bytes());
+    let needles = SecretForms::new(SECRET.as_bytes());
     let password = json!({ "name": "root", "password": SECRET }).to_string();
     let url = format!("http://u:{SECRET}@a:1");
     for (path, body) in [
@@ -469,8 +469,8 @@ fn a_running_member_shows_no_secret() {
         ),
         ("kv/range", json!({ "key": "YQ==" }).to_string()),
     ] {
-        let answer = ask(port, &format!("POST /v3/{path}"), &body);
-        needles.assert_absent(&format!("/v3/{path} {body}"), &answer);
+        let response = http_request(port, &format!("POST /v3/{path}"), &body);
+        needles.assert_absent(&format!("/v3/{path} {body}"), &response);
     }
     for page in [
         "/debug/vars",
@@ -484,9 +484,9 @@ fn a_running_member_shows_no_secret() {
         "/v2/stats/self",
         "/config/local/log",
     ] {
-        needles.assert_absent(page, &ask(port, &format!("GET {page}"), ""));
+        needles.assert_absent(page, &http_request(port, &format!("GET {page}"), ""));
     }
-    let members = ask(port, "POST /v3/cluster/member/list", "{}");
+    let members = http_request(port, "POST /v3/cluster/member/list", "{}");
     needles.assert_absent("the list of members", &members);
     server.terminate(Duration::from_secs(20));
     needles.assert_absent("the log", server.log().whole().as_bytes());

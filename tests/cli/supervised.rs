@@ -2,9 +2,9 @@
 
 use std::{fs, os::unix::net::UnixDatagram, time::Duration};
 
-use crate::support::{Server, permit::Permit, server::Plan, wait_for};
+use crate::support::{Server, permit::Permit, server::MemberPlan, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn receive(socket: &UnixDatagram) -> Option<String> {
     let mut buffer = [0; 4096];
@@ -14,14 +14,14 @@ fn receive(socket: &UnixDatagram) -> Option<String> {
 
 /// Returns the next message that is not a watchdog ping.
 fn state(socket: &UnixDatagram) -> String {
-    let found = wait_for(SOON, || {
+    let found = wait_for(WAIT_TIMEOUT, || {
         receive(socket).filter(|text| !text.contains("WATCHDOG"))
     });
     found.expect("the supervisor is told")
 }
 
-fn supervised(home: &std::path::Path, address: &str, more: &[(&str, &str)]) -> Server {
-    let mut plan = Plan::new("m1", home, &[]);
+fn supervised_server(home: &std::path::Path, address: &str, more: &[(&str, &str)]) -> Server {
+    let mut plan = MemberPlan::new("m1", home, &[]);
     let variables = [("NOTIFY_SOCKET", address)]
         .into_iter()
         .chain(more.iter().copied());
@@ -44,14 +44,14 @@ fn a_supervisor_is_notified_of_the_state() {
         .unwrap();
     let address = path.display().to_string();
     let log = home.path().join("log");
-    let mut server = supervised(home.path(), &address, &[("WATCHDOG_USEC", "400000")]);
+    let mut server = supervised_server(home.path(), &address, &[("WATCHDOG_USEC", "400000")]);
     server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
     server.spawn();
     assert!(state(&socket).contains("READY=1"));
     server.client().put("k", "v").expect("who is ready serves");
 
     for _ in 0..5 {
-        let ping = wait_for(SOON, || {
+        let ping = wait_for(WAIT_TIMEOUT, || {
             receive(&socket).filter(|text| text == "WATCHDOG=1")
         });
         ping.expect("the event loop turns without any work");
@@ -81,7 +81,7 @@ fn a_supervisor_is_notified_of_the_state() {
     );
     server.client().put("k", "v").expect("it still serves");
 
-    let ended = server.terminate(SOON);
+    let ended = server.terminate(WAIT_TIMEOUT);
     assert!(ended.success());
     assert!(state(&socket).contains("STOPPING=1"));
     let rest = wait_for(Duration::from_millis(500), || {
@@ -104,15 +104,15 @@ fn watchdogs_of_other_processes_get_no_pings() {
         .set_read_timeout(Some(Duration::from_millis(200)))
         .unwrap();
     let others = [("WATCHDOG_USEC", "100000"), ("WATCHDOG_PID", "1")];
-    let mut server = supervised(home.path(), &format!("@{name}"), &others);
+    let mut server = supervised_server(home.path(), &format!("@{name}"), &others);
     server.start();
     assert!(state(&socket).contains("READY=1"));
     assert_eq!(receive(&socket), None);
     server.kill();
 
     // An unreachable socket is logged and does not prevent the start.
-    let mut server = supervised(home.path(), "/nowhere/notify", &[]);
+    let mut server = supervised_server(home.path(), "/nowhere/notify", &[]);
     server.start();
-    server.wait_log("failed to notify systemd for readiness", SOON);
+    server.wait_log("failed to notify systemd for readiness", WAIT_TIMEOUT);
     server.client().put("k", "v").unwrap();
 }

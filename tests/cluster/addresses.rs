@@ -12,25 +12,25 @@ use std::{
 use crate::support::{
     Server,
     namespaces::{self, command as run},
-    server::Plan,
+    server::MemberPlan,
     wait_for,
 };
 
 const NAME: &str = "cluster::addresses::members_are_reached_at_the_address_that_answers";
 /// Shell command that checks the required features of the system.
-const TRIAL: &str = "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6 && ip link set lo up && \
+const FEATURE_PROBE: &str = "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6 && ip link set lo up && \
     ip link add void type veth peer name nowhere && ip addr add 2001:db8::1/64 dev void nodad && \
     mount --bind /etc/hostname /etc/hosts";
 /// Packets to this address are dropped.
-const SILENT: &str = "2001:db8::9";
-const SOON: Duration = Duration::from_secs(10);
+const BLACKHOLE_ADDRESS: &str = "2001:db8::9";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Goal: members and tools reach a host name whose first address does not respond, `0.0.0.0`
 /// accepts IPv6, idle client connections are probed, and with `SetMemberLocalAddr` members connect
 /// from the address that they advertise.
 #[test]
 fn members_are_reached_at_the_address_that_answers() {
-    namespaces::run(NAME, TRIAL, 1, || {
+    namespaces::run(NAME, FEATURE_PROBE, 1, || {
         prepare();
         let home = tempfile::tempdir().unwrap();
         names_with_a_silent_address(home.path());
@@ -46,7 +46,7 @@ fn prepare() {
     run("ip link set void up");
     run("ip link set nowhere up");
     run(&format!(
-        "ip neigh add {SILENT} lladdr 02:00:00:00:00:09 dev void"
+        "ip neigh add {BLACKHOLE_ADDRESS} lladdr 02:00:00:00:00:09 dev void"
     ));
     for address in ["10.99.0.1/32", "10.99.0.2/32"] {
         run(&format!("ip addr add {address} dev lo"));
@@ -54,8 +54,12 @@ fn prepare() {
 }
 
 /// Returns two members without starting them.
-fn two(names: [&str; 2], home: &Path, flags: impl Fn(&Plan, usize) -> Vec<String>) -> [Server; 2] {
-    let mut plans = names.map(|name| Plan::new(name, home, &[]));
+fn two_members(
+    names: [&str; 2],
+    home: &Path,
+    flags: impl Fn(&MemberPlan, usize) -> Vec<String>,
+) -> [Server; 2] {
+    let mut plans = names.map(|name| MemberPlan::new(name, home, &[]));
     let url = |flags: &[String]| {
         let advertised = "--initial-advertise-peer-urls=";
         let found = flags.iter().find_map(|flag| flag.strip_prefix(advertised));
@@ -74,10 +78,10 @@ fn two(names: [&str; 2], home: &Path, flags: impl Fn(&Plan, usize) -> Vec<String
 
 fn names_with_a_silent_address(home: &Path) {
     let hosts = home.join("hosts");
-    let content = format!("{SILENT} a.test b.test\n127.0.0.1 localhost a.test b.test\n");
+    let content = format!("{BLACKHOLE_ADDRESS} a.test b.test\n127.0.0.1 localhost a.test b.test\n");
     fs::write(&hosts, content).unwrap();
     run(&format!("mount --bind {} /etc/hosts", hosts.display()));
-    let mut members = two(["a", "b"], home, |plan, _| {
+    let mut members = two_members(["a", "b"], home, |plan, _| {
         vec![
             format!("--listen-client-urls=http://0.0.0.0:{}", plan.client_port),
             format!("--listen-peer-urls=http://0.0.0.0:{}", plan.peer_port),
@@ -104,15 +108,15 @@ fn names_with_a_silent_address(home: &Path) {
     let own = idle.local_addr().unwrap().port();
     let timer = || {
         let timer = sockets("tcp6")
-            .find(|it| it.ports == (plan.client_port, own))?
+            .find(|socket| socket.ports == (plan.client_port, own))?
             .timer;
         (timer == KEEP_ALIVE).then_some(())
     };
-    wait_for(SOON, timer).expect("an idle connection is probed");
+    wait_for(WAIT_TIMEOUT, timer).expect("an idle connection is probed");
 }
 
 fn machines_with_several_addresses(home: &Path) {
-    let mut members = two(["c", "d"], home, |plan, at| {
+    let mut members = two_members(["c", "d"], home, |plan, at| {
         let url = format!("http://10.99.0.{}:{}", at + 1, plan.peer_port);
         vec![
             "--feature-gates=SetMemberLocalAddr=true".to_owned(),
@@ -123,7 +127,7 @@ fn machines_with_several_addresses(home: &Path) {
     members.iter_mut().for_each(Server::spawn);
     members.iter().for_each(Server::wait_ready);
     for (at, member) in members.iter().enumerate() {
-        member.wait_log("setting member local address", SOON);
+        member.wait_log("setting member local address", WAIT_TIMEOUT);
         let port = member.plan().peer_port;
         let other = format!("0{}00630A", 2 - at);
         let from: Vec<String> = sockets("tcp")
@@ -141,7 +145,7 @@ fn machines_with_several_addresses(home: &Path) {
 const KEEP_ALIVE: &str = "02";
 
 /// A connection in `/proc/net/tcp`.
-struct Socket {
+struct TcpTableEntry {
     /// Remote address in hexadecimal.
     remote: String,
     /// Local and remote port.
@@ -150,14 +154,14 @@ struct Socket {
     timer: String,
 }
 
-fn sockets(table: &str) -> impl Iterator<Item = Socket> {
+fn sockets(table: &str) -> impl Iterator<Item = TcpTableEntry> {
     let table = fs::read_to_string(format!("/proc/net/{table}")).unwrap();
     let lines: Vec<String> = table.lines().skip(1).map(str::to_owned).collect();
     lines.into_iter().map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let split = |at: usize| fields[at].split_once(':').expect("address:port");
         let port = |at| u16::from_str_radix(split(at).1, 16).expect("hexadecimal");
-        Socket {
+        TcpTableEntry {
             remote: split(2).0.to_owned(),
             ports: (port(1), port(2)),
             is_established: fields[3] == "01",

@@ -118,10 +118,10 @@ fn without_a_token_there_is_nothing_to_see() {
         code(client.run(client.maintenance().alarm(alarms))),
         Code::PermissionDenied
     );
-    let look = LeaseTimeToLiveRequest { id: 7, keys: true };
-    let look = with_token(look, &token);
+    let ttl_request = LeaseTimeToLiveRequest { id: 7, keys: true };
+    let ttl_request = with_token(ttl_request, &token);
     assert_eq!(
-        code(client.run(lease().lease_time_to_live(look))),
+        code(client.run(lease().lease_time_to_live(ttl_request))),
         Code::PermissionDenied
     );
 }
@@ -133,7 +133,7 @@ fn contains(path: &Path, secret: &str) -> bool {
     }
     let bytes = fs::read(path).unwrap();
     let mut places = bytes.windows(secret.len());
-    places.any(|place| place == secret.as_bytes())
+    places.any(|index| index == secret.as_bytes())
 }
 
 /// CVE-2021-28235, and tokens in logs: passwords and tokens are neither in the data directory nor

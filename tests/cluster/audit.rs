@@ -51,21 +51,21 @@ fn the_audit_log_contains_users_and_results() {
             .map(|line| serde_json::from_str::<Value>(line).unwrap());
         (lines.collect::<Vec<_>>(), text)
     };
-    let soon = Duration::from_secs(10);
-    let told = wait_for(soon, || {
+    let timeout = Duration::from_secs(10);
+    let entry = wait_for(timeout, || {
         lines()
             .0
             .into_iter()
             .find(|line| line["key"] == "app/a" && line["user"] == "ann")
     });
-    let told = told.expect("a call is written soon");
-    assert_eq!(told["method"], "/etcdserverpb.KV/Put");
+    let entry = entry.expect("a call is written soon");
+    assert_eq!(entry["method"], "/etcdserverpb.KV/Put");
     assert_eq!(
-        (told["revision"].as_i64(), &told["outcome"]),
+        (entry["revision"].as_i64(), &entry["outcome"]),
         (Some(revision), &"OK".into())
     );
-    assert!(told["address"].as_str().unwrap().starts_with("127.0.0.1:"));
-    assert!(server.terminate(soon).success());
+    assert!(entry["address"].as_str().unwrap().starts_with("127.0.0.1:"));
+    assert!(server.terminate(timeout).success());
     let (lines, text) = lines();
     let outcome = |method: &str, name: &str, value: &str| {
         let found = lines
@@ -100,7 +100,11 @@ fn the_audit_log_contains_users_and_results() {
 }
 
 /// Returns the author of a revision, requested with this token.
-fn written(client: &Client, revision: i64, token: &str) -> Result<RevisionResponse, Status> {
+fn revision_author(
+    client: &Client,
+    revision: i64,
+    token: &str,
+) -> Result<RevisionResponse, Status> {
     let request = with_token(RevisionRequest { revision }, token);
     client.run(AuditClient::new(client.channel()).revision(request))
 }
@@ -137,23 +141,23 @@ fn the_author_of_a_revision_is_stored() {
             value: value.into(),
             ..Default::default()
         };
-        let answer = client.run(client.kv().put(with_token(put, &ann))).unwrap();
-        answer.header.unwrap().revision
+        let response = client.run(client.kv().put(with_token(put, &ann))).unwrap();
+        response.header.unwrap().revision
     };
     let (first, last) = (put("1"), put("2"));
     assert_eq!(
-        code(written(&client, last, &ann)),
+        code(revision_author(&client, last, &ann)),
         Code::PermissionDenied,
         "only root is told"
     );
     let check = |client: &Client, revision, user, kind: EventType, key: &str| {
-        let told = written(client, revision, &root).unwrap();
-        let writer = told.writer.clone().unwrap();
-        assert_eq!((&writer.user[..], told.revision), (user, revision));
+        let entry = revision_author(client, revision, &root).unwrap();
+        let writer = entry.writer.clone().unwrap();
+        assert_eq!((&writer.user[..], entry.revision), (user, revision));
         assert_eq!(writer.lease_expired, kind == EventType::Delete);
         assert!(writer.time.unwrap().seconds > 1_700_000_000);
-        let [change] = &told.changes[..] else {
-            panic!("one key was changed: {told:?}");
+        let [change] = &entry.changes[..] else {
+            panic!("one key was changed: {entry:?}");
         };
         assert_eq!((change.r#type(), &change.key[..]), (kind, key.as_bytes()));
     };
@@ -170,6 +174,12 @@ fn the_author_of_a_revision_is_stored() {
     let client = server.client();
     check(&client, early, "", EventType::Put, "early");
     check(&client, last, "ann", EventType::Put, "app/a");
-    assert_eq!(code(written(&client, first, &root)), Code::OutOfRange);
-    assert_eq!(code(written(&client, last + 1, &root)), Code::OutOfRange);
+    assert_eq!(
+        code(revision_author(&client, first, &root)),
+        Code::OutOfRange
+    );
+    assert_eq!(
+        code(revision_author(&client, last + 1, &root)),
+        Code::OutOfRange
+    );
 }

@@ -6,42 +6,42 @@ use bytes::Bytes;
 
 use crate::support::{Client, Cluster, Random};
 
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for snapshots with large values in a debug build.
-const TRANSFER: Duration = Duration::from_secs(60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Goal: the member catches up by snapshot, has the same state as the others, and its watches miss
 /// nothing.
 #[test]
 fn a_member_far_behind_catches_up_by_snapshot() {
     let mut cluster = short_log();
-    let away = cluster.follower();
+    let lagging = cluster.follower();
     let clients = cluster.clients();
-    let first = clients[away]
+    let first = clients[lagging]
         .put("k/0", "before")
         .unwrap()
         .header
         .unwrap()
         .revision;
-    cluster.members[away].kill();
-    let writer = &clients[(away + 1) % 3];
+    cluster.members[lagging].kill();
+    let writer = &clients[(lagging + 1) % 3];
     for number in 1..=300 {
         writer.put(format!("k/{number}"), "meanwhile").unwrap();
     }
-    cluster.members[away].start();
-    cluster.members[away].wait_log("applied snapshot", TRANSFER);
+    cluster.members[lagging].start();
+    cluster.members[lagging].wait_log("applied snapshot", TRANSFER_TIMEOUT);
     cluster.assert_same_hash();
 
     // A watch with a past start revision returns the events of the snapshot and then new ones.
-    let client = cluster.members[away].client();
+    let client = cluster.members[lagging].client();
     let mut watch = client.watch_prefix("k/", first).unwrap();
     for number in 301..=320 {
         writer.put(format!("k/{number}"), "afterwards").unwrap();
     }
     let mut seen = Vec::new();
     while seen.len() < 321 {
-        let response = watch.next(SOON).unwrap_or_else(|| {
-            panic!("only {} events:\n{}", seen.len(), cluster.tails());
+        let response = watch.next(WAIT_TIMEOUT).unwrap_or_else(|| {
+            panic!("only {} events:\n{}", seen.len(), cluster.log_tails());
         });
         let events = response.unwrap().events;
         seen.extend(events.into_iter().map(|event| event.kv.unwrap().key));
@@ -60,26 +60,26 @@ fn a_member_recovers_from_a_partial_snapshot() {
     eprintln!("FATED_SEED={seed}");
     let mut random = Random::new(seed);
     let mut cluster = short_log();
-    let away = cluster.follower();
+    let lagging = cluster.follower();
     let clients = cluster.clients();
-    cluster.members[away].kill();
-    let writer = &clients[(away + 1) % 3];
+    cluster.members[lagging].kill();
+    let writer = &clients[(lagging + 1) % 3];
     write_large(writer, &mut random);
     for delay in [0, 15, 40, 80, random.below(300)] {
-        cluster.members[away].spawn();
-        cluster.members[away].wait_log("receiving database snapshot", TRANSFER);
+        cluster.members[lagging].spawn();
+        cluster.members[lagging].wait_log("receiving database snapshot", TRANSFER_TIMEOUT);
         thread::sleep(Duration::from_millis(delay));
-        cluster.members[away].kill();
+        cluster.members[lagging].kill();
         // More entries, so that the member needs a new snapshot even if the last one was complete.
         for number in 0..ENTRIES {
             writer.put(format!("round/{delay}/{number}"), "x").unwrap();
         }
     }
-    cluster.members[away].start();
+    cluster.members[lagging].start();
     cluster.assert_same_hash();
-    cluster.members[away].restart();
+    cluster.members[lagging].restart();
     cluster.assert_same_hash();
-    let client = cluster.members[away].client();
+    let client = cluster.members[lagging].client();
     assert_eq!(client.prefix("large/", true).unwrap().count, LARGE_VALUES);
 }
 
@@ -90,16 +90,16 @@ fn a_snapshot_survives_a_crash_of_its_sender() {
     eprintln!("FATED_SEED={seed}");
     let mut random = Random::new(seed);
     let mut cluster = short_log();
-    let (leader, away) = (cluster.leader(), cluster.follower());
-    cluster.members[away].kill();
+    let (leader, lagging) = (cluster.leader(), cluster.follower());
+    cluster.members[lagging].kill();
     write_large(&cluster.members[leader].client(), &mut random);
-    cluster.members[away].spawn();
-    cluster.members[away].wait_log("receiving database snapshot", TRANSFER);
+    cluster.members[lagging].spawn();
+    cluster.members[lagging].wait_log("receiving database snapshot", TRANSFER_TIMEOUT);
     cluster.members[leader].kill();
-    cluster.members[away].wait_ready();
+    cluster.members[lagging].wait_ready();
     cluster.members[leader].start();
     cluster.assert_same_hash();
-    let client = cluster.members[away].client();
+    let client = cluster.members[lagging].client();
     assert_eq!(client.prefix("large/", true).unwrap().count, LARGE_VALUES);
 }
 
@@ -108,7 +108,7 @@ const LARGE_VALUES: i64 = 120;
 const ENTRIES: usize = 130;
 
 fn short_log() -> Cluster {
-    Cluster::of(3)
+    Cluster::builder(3)
         .flag("--snapshot-count=100")
         .flag("--snapshot-catchup-entries=10")
         .start()

@@ -16,7 +16,7 @@ const WRITERS: usize = 4;
 fn nothing_acknowledged_is_lost_when_members_are_killed() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
-    let mut cluster = Cluster::of(3).flag("--snapshot-count=500").start();
+    let mut cluster = Cluster::builder(3).flag("--snapshot-count=500").start();
     run_with_crashes(&mut cluster, seed, seconds(20));
 }
 
@@ -25,7 +25,7 @@ fn nothing_acknowledged_is_lost_when_members_are_killed() {
 fn nothing_acknowledged_is_lost_when_the_log_is_short() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
-    let mut cluster = Cluster::of(3)
+    let mut cluster = Cluster::builder(3)
         .flag("--snapshot-count=20")
         .flag("--snapshot-catchup-entries=5")
         .start();
@@ -38,7 +38,7 @@ fn a_member_alone_keeps_what_it_acknowledged() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
     let mut random = Random::new(seed);
-    let mut cluster = Cluster::of(1).flag("--snapshot-count=100").start();
+    let mut cluster = Cluster::builder(1).flag("--snapshot-count=100").start();
     let load = Load::start(&endpoints(&cluster), WRITERS, seed);
     let end = Instant::now() + seconds(6);
     while Instant::now() < end {
@@ -56,7 +56,7 @@ fn run_with_crashes(cluster: &mut Cluster, seed: u64, length: Duration) {
     while Instant::now() < end {
         thread::sleep(Duration::from_millis(300 + random.below(700)));
         let before = load.ledger.acknowledged();
-        strike(cluster, &mut random);
+        kill_some(cluster, &mut random);
         cluster.start_all();
         await_progress(cluster, &load, before);
     }
@@ -66,7 +66,7 @@ fn run_with_crashes(cluster: &mut Cluster, seed: u64, length: Duration) {
 }
 
 /// Kills some members. They stay down for a random time.
-fn strike(cluster: &mut Cluster, random: &mut Random) {
+fn kill_some(cluster: &mut Cluster, random: &mut Random) {
     let count = cluster.members.len();
     match random.below(6) {
         0 => cluster.kill_all(),
@@ -95,14 +95,14 @@ fn await_progress(cluster: &Cluster, load: &Load, before: usize) {
     let moved = crate::support::wait_for(limit, || {
         (load.ledger.acknowledged() > before + 3).then_some(())
     });
-    moved.unwrap_or_else(|| panic!("no write for {limit:?}:\n{}", cluster.tails()));
+    moved.unwrap_or_else(|| panic!("no write for {limit:?}:\n{}", cluster.log_tails()));
 }
 
 /// Returns the duration of a run. `FATED_CHAOS_SECONDS` overrides the default.
 pub fn seconds(usual: u64) -> Duration {
-    let asked = env::var("FATED_CHAOS_SECONDS").ok();
-    let asked = asked.map(|text| text.parse().expect("FATED_CHAOS_SECONDS is a number"));
-    Duration::from_secs(asked.unwrap_or(usual))
+    let configured = env::var("FATED_CHAOS_SECONDS").ok();
+    let configured = configured.map(|text| text.parse().expect("FATED_CHAOS_SECONDS is a number"));
+    Duration::from_secs(configured.unwrap_or(usual))
 }
 
 /// Returns the client URLs of all members.

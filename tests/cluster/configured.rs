@@ -4,7 +4,7 @@ use std::{fs, process::Stdio, time::Duration};
 
 use crate::support::{Client, permit::Permit, ports::free_port, server::command, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Goal: flags next to the configuration file are ignored, clients connect through the socket,
 /// which replaces a stale one, and slow requests are logged without their values in a separate log
@@ -13,8 +13,8 @@ const SOON: Duration = Duration::from_secs(20);
 fn the_configuration_file_replaces_flags() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let place = |name: &str| home.path().join(name).display().to_string();
-    let (socket, log) = (place("socket"), place("log/fated.log"));
+    let index = |name: &str| home.path().join(name).display().to_string();
+    let (socket, log) = (index("socket"), index("log/fated.log"));
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     let peer = format!("http://127.0.0.1:{}", free_port());
     let text = format!(
@@ -27,35 +27,35 @@ fn the_configuration_file_replaces_flags() {
          warning-unary-request-duration: 1\n\
          log-outputs: [{log}]\n\
          enable-log-rotation: true\n",
-        place("data"),
+        index("data"),
     );
-    fs::write(place("fated.yml"), text).unwrap();
+    fs::write(index("fated.yml"), text).unwrap();
     let flags = [
-        format!("--config-file={}", place("fated.yml")),
+        format!("--config-file={}", index("fated.yml")),
         "--name=ignored".to_owned(),
     ];
     let mut command = command(&flags);
     let command = command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().unwrap();
     let client = Client::new(&format!("unix:{socket}"));
-    let served = wait_for(SOON, || client.put("some-key", "some-value").ok());
+    let served = wait_for(WAIT_TIMEOUT, || client.put("some-key", "some-value").ok());
     let members = client.members();
     // The log is written after the responses.
     let written = || {
         let text = fs::read_to_string(&log).ok()?;
         text.contains("/etcdserverpb.KV/Put").then_some(())
     };
-    let told = wait_for(SOON, written);
+    let logged = wait_for(WAIT_TIMEOUT, written);
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(served.is_some() && told.is_some());
+    assert!(served.is_some() && logged.is_some());
     let members = members.unwrap().members;
     assert_eq!(members[0].name, "filed");
     assert_eq!(members[0].client_ur_ls, [format!("unix:{socket}")]);
     let log = fs::read_to_string(log).unwrap();
-    let told = log.lines().find(|line| line.contains("request stats"));
-    let told = told.expect("every request is slow here");
-    assert!(told.contains("/etcdserverpb.KV/Put") && told.contains("value_size:10"));
+    let logged = log.lines().find(|line| line.contains("request stats"));
+    let logged = logged.expect("every request is slow here");
+    assert!(logged.contains("/etcdserverpb.KV/Put") && logged.contains("value_size:10"));
     assert!(!log.contains("some-value"));
     assert!(log.contains("loaded server configuration"));
 }

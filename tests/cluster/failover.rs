@@ -19,7 +19,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// machine.
 #[test]
 fn a_leader_is_elected_within_three_timeouts() {
-    let mut cluster = Cluster::of(3).exclusive().start();
+    let mut cluster = Cluster::builder(3).exclusive().start();
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
         cluster.settle();
@@ -28,7 +28,7 @@ fn a_leader_is_elected_within_three_timeouts() {
             .members
             .iter()
             .enumerate()
-            .filter(|(place, _)| *place != leader)
+            .filter(|(index, _)| *index != leader)
             .map(|(_, member)| member.client().with_timeout(Duration::from_millis(250)))
             .collect();
         for client in &survivors {
@@ -42,7 +42,7 @@ fn a_leader_is_elected_within_three_timeouts() {
             assert!(
                 start.elapsed() < limit,
                 "no leader in {limit:?}:\n{}",
-                cluster.tails()
+                cluster.log_tails()
             );
         }
         times.push(start.elapsed());

@@ -13,22 +13,22 @@ use crate::support::{
     Client,
     permit::Permit,
     ports::free_port,
-    server::{Plan, command},
+    server::{MemberPlan, command},
     wait_for,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A member whose failpoints can be set over HTTP. Its process is killed on drop.
 pub struct FailpointMember {
-    plan: Plan,
+    plan: MemberPlan,
     port: u16,
     child: Child,
 }
 
 impl FailpointMember {
     /// Starts the process with this value of `GOFAIL_FAILPOINTS`.
-    pub fn start(plan: Plan, failpoints: &str) -> Self {
+    pub fn start(plan: MemberPlan, failpoints: &str) -> Self {
         let port = free_port();
         let mut command = command(&plan.arguments());
         command.stdout(std::process::Stdio::null());
@@ -49,7 +49,7 @@ impl FailpointMember {
 
     fn wait_ready(&self) {
         let client = self.client();
-        wait_for(SOON, || client.status().ok()).expect("the member serves");
+        wait_for(WAIT_TIMEOUT, || client.status().ok()).expect("the member serves");
     }
 
     /// Sets the terms of a failpoint.
@@ -58,17 +58,19 @@ impl FailpointMember {
         let header = format!("PUT /{name} HTTP/1.1\r\nContent-Length: {length}\r\n\r\n");
         let mut socket = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         socket.write_all((header + terms).as_bytes()).unwrap();
-        let mut answer = String::new();
-        let read = socket.read_to_string(&mut answer);
+        let mut response = String::new();
+        let read = socket.read_to_string(&mut response);
         // A member that panics may exit before it has responded.
-        let cut_short = terms == "panic" && (read.is_err() || !answer.contains("\r\n\r\n"));
-        let done = answer.starts_with("HTTP/1.1 204 ");
-        assert!(done || cut_short, "{name}: {answer}");
+        let cut_short = terms == "panic" && (read.is_err() || !response.contains("\r\n\r\n"));
+        let done = response.starts_with("HTTP/1.1 204 ");
+        assert!(done || cut_short, "{name}: {response}");
     }
 
     /// Waits until a failpoint ends the process with a panic, and restarts the member.
     fn wait_for_panic_and_restart(mut self) -> Self {
-        let ended = wait_for(SOON, || self.child.try_wait().expect("our own process"));
+        let ended = wait_for(WAIT_TIMEOUT, || {
+            self.child.try_wait().expect("our own process")
+        });
         assert_eq!(ended.expect("the place was reached").code(), Some(2));
         let member = Self::start(self.plan.clone(), "");
         member.wait_ready();
@@ -90,7 +92,7 @@ impl Drop for FailpointMember {
 fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let plan = Plan::new("m0", home.path(), &[]);
+    let plan = MemberPlan::new("m0", home.path(), &[]);
     let mut member = FailpointMember::start(plan, "");
     member.wait_ready();
     let mut acknowledged = Vec::new();
@@ -116,12 +118,12 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
             client.put(key.clone(), "v").ok().map(|put| (key, put))
         };
         for number in 0.. {
-            let Some((key, answer)) = put(number % 10) else {
+            let Some((key, response)) = put(number % 10) else {
                 break;
             };
             acknowledged.push(key);
             if name.starts_with("compact") && number == 20 {
-                let revision = answer.header.expect("every answer has one").revision;
+                let revision = response.header.expect("every answer has one").revision;
                 let _ = client.compact(revision);
             }
             if name.starts_with("defrag") && number == 20 {
@@ -146,7 +148,7 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
 fn a_failpoint_sleeps_for_the_configured_time() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let plan = Plan::new("m0", home.path(), &[]);
+    let plan = MemberPlan::new("m0", home.path(), &[]);
     let member = FailpointMember::start(plan, "beforePublishing=1*sleep(100)->off");
     member.wait_ready();
     let client = member.client();
@@ -156,7 +158,7 @@ fn a_failpoint_sleeps_for_the_configured_time() {
         client.put("k", "2").is_err(),
         "the write waits longer than the client"
     );
-    let late = wait_for(SOON, || client.put("k", "3").ok());
+    let late = wait_for(WAIT_TIMEOUT, || client.put("k", "3").ok());
     assert!(late.is_some());
 }
 
@@ -167,14 +169,14 @@ fn a_failpoint_sleeps_for_the_configured_time() {
 fn lease_and_stream_failpoints_end_the_process() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let mut plans = ["m0", "m1"].map(|name| Plan::new(name, home.path(), &[]));
+    let mut plans = ["m0", "m1"].map(|name| MemberPlan::new(name, home.path(), &[]));
     let cluster = plans.each_ref().map(|plan| plan.initial_cluster.clone());
     plans
         .iter_mut()
         .for_each(|plan| plan.initial_cluster = cluster.join(","));
     let mut members = plans.map(|plan| FailpointMember::start(plan, ""));
     members.iter().for_each(FailpointMember::wait_ready);
-    let lease = wait_for(SOON, || members[0].client().grant(600, 0).ok());
+    let lease = wait_for(WAIT_TIMEOUT, || members[0].client().grant(600, 0).ok());
     let lease = lease.expect("a leader").id;
     let stream = |client: &Client| {
         let request = RangeRequest {
@@ -190,16 +192,16 @@ fn lease_and_stream_failpoints_end_the_process() {
         ("beforeServeHTTPLeaseRenew", true),
         ("beforeLookupWhenForwardLeaseTimeToLive", true),
     ] {
-        let leads = |member: &FailpointMember| {
+        let is_leader = |member: &FailpointMember| {
             let status = member.client().status().ok()?;
             Some(status.leader == status.header?.member_id)
         };
-        let leads_one = || match (leads(&members[0])?, leads(&members[1])?) {
+        let leads_one = || match (is_leader(&members[0])?, is_leader(&members[1])?) {
             (true, false) => Some((0, 1)),
             (false, true) => Some((1, 0)),
             (true, true) | (false, false) => None,
         };
-        let (leader, follower) = wait_for(SOON, leads_one).expect("one leader");
+        let (leader, follower) = wait_for(WAIT_TIMEOUT, leads_one).expect("one leader");
         members[leader].set(name, "panic");
         let client = members[if by_follower { follower } else { leader }].client();
         let failed = match name {
@@ -212,7 +214,9 @@ fn lease_and_stream_failpoints_end_the_process() {
             (0, [leader, follower]) => [leader.wait_for_panic_and_restart(), follower],
             (_, [follower, leader]) => [follower, leader.wait_for_panic_and_restart()],
         };
-        let kept = wait_for(SOON, || members[0].client().time_to_live(lease).ok());
+        let kept = wait_for(WAIT_TIMEOUT, || {
+            members[0].client().time_to_live(lease).ok()
+        });
         assert_eq!(kept.expect("it serves again").granted_ttl, 600, "{name}");
     }
     members[0].set("defragOpenFileError", "1*return(\"no room\")");

@@ -6,14 +6,14 @@ use crate::support::{
     Server,
     dns::name_server,
     permit::Permit,
-    server::{Plan, READY_LIMIT},
+    server::{MemberPlan, READY_TIMEOUT},
     wait_for,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn initial_member(name: &str, home: &Path, flags: &[String]) -> Server {
-    let mut plan = Plan::new(name, home, flags);
+    let mut plan = MemberPlan::new(name, home, flags);
     plan.initial_cluster = String::new();
     Server::new(plan)
 }
@@ -21,7 +21,7 @@ fn initial_member(name: &str, home: &Path, flags: &[String]) -> Server {
 fn assert_one_cluster(members: &[Server]) {
     let mut clusters = Vec::new();
     for member in members {
-        member.wait_log("ready to serve client requests", READY_LIMIT);
+        member.wait_log("ready to serve client requests", READY_TIMEOUT);
         let list = member.client().members().unwrap();
         assert_eq!(list.members.len(), members.len());
         clusters.push(list.header.unwrap().cluster_id);
@@ -47,8 +47,8 @@ fn members_bootstrap_by_the_discovery_service() {
     ];
     let mut lost = initial_member("early", home.path(), &flags);
     lost.spawn();
-    assert_eq!(lost.wait_exit(SOON).code(), Some(1));
-    lost.wait_log("discovery: size key not found", SOON);
+    assert_eq!(lost.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    lost.wait_log("discovery: size key not found", WAIT_TIMEOUT);
 
     let client = service.client();
     client.put("/_etcd/registry/t/_config/size", "2").unwrap();
@@ -57,7 +57,7 @@ fn members_bootstrap_by_the_discovery_service() {
         initial_member("b", home.path(), &flags),
     ];
     members[0].spawn();
-    members[0].wait_log("waiting for peers from discovery service", SOON);
+    members[0].wait_log("waiting for peers from discovery service", WAIT_TIMEOUT);
     members[1].spawn();
     assert_one_cluster(&members);
     let registered = client.prefix("/_etcd/registry/t/members/", false).unwrap();
@@ -67,10 +67,10 @@ fn members_bootstrap_by_the_discovery_service() {
 
     let mut late = initial_member("c", home.path(), &flags);
     late.spawn();
-    assert_eq!(late.wait_exit(SOON).code(), Some(1));
+    assert_eq!(late.wait_exit(WAIT_TIMEOUT).code(), Some(1));
     late.wait_log(
         "failed to join discovery cluster (discovery: cluster is full)",
-        SOON,
+        WAIT_TIMEOUT,
     );
     drop(client);
     service.kill();
@@ -102,14 +102,14 @@ fn members_bootstrap_by_dns_records() {
         names.sort();
         (names == ["a", "b"]).then_some(())
     };
-    wait_for(SOON, names).expect("each member tells its name");
+    wait_for(WAIT_TIMEOUT, names).expect("each member tells its name");
 
-    let mut stranger = plan("c", &flags);
-    stranger.spawn();
-    assert_eq!(stranger.wait_exit(SOON).code(), Some(1));
-    stranger.wait_log(
+    let mut outsider = plan("c", &flags);
+    outsider.spawn();
+    assert_eq!(outsider.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    outsider.wait_log(
         "cannot find local etcd member \\\"c\\\" in SRV records",
-        SOON,
+        WAIT_TIMEOUT,
     );
 }
 
@@ -120,8 +120,8 @@ fn members_bootstrap_by_dns_records() {
 fn initial_members_may_know_each_other_by_other_names() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let plans = ["a", "b", "c"].map(|name| Plan::new(name, home.path(), &[]));
-    let calls = |own: &str, other: &Plan| match other.name == own {
+    let plans = ["a", "b", "c"].map(|name| MemberPlan::new(name, home.path(), &[]));
+    let calls = |own: &str, other: &MemberPlan| match other.name == own {
         true => format!("{own}={}", other.peer_url()),
         false => format!("{}-says-{own}={}", other.name, other.peer_url()),
     };
@@ -140,16 +140,17 @@ fn initial_members_may_know_each_other_by_other_names() {
     members[0].spawn();
     members[1].spawn();
     for (member, unstarted) in members[..2].iter().zip(["c-says-a", "c-says-b"]) {
-        let shown = || (names(member)? == ["a", "b", unstarted]).then_some(());
-        wait_for(SOON, shown).expect("those who have started are known by their own names");
+        let names_match = || (names(member)? == ["a", "b", unstarted]).then_some(());
+        wait_for(WAIT_TIMEOUT, names_match)
+            .expect("those who have started are known by their own names");
     }
     members[1].restart();
-    let shown = || (names(&members[1])? == ["a", "b", "c-says-b"]).then_some(());
-    wait_for(SOON, shown).expect("a restart forgets nothing");
+    let names_match = || (names(&members[1])? == ["a", "b", "c-says-b"]).then_some(());
+    wait_for(WAIT_TIMEOUT, names_match).expect("a restart forgets nothing");
     members[2].spawn();
     for member in &members {
-        let shown = || (names(member)? == ["a", "b", "c"]).then_some(());
-        wait_for(SOON, shown).expect("all have told their names");
+        let names_match = || (names(member)? == ["a", "b", "c"]).then_some(());
+        wait_for(WAIT_TIMEOUT, names_match).expect("all have told their names");
         member
             .client()
             .put(member.plan().name.clone(), "x")

@@ -5,23 +5,23 @@ use std::{fs, time::Duration};
 use super::members::assert_voters;
 use crate::support::{Cluster, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Goal: `--join` makes an empty member a voter of a running cluster, also for several members
 /// while the cluster allows only one learner at a time. With the same flag a member restarts
 /// normally. Method: starts the second and the third member at the same time.
 #[test]
 fn one_flag_adds_a_member_that_becomes_a_voter() {
-    let mut cluster = Cluster::of(1).start();
+    let mut cluster = Cluster::builder(1).start();
     let client = cluster.members[0].client();
     client.put("before", "1").unwrap();
-    let mut joining = [cluster.applicant(), cluster.applicant()];
+    let mut joining = [cluster.joining_member(), cluster.joining_member()];
     for server in &mut joining {
         server.spawn();
     }
     for server in joining {
         server.wait_ready();
-        server.wait_log("the cluster lets this member vote", SOON);
+        server.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
         cluster.members.push(server);
     }
     assert_voters(&cluster, 3);
@@ -31,7 +31,7 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
         client.put(member.plan().name.clone(), "2").unwrap();
     }
     cluster.members[2].restart();
-    cluster.members[2].wait_log("restarting local member", SOON);
+    cluster.members[2].wait_log("restarting local member", WAIT_TIMEOUT);
     cluster.members[1].kill();
     cluster.members[2].client().put("two", "of three").unwrap();
     cluster.members[1].start();
@@ -44,8 +44,8 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
-    assert!(!lost.wait_exit(SOON).success());
-    let line = lost.wait_log("cannot join", SOON);
+    assert!(!lost.wait_exit(WAIT_TIMEOUT).success());
+    let line = lost.wait_log("cannot join", WAIT_TIMEOUT);
     assert!(line.contains("remove it first"), "{line}");
     assert_eq!(client.members().unwrap().members.len(), 3);
 }
@@ -54,23 +54,23 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
 /// that an interrupted attempt has added is reused.
 #[test]
 fn joins_reject_conflicting_names_and_urls() {
-    let mut cluster = Cluster::of(1).start();
-    let mut twin = cluster.applicant();
+    let mut cluster = Cluster::builder(1).start();
+    let mut twin = cluster.joining_member();
     twin.plan_mut().name = "m0".to_owned();
     twin.spawn();
-    assert!(!twin.wait_exit(SOON).success());
-    let line = twin.wait_log("has the name", SOON);
+    assert!(!twin.wait_exit(WAIT_TIMEOUT).success());
+    let line = twin.wait_log("has the name", WAIT_TIMEOUT);
     assert!(line.contains("another --name"), "{line}");
 
-    let mut squatter = cluster.applicant();
+    let mut conflicting = cluster.joining_member();
     let taken = cluster.members[0].plan().peer_url();
-    squatter
+    conflicting
         .plan_mut()
         .flags
         .push(format!("--initial-advertise-peer-urls={taken}"));
-    squatter.spawn();
-    assert!(!squatter.wait_exit(SOON).success());
-    let line = squatter.wait_log("has the peer URL", SOON);
+    conflicting.spawn();
+    assert!(!conflicting.wait_exit(WAIT_TIMEOUT).success());
+    let line = conflicting.wait_log("has the peer URL", WAIT_TIMEOUT);
     assert!(
         line.contains("another --initial-advertise-peer-urls"),
         "{line}"
@@ -78,10 +78,10 @@ fn joins_reject_conflicting_names_and_urls() {
     let client = cluster.members[0].client();
     assert_eq!(client.members().unwrap().members.len(), 1);
 
-    let mut joining = cluster.applicant();
+    let mut joining = cluster.joining_member();
     let slot = client.member_add(&joining.plan().peer_url(), true).unwrap();
     joining.start();
-    joining.wait_log("the cluster lets this member vote", SOON);
+    joining.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
     let members = client.members().unwrap().members;
     assert_eq!(members.len(), 2, "the slot was taken, and no other added");
     assert!(
@@ -97,20 +97,20 @@ fn joins_reject_conflicting_names_and_urls() {
 /// need no quorum from its start on, as tools that read the status and health checks do.
 #[test]
 fn a_joining_member_serves_no_empty_store() {
-    let mut cluster = Cluster::of(1).start();
+    let mut cluster = Cluster::builder(1).start();
     let client = cluster.members[0].client();
     let mut revision = 0;
     for number in 0..200 {
         let put = client.put(format!("key/{number:03}"), "x".repeat(1000));
         revision = put.unwrap().header.unwrap().revision;
     }
-    let mut joining = cluster.applicant();
+    let mut joining = cluster.joining_member();
     joining.spawn();
-    let asked = joining.client();
-    let status = wait_for(SOON, || asked.status().ok()).expect("it serves");
-    let shown = status.header.unwrap().revision;
-    assert!(shown >= revision, "its status shows revision {shown}");
-    let found = asked.prefix("key/", true).unwrap().kvs.len();
+    let joiner_client = joining.client();
+    let status = wait_for(WAIT_TIMEOUT, || joiner_client.status().ok()).expect("it serves");
+    let reported = status.header.unwrap().revision;
+    assert!(reported >= revision, "its status shows revision {reported}");
+    let found = joiner_client.prefix("key/", true).unwrap().kvs.len();
     assert_eq!(found, 200, "a read that needs no agreement");
     joining.wait_ready();
     cluster.members.push(joining);

@@ -15,32 +15,32 @@ const SLACK: Duration = Duration::from_secs(3);
 /// Keep-alives through a follower renew a lease. Without them it expires shortly after its TTL.
 #[test]
 fn a_follower_renews_leases() {
-    let cluster = Cluster::of(3).start();
+    let cluster = Cluster::builder(3).start();
     let follower = cluster.members[cluster.follower()].client();
     let ttl = attach(&follower, 3, 77);
     let start = Instant::now();
     let mut sent = start;
     while start.elapsed() < 3 * ttl {
         sent = Instant::now();
-        let answer = follower.keep_alive(77).unwrap();
-        assert_eq!(answer.ttl, 3, "the lease ended although it was renewed");
+        let response = follower.keep_alive(77).unwrap();
+        assert_eq!(response.ttl, 3, "the lease ended although it was renewed");
         thread::sleep(Duration::from_millis(300));
     }
     let renewed = Instant::now();
     assert!(follower.get("leased").unwrap().is_some());
-    let gone = await_end(&follower, 4 * ttl);
+    let expired = wait_for_expiry(&follower, 4 * ttl);
     assert!(
-        gone - sent >= ttl,
+        expired - sent >= ttl,
         "ended {:?} after its last renewal",
-        gone - sent
+        expired - sent
     );
     assert!(
-        gone - renewed <= ttl + SLACK,
+        expired - renewed <= ttl + SLACK,
         "ended {:?} late",
-        gone - renewed - ttl
+        expired - renewed - ttl
     );
-    let answer = follower.keep_alive(77).unwrap();
-    assert_eq!(answer.ttl, 0, "an ended lease cannot be renewed");
+    let response = follower.keep_alive(77).unwrap();
+    assert_eq!(response.ttl, 0, "an ended lease cannot be renewed");
 }
 
 /// A lease survives a change of leader. With checkpoints, the next leader grants at least the
@@ -48,7 +48,7 @@ fn a_follower_renews_leases() {
 #[test]
 fn a_lease_keeps_its_remaining_time_when_the_leader_dies() {
     let gate = "--feature-gates=LeaseCheckpoint=true";
-    let mut cluster = Cluster::of(3).flag(gate).start();
+    let mut cluster = Cluster::builder(3).flag(gate).start();
     let leader = cluster.leader();
     let survivor = cluster.members[cluster.follower()].client();
     let granting = Instant::now();
@@ -57,30 +57,30 @@ fn a_lease_keeps_its_remaining_time_when_the_leader_dies() {
     thread::sleep(Duration::from_secs(10));
     cluster.members[leader].kill();
     let left = wait_for(Duration::from_secs(15), || survivor.time_to_live(78).ok());
-    let asked = granting.elapsed();
-    let left = left.unwrap_or_else(|| panic!("no leader:\n{}", cluster.tails()));
+    let elapsed = granting.elapsed();
+    let left = left.unwrap_or_else(|| panic!("no leader:\n{}", cluster.log_tails()));
     let left = Duration::from_secs(u64::try_from(left.ttl).expect("the lease lives"));
     // The server rounds down to whole seconds.
     assert!(
-        left + Duration::from_secs(1) >= ttl.saturating_sub(asked),
-        "{left:?} left after {asked:?} of {ttl:?}"
+        left + Duration::from_secs(1) >= ttl.saturating_sub(elapsed),
+        "{left:?} left after {elapsed:?} of {ttl:?}"
     );
     assert!(
         left <= Duration::from_secs(12),
-        "{left:?} left after {asked:?} of {ttl:?}"
+        "{left:?} left after {elapsed:?} of {ttl:?}"
     );
-    let gone = await_end(&survivor, 2 * ttl);
+    let expired = wait_for_expiry(&survivor, 2 * ttl);
     assert!(
-        gone - granted.max(granting) + (granted - granting) >= ttl,
+        expired - granted.max(granting) + (granted - granting) >= ttl,
         "the lease ended early"
     );
     // Two seconds for the last checkpoint, one election timeout of extension, and the election
     // itself.
     let bound = ttl + Duration::from_secs(2 + 1 + 3) + SLACK;
     assert!(
-        gone - granted <= bound,
+        expired - granted <= bound,
         "ended {:?} after its grant",
-        gone - granted
+        expired - granted
     );
     cluster.members[leader].start();
     cluster.assert_same_hash();
@@ -99,10 +99,10 @@ fn attach(client: &Client, ttl: i64, id: i64) -> Duration {
 }
 
 /// Returns the time at which the key of a lease was first missing.
-fn await_end(client: &Client, limit: Duration) -> Instant {
-    let gone = wait_for(limit, || match client.get("leased") {
+fn wait_for_expiry(client: &Client, limit: Duration) -> Instant {
+    let expired = wait_for(limit, || match client.get("leased") {
         Ok(None) => Some(Instant::now()),
         Ok(Some(_)) | Err(_) => None,
     });
-    gone.expect("the lease ends")
+    expired.expect("the lease ends")
 }

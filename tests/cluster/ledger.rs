@@ -27,7 +27,7 @@ pub const COUNTER_COUNT: usize = 2;
 /// Record of one run.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    books: Mutex<LedgerState>,
+    state: Mutex<LedgerState>,
     /// Highest value of each counter that any client has received.
     floors: [AtomicU64; COUNTER_COUNT],
 }
@@ -52,34 +52,34 @@ struct Counter {
 
 impl Ledger {
     /// Records an acknowledged write.
-    pub fn wrote(&self, key: Bytes, value: Bytes, revision: i64) {
-        let mut books = self.books();
-        books.claim(revision, format!("put {key:?}"));
-        let old = books.writes.insert(key, (value, revision));
+    pub fn record_write(&self, key: Bytes, value: Bytes, revision: i64) {
+        let mut state = self.state();
+        state.claim(revision, format!("put {key:?}"));
+        let old = state.writes.insert(key, (value, revision));
         assert!(old.is_none(), "the test writes a key twice");
     }
 
     /// Records a write that failed or whose response was lost.
     pub fn record_unknown_write(&self, key: Bytes, value: Bytes) {
-        self.books().unknown.insert(key, value);
+        self.state().unknown.insert(key, value);
     }
 
     /// Records an acknowledged increment of a counter to `value`.
-    pub fn incremented(&self, counter: usize, value: u64, revision: i64) {
-        let mut books = self.books();
-        books.claim(revision, format!("counter {counter} to {value}"));
-        let fresh = books.counters[counter].acknowledged.insert(value);
+    pub fn record_increment(&self, counter: usize, value: u64, revision: i64) {
+        let mut state = self.state();
+        state.claim(revision, format!("counter {counter} to {value}"));
+        let fresh = state.counters[counter].acknowledged.insert(value);
         assert!(
             fresh,
             "two increments of counter {counter} to {value} were acknowledged"
         );
-        drop(books);
+        drop(state);
         self.floors[counter].fetch_max(value, Ordering::SeqCst);
     }
 
     /// Records an increment that failed or whose response was lost.
     pub fn record_unknown_increment(&self, counter: usize) {
-        self.books().counters[counter].unknown += 1;
+        self.state().counters[counter].unknown += 1;
     }
 
     /// Returns the minimum value for a linearizable read that starts now.
@@ -88,60 +88,60 @@ impl Ledger {
     }
 
     /// Checks the value of a linearizable read that started when the minimum was `floor`.
-    pub fn read(&self, counter: usize, floor: u64, value: u64, who: &str) {
+    pub fn read(&self, counter: usize, floor: u64, value: u64, endpoint: &str) {
         assert!(
             value >= floor,
-            "stale read through {who}: counter {counter} was {floor} before, and {value} was read"
+            "stale read through {endpoint}: counter {counter} was {floor} before, and {value} was read"
         );
         self.floors[counter].fetch_max(value, Ordering::SeqCst);
     }
 
     /// Returns the number of acknowledged changes.
     pub fn acknowledged(&self) -> usize {
-        self.books().revisions.len()
+        self.state().revisions.len()
     }
 
     /// Compares the record with every member: each acknowledged change must exist once on each of
     /// them, at its revision, and all members must be equal.
     pub fn verify(&self, cluster: &Cluster) {
         cluster.assert_same_hash();
-        let books = self.books();
+        let state = self.state();
         assert!(
-            !books.revisions.is_empty(),
+            !state.revisions.is_empty(),
             "nothing was acknowledged, so nothing is shown"
         );
         for (member, client) in cluster.members.iter().zip(cluster.clients()) {
             let name = &member.plan().name;
             let read = |prefix| client.prefix(prefix, true).expect("the member serves").kvs;
-            books.verify_writes(name, read(WRITES));
-            books.verify_counters(name, &read(COUNTERS));
+            state.verify_writes(name, read(WRITES));
+            state.verify_counters(name, &read(COUNTERS));
         }
     }
 
-    fn books(&self) -> MutexGuard<'_, LedgerState> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, LedgerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl LedgerState {
-    fn claim(&mut self, revision: i64, what: String) {
-        if let Some(other) = self.revisions.insert(revision, what.clone()) {
-            panic!("revision {revision} was acknowledged for {other} and for {what}");
+    fn claim(&mut self, revision: i64, label: String) {
+        if let Some(other) = self.revisions.insert(revision, label.clone()) {
+            panic!("revision {revision} was acknowledged for {other} and for {label}");
         }
     }
 
     fn verify_writes(&self, name: &str, kvs: Vec<KeyValue>) {
-        let mut held: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
+        let mut stored: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
         for kv in kvs {
             assert_eq!(
                 kv.version, 1,
                 "{name} applied the write of {:?} more than once",
                 kv.key
             );
-            held.insert(kv.key.clone(), kv);
+            stored.insert(kv.key.clone(), kv);
         }
         for (key, (value, revision)) in &self.writes {
-            let kv = held.remove(key);
+            let kv = stored.remove(key);
             let kv = kv.unwrap_or_else(|| panic!("{name} lost {key:?} of revision {revision}"));
             assert_eq!(&kv.value, value, "{name} holds another value of {key:?}");
             assert_eq!(
@@ -149,7 +149,7 @@ impl LedgerState {
                 "{name} holds {key:?} at another revision"
             );
         }
-        for (key, kv) in held {
+        for (key, kv) in stored {
             let expected = self.unknown.get(&key);
             assert_eq!(
                 expected,
@@ -169,11 +169,11 @@ impl LedgerState {
                 version, value,
                 "{name}: {key:?} was changed without being incremented"
             );
-            let known = u64::try_from(counter.acknowledged.len()).expect("it counts");
-            let most = known + counter.unknown;
+            let lower_bound = u64::try_from(counter.acknowledged.len()).expect("it counts");
+            let upper_bound = lower_bound + counter.unknown;
             assert!(
-                (known..=most).contains(&value),
-                "{name}: {key:?} is {value} after {known} acknowledged increments and {} unknown",
+                (lower_bound..=upper_bound).contains(&value),
+                "{name}: {key:?} is {value} after {lower_bound} acknowledged increments and {} unknown",
                 counter.unknown
             );
             let last = counter.acknowledged.last().copied().unwrap_or(0);
@@ -213,9 +213,9 @@ mod tests {
     /// Returns a ledger with one write and two increments, one of them with an unknown result.
     fn ledger() -> Ledger {
         let ledger = Ledger::default();
-        ledger.wrote("write/a".into(), "1".into(), 2);
+        ledger.record_write("write/a".into(), "1".into(), 2);
         ledger.record_unknown_write("write/b".into(), "2".into());
-        ledger.incremented(0, 1, 3);
+        ledger.record_increment(0, 1, 3);
         ledger.record_unknown_increment(0);
         ledger
     }
@@ -223,15 +223,15 @@ mod tests {
     #[test]
     fn consistent_results_are_accepted() {
         let ledger = ledger();
-        let books = ledger.books();
-        books.verify_writes("m", vec![kv("write/a", "1", 2, 1)]);
-        books.verify_writes(
+        let state = ledger.state();
+        state.verify_writes("m", vec![kv("write/a", "1", 2, 1)]);
+        state.verify_writes(
             "m",
             vec![kv("write/a", "1", 2, 1), kv("write/b", "2", 9, 1)],
         );
-        books.verify_counters("m", &[kv("counter/0", "1", 3, 1)]);
-        books.verify_counters("m", &[kv("counter/0", "2", 5, 2)]);
-        drop(books);
+        state.verify_counters("m", &[kv("counter/0", "1", 3, 1)]);
+        state.verify_counters("m", &[kv("counter/0", "2", 5, 2)]);
+        drop(state);
         ledger.read(0, 1, 2, "m");
         assert_eq!(ledger.floor(0), 2);
     }
@@ -239,14 +239,14 @@ mod tests {
     #[test]
     #[should_panic(expected = "lost")]
     fn a_lost_write_is_found() {
-        ledger().books().verify_writes("m", vec![]);
+        ledger().state().verify_writes("m", vec![]);
     }
 
     #[test]
     #[should_panic(expected = "another revision")]
     fn a_moved_write_is_found() {
         ledger()
-            .books()
+            .state()
             .verify_writes("m", vec![kv("write/a", "1", 4, 1)]);
     }
 
@@ -254,41 +254,41 @@ mod tests {
     #[should_panic(expected = "more than once")]
     fn a_doubled_write_is_found() {
         ledger()
-            .books()
+            .state()
             .verify_writes("m", vec![kv("write/a", "1", 2, 2)]);
     }
 
     #[test]
     #[should_panic(expected = "nobody wrote")]
     fn an_invented_write_is_found() {
-        let held = vec![kv("write/a", "1", 2, 1), kv("write/b", "x", 3, 1)];
-        ledger().books().verify_writes("m", held);
+        let stored = vec![kv("write/a", "1", 2, 1), kv("write/b", "x", 3, 1)];
+        ledger().state().verify_writes("m", stored);
     }
 
     #[test]
     #[should_panic(expected = "after 1 acknowledged")]
     fn a_lost_increment_is_found() {
-        ledger().books().verify_counters("m", &[]);
+        ledger().state().verify_counters("m", &[]);
     }
 
     #[test]
     #[should_panic(expected = "after 1 acknowledged")]
     fn an_invented_increment_is_found() {
         ledger()
-            .books()
+            .state()
             .verify_counters("m", &[kv("counter/0", "3", 9, 3)]);
     }
 
     #[test]
     #[should_panic(expected = "were acknowledged")]
     fn an_increment_acknowledged_twice_is_found() {
-        ledger().incremented(0, 1, 4);
+        ledger().record_increment(0, 1, 4);
     }
 
     #[test]
     #[should_panic(expected = "revision 2 was acknowledged for")]
     fn a_revision_used_twice_is_found() {
-        ledger().wrote("write/c".into(), "3".into(), 2);
+        ledger().record_write("write/c".into(), "3".into(), 2);
     }
 
     #[test]

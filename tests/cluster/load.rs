@@ -19,7 +19,7 @@ use tonic::Status;
 use super::ledger::{COUNTER_COUNT, Ledger, WRITES, counter_key, parse};
 use crate::support::{Client, Random};
 
-const CALL_LIMIT: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between requests, so that debug builds of three members and their clients can share two
 /// cores.
 const PAUSE: Duration = Duration::from_millis(4);
@@ -51,7 +51,7 @@ impl Load {
             let writer = self.threads.len();
             let seed = seed ^ ((u64::try_from(writer).expect("few") + 1) << 32);
             let mut worker = Worker::new(self, endpoints, Random::new(seed));
-            self.spawn(move || worker.write_on(writer));
+            self.spawn(move || worker.write_until_stopped(writer));
         }
     }
 
@@ -108,7 +108,7 @@ struct Worker {
 
 impl Worker {
     fn new(load: &Load, endpoints: &[String], random: Random) -> Self {
-        let client = |endpoint: &String| Client::new(endpoint).with_timeout(CALL_LIMIT);
+        let client = |endpoint: &String| Client::new(endpoint).with_timeout(CALL_TIMEOUT);
         Self {
             clients: endpoints.iter().map(client).collect(),
             names: endpoints.to_vec(),
@@ -118,51 +118,51 @@ impl Worker {
         }
     }
 
-    fn write_on(&mut self, writer: usize) {
+    fn write_until_stopped(&mut self, writer: usize) {
         for number in 0_u64.. {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            let place = self.random.index(self.clients.len());
+            let index = self.random.index(self.clients.len());
             let counter = self.random.index(COUNTER_COUNT);
             match self.random.below(4) {
-                0 | 1 => self.write(place, &format!("{writer}/{number}")),
-                2 => self.increment(place, counter),
-                _ => self.read(place, counter),
+                0 | 1 => self.write(index, &format!("{writer}/{number}")),
+                2 => self.increment(index, counter),
+                _ => self.read(index, counter),
             }
             thread::sleep(PAUSE);
         }
     }
 
-    fn write(&mut self, place: usize, name: &str) {
+    fn write(&mut self, index: usize, name: &str) {
         let key = Bytes::from(format!("{WRITES}{name}"));
         let value = Bytes::from(format!("value of {name} {}", self.random.next()));
-        match self.clients[place].put(key.clone(), value.clone()) {
+        match self.clients[index].put(key.clone(), value.clone()) {
             Ok(response) => {
                 let revision = response.header.expect("a header").revision;
-                self.ledger.wrote(key, value, revision);
+                self.ledger.record_write(key, value, revision);
             }
             Err(_) => self.ledger.record_unknown_write(key, value),
         }
     }
 
-    fn read(&mut self, place: usize, counter: usize) {
+    fn read(&mut self, index: usize, counter: usize) {
         let floor = self.ledger.floor(counter);
-        if let Ok((value, _)) = read_counter(&self.clients[place], counter) {
-            self.ledger.read(counter, floor, value, &self.names[place]);
+        if let Ok((value, _)) = read_counter(&self.clients[index], counter) {
+            self.ledger.read(counter, floor, value, &self.names[index]);
         }
     }
 
-    fn increment(&mut self, place: usize, counter: usize) {
+    fn increment(&mut self, index: usize, counter: usize) {
         let floor = self.ledger.floor(counter);
-        let Ok((value, revision)) = read_counter(&self.clients[place], counter) else {
+        let Ok((value, revision)) = read_counter(&self.clients[index], counter) else {
             return;
         };
-        self.ledger.read(counter, floor, value, &self.names[place]);
-        match self.clients[place].txn(swap(counter, revision, value + 1)) {
+        self.ledger.read(counter, floor, value, &self.names[index]);
+        match self.clients[index].txn(swap(counter, revision, value + 1)) {
             Ok(response) if response.succeeded => {
                 let revision = response.header.expect("a header").revision;
-                self.ledger.incremented(counter, value + 1, revision);
+                self.ledger.record_increment(counter, value + 1, revision);
             }
             Ok(_) => {} // another client changed the counter first
             Err(_) => self.ledger.record_unknown_increment(counter),

@@ -23,11 +23,11 @@ const NAME: &str = "cluster::machines::silent_machines_are_noticed_and_return_at
 /// end.
 const OUTAGE: Duration = Duration::from_secs(8);
 /// Maximum time until a recovered machine serves requests and accepts writes.
-const RETURN_MAX: Duration = Duration::from_secs(3);
+const RECOVERY_MAX: Duration = Duration::from_secs(3);
 /// Maximum time until the other members detect a lost machine.
-const NOTICED_MAX: Duration = Duration::from_secs(5);
+const DETECTION_MAX: Duration = Duration::from_secs(5);
 /// Timeout of the test, longer than the allowed times, to report the actual delay.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Goal: a member whose machine loses power or network connectivity is detected within five
 /// seconds, does not count as healthy for membership changes, and serves again within three seconds
@@ -35,7 +35,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// forwarding first, so no connection is ever closed.
 #[test]
 fn silent_machines_are_noticed_and_return_at_once() {
-    namespaces::run(NAME, network::TRIAL, permit::PERMITS, inside);
+    namespaces::run(NAME, network::FEATURE_PROBE, permit::PERMITS, inside);
 }
 
 fn inside() {
@@ -43,10 +43,10 @@ fn inside() {
     let outage = outage.map_or(OUTAGE, |seconds| {
         Duration::from_secs(seconds.parse().expect("FATED_OUTAGE_SECONDS is a number"))
     });
-    let mut network = Network::of(3);
+    let mut network = Network::new(3);
     network.machines.iter_mut().for_each(Machine::start);
     let all: Vec<&Machine> = network.machines.iter().collect();
-    serve_within("a new cluster", &all, Instant::now(), LIMIT);
+    serve_within("a new cluster", &all, Instant::now(), TIMEOUT);
     a_follower_loses_power(&mut network, outage);
     a_member_loses_the_network(&mut network, outage);
     all_members_lose_the_network(&mut network, outage);
@@ -59,7 +59,7 @@ fn a_follower_loses_power(network: &mut Network, outage: Duration) {
     let ids = network.ids();
     // A successful addition shows that later rejections are caused only by the lost member.
     let client = network.machines[leader].client();
-    let added = wait_for(LIMIT, || {
+    let added = wait_for(TIMEOUT, || {
         client.member_add("http://10.77.0.8:2380", true).ok()
     });
     let added = added.and_then(|added| added.member);
@@ -67,18 +67,22 @@ fn a_follower_loses_power(network: &mut Network, outage: Duration) {
     removed.expect("a learner may always go");
     let begin = Instant::now();
     network.machines[lost].lose_power();
-    for place in [leader, other] {
-        let machine = &network.machines[place];
-        let noticed = wait_for(LIMIT, || {
+    for index in [leader, other] {
+        let machine = &network.machines[index];
+        let noticed = wait_for(TIMEOUT, || {
             (machine.active_peers() == 1).then(|| begin.elapsed())
         });
         let noticed = noticed.expect("a dead machine counts as connected");
-        report(&format!("m{place} notices the loss"), noticed, NOTICED_MAX);
+        report(
+            &format!("m{index} notices the loss"),
+            noticed,
+            DETECTION_MAX,
+        );
         assert_eq!(machine.known_peers(), 3, "the member itself is one of them");
     }
     // With a fourth member the quorum would be three, and only two are running.
-    for place in [leader, other] {
-        let client = network.machines[place].client();
+    for index in [leader, other] {
+        let client = network.machines[index].client();
         let refused = client.member_add("http://10.77.0.9:2380", false);
         assert_unhealthy("member add", refused);
         assert_unhealthy("member remove", client.member_remove(ids[leader]));
@@ -88,7 +92,12 @@ fn a_follower_loses_power(network: &mut Network, outage: Duration) {
     let back = Instant::now();
     network.machines[lost].start();
     let lost = &network.machines[lost];
-    serve_within("a follower whose power is back", &[lost], back, RETURN_MAX);
+    serve_within(
+        "a follower whose power is back",
+        &[lost],
+        back,
+        RECOVERY_MAX,
+    );
 }
 
 fn a_member_loses_the_network(network: &mut Network, outage: Duration) {
@@ -102,7 +111,7 @@ fn a_member_loses_the_network(network: &mut Network, outage: Duration) {
         "one member with its network back",
         &all,
         Instant::now(),
-        RETURN_MAX,
+        RECOVERY_MAX,
     );
 }
 
@@ -115,24 +124,24 @@ fn all_members_lose_the_network(network: &mut Network, outage: Duration) {
         "all members with their network back",
         &all,
         Instant::now(),
-        RETURN_MAX,
+        RECOVERY_MAX,
     );
 }
 
 /// Checks that each machine accepts a write and a linearizable read within `limit` after `begin`.
-fn serve_within(what: &str, machines: &[&Machine], begin: Instant, limit: Duration) {
+fn serve_within(label: &str, machines: &[&Machine], begin: Instant, limit: Duration) {
     let serves = |machine: &Machine| {
-        let served = wait_for(LIMIT, || {
+        let served = wait_for(TIMEOUT, || {
             // Uses a new connection each time, because an earlier one may be waiting for TCP.
             let client = Client::new(&machine.endpoint()).with_timeout(Duration::from_millis(400));
-            client.put(what.to_owned(), "value").ok()?;
+            client.put(label.to_owned(), "value").ok()?;
             client
-                .get(what.to_owned())
+                .get(label.to_owned())
                 .ok()
                 .flatten()
                 .map(|_| begin.elapsed())
         });
-        served.unwrap_or_else(|| panic!("{what}: {} never serves", machine.name()))
+        served.unwrap_or_else(|| panic!("{label}: {} never serves", machine.name()))
     };
     let took: Vec<Duration> = thread::scope(|scope| {
         let each = machines
@@ -143,20 +152,25 @@ fn serve_within(what: &str, machines: &[&Machine], begin: Instant, limit: Durati
         each.map(|one| one.join().expect("see above")).collect()
     });
     for (machine, took) in machines.iter().zip(took) {
-        report(&format!("{what}: {} serves", machine.name()), took, limit);
+        report(&format!("{label}: {} serves", machine.name()), took, limit);
     }
 }
 
-fn report(what: &str, took: Duration, limit: Duration) {
-    println!("{what} after {:.2} s", took.as_secs_f64());
-    assert!(took <= limit, "{what} after {took:?}, not within {limit:?}");
+fn report(label: &str, took: Duration, limit: Duration) {
+    println!("{label} after {:.2} s", took.as_secs_f64());
+    assert!(
+        took <= limit,
+        "{label} after {took:?}, not within {limit:?}"
+    );
 }
 
-fn assert_unhealthy<T>(what: &str, answer: Result<T, Status>) {
-    let refusal = answer.err().unwrap_or_else(|| panic!("{what} was let in"));
-    assert_eq!(refusal.code(), Code::Unavailable, "{what}: {refusal}");
+fn assert_unhealthy<T>(label: &str, response: Result<T, Status>) {
+    let error = response
+        .err()
+        .unwrap_or_else(|| panic!("{label} was let in"));
+    assert_eq!(error.code(), Code::Unavailable, "{label}: {error}");
     assert!(
-        refusal.message().contains("unhealthy cluster"),
-        "{what}: {refusal}"
+        error.message().contains("unhealthy cluster"),
+        "{label}: {error}"
     );
 }

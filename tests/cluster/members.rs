@@ -19,7 +19,7 @@ const GAP_MAX: Duration = Duration::from_secs(6);
 fn a_cluster_grows_shrinks_and_replaces_a_member_under_load() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
-    let mut cluster = Cluster::of(1)
+    let mut cluster = Cluster::builder(1)
         .flag("--snapshot-count=300")
         .flag("--max-learners=2")
         .start();
@@ -27,28 +27,28 @@ fn a_cluster_grows_shrinks_and_replaces_a_member_under_load() {
     let mut load = Load::start(std::slice::from_ref(&first), 2, seed);
     let reader = Reader::start(vec![first]);
 
-    cluster.grow(false);
-    let learner = cluster.grow(true);
+    cluster.add_member(false);
+    let learner = cluster.add_member(true);
     cluster.promote(learner);
     assert_voters(&cluster, 3);
     load.write_through(&[cluster.members[2].endpoint()], 1, seed);
-    reader.use_also(&cluster);
+    reader.add_endpoints(&cluster);
 
-    let learners = [cluster.grow(true), cluster.grow(true)];
+    let learners = [cluster.add_member(true), cluster.add_member(true)];
     for id in learners {
         cluster.promote(id);
     }
     assert_voters(&cluster, 5);
-    reader.use_also(&cluster);
+    reader.add_endpoints(&cluster);
 
     // Removes the leader, except if the writers use it, and another member.
     let leaving = match cluster.leader() {
         0 | 2 => 1,
         leader => leader,
     };
-    cluster.shrink(leaving);
+    cluster.remove_member(leaving);
     let last = cluster.members.len() - 1;
-    cluster.shrink(last);
+    cluster.remove_member(last);
     assert_voters(&cluster, 3);
 
     replace_lost(&mut cluster);
@@ -61,18 +61,18 @@ fn a_cluster_grows_shrinks_and_replaces_a_member_under_load() {
 
 /// Checks that a member without its disk cannot return with its old identity, and replaces it.
 fn replace_lost(cluster: &mut Cluster) {
-    let place = cluster.members.len() - 1;
-    let status = cluster.members[place].client().status().unwrap();
+    let index = cluster.members.len() - 1;
+    let status = cluster.members[index].client().status().unwrap();
     let id = status.header.unwrap().member_id;
-    let mut lost = cluster.members.remove(place);
+    let mut lost = cluster.members.remove(index);
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
     let status = lost.wait_exit(Duration::from_secs(10));
     assert!(!status.success(), "it has run before");
     lost.wait_log("has run before", Duration::from_secs(1));
-    cluster.insist("remove", |client| client.member_remove(id));
-    let learner = cluster.grow(true);
+    cluster.retry_on_members("remove", |client| client.member_remove(id));
+    let learner = cluster.add_member(true);
     cluster.promote(learner);
 }
 
@@ -88,5 +88,5 @@ pub fn assert_voters(cluster: &Cluster, count: usize) {
         };
         lists?.iter().all(all).then_some(())
     });
-    agreed.unwrap_or_else(|| panic!("not {count} voters:\n{}", cluster.tails()));
+    agreed.unwrap_or_else(|| panic!("not {count} voters:\n{}", cluster.log_tails()));
 }

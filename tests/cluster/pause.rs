@@ -6,11 +6,11 @@ use super::{
     chaos::endpoints,
     ledger::COUNTERS,
     load::Load,
-    watches::{Seen, collect_until},
+    watches::{ReceivedEvent, collect_until},
 };
 use crate::support::{Client, Cluster, Random, Server, Watch};
 
-const STOPPED: Duration = Duration::from_secs(10);
+const PAUSE_DURATION: Duration = Duration::from_secs(10);
 const WRITERS: usize = 3;
 const READERS: usize = 4;
 
@@ -18,7 +18,7 @@ const READERS: usize = 4;
 /// read.
 #[test]
 fn a_stopped_leader_answers_no_stale_read() {
-    let cluster = Cluster::of(3).start();
+    let cluster = Cluster::builder(3).start();
     suspend_and_resume(&cluster, &cluster.members[cluster.leader()]);
 }
 
@@ -26,7 +26,7 @@ fn a_stopped_leader_answers_no_stale_read() {
 /// clients read and watch through it.
 #[test]
 fn a_stopped_follower_answers_no_stale_read() {
-    let cluster = Cluster::of(3)
+    let cluster = Cluster::builder(3)
         .flag("--snapshot-count=50")
         .flag("--snapshot-catchup-entries=5")
         .start();
@@ -35,7 +35,7 @@ fn a_stopped_follower_answers_no_stale_read() {
     assert!(
         stopped.log().find(0, "applied snapshot").is_some(),
         "{}",
-        cluster.tails()
+        cluster.log_tails()
     );
 }
 
@@ -53,25 +53,25 @@ fn suspend_and_resume(cluster: &Cluster, stopped: &Server) {
     load.write_through(&others, WRITERS, seed);
     let watching = stopped.client();
     let watch = watching.watch_prefix(COUNTERS, 1).unwrap();
-    let timeout = STOPPED + Duration::from_secs(10);
+    let timeout = PAUSE_DURATION + Duration::from_secs(10);
     for _ in 0..READERS {
         load.read_through(&stopped.endpoint(), timeout);
     }
     thread::sleep(Duration::from_secs(1));
     stopped.pause();
-    thread::sleep(STOPPED / 2);
+    thread::sleep(PAUSE_DURATION / 2);
     // These reads start during the suspension and complete after it.
     for _ in 0..READERS {
         load.read_through(&stopped.endpoint(), timeout);
     }
     let middle = load.ledger.acknowledged();
-    thread::sleep(STOPPED / 2);
+    thread::sleep(PAUSE_DURATION / 2);
     let late = load.ledger.acknowledged();
     stopped.resume();
     assert!(
         late > middle + 20,
         "{middle}, then {late} writes:\n{}",
-        cluster.tails()
+        cluster.log_tails()
     );
     thread::sleep(Duration::from_secs(2));
     load.finish().verify(cluster);
@@ -82,7 +82,7 @@ fn suspend_and_resume(cluster: &Cluster, stopped: &Server) {
 fn compare_watches(cluster: &Cluster, mut watch: Watch<'_>, client: &Client) {
     let end = client.put(format!("{COUNTERS}end"), "0").unwrap();
     let end = end.header.unwrap().revision;
-    let mut seen: Vec<Seen> = Vec::new();
+    let mut seen: Vec<ReceivedEvent> = Vec::new();
     collect_until(&mut watch, end, &mut seen);
     let other = cluster.members[cluster.leader()].client();
     let mut whole = Vec::new();

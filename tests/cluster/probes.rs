@@ -26,9 +26,9 @@ fn port_probes_cause_no_warning() {
     let limit = Some(Duration::from_secs(10));
     silent.set_read_timeout(limit).expect("a positive time");
     assert_eq!(silent.read(&mut [0]).expect("it was closed"), 0);
-    let mut stranger = connect();
+    let mut outsider = connect();
     let text = b"GET / HTTP/1.1\r\nHost: of another service\r\n\r\n";
-    stranger.write_all(text).expect("it listens");
+    outsider.write_all(text).expect("it listens");
     server.wait_log(REJECTED, Duration::from_secs(10));
     let log = server.log();
     let first = log.find(0, REJECTED).expect("just seen");

@@ -11,7 +11,7 @@ use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, lease_client::LeaseClient};
 
 use crate::support::{Client, Cluster, log::LogLines, ports::free_port, server::command, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Log messages of both when they are ready.
 const READY: [&str; 2] = [
     "ready to proxy client requests",
@@ -19,13 +19,13 @@ const READY: [&str; 2] = [
 ];
 
 /// A proxy or gateway process. It is killed on drop.
-struct Front {
+struct ProxyProcess {
     child: Child,
     port: u16,
     log: LogLines,
 }
 
-impl Front {
+impl ProxyProcess {
     fn start(kind: &str, cluster: &Cluster, flags: &[&str]) -> Self {
         let port = free_port();
         let endpoints: Vec<String> = (cluster.members.iter())
@@ -51,7 +51,8 @@ impl Front {
             port,
             log: log.clone(),
         };
-        wait_for(SOON, ready).unwrap_or_else(|| panic!("{kind} does not serve:\n{}", log.tail()));
+        wait_for(WAIT_TIMEOUT, ready)
+            .unwrap_or_else(|| panic!("{kind} does not serve:\n{}", log.tail()));
         front
     }
 
@@ -60,7 +61,7 @@ impl Front {
     }
 }
 
-impl Drop for Front {
+impl Drop for ProxyProcess {
     fn drop(&mut self) {
         // Errors are ignored: a process that cannot be killed cannot be handled here.
         let _ = self.child.kill();
@@ -84,12 +85,12 @@ fn metric(port: u16, name: &str) -> u64 {
 /// writes.
 #[test]
 fn proxies_survive_a_crash_of_the_leader() {
-    let mut cluster = Cluster::of(3).start();
-    let gateway = Front::start("gateway", &cluster, &["--retry-delay=1s"]);
-    let proxy = Front::start("grpc-proxy", &cluster, &[]);
+    let mut cluster = Cluster::builder(3).start();
+    let gateway = ProxyProcess::start("gateway", &cluster, &["--retry-delay=1s"]);
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
     let clients = [gateway.client(), proxy.client()];
     let put = |client: &Client, key: &str| {
-        let written = wait_for(SOON, || client.put(key.to_owned(), "v").ok());
+        let written = wait_for(WAIT_TIMEOUT, || client.put(key.to_owned(), "v").ok());
         assert!(written.is_some(), "nobody takes {key}");
     };
     let mut watch = clients[1].watch_prefix("w/", 0).unwrap();
@@ -101,7 +102,7 @@ fn proxies_survive_a_crash_of_the_leader() {
     put(&clients[1], "w/3");
     let mut seen = Vec::new();
     while seen.last().is_none_or(|key| key != "w/3") {
-        let response = watch.next(SOON).expect("all is told").unwrap();
+        let response = watch.next(WAIT_TIMEOUT).expect("all is told").unwrap();
         let keys = response.events.into_iter().filter_map(|event| event.kv);
         seen.extend(keys.map(|pair| String::from_utf8(pair.key.to_vec()).unwrap()));
     }
@@ -118,15 +119,18 @@ fn proxies_survive_a_crash_of_the_leader() {
 /// watch on a separate stream through the proxy and adds up the watch metrics of the members.
 #[test]
 fn a_proxy_merges_equal_watches() {
-    let cluster = Cluster::of(3).start();
-    let proxy = Front::start("grpc-proxy", &cluster, &[]);
+    let cluster = Cluster::builder(3).start();
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
     let client = proxy.client();
     let mut watches: Vec<_> = (0..1000)
         .map(|_| client.watch_prefix("k", 0).unwrap())
         .collect();
     client.put("k", "v").unwrap();
     for watch in &mut watches {
-        let response = watch.next(SOON).expect("everybody is told").unwrap();
+        let response = watch
+            .next(WAIT_TIMEOUT)
+            .expect("everybody is told")
+            .unwrap();
         assert_eq!(response.events.len(), 1);
     }
     let name = "etcd_debugging_mvcc_watcher_total";
@@ -139,8 +143,8 @@ fn a_proxy_merges_equal_watches() {
 /// it is idle.
 #[test]
 fn keep_alives_through_a_proxy_end_without_a_leader() {
-    let mut cluster = Cluster::of(3).start();
-    let proxy = Front::start("grpc-proxy", &cluster, &[]);
+    let mut cluster = Cluster::builder(3).start();
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
     let client = proxy.client();
     let mut request = tonic::Request::new(tokio_stream::pending::<LeaseKeepAliveRequest>());
     let metadata = request.metadata_mut();
@@ -148,7 +152,8 @@ fn keep_alives_through_a_proxy_end_without_a_leader() {
     let mut lease = LeaseClient::new(client.channel());
     let mut answers = client.run(lease.lease_keep_alive(request)).unwrap();
     (1..3).for_each(|at| cluster.members[at].kill());
-    let end = client.block_on(async { tokio::time::timeout(SOON, answers.message()).await });
+    let end =
+        client.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, answers.message()).await });
     let end = end.expect("the stream ends in time").unwrap_err();
     assert_eq!(end.message(), "etcdserver: no leader");
 }
@@ -157,8 +162,8 @@ fn keep_alives_through_a_proxy_end_without_a_leader() {
 /// of locks.
 #[test]
 fn a_namespace_limits_clients_to_its_prefix() {
-    let cluster = Cluster::of(1).start();
-    let proxy = Front::start("grpc-proxy", &cluster, &["--namespace=tenant/"]);
+    let cluster = Cluster::builder(1).start();
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &["--namespace=tenant/"]);
     let (inside, outside) = (proxy.client(), cluster.members[0].client());
     outside.put("other", "hidden").unwrap();
     inside.put("a", "1").unwrap();
@@ -174,16 +179,17 @@ fn a_namespace_limits_clients_to_its_prefix() {
 /// Goal: clients that list the members get the proxies, and a proxy that has ended is removed.
 #[test]
 fn proxies_are_listed_as_members() {
-    let cluster = Cluster::of(1).start();
+    let cluster = Cluster::builder(1).start();
     let port = free_port();
     let other = format!("--advertise-client-url=127.0.0.1:{port}");
     let flags = ["--resolver-prefix=/proxies", "--resolver-ttl=2"];
-    let proxy = |own: &str| Front::start("grpc-proxy", &cluster, &[&flags[..], &[own]].concat());
+    let proxy =
+        |own: &str| ProxyProcess::start("grpc-proxy", &cluster, &[&flags[..], &[own]].concat());
     let first = proxy("--advertise-client-url=127.0.0.1:1");
     let second = proxy(&other);
     let client = first.client();
     let listed = |count| {
-        wait_for(SOON, || {
+        wait_for(WAIT_TIMEOUT, || {
             let members = client.members().ok()?.members;
             (members.len() == count).then_some(members)
         })
@@ -202,9 +208,9 @@ fn proxies_are_listed_as_members() {
 /// member.
 #[test]
 fn a_proxy_discovers_all_members() {
-    let mut cluster = Cluster::of(3).start();
+    let mut cluster = Cluster::builder(3).start();
     let rest = cluster.members.split_off(1);
-    let proxy = Front::start(
+    let proxy = ProxyProcess::start(
         "grpc-proxy",
         &cluster,
         &["--endpoints-auto-sync-interval=200ms"],
@@ -212,10 +218,10 @@ fn a_proxy_discovers_all_members() {
     cluster.members.extend(rest);
     let client = proxy.client();
     client.put("a", "1").unwrap();
-    let learned = proxy.log.wait(0, "learned of an endpoint", SOON);
+    let learned = proxy.log.wait(0, "learned of an endpoint", WAIT_TIMEOUT);
     assert!(learned.is_some(), "{}", proxy.log.tail());
     cluster.members[0].kill();
-    let written = wait_for(SOON, || client.put("a", "2").ok());
+    let written = wait_for(WAIT_TIMEOUT, || client.put("a", "2").ok());
     assert!(written.is_some(), "it knows nobody else");
 }
 
@@ -233,13 +239,13 @@ fn conflicting_proxy_flags_are_rejected() {
     assert!(proxy("--cert-file=c").contains("KeyFile and CertFile must both be present"));
     assert!(proxy("--nonsense").contains("--nonsense"));
     let address = "--listen-addr=127.0.0.1:2";
-    let circle = refused(&[
+    let loop_error = refused(&[
         "gateway",
         "start",
         address,
         "--endpoints=http://127.0.0.1:2",
     ]);
-    assert!(circle.contains("should not resolve to the gateway listen addr"));
+    assert!(loop_error.contains("should not resolve to the gateway listen addr"));
     let wrong = refused(&["gateway", "start", "--endpoints=nowhere"]);
     assert!(wrong.contains("error parsing endpoint"));
 }

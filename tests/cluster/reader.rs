@@ -30,12 +30,12 @@ impl Reader {
         let (over, known) = (Arc::clone(&stop), Arc::clone(&endpoints));
         let thread = thread::spawn(move || {
             let (mut gap, mut last) = (Duration::ZERO, Instant::now());
-            let mut turn = 0;
+            let mut attempt = 0;
             while !over.load(Ordering::Relaxed) {
-                turn += 1;
+                attempt += 1;
                 let endpoint = {
                     let known = known.lock().unwrap();
-                    known[turn % known.len()].clone()
+                    known[attempt % known.len()].clone()
                 };
                 let client = Client::new(&endpoint).with_timeout(TIMEOUT);
                 if client.get("read").is_ok() {
@@ -54,7 +54,7 @@ impl Reader {
     }
 
     /// Uses all members of the cluster from now on.
-    pub fn use_also(&self, cluster: &Cluster) {
+    pub fn add_endpoints(&self, cluster: &Cluster) {
         let endpoints = cluster.members.iter().map(|member| member.endpoint());
         *self.endpoints.lock().unwrap() = endpoints.collect();
     }

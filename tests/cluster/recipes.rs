@@ -18,26 +18,26 @@ fn lock_request(lease: i64) -> LockRequest {
     }
 }
 
-/// Waits until `wanted` keys exist with a prefix.
-fn count(client: &Client, prefix: &str, wanted: usize) {
+/// Waits until `expected` keys exist with a prefix.
+fn count(client: &Client, prefix: &str, expected: usize) {
     let found = wait_for(TIMEOUT, || {
-        let answer = client.prefix(prefix, false).ok()?;
-        (answer.kvs.len() == wanted).then_some(())
+        let response = client.prefix(prefix, false).ok()?;
+        (response.kvs.len() == expected).then_some(())
     });
-    assert!(found.is_some(), "never {wanted} keys below {prefix}");
+    assert!(found.is_some(), "never {expected} keys below {prefix}");
 }
 
 /// Goal: a client that waits for a lock or an election through one member keeps waiting when the
 /// leader crashes, does not acquire it prematurely, and acquires it when the holder releases it.
 #[test]
 fn lock_waits_survive_a_leader_crash() {
-    let mut cluster = Cluster::of(3).start();
+    let mut cluster = Cluster::builder(3).start();
     let leader = cluster.leader();
-    let (here, there) = ((leader + 1) % 3, (leader + 2) % 3);
-    let client = cluster.members[here].client();
+    let (first_follower, second_follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let client = cluster.members[first_follower].client();
     let leases = [1, 2].map(|id| client.grant(600, id).expect("a lease").id);
     let mut service = LockClient::new(client.channel());
-    let held = client
+    let acquired = client
         .run(service.lock(lock_request(leases[0])))
         .expect("it is free");
     let mut election = ElectionClient::new(client.channel());
@@ -46,12 +46,14 @@ fn lock_waits_survive_a_leader_crash() {
         lease,
         value: lease.to_string().into(),
     };
-    let won = client
+    let elected = client
         .run(election.campaign(campaign(leases[0])))
         .expect("the only one");
 
     let waiting = |name: &'static str| {
-        let client = cluster.members[there].client().with_timeout(2 * TIMEOUT);
+        let client = cluster.members[second_follower]
+            .client()
+            .with_timeout(2 * TIMEOUT);
         let lease = leases[1];
         let campaign = campaign(lease);
         thread::spawn(move || match name {
@@ -59,12 +61,12 @@ fn lock_waits_survive_a_leader_crash() {
                 let mut service = LockClient::new(client.channel());
                 client
                     .run(service.lock(lock_request(lease)))
-                    .map(|held| held.key)
+                    .map(|acquired| acquired.key)
             }
             _ => {
                 let mut service = ElectionClient::new(client.channel());
-                let won = client.run(service.campaign(campaign));
-                won.map(|won| won.leader.expect("a key").key)
+                let elected = client.run(service.campaign(campaign));
+                elected.map(|elected| elected.leader.expect("a key").key)
             }
         })
     };
@@ -74,11 +76,15 @@ fn lock_waits_survive_a_leader_crash() {
     cluster.members[leader].kill();
     // A successful write shows that there is a new leader.
     let written = wait_for(TIMEOUT, || client.put("after", "it").ok());
-    assert!(written.is_some(), "no leader again:\n{}", cluster.tails());
+    assert!(
+        written.is_some(),
+        "no leader again:\n{}",
+        cluster.log_tails()
+    );
     assert!(!locker.is_finished(), "two hold the lock");
     assert!(!candidate.is_finished(), "two lead");
 
-    let unlock = UnlockRequest { key: held.key };
+    let unlock = UnlockRequest { key: acquired.key };
     client.run(service.unlock(unlock)).expect("it was held");
     let next = locker.join().expect("no panic").expect("its turn");
     assert_eq!(next, "m/2");
@@ -89,5 +95,5 @@ fn lock_waits_survive_a_leader_crash() {
     let name = LeaderRequest { name: "e".into() };
     let now = client.run(election.leader(name)).expect("a leader");
     assert_eq!(now.kv.expect("a leader").key, next);
-    assert_ne!(won.leader.expect("a key").key, next);
+    assert_ne!(elected.leader.expect("a key").key, next);
 }

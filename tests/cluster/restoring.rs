@@ -9,7 +9,7 @@ use std::{
 
 use fated::pb::etcdserverpb::SnapshotRequest;
 
-use crate::support::{Client, Cluster, Server, server::Plan, wait_for};
+use crate::support::{Client, Cluster, Server, server::MemberPlan, wait_for};
 
 /// Log message of members of different clusters.
 const MISMATCH: &str = "cluster ID mismatch";
@@ -27,7 +27,7 @@ fn save(client: &Client, file: &Path) {
 }
 
 /// Runs `fatedutl snapshot restore` for a member.
-pub fn restore(file: &Path, plan: &Plan, more: &[&str]) -> Output {
+pub fn restore(file: &Path, plan: &MemberPlan, more: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
     command.args(["snapshot", "restore"]).arg(file);
     command.arg("--data-dir").arg(&plan.data_dir);
@@ -37,7 +37,7 @@ pub fn restore(file: &Path, plan: &Plan, more: &[&str]) -> Output {
     command.args(more).output().unwrap()
 }
 
-fn refused(output: &Output, reason: &str) {
+fn assert_rejected(output: &Output, reason: &str) {
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && text.contains(reason), "{text}");
 }
@@ -47,7 +47,7 @@ fn refused(output: &Output, reason: &str) {
 fn a_cluster_is_restored_from_a_snapshot() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("saved.db");
-    let mut cluster = Cluster::of(3).start();
+    let mut cluster = Cluster::builder(3).start();
     let client = cluster.members[0].client();
     for number in 0..200 {
         client.put(format!("k{}", number % 50), "v").unwrap();
@@ -62,11 +62,11 @@ fn a_cluster_is_restored_from_a_snapshot() {
     cluster.kill_all();
     for member in &mut cluster.members {
         let plan = member.plan_mut();
-        refused(&restore(&file, plan, &[]), "not empty");
+        assert_rejected(&restore(&file, plan, &[]), "not empty");
         fs::remove_dir_all(&plan.data_dir).unwrap();
         let output = restore(&file, plan, &[]);
         assert!(output.status.success(), "{output:?}");
-        refused(&restore(&file, plan, &[]), "not empty");
+        assert_rejected(&restore(&file, plan, &[]), "not empty");
     }
     cluster.start_all();
     let client = cluster.members[1].client();
@@ -80,7 +80,7 @@ fn a_cluster_is_restored_from_a_snapshot() {
         client.put("new", "1").unwrap().header.unwrap().revision,
         last + 1
     );
-    cluster.grow(false);
+    cluster.add_member(false);
     cluster.settle();
     cluster.assert_same_hash();
 }
@@ -92,7 +92,7 @@ fn a_cluster_is_restored_from_a_snapshot() {
 fn a_forgotten_member_cannot_join_a_restored_cluster() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("saved.db");
-    let mut cluster = Cluster::of(3).start();
+    let mut cluster = Cluster::builder(3).start();
     let client = cluster.members[0].client();
     let old = client.put("precious", "yes").unwrap().header.unwrap();
     save(&client, &file);
@@ -115,9 +115,9 @@ fn a_forgotten_member_cannot_join_a_restored_cluster() {
     }
     let holds = |member: &Server| {
         let client = member.client();
-        let precious = client.get("precious").unwrap();
+        let restored_value = client.get("precious").unwrap();
         assert_eq!(
-            precious.as_deref(),
+            restored_value.as_deref(),
             Some(&b"yes"[..]),
             "{}",
             member.plan().name
@@ -144,7 +144,7 @@ fn a_forgotten_member_cannot_join_a_restored_cluster() {
     fs::remove_dir_all(&plan.data_dir).unwrap();
     assert!(restore(&file, plan, &[]).status.success());
     forgotten[0].start();
-    cluster.grow(false);
+    cluster.add_member(false);
     cluster.settle();
     cluster.assert_same_hash();
     for client in cluster.clients() {
@@ -159,12 +159,12 @@ fn a_forgotten_member_cannot_join_a_restored_cluster() {
 #[test]
 fn equal_backups_make_one_cluster() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::of(3).start();
+    let cluster = Cluster::builder(3).start();
     cluster.members[0].client().put("k", "v").unwrap();
     cluster.settle();
     let restored = |from: &Path, name: &str, more: &[&str]| {
-        let plan = Plan::new("m0", &home.path().join(name), &[]);
-        let plan = Plan {
+        let plan = MemberPlan::new("m0", &home.path().join(name), &[]);
+        let plan = MemberPlan {
             peer_port: 1,
             initial_cluster: "m0=http://127.0.0.1:1".to_owned(),
             ..plan
@@ -199,7 +199,7 @@ fn equal_backups_make_one_cluster() {
 fn a_member_without_the_snapshot_is_found_out() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("saved.db");
-    let mut cluster = Cluster::of(3).start();
+    let mut cluster = Cluster::builder(3).start();
     let client = cluster.members[0].client();
     client.put("k", "v").unwrap();
     save(&client, &file);
@@ -232,7 +232,7 @@ fn damaged_snapshots_are_not_restored() {
     let whole = fs::read(&file).unwrap();
     let mut flipped = whole.clone();
     flipped[9000] ^= 1;
-    let plan = Plan::new("m0", home.path(), &[]);
+    let plan = MemberPlan::new("m0", home.path(), &[]);
     let cases: [(&[u8], &[&str], &str); 7] = [
         (&flipped, &[], "expected sha256 ["),
         (&whole[..whole.len() - 32], &[], "snapshot missing hash"),
@@ -256,7 +256,7 @@ fn damaged_snapshots_are_not_restored() {
     ];
     for (bytes, flags, reason) in cases {
         fs::write(&file, bytes).unwrap();
-        refused(&restore(&file, &plan, flags), reason);
+        assert_rejected(&restore(&file, &plan, flags), reason);
         let left: Vec<_> = fs::read_dir(home.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "{left:?} after {reason}");
     }

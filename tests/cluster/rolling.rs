@@ -14,13 +14,13 @@ use super::{
     ledger::{COUNTERS, WRITES},
     load::Load,
     reader::Reader,
-    watches::{Seen, after, collect_until, take},
+    watches::{ReceivedEvent, after, collect_until, take},
 };
 use crate::support::{Client, Cluster, Random};
 
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Election timeout. Long enough to detect whether the cluster waited for one.
-const ELECTION: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUNDS: usize = 2;
 
 /// Goal: a full rolling restart loses no acknowledged write and no watch event, delivers no event
@@ -32,7 +32,7 @@ const ROUNDS: usize = 2;
 fn a_rolling_restart_loses_no_write_or_event() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
-    let mut cluster = Cluster::of(3)
+    let mut cluster = Cluster::builder(3)
         .flag("--election-timeout=10000")
         .flag("--heartbeat-interval=200")
         .start();
@@ -41,26 +41,29 @@ fn a_rolling_restart_loses_no_write_or_event() {
     let reader = Reader::start(urls.clone());
     let end = Arc::new(AtomicI64::new(i64::MAX));
     let watchers = [
-        watch_on(&urls, 0, COUNTERS, &end),
-        watch_on(&urls, 1, COUNTERS, &end),
+        watch_with_failover(&urls, 0, COUNTERS, &end),
+        watch_with_failover(&urls, 1, COUNTERS, &end),
     ];
     let mut handed_over = 0;
     for round in 0..ROUNDS {
-        for place in 0..cluster.members.len() {
+        for index in 0..cluster.members.len() {
             // The leader restarts first in the first round.
-            let place = match round {
-                0 if place == 0 => cluster.leader(),
-                _ => place,
+            let index = match round {
+                0 if index == 0 => cluster.leader(),
+                _ => index,
             };
-            handed_over += usize::from(cluster.leader() == place);
-            let status = cluster.members[place].terminate(SOON);
+            handed_over += usize::from(cluster.leader() == index);
+            let status = cluster.members[index].terminate(WAIT_TIMEOUT);
             assert!(status.success(), "it ends in good order");
-            cluster.members[place].start();
+            cluster.members[index].start();
             // Waits for writes, because the restarts are too quick for the load to notice them.
             let before = load.ledger.acknowledged();
-            let begun = Instant::now();
+            let started_at = Instant::now();
             while load.ledger.acknowledged() < before + 20 {
-                assert!(begun.elapsed() < SOON, "nothing is written any more");
+                assert!(
+                    started_at.elapsed() < WAIT_TIMEOUT,
+                    "nothing is written any more"
+                );
                 thread::sleep(Duration::from_millis(10));
             }
         }
@@ -73,7 +76,7 @@ fn a_rolling_restart_loses_no_write_or_event() {
     let last = client.put(format!("{COUNTERS}end"), "0").unwrap();
     let last = last.header.unwrap().revision;
     end.store(last, Ordering::Relaxed);
-    let mut whole: Vec<Seen> = Vec::new();
+    let mut whole: Vec<ReceivedEvent> = Vec::new();
     let mut watch = client.watch_prefix(COUNTERS, 1).unwrap();
     collect_until(&mut watch, last, &mut whole);
     assert!(whole.len() > 20, "only {} events", whole.len());
@@ -84,20 +87,23 @@ fn a_rolling_restart_loses_no_write_or_event() {
     }
     assert!(ledger.acknowledged() > 20, "hardly any load on {WRITES}");
     cluster.assert_same_hash();
-    assert!(gap < ELECTION * 3 / 4, "no linearizable read for {gap:?}");
+    assert!(
+        gap < ELECTION_TIMEOUT * 3 / 4,
+        "no linearizable read for {gap:?}"
+    );
 }
 
 /// Watches until revision `end`, switching to the next member when a watch ends. Returns the events
 /// and the number of switches.
-fn watch_on(
+fn watch_with_failover(
     urls: &[String],
     first: usize,
     prefix: &'static str,
     end: &Arc<AtomicI64>,
-) -> JoinHandle<(Vec<Seen>, usize)> {
+) -> JoinHandle<(Vec<ReceivedEvent>, usize)> {
     let (urls, end) = (urls.to_vec(), Arc::clone(end));
     thread::spawn(move || {
-        let (mut seen, mut moves) = (Vec::<Seen>::new(), 0);
+        let (mut seen, mut moves) = (Vec::<ReceivedEvent>::new(), 0);
         loop {
             let client = Client::new(&urls[(first + moves) % urls.len()]);
             let client = client.with_timeout(Duration::from_secs(2));

@@ -13,7 +13,7 @@ use fated::pb::{
 
 use crate::support::{Server, server::command};
 
-const SOON: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIB: u64 = 1024 * 1024;
 
 /// Common client calls and their effects.
@@ -51,7 +51,7 @@ fn one_member_answers_the_usual_calls() {
 
     let mut seen = Vec::new();
     while seen.len() < 5 {
-        let response = watch.next(SOON).expect("events arrive").unwrap();
+        let response = watch.next(WAIT_TIMEOUT).expect("events arrive").unwrap();
         seen.extend(response.events.into_iter().map(|event| {
             let kv = event.kv.as_ref().expect("an event has a key").clone();
             (event.r#type(), kv.key, kv.value, kv.mod_revision)
@@ -99,10 +99,10 @@ fn one_member_ends_leases() {
     assert_eq!(client.leases().unwrap().leases.len(), 2);
     client.revoke(7).unwrap();
     assert_eq!(client.get("long").unwrap(), None);
-    let gone = crate::support::wait_for(Duration::from_secs(10), || {
+    let expired = crate::support::wait_for(Duration::from_secs(10), || {
         client.get("short").unwrap().is_none().then_some(())
     });
-    gone.expect("the lease runs out");
+    expired.expect("the lease runs out");
     assert_eq!(client.time_to_live(short.id).unwrap().ttl, -1);
 }
 
@@ -150,15 +150,19 @@ fn a_compaction_leaves_the_hash_of_its_revision() {
         revision = header.expect("a header").revision;
     }
     client.put("b", "1").unwrap();
-    let of = |revision| {
-        let answer = client.hash_kv(revision).unwrap();
-        (answer.hash, answer.compact_revision, answer.hash_revision)
+    let hash_at = |revision| {
+        let response = client.hash_kv(revision).unwrap();
+        (
+            response.hash,
+            response.compact_revision,
+            response.hash_revision,
+        )
     };
-    let before = of(revision);
+    let before = hash_at(revision);
     assert_eq!((before.1, before.2), (-1, revision));
     client.compact(revision).unwrap();
-    assert_eq!(of(revision), before);
-    assert_eq!(of(0).1, revision);
+    assert_eq!(hash_at(revision), before);
+    assert_eq!(hash_at(0).1, revision);
     let compacted = client.hash_kv(revision - 1).unwrap_err();
     let text = "etcdserver: mvcc: required revision has been compacted";
     assert_eq!(compacted.message(), text);

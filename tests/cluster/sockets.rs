@@ -5,11 +5,11 @@ use std::{path::Path, time::Duration};
 use crate::support::{
     Server,
     permit::Permit,
-    server::{Plan, READY_LIMIT},
+    server::{MemberPlan, READY_TIMEOUT},
     wait_for,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Goal: two members on one machine need no ports for each other. A killed member replaces its
 /// stale socket file when it restarts, and a regular exit removes the file. A member that lost its
@@ -30,13 +30,13 @@ fn members_reach_each_other_by_unix_sockets() {
             format!("--listen-peer-urls={}", url(name)),
             format!("--initial-advertise-peer-urls={}", url(name)),
         ];
-        let mut plan = Plan::new(name, home.path(), &flags);
+        let mut plan = MemberPlan::new(name, home.path(), &flags);
         plan.initial_cluster = format!("a={},b={}", url("a"), url("b"));
         Server::new(plan)
     });
     members.iter_mut().for_each(Server::spawn);
     for member in &members {
-        member.wait_log("ready to serve client requests", READY_LIMIT);
+        member.wait_log("ready to serve client requests", READY_TIMEOUT);
     }
     members[0].client().put("by", "socket").unwrap();
     let list = members[0].client().members().unwrap().members;
@@ -48,12 +48,15 @@ fn members_reach_each_other_by_unix_sockets() {
     assert!(Path::new(&socket("b")).exists());
     members[1].start();
     let read = || members[1].client().get("by").ok().flatten();
-    assert_eq!(wait_for(SOON, read).as_deref(), Some(&b"socket"[..]));
+    assert_eq!(
+        wait_for(WAIT_TIMEOUT, read).as_deref(),
+        Some(&b"socket"[..])
+    );
 
-    assert!(members[1].terminate(SOON).success());
+    assert!(members[1].terminate(WAIT_TIMEOUT).success());
     assert!(!Path::new(&socket("b")).exists());
     std::fs::remove_dir_all(&members[1].plan().data_dir).unwrap();
     members[1].spawn();
-    assert_eq!(members[1].wait_exit(SOON).code(), Some(1));
-    members[1].wait_log("has already been bootstrapped", SOON);
+    assert_eq!(members[1].wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    members[1].wait_log("has already been bootstrapped", WAIT_TIMEOUT);
 }

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use crate::support::{Client, Cluster, Server, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const QUOTA: &str = "--quota-backend-bytes=1048576";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -20,11 +20,11 @@ fn alarm(client: &Client, action: AlarmAction, member_id: u64) -> AlarmResponse 
         member_id,
         alarm: AlarmType::Nospace as i32,
     };
-    let answer = client.run(client.maintenance().alarm(request));
-    answer.expect("alarms are told and changed at any time")
+    let response = client.run(client.maintenance().alarm(request));
+    response.expect("alarms are told and changed at any time")
 }
 
-fn refused(result: Result<impl std::fmt::Debug, Status>) {
+fn assert_rejected(result: Result<impl std::fmt::Debug, Status>) {
     let status = result.expect_err("there is no space");
     assert_eq!(
         (status.code(), status.message()),
@@ -36,7 +36,7 @@ fn refused(result: Result<impl std::fmt::Debug, Status>) {
 fn fill(client: &Client) -> usize {
     for number in 0..1000 {
         if let Err(status) = client.put(format!("full{number:03}"), vec![b'v'; 16 * 1024]) {
-            refused(Err::<(), _>(status));
+            assert_rejected(Err::<(), _>(status));
             return number;
         }
     }
@@ -58,20 +58,21 @@ fn put_in_txn() -> TxnRequest {
 
 /// Checks the behaviour while the NOSPACE alarm is raised.
 fn assert_growth_rejected(client: &Client) {
-    refused(client.put("k", "v"));
-    refused(client.txn(put_in_txn()));
-    refused(client.grant(60, 0));
+    assert_rejected(client.put("k", "v"));
+    assert_rejected(client.txn(put_in_txn()));
+    assert_rejected(client.grant(60, 0));
     assert!(client.get("full000").expect("reads work").is_some());
     client.txn(TxnRequest::default()).expect("nothing grows");
     client.keep_alive(1).expect("leases go on");
     let status = client.status().expect("status works");
     assert_eq!(status.db_size_quota, 1_048_576);
-    let shown = |error: &String| error.starts_with("memberID:") && error.ends_with("alarm:NOSPACE");
-    assert!(status.errors.iter().any(shown), "{:?}", status.errors);
+    let is_alarm =
+        |error: &String| error.starts_with("memberID:") && error.ends_with("alarm:NOSPACE");
+    assert!(status.errors.iter().any(is_alarm), "{:?}", status.errors);
 }
 
 /// Deletes all keys and compacts the history.
-fn empty(client: &Client) {
+fn delete_all(client: &Client) {
     let end = fated::pb::etcdserverpb::DeleteRangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -88,18 +89,18 @@ fn empty(client: &Client) {
 /// accept writes without a defragmentation or an alarm request by an operator.
 #[test]
 fn a_full_cluster_is_writable_again_by_itself() {
-    let cluster = Cluster::of(3).flag(QUOTA).start();
+    let cluster = Cluster::builder(3).flag(QUOTA).start();
     let clients = cluster.clients();
-    let fitted = fill(&clients[1]);
-    assert!(fitted > 30, "{fitted}");
+    let accepted_puts = fill(&clients[1]);
+    assert!(accepted_puts > 30, "{accepted_puts}");
     for client in &clients {
-        let stands = || (!alarm(client, AlarmAction::Get, 0).alarms.is_empty()).then_some(());
-        wait_for(SOON, stands).expect("the alarm is raised");
+        let alarm_raised = || (!alarm(client, AlarmAction::Get, 0).alarms.is_empty()).then_some(());
+        wait_for(WAIT_TIMEOUT, alarm_raised).expect("the alarm is raised");
         assert_growth_rejected(client);
     }
-    empty(&clients[0]);
+    delete_all(&clients[0]);
     for client in &clients {
-        wait_for(SOON, || client.put("again", "1").ok()).expect("there is space again");
+        wait_for(WAIT_TIMEOUT, || client.put("again", "1").ok()).expect("there is space again");
         assert!(client.status().expect("status").errors.is_empty());
     }
 }
@@ -108,12 +109,12 @@ fn a_full_cluster_is_writable_again_by_itself() {
 /// member. Method: reads the status right after the error.
 #[test]
 fn the_alarm_is_raised_before_the_error() {
-    let cluster = Cluster::of(3).flag(QUOTA).start();
+    let cluster = Cluster::builder(3).flag(QUOTA).start();
     for client in cluster.clients() {
         fill(&client);
         let status = client.status().expect("status");
-        let shown = |error: &String| error.ends_with("alarm:NOSPACE");
-        assert!(status.errors.iter().any(shown), "{:?}", status.errors);
+        let is_alarm = |error: &String| error.ends_with("alarm:NOSPACE");
+        assert!(status.errors.iter().any(is_alarm), "{:?}", status.errors);
         assert!(!alarm(&client, AlarmAction::Get, 0).alarms.is_empty());
     }
 }
@@ -126,18 +127,18 @@ fn manual_alarm_clearing_works_as_in_etcd() {
     fill(&server.client());
     let client = server.client();
     assert_growth_rejected(&client);
-    empty(&client);
+    delete_all(&client);
     let size = || client.status().expect("status").db_size_in_use;
-    wait_for(SOON, || (size() < 500_000).then_some(())).expect("space is free");
+    wait_for(WAIT_TIMEOUT, || (size() < 500_000).then_some(())).expect("space is free");
     std::thread::sleep(Duration::from_secs(4)); // twice the delay of automatic clearing
-    refused(client.put("k", "v"));
+    assert_rejected(client.put("k", "v"));
     server.restart();
     let client = server.client();
-    refused(client.put("k", "v"));
-    let standing = alarm(&client, AlarmAction::Get, 0).alarms;
-    assert_eq!(standing.len(), 1);
-    let cleared = alarm(&client, AlarmAction::Deactivate, standing[0].member_id);
-    assert_eq!(cleared.alarms, standing);
+    assert_rejected(client.put("k", "v"));
+    let active_alarms = alarm(&client, AlarmAction::Get, 0).alarms;
+    assert_eq!(active_alarms.len(), 1);
+    let cleared = alarm(&client, AlarmAction::Deactivate, active_alarms[0].member_id);
+    assert_eq!(cleared.alarms, active_alarms);
     client.put("k", "v").expect("writable");
     assert!(alarm(&client, AlarmAction::Get, 0).alarms.is_empty());
 }
@@ -164,10 +165,10 @@ fn a_defragmentation_does_not_block_clients() {
     });
     let (mut calls, mut longest) = (0, Duration::ZERO);
     while !defragmentation.is_finished() {
-        let began = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         client.put("beside", "v").expect("written");
         client.get("beside").expect("read");
-        longest = longest.max(began.elapsed());
+        longest = longest.max(started_at.elapsed());
         calls += 1;
     }
     defragmentation
@@ -207,7 +208,7 @@ fn a_file_becomes_shorter_by_itself() {
         let (file, live) = (status.db_size, status.db_size_in_use);
         (live < 3_000_000 && file * 10 <= live * 13).then_some(())
     };
-    wait_for(SOON, shorter).expect("the file follows what is live");
+    wait_for(WAIT_TIMEOUT, shorter).expect("the file follows what is live");
     server.restart();
     let client = server.client();
     let beside = client.get("beside").expect("read").expect("written before");

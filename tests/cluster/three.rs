@@ -7,7 +7,7 @@ use crate::support::Cluster;
 /// A linearizable read through any member returns the latest write through any other.
 #[test]
 fn every_member_writes_and_reads() {
-    let cluster = Cluster::of(3).start();
+    let cluster = Cluster::builder(3).start();
     let clients = cluster.clients();
     let mut last = 0;
     for round in 0..30_usize {
@@ -16,9 +16,9 @@ fn every_member_writes_and_reads() {
         let revision = put.header.unwrap().revision;
         assert!(revision > last, "revision {revision} after {last}");
         last = revision;
-        for (place, client) in clients.iter().enumerate() {
+        for (index, client) in clients.iter().enumerate() {
             let read = client.get("key").unwrap();
-            assert_eq!(read.unwrap(), value, "round {round} through m{place}");
+            assert_eq!(read.unwrap(), value, "round {round} through m{index}");
         }
     }
     cluster.assert_same_hash();
@@ -27,7 +27,7 @@ fn every_member_writes_and_reads() {
 /// All members report the same about the cluster, and each reports its own attributes.
 #[test]
 fn members_agree_about_the_cluster() {
-    let cluster = Cluster::of(3).start();
+    let cluster = Cluster::builder(3).start();
     cluster.settle();
     let clients = cluster.clients();
     let mut own = BTreeSet::new();
@@ -40,19 +40,19 @@ fn members_agree_about_the_cluster() {
         assert!(!status.is_learner && status.db_size > 0 && !status.version.is_empty());
         let list = client.members().unwrap();
         assert_eq!(list.members.len(), 3);
-        let me = list
+        let own_entry = list
             .members
             .iter()
             .find(|one| one.id == header.member_id)
             .unwrap();
-        assert_eq!(me.name, member.plan().name);
-        assert_eq!(me.client_ur_ls, [member.endpoint()]);
+        assert_eq!(own_entry.name, member.plan().name);
+        assert_eq!(own_entry.client_ur_ls, [member.endpoint()]);
         assert_eq!(
-            me.peer_ur_ls,
+            own_entry.peer_ur_ls,
             [format!("http://127.0.0.1:{}", member.plan().peer_port)]
         );
-        let named: BTreeSet<&str> = list.members.iter().map(|one| one.name.as_str()).collect();
-        assert_eq!(named, BTreeSet::from(["m0", "m1", "m2"]));
+        let names: BTreeSet<&str> = list.members.iter().map(|one| one.name.as_str()).collect();
+        assert_eq!(names, BTreeSet::from(["m0", "m1", "m2"]));
     }
     assert_eq!(own.len(), 3, "each member has an id of its own");
     assert_eq!(messages.len(), 1, "{messages:?}");
@@ -72,7 +72,7 @@ fn members_agree_about_the_cluster() {
 /// Only the leader accepts a request to transfer the leadership.
 #[test]
 fn leadership_moves_on_request() {
-    let cluster = Cluster::of(3).start();
+    let cluster = Cluster::builder(3).start();
     let clients = cluster.clients();
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let target = clients[follower]

@@ -12,11 +12,11 @@ mod visitor;
 
 use std::{fs, path::Path};
 
-use certificates::{Authority, CertificateOptions, Files};
+use certificates::{Authority, CertificateFiles, CertificateOptions};
 use tempfile::TempDir;
-use visitor::Visitor;
+use visitor::TlsClient;
 
-use crate::support::{Server, permit::Permit, server::Plan};
+use crate::support::{Server, permit::Permit, server::MemberPlan};
 
 /// A member with TLS for clients and its own CA. Tests create further files.
 struct TlsMember {
@@ -35,7 +35,7 @@ impl TlsMember {
         let own = authority.issue(home.path(), "server", &CertificateOptions::default());
         fs::write(home.path().join("ca.crt"), authority.pem()).expect("written");
         prepare(&authority, home.path());
-        let mut plan = Plan::new("m0", home.path(), &[]);
+        let mut plan = MemberPlan::new("m0", home.path(), &[]);
         plan.flags = client_tls_flags(&plan, &own);
         let path = home.path().display().to_string();
         let more = flags.iter().map(|flag| flag.replace("{home}", &path));
@@ -55,9 +55,9 @@ impl TlsMember {
     }
 
     /// Returns a client with a certificate of the member's CA.
-    fn visitor(&self, name: &str, wish: &CertificateOptions<'_>) -> Visitor {
-        let own = self.authority.issue(self.home.path(), name, wish);
-        Visitor::with(self.port(), &self.authority.pem(), Some(&own))
+    fn tls_client(&self, name: &str, options: &CertificateOptions<'_>) -> TlsClient {
+        let own = self.authority.issue(self.home.path(), name, options);
+        TlsClient::with_certificate(self.port(), &self.authority.pem(), Some(&own))
     }
 
     fn path(&self, name: &str) -> std::path::PathBuf {
@@ -66,7 +66,7 @@ impl TlsMember {
 }
 
 /// Returns the flags that enable TLS for clients.
-fn client_tls_flags(plan: &Plan, own: &Files) -> Vec<String> {
+fn client_tls_flags(plan: &MemberPlan, own: &CertificateFiles) -> Vec<String> {
     let url = format!("https://127.0.0.1:{}", plan.client_port);
     vec![
         format!("--listen-client-urls={url}"),

@@ -8,11 +8,11 @@ use super::{
 };
 use crate::support::{
     Client, Server, Tool,
-    server::{Plan, READY_LIMIT},
+    server::{MemberPlan, READY_TIMEOUT},
 };
 
 /// Timeout for output that depends only on the machine.
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// TTL of a token in seconds, and a delay after which all of them have expired.
 const TOKEN_TTL: &str = "--auth-token-ttl=1";
 const EXPIRED: Duration = Duration::from_millis(2500);
@@ -54,37 +54,37 @@ fn long_commands_replace_expired_tokens() {
     let copy = ann(&["watch", "--prefix", "app/copy"]);
     let mut grant = ann(&["lease", "grant", "3"]);
     grant.wait_exit();
-    let granted = grant.wait_line("granted", SOON);
+    let granted = grant.wait_line("granted", WAIT_TIMEOUT);
     let lease = granted.split(' ').nth(1).expect("an id");
     let keep_alive = ann(&["lease", "keep-alive", lease]);
     let mut holder = ann(&["lock", "--ttl=30", "app/lock"]);
-    holder.wait_line("app/lock/", SOON);
+    holder.wait_line("app/lock/", WAIT_TIMEOUT);
     let mut leader = ann(&["elect", "app/seat", "first"]);
-    leader.wait_line("first", SOON);
+    leader.wait_line("first", WAIT_TIMEOUT);
     let mut waiting = ann(&["lock", "--ttl=30", "app/lock", "echo", "locked"]);
     let candidate = ann(&["elect", "app/seat", "second"]);
-    keep_alive.wait_line("keepalived", SOON);
+    keep_alive.wait_line("keepalived", WAIT_TIMEOUT);
 
     thread::sleep(EXPIRED);
     put(&client, "app/w/1");
-    watch.wait_line("app/w/1", SOON);
-    copy.wait_line("app/copy/1", SOON);
+    watch.wait_line("app/w/1", WAIT_TIMEOUT);
+    copy.wait_line("app/copy/1", WAIT_TIMEOUT);
     let printed = keep_alive.printed();
     assert!(printed.matches("keepalived").count() > 1, "{printed}");
     assert!(holder.terminate().success());
     assert!(waiting.wait_exit().success(), "{}", waiting.printed());
     assert!(waiting.printed().contains("locked"));
     leader.terminate();
-    candidate.wait_line("second", SOON);
+    candidate.wait_line("second", WAIT_TIMEOUT);
 
     // The tokens expire while the member is stopped.
     server.kill();
     thread::sleep(EXPIRED);
     server.start();
-    server.wait_log("ready to serve", READY_LIMIT);
+    server.wait_log("ready to serve", READY_TIMEOUT);
     put(&server.client(), "app/w/2");
-    watch.wait_line("app/w/2", SOON);
-    copy.wait_line("app/copy/2", SOON);
+    watch.wait_line("app/w/2", WAIT_TIMEOUT);
+    copy.wait_line("app/copy/2", WAIT_TIMEOUT);
     drop(mirror);
     let printed = keep_alive.printed();
     assert!(!printed.contains("expired or revoked"), "{printed}");
@@ -99,7 +99,7 @@ fn a_move_replaces_an_expired_token() {
     enable_users(&old.client()).unwrap();
     put(&old.client(), "app/a");
     let home = tempfile::tempdir().unwrap();
-    let plan = Plan::new("m0", home.path(), &flags.map(str::to_owned));
+    let plan = MemberPlan::new("m0", home.path(), &flags.map(str::to_owned));
     let mut new = Server::new(plan);
     let file = home.path().join("move.db");
     let snapshot = format!("--snapshot={}", file.display());
@@ -113,7 +113,7 @@ fn a_move_replaces_an_expired_token() {
         &format!("--from={}", old.endpoint()),
         &format!("--to={}", new.endpoint()),
     ]);
-    moving.wait_line("waiting for", SOON);
+    moving.wait_line("waiting for", WAIT_TIMEOUT);
     thread::sleep(EXPIRED);
     assert!(restore(&file, new.plan(), &[]).status.success());
     new.start();
@@ -132,7 +132,10 @@ fn an_unreachable_cluster_is_reported_while_a_command_waits() {
     let watch = Tool::start(&["--endpoints", &endpoint, "watch", "a"]);
     let mut keep_alive = Tool::start(&["--endpoints", &endpoint, "lease", "keep-alive", &lease]);
     for tool in [&watch, &keep_alive] {
-        let line = tool.wait_line("Warning: cannot reach the cluster, trying again", SOON);
+        let line = tool.wait_line(
+            "Warning: cannot reach the cluster, trying again",
+            WAIT_TIMEOUT,
+        );
         assert!(
             line.contains("connection refused; start the member"),
             "{line}"
@@ -145,7 +148,7 @@ fn an_unreachable_cluster_is_reported_while_a_command_waits() {
     server.start();
     let client = server.client();
     // The watch starts after it has reconnected.
-    let seen = crate::support::wait_for(SOON, || {
+    let seen = crate::support::wait_for(WAIT_TIMEOUT, || {
         client.put("a", "1").unwrap();
         watch.printed().contains("PUT").then_some(())
     });

@@ -17,7 +17,7 @@ use crate::support::{Client, Cluster, Server, wait_for};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends a request and returns the complete response, including the headers.
-fn ask(server: &Server, method: &str, path: &str, headers: &str, form: &str) -> String {
+fn http_request(server: &Server, method: &str, path: &str, headers: &str, form: &str) -> String {
     let endpoint = server.endpoint();
     let address = endpoint.trim_start_matches("http://");
     let mut socket = TcpStream::connect(address).expect("the member is up");
@@ -28,24 +28,24 @@ fn ask(server: &Server, method: &str, path: &str, headers: &str, form: &str) -> 
         form.len()
     );
     socket.write_all(request.as_bytes()).expect("it listens");
-    let mut answer = String::new();
-    let read = socket.read_to_string(&mut answer);
+    let mut response = String::new();
+    let read = socket.read_to_string(&mut response);
     read.expect("an answer in time");
-    answer
+    response
 }
 
 fn put(server: &Server, key: &str, form: &str) -> String {
-    ask(server, "PUT", &format!("/v2/keys{key}"), "", form)
+    http_request(server, "PUT", &format!("/v2/keys{key}"), "", form)
 }
 
 fn get(server: &Server, key: &str) -> String {
-    ask(server, "GET", &format!("/v2/keys{key}"), "", "")
+    http_request(server, "GET", &format!("/v2/keys{key}"), "", "")
 }
 
 #[track_caller]
-fn holds(answer: &str, parts: &[&str]) {
+fn assert_contains(response: &str, parts: &[&str]) {
     for part in parts {
-        assert!(answer.contains(part), "no {part} in {answer}");
+        assert!(response.contains(part), "no {part} in {response}");
     }
 }
 
@@ -54,44 +54,45 @@ fn holds(answer: &str, parts: &[&str]) {
 /// crashed.
 #[test]
 fn the_tree_is_replicated() {
-    let mut cluster = Cluster::of(3).flag("--enable-v2").start();
+    let mut cluster = Cluster::builder(3).flag("--enable-v2").start();
     let leader = cluster.leader();
-    let (here, there) = ((leader + 1) % 3, (leader + 2) % 3);
-    let made = put(&cluster.members[here], "/a/b", "value=1");
-    holds(
-        &made,
+    let (first_follower, second_follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let created = put(&cluster.members[first_follower], "/a/b", "value=1");
+    assert_contains(
+        &created,
         &["201 Created", "X-Etcd-Index: 1", r#""createdIndex":1"#],
     );
-    let found = get(&cluster.members[there], "/a/b?quorum=true");
-    holds(
+    let found = get(&cluster.members[second_follower], "/a/b?quorum=true");
+    assert_contains(
         &found,
         &["200 OK", r#"{"key":"/a/b","value":"1","modifiedIndex":1"#],
     );
-    put(&cluster.members[here], "/ends", "value=1&ttl=2");
+    put(&cluster.members[first_follower], "/ends", "value=1&ttl=2");
     cluster.members[leader].kill();
-    let told = thread::scope(|scope| {
-        let there = &cluster.members[there];
-        let waits = scope.spawn(move || get(there, "/a?wait=true&recursive=true&waitIndex=3"));
+    let reported = thread::scope(|scope| {
+        let second_follower = &cluster.members[second_follower];
+        let waits =
+            scope.spawn(move || get(second_follower, "/a?wait=true&recursive=true&waitIndex=3"));
         let written = wait_for(TIMEOUT, || {
-            let answer = put(&cluster.members[here], "/a/c", "value=2");
-            answer.contains("201 Created").then_some(())
+            let response = put(&cluster.members[first_follower], "/a/c", "value=2");
+            response.contains("201 Created").then_some(())
         });
         assert!(written.is_some(), "nobody leads");
         waits.join().expect("it was told")
     });
-    holds(
-        &told,
+    assert_contains(
+        &reported,
         &[r#""action":"set","node":{"key":"/a/c","value":"2""#],
     );
-    let gone = wait_for(TIMEOUT, || {
-        let answer = get(&cluster.members[there], "/ends?quorum=true");
-        answer.contains("404 Not Found").then_some(())
+    let expired = wait_for(TIMEOUT, || {
+        let response = get(&cluster.members[second_follower], "/ends?quorum=true");
+        response.contains("404 Not Found").then_some(())
     });
-    assert!(gone.is_some(), "/ends never ends");
+    assert!(expired.is_some(), "/ends never ends");
     cluster.members[leader].start();
     cluster.settle();
     cluster.assert_same_hash();
-    holds(&get(&cluster.members[leader], "/a/b"), &[r#""value":"1""#]);
+    assert_contains(&get(&cluster.members[leader], "/a/b"), &[r#""value":"1""#]);
 }
 
 /// Goal: an invalid request gets the documented error and changes nothing, and a browser never
@@ -100,20 +101,20 @@ fn the_tree_is_replicated() {
 fn invalid_v2_requests_change_nothing() {
     let server = Server::single(&["--enable-v2"]);
     let page = "value=%3Cscript%3Ealert(1)%3C/script%3E";
-    holds(&put(&server, "/%3Cb%3E", page), &["201 Created"]);
-    let shown = get(&server, "/%3Cb%3E");
-    holds(
-        &shown,
+    assert_contains(&put(&server, "/%3Cb%3E", page), &["201 Created"]);
+    let escaped = get(&server, "/%3Cb%3E");
+    assert_contains(
+        &escaped,
         &[
             "Content-Type: application/json",
             "X-Content-Type-Options: nosniff",
         ],
     );
-    assert!(!shown.contains('<'), "{shown}");
+    assert!(!escaped.contains('<'), "{escaped}");
     let revision = || server.client().status().unwrap().header.unwrap().revision;
     let before = revision();
     let deep = "/x".repeat(100);
-    for (method, key, form, status, told) in [
+    for (method, key, form, status, reported) in [
         (
             "PUT",
             "/",
@@ -180,17 +181,17 @@ fn invalid_v2_requests_change_nothing() {
         ),
         ("PATCH", "/a", "", "405", "Method Not Allowed"),
     ] {
-        let answer = ask(&server, method, &format!("/v2/keys{key}"), "", form);
-        holds(&answer, &[&format!("HTTP/1.1 {status}"), told]);
+        let response = http_request(&server, method, &format!("/v2/keys{key}"), "", form);
+        assert_contains(&response, &[&format!("HTTP/1.1 {status}"), reported]);
     }
     let too_large = format!("value={}", "a".repeat(2_000_000));
-    holds(
+    assert_contains(
         &put(&server, "/a", &too_large),
         &["400", "request is too large"],
     );
     assert_eq!(revision(), before);
     let others = Server::single(&[]);
-    holds(
+    assert_contains(
         &get(&others, "/a"),
         &["404 Not Found", "404 page not found"],
     );
@@ -207,8 +208,8 @@ fn enable_users(client: &Client) {
         }));
         added.unwrap();
         if role != "root" {
-            let made = client.run(auth().role_add(AuthRoleAddRequest { name: role.into() }));
-            made.unwrap();
+            let created = client.run(auth().role_add(AuthRoleAddRequest { name: role.into() }));
+            created.unwrap();
             let permission = fated::pb::authpb::Permission {
                 perm_type: if role == "writes" { 2 } else { 0 },
                 key: "/_v2/".into(),
@@ -241,39 +242,42 @@ fn v2_requests_use_permissions_of_v3_users() {
     let path = home.path().join("calls.log");
     let audit = format!("--audit-log={}", path.display());
     let mut server = Server::single(&["--enable-v2", "--bcrypt-cost=4", &audit]);
-    holds(&put(&server, "/a", "value=1"), &["201 Created"]);
+    assert_contains(&put(&server, "/a", "value=1"), &["201 Created"]);
     // Credentials are ignored while authentication is disabled.
     let with = |user: &str| format!("authorization: Basic {user}\r\n");
     let (ann, bob) = (with("YW5uOnNlY3JldA=="), with("Ym9iOnNlY3JldA=="));
     let wrong = with("YW5uOndyb25n");
-    let asked = |method, who: &str| ask(&server, method, "/v2/keys/a", who, "value=2");
-    holds(&asked("PUT", &wrong), &["200 OK"]);
+    let send_as = |method, authorization: &str| {
+        http_request(&server, method, "/v2/keys/a", authorization, "value=2")
+    };
+    assert_contains(&send_as("PUT", &wrong), &["200 OK"]);
     enable_users(&server.client());
     let refused = [
         "401 Unauthorized",
         r#""errorCode":110"#,
         "Insufficient credentials",
     ];
-    for who in ["", &wrong, &with("?"), "authorization: Bearer x\r\n"] {
-        holds(&asked("GET", who), &refused);
-        holds(&asked("PUT", who), &refused);
+    for authorization in ["", &wrong, &with("?"), "authorization: Bearer x\r\n"] {
+        assert_contains(&send_as("GET", authorization), &refused);
+        assert_contains(&send_as("PUT", authorization), &refused);
     }
-    holds(&asked("PUT", &ann), &["200 OK"]);
-    holds(&asked("GET", &ann), &["200 OK"]);
-    holds(&asked("GET", &bob), &["200 OK"]);
-    holds(&asked("PUT", &bob), &refused);
-    let members = |who: &str| ask(&server, "DELETE", "/v2/members/1", who, "");
-    holds(&members(&ann), &["401 Unauthorized"]);
+    assert_contains(&send_as("PUT", &ann), &["200 OK"]);
+    assert_contains(&send_as("GET", &ann), &["200 OK"]);
+    assert_contains(&send_as("GET", &bob), &["200 OK"]);
+    assert_contains(&send_as("PUT", &bob), &refused);
+    let members =
+        |authorization: &str| http_request(&server, "DELETE", "/v2/members/1", authorization, "");
+    assert_contains(&members(&ann), &["401 Unauthorized"]);
     assert!(server.terminate(TIMEOUT).success());
     let calls = std::fs::read_to_string(&path).unwrap();
-    let told = |parts: &[&str]| {
+    let is_logged = |parts: &[&str]| {
         let mut lines = calls.lines();
         assert!(
             lines.any(|line| parts.iter().all(|part| line.contains(part))),
             "{parts:?}: {calls}"
         );
     };
-    told(&["KV/Txn", "ann", "OK"]);
-    told(&["Authenticate", "ann", "authentication failed"]);
+    is_logged(&["KV/Txn", "ann", "OK"]);
+    is_logged(&["Authenticate", "ann", "authentication failed"]);
     assert!(!calls.contains("secret"), "{calls}");
 }

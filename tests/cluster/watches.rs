@@ -11,24 +11,24 @@ use super::{
 };
 use crate::support::{Client, Cluster, Random, Watch, cluster::Builder};
 
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const KILLS: usize = 4;
 
 /// An event: revision, key and value.
-pub type Seen = (i64, Bytes, Bytes);
+pub type ReceivedEvent = (i64, Bytes, Bytes);
 
 /// Goal: a watcher that resumes at another member after its last revision misses nothing and gets
 /// no event twice.
 #[test]
 fn a_watch_resumes_at_another_member() {
-    resume(Cluster::of(3), 1);
+    resume(Cluster::builder(3), 1);
 }
 
 /// The same test with the restarted member, which catches up by snapshot and is behind at first.
 /// The start revision of the watch is then a future revision for it.
 #[test]
 fn a_watch_resumes_at_a_member_that_is_behind() {
-    let short = Cluster::of(3)
+    let short = Cluster::builder(3)
         .flag("--snapshot-count=20")
         .flag("--snapshot-catchup-entries=5");
     resume(short, 0);
@@ -41,30 +41,30 @@ fn resume(plan: Builder, step: usize) {
     eprintln!("FATED_SEED={seed}");
     let mut cluster = plan.start();
     let load = Load::start(&endpoints(&cluster), 3, seed);
-    let mut seen: Vec<Seen> = Vec::new();
-    let mut place = 0;
+    let mut seen: Vec<ReceivedEvent> = Vec::new();
+    let mut index = 0;
     for _ in 0..KILLS {
         {
-            let client = cluster.members[place].client();
-            let mut watch = client.watch_prefix(COUNTERS, after(&seen)).unwrap();
+            let client = cluster.members[index].client();
+            let mut watch = client.watch_prefix(COUNTERS, next_revision(&seen)).unwrap();
             collect_for(&mut watch, Duration::from_secs(1), &mut seen);
-            cluster.members[place].kill();
+            cluster.members[index].kill();
             drain(&mut watch, &mut seen);
         }
         // The other members keep working, and the next one has events that the killed one had not
         // received.
-        let other = cluster.members[(place + 1) % 3].client();
-        let mut watch = other.watch_prefix(COUNTERS, after(&seen)).unwrap();
+        let other = cluster.members[(index + 1) % 3].client();
+        let mut watch = other.watch_prefix(COUNTERS, next_revision(&seen)).unwrap();
         collect_for(&mut watch, Duration::from_millis(800), &mut seen);
         drop(watch);
-        cluster.members[place].start();
-        place = (place + step) % cluster.members.len();
+        cluster.members[index].start();
+        index = (index + step) % cluster.members.len();
     }
     load.finish().verify(&cluster);
-    let client = cluster.members[place].client();
+    let client = cluster.members[index].client();
     let end = client.put(format!("{COUNTERS}end"), "0").unwrap();
     let end = end.header.unwrap().revision;
-    let mut watch = client.watch_prefix(COUNTERS, after(&seen)).unwrap();
+    let mut watch = client.watch_prefix(COUNTERS, next_revision(&seen)).unwrap();
     collect_until(&mut watch, end, &mut seen);
     assert!(
         seen.len() > 20,
@@ -83,7 +83,8 @@ fn resume(plan: Builder, step: usize) {
 /// Each of these keys is written once, so the current keys are the complete history.
 fn compare_with_keys(client: &Client) {
     let kvs = client.prefix(WRITES, true).unwrap().kvs.into_iter();
-    let mut expected: Vec<Seen> = kvs.map(|kv| (kv.mod_revision, kv.key, kv.value)).collect();
+    let mut expected: Vec<ReceivedEvent> =
+        kvs.map(|kv| (kv.mod_revision, kv.key, kv.value)).collect();
     expected.sort();
     let end = expected.last().expect("there were writes").0;
     let mut writes = Vec::new();
@@ -93,12 +94,12 @@ fn compare_with_keys(client: &Client) {
 }
 
 /// Returns the revision after the last received one.
-pub fn after(seen: &[Seen]) -> i64 {
+pub fn next_revision(seen: &[ReceivedEvent]) -> i64 {
     seen.last().map_or(1, |last| last.0 + 1)
 }
 
 /// Collects the events that arrive within `length`.
-fn collect_for(watch: &mut Watch<'_>, length: Duration, seen: &mut Vec<Seen>) {
+fn collect_for(watch: &mut Watch<'_>, length: Duration, seen: &mut Vec<ReceivedEvent>) {
     let end = Instant::now() + length;
     while let Some(rest) = end.checked_duration_since(Instant::now()) {
         let Some(response) = watch.next(rest) else {
@@ -109,23 +110,23 @@ fn collect_for(watch: &mut Watch<'_>, length: Duration, seen: &mut Vec<Seen>) {
 }
 
 /// Collects the remaining events of a killed member.
-fn drain(watch: &mut Watch<'_>, seen: &mut Vec<Seen>) {
-    while let Some(Ok(response)) = watch.next(SOON) {
+fn drain(watch: &mut Watch<'_>, seen: &mut Vec<ReceivedEvent>) {
+    while let Some(Ok(response)) = watch.next(WAIT_TIMEOUT) {
         take(response, seen);
     }
 }
 
 /// Collects events up to a revision.
-pub fn collect_until(watch: &mut Watch<'_>, last: i64, seen: &mut Vec<Seen>) {
+pub fn collect_until(watch: &mut Watch<'_>, last: i64, seen: &mut Vec<ReceivedEvent>) {
     while seen.last().is_none_or(|event| event.0 < last) {
-        let response = watch.next(SOON);
+        let response = watch.next(WAIT_TIMEOUT);
         let response = response.unwrap_or_else(|| panic!("{} events, then none", seen.len()));
         take(response.expect("the member lives"), seen);
     }
 }
 
 /// Appends the events of a response.
-pub fn take(response: fated::pb::etcdserverpb::WatchResponse, seen: &mut Vec<Seen>) {
+pub fn take(response: fated::pb::etcdserverpb::WatchResponse, seen: &mut Vec<ReceivedEvent>) {
     assert!(!response.canceled, "{response:?}");
     let revision = response.header.expect("a header").revision;
     for event in response.events {

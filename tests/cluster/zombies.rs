@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use super::members::assert_voters;
 use crate::support::{Client, Cluster};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
 /// Returns the leader and the term according to this member.
@@ -20,48 +20,50 @@ fn leader_and_term(client: &Client) -> (u64, u64) {
 /// uses three initial members. The leader and the term must be the same before and after.
 #[test]
 fn a_removed_member_exits_after_a_restart() {
-    let mut cluster = Cluster::of(3).start();
+    let mut cluster = Cluster::builder(3).start();
     let leader = cluster.leader();
     let client = cluster.members[leader].client();
     client.put("key", "value").unwrap();
-    let place = (leader + 1) % 3;
-    let id = cluster.members[place].client().status().unwrap();
+    let index = (leader + 1) % 3;
+    let id = cluster.members[index].client().status().unwrap();
     let id = id.header.unwrap().member_id;
-    let mut gone = cluster.members.remove(place);
-    gone.kill();
-    cluster.insist("remove", |client| client.member_remove(id));
+    let mut removed = cluster.members.remove(index);
+    removed.kill();
+    cluster.retry_on_members("remove", |client| client.member_remove(id));
     assert_voters(&cluster, 2);
     let before = leader_and_term(&client);
     for _ in 0..2 {
-        gone.spawn();
-        let status = gone.wait_exit(SOON);
+        removed.spawn();
+        let status = removed.wait_exit(WAIT_TIMEOUT);
         assert!(status.success(), "a removed member ends in good order");
-        gone.wait_log(REMOVED, SOON);
+        removed.wait_log(REMOVED, WAIT_TIMEOUT);
     }
-    fs::remove_dir_all(&gone.plan().data_dir).unwrap();
-    gone.spawn();
-    assert!(!gone.wait_exit(SOON).success());
-    gone.wait_log("was removed from the running cluster", SOON);
+    fs::remove_dir_all(&removed.plan().data_dir).unwrap();
+    removed.spawn();
+    assert!(!removed.wait_exit(WAIT_TIMEOUT).success());
+    removed.wait_log("was removed from the running cluster", WAIT_TIMEOUT);
     assert_eq!(leader_and_term(&client), before, "it disturbed them");
 
-    let joined = cluster.applicant();
+    let joined = cluster.joining_member();
     cluster.members.push(joined);
     let joined = cluster.members.last_mut().expect("just added");
     joined.start();
-    joined.wait_log("the cluster lets this member vote", SOON);
+    joined.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
     assert_voters(&cluster, 3);
     let before = leader_and_term(&client);
-    let leads = |at: &usize| {
+    let is_leader = |at: &usize| {
         let status = cluster.members[*at].client().status().expect("it serves");
         status.header.expect("a header").member_id == before.0
     };
-    let follower = (0..2).find(|at| !leads(at)).expect("one of them follows");
+    let follower = (0..2)
+        .find(|at| !is_leader(at))
+        .expect("one of them follows");
     let mut lost = cluster.members.remove(follower);
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
-    assert!(!lost.wait_exit(SOON).success());
-    lost.wait_log("has already been bootstrapped", SOON);
+    assert!(!lost.wait_exit(WAIT_TIMEOUT).success());
+    lost.wait_log("has already been bootstrapped", WAIT_TIMEOUT);
     assert_eq!(leader_and_term(&client), before, "it disturbed them");
     assert_eq!(client.get("key").unwrap(), Some("value".into()));
     cluster.assert_same_hash();
@@ -71,22 +73,22 @@ fn a_removed_member_exits_after_a_restart() {
 /// that member.
 #[test]
 fn a_member_that_removed_itself_stays_removed() {
-    let mut cluster = Cluster::of(3).start();
-    let place = cluster.leader();
-    let mut leaving = cluster.members.remove(place);
+    let mut cluster = Cluster::builder(3).start();
+    let index = cluster.leader();
+    let mut leaving = cluster.members.remove(index);
     let client = leaving.client();
     let id = client.status().unwrap().header.unwrap().member_id;
     client.put("key", "value").unwrap();
-    let removed = crate::support::wait_for(SOON, || client.member_remove(id).ok());
+    let removed = crate::support::wait_for(WAIT_TIMEOUT, || client.member_remove(id).ok());
     let removed = removed.expect("connected long enough");
     assert_eq!(removed.members.len(), 2);
     for _ in 0..2 {
-        let status = leaving.wait_exit(SOON);
+        let status = leaving.wait_exit(WAIT_TIMEOUT);
         assert!(status.success(), "a removed member ends in good order");
-        leaving.wait_log(REMOVED, SOON);
+        leaving.wait_log(REMOVED, WAIT_TIMEOUT);
         leaving.spawn();
     }
-    assert!(leaving.wait_exit(SOON).success());
+    assert!(leaving.wait_exit(WAIT_TIMEOUT).success());
     assert_voters(&cluster, 2);
     let client = cluster.members[0].client();
     assert_eq!(client.get("key").unwrap(), Some("value".into()));

@@ -37,7 +37,7 @@ macro_rules! exchange {
     ($($name:ident $request:ident $response:ident)*) => {
         /// A request.
         #[derive(Clone, PartialEq, Debug)]
-        pub enum Ask {
+        pub enum ApiRequest {
             $($name($request),)*
             /// Opens a watch stream with this number.
             OpenStream(usize),
@@ -54,13 +54,13 @@ macro_rules! exchange {
 
         /// A successful response.
         #[derive(Clone, PartialEq, Debug)]
-        pub enum Reply {
+        pub enum ApiResponse {
             $($name($response),)*
             /// The message was sent. Responses on streams are compared by `Settle`.
             Sent,
         }
 
-        impl Ask {
+        impl ApiRequest {
             /// Returns the name of the call.
             pub fn name(&self) -> &'static str {
                 match self {
@@ -73,7 +73,7 @@ macro_rules! exchange {
             }
         }
 
-        impl Reply {
+        impl ApiResponse {
             fn header(&mut self) -> Option<&mut ResponseHeader> {
                 match self {
                     $(Self::$name(reply) => reply.header.as_mut(),)*
@@ -137,14 +137,14 @@ exchange! {
 
 /// A gRPC error.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refusal {
+pub struct GrpcError {
     /// gRPC status code.
     pub code: i32,
     /// Error text, which clients may match.
     pub text: String,
 }
 
-impl Refusal {
+impl GrpcError {
     /// Returns true if the client's deadline expired or the call was canceled.
     pub fn is_timeout_or_cancel(&self) -> bool {
         const CANCELED: i32 = 1;
@@ -154,16 +154,16 @@ impl Refusal {
 }
 
 /// Result of a request.
-pub type Answer = Result<Reply, Refusal>;
+pub type CallResult = Result<ApiResponse, GrpcError>;
 
 /// Pairs of ids that each server generated itself: etcd's and fated's.
 #[derive(Default)]
-pub struct Ids {
+pub struct IdMap {
     leases: Vec<(i64, i64)>,
     members: Vec<(u64, u64)>,
 }
 
-impl Ids {
+impl IdMap {
     /// Records a lease that the servers granted with different ids.
     pub fn lease(&mut self, reference: i64, subject: i64) {
         if reference != subject {
@@ -203,31 +203,31 @@ impl Ids {
     }
 
     /// Translates the ids of a request for fated.
-    pub fn translate_request(&self, ask: &Ask) -> Ask {
-        let mut ask = ask.clone();
-        match &mut ask {
-            Ask::Put(put) => self.lease_to_subject(&mut put.lease),
-            Ask::Txn(txn) => self.txn_to_subject(txn),
-            Ask::LeaseGrant(request) => self.lease_to_subject(&mut request.id),
-            Ask::LeaseRevoke(request) => self.lease_to_subject(&mut request.id),
-            Ask::LeaseKeepAlive(request) => self.lease_to_subject(&mut request.id),
-            Ask::LeaseTimeToLive(request) => self.lease_to_subject(&mut request.id),
-            Ask::Lock(request) => self.lease_to_subject(&mut request.lease),
-            Ask::Campaign(request) => self.lease_to_subject(&mut request.lease),
-            Ask::Proclaim(ProclaimRequest { leader, .. })
-            | Ask::Resign(ResignRequest { leader }) => {
+    pub fn translate_request(&self, api_request: &ApiRequest) -> ApiRequest {
+        let mut api_request = api_request.clone();
+        match &mut api_request {
+            ApiRequest::Put(put) => self.lease_to_subject(&mut put.lease),
+            ApiRequest::Txn(txn) => self.txn_to_subject(txn),
+            ApiRequest::LeaseGrant(request) => self.lease_to_subject(&mut request.id),
+            ApiRequest::LeaseRevoke(request) => self.lease_to_subject(&mut request.id),
+            ApiRequest::LeaseKeepAlive(request) => self.lease_to_subject(&mut request.id),
+            ApiRequest::LeaseTimeToLive(request) => self.lease_to_subject(&mut request.id),
+            ApiRequest::Lock(request) => self.lease_to_subject(&mut request.lease),
+            ApiRequest::Campaign(request) => self.lease_to_subject(&mut request.lease),
+            ApiRequest::Proclaim(ProclaimRequest { leader, .. })
+            | ApiRequest::Resign(ResignRequest { leader }) => {
                 if let Some(LeaderKey { lease, .. }) = leader {
                     self.lease_to_subject(lease);
                 }
             }
-            Ask::MemberRemove(request) => self.member_to_subject(&mut request.id),
-            Ask::MemberUpdate(request) => self.member_to_subject(&mut request.id),
-            Ask::MemberPromote(request) => self.member_to_subject(&mut request.id),
-            Ask::Alarm(request) => self.member_to_subject(&mut request.member_id),
-            Ask::MoveLeader(request) => self.member_to_subject(&mut request.target_id),
+            ApiRequest::MemberRemove(request) => self.member_to_subject(&mut request.id),
+            ApiRequest::MemberUpdate(request) => self.member_to_subject(&mut request.id),
+            ApiRequest::MemberPromote(request) => self.member_to_subject(&mut request.id),
+            ApiRequest::Alarm(request) => self.member_to_subject(&mut request.member_id),
+            ApiRequest::MoveLeader(request) => self.member_to_subject(&mut request.target_id),
             _ => {}
         }
-        ask
+        api_request
     }
 
     fn txn_to_subject(&self, txn: &mut TxnRequest) {
@@ -246,28 +246,28 @@ impl Ids {
     }
 
     /// Replaces fated's ids by etcd's.
-    pub fn translate_reply(&self, reply: &mut Reply) {
+    pub fn translate_reply(&self, reply: &mut ApiResponse) {
         reply.each_kv(&mut |kv| self.lease_to_reference(&mut kv.lease));
         match reply {
-            Reply::LeaseGrant(reply) => self.lease_to_reference(&mut reply.id),
-            Reply::LeaseKeepAlive(reply) => self.lease_to_reference(&mut reply.id),
-            Reply::LeaseTimeToLive(reply) => self.lease_to_reference(&mut reply.id),
-            Reply::LeaseLeases(reply) => {
+            ApiResponse::LeaseGrant(reply) => self.lease_to_reference(&mut reply.id),
+            ApiResponse::LeaseKeepAlive(reply) => self.lease_to_reference(&mut reply.id),
+            ApiResponse::LeaseTimeToLive(reply) => self.lease_to_reference(&mut reply.id),
+            ApiResponse::LeaseLeases(reply) => {
                 for lease in &mut reply.leases {
                     self.lease_to_reference(&mut lease.id);
                 }
             }
-            Reply::Campaign(reply) => {
+            ApiResponse::Campaign(reply) => {
                 if let Some(leader) = &mut reply.leader {
                     self.lease_to_reference(&mut leader.lease);
                 }
             }
-            Reply::MemberAdd(reply) => {
+            ApiResponse::MemberAdd(reply) => {
                 if let Some(member) = &mut reply.member {
                     self.member_to_reference(&mut member.id);
                 }
             }
-            Reply::Alarm(reply) => {
+            ApiResponse::Alarm(reply) => {
                 for alarm in &mut reply.alarms {
                     self.member_to_reference(&mut alarm.member_id);
                 }
@@ -295,7 +295,7 @@ impl Ids {
     }
 }
 
-impl Reply {
+impl ApiResponse {
     /// Visits every header, nested ones included.
     pub fn each_header(&mut self, visit: &mut dyn FnMut(&mut ResponseHeader)) {
         if let Some(header) = self.header() {

@@ -5,19 +5,19 @@
 //! and a reason, and must occur, or the run fails.
 
 use crate::{
-    ask::{Answer, Ask, Ids, Reply},
+    ask::{ApiRequest, ApiResponse, CallResult, IdMap},
     differences,
     older::{self, Reference},
 };
 
 /// Both responses to one request.
-pub struct Pair<'a> {
+pub struct ResponsePair<'a> {
     /// Request with the ids of the reference.
-    pub ask: &'a Ask,
+    pub api_request: &'a ApiRequest,
     /// Response of etcd.
-    pub reference: Answer,
+    pub reference: CallResult,
     /// Response of fated.
-    pub subject: Answer,
+    pub subject: CallResult,
 }
 
 /// A rule with the number of its uses.
@@ -27,7 +27,7 @@ pub struct Rule {
     /// Reason for the rule.
     pub reason: &'static str,
     /// Makes the responses equal where the rule applies. Returns true if it applied.
-    apply: fn(&mut Pair<'_>) -> bool,
+    apply: fn(&mut ResponsePair<'_>) -> bool,
     /// Number of uses.
     pub used: usize,
 }
@@ -40,7 +40,11 @@ pub struct Rules {
     pub differences: Vec<Rule>,
 }
 
-const fn rule(name: &'static str, reason: &'static str, apply: fn(&mut Pair<'_>) -> bool) -> Rule {
+const fn rule(
+    name: &'static str,
+    reason: &'static str,
+    apply: fn(&mut ResponsePair<'_>) -> bool,
+) -> Rule {
     Rule {
         name,
         reason,
@@ -84,16 +88,16 @@ impl Rules {
     }
 
     /// Counts uses of a rule that applies to streams.
-    pub fn met(&mut self, name: &str, times: usize) {
+    pub fn count_uses(&mut self, name: &str, times: usize) {
         let rule = self.differences.iter_mut().find(|rule| rule.name == name);
         rule.expect("streams follow rules that exist").used += times;
     }
 
     /// Adds the uses counted by another instance.
     pub fn add(&mut self, other: &Self) {
-        let ours = self.normalisations.iter_mut().chain(&mut self.differences);
-        let theirs = other.normalisations.iter().chain(&other.differences);
-        for (rule, same) in ours.zip(theirs) {
+        let own_rules = self.normalisations.iter_mut().chain(&mut self.differences);
+        let other_rules = other.normalisations.iter().chain(&other.differences);
+        for (rule, same) in own_rules.zip(other_rules) {
             rule.used += same.used;
         }
     }
@@ -118,7 +122,7 @@ impl Rules {
 
     /// Returns true if the responses are equal after all rules. Otherwise `pair` holds them as they
     /// were compared.
-    pub fn agree(&mut self, pair: &mut Pair<'_>, ids: &Ids) -> bool {
+    pub fn agree(&mut self, pair: &mut ResponsePair<'_>, ids: &IdMap) -> bool {
         if let Ok(reply) = &mut pair.subject {
             ids.translate_reply(reply);
         }
@@ -144,12 +148,15 @@ impl Rules {
 pub(crate) const fn difference(
     name: &'static str,
     reason: &'static str,
-    apply: fn(&mut Pair<'_>) -> bool,
+    apply: fn(&mut ResponsePair<'_>) -> bool,
 ) -> Rule {
     rule(name, reason, apply)
 }
 
-fn both(pair: &mut Pair<'_>, mut change: impl FnMut(&mut Reply) -> bool) -> bool {
+fn apply_to_both(
+    pair: &mut ResponsePair<'_>,
+    mut change: impl FnMut(&mut ApiResponse) -> bool,
+) -> bool {
     let mut used = false;
     for reply in [&mut pair.reference, &mut pair.subject]
         .into_iter()
@@ -161,35 +168,35 @@ fn both(pair: &mut Pair<'_>, mut change: impl FnMut(&mut Reply) -> bool) -> bool
 }
 
 /// Replaces a nonzero number by 1. Returns true if it was nonzero.
-fn hide(number: &mut u64) -> bool {
-    let there = *number != 0;
-    *number = u64::from(there);
-    there
+fn mask_nonzero(number: &mut u64) -> bool {
+    let was_nonzero = *number != 0;
+    *number = u64::from(was_nonzero);
+    was_nonzero
 }
 
-fn terms(pair: &mut Pair<'_>) -> bool {
-    both(pair, |reply| {
+fn terms(pair: &mut ResponsePair<'_>) -> bool {
+    apply_to_both(pair, |reply| {
         let mut used = false;
-        reply.each_header(&mut |header| used |= hide(&mut header.raft_term));
-        if let Reply::Status(status) = reply {
-            hide(&mut status.raft_term);
+        reply.each_header(&mut |header| used |= mask_nonzero(&mut header.raft_term));
+        if let ApiResponse::Status(status) = reply {
+            mask_nonzero(&mut status.raft_term);
         }
         used
     })
 }
 
-fn indices(pair: &mut Pair<'_>) -> bool {
-    both(pair, |reply| match reply {
-        Reply::Status(status) => {
-            hide(&mut status.raft_index) | hide(&mut status.raft_applied_index)
+fn indices(pair: &mut ResponsePair<'_>) -> bool {
+    apply_to_both(pair, |reply| match reply {
+        ApiResponse::Status(status) => {
+            mask_nonzero(&mut status.raft_index) | mask_nonzero(&mut status.raft_applied_index)
         }
         _ => false,
     })
 }
 
-fn sizes(pair: &mut Pair<'_>) -> bool {
-    both(pair, |reply| match reply {
-        Reply::Status(status) => {
+fn sizes(pair: &mut ResponsePair<'_>) -> bool {
+    apply_to_both(pair, |reply| match reply {
+        ApiResponse::Status(status) => {
             status.db_size = status.db_size.signum();
             status.db_size_in_use = status.db_size_in_use.signum();
             true
@@ -198,9 +205,9 @@ fn sizes(pair: &mut Pair<'_>) -> bool {
     })
 }
 
-fn versions(pair: &mut Pair<'_>) -> bool {
-    both(pair, |reply| match reply {
-        Reply::Status(status) => {
+fn versions(pair: &mut ResponsePair<'_>) -> bool {
+    apply_to_both(pair, |reply| match reply {
+        ApiResponse::Status(status) => {
             status.version.truncate(2);
             // Go's protobuf text format randomly uses one or two spaces between fields, depending
             // on the build.
@@ -213,8 +220,8 @@ fn versions(pair: &mut Pair<'_>) -> bool {
     })
 }
 
-fn remaining(pair: &mut Pair<'_>) -> bool {
-    let (Ok(Reply::LeaseTimeToLive(one)), Ok(Reply::LeaseTimeToLive(two))) =
+fn remaining(pair: &mut ResponsePair<'_>) -> bool {
+    let (Ok(ApiResponse::LeaseTimeToLive(one)), Ok(ApiResponse::LeaseTimeToLive(two))) =
         (&mut pair.reference, &mut pair.subject)
     else {
         return false;
@@ -226,31 +233,34 @@ fn remaining(pair: &mut Pair<'_>) -> bool {
     false
 }
 
-fn deadline(pair: &mut Pair<'_>) -> bool {
+fn deadline(pair: &mut ResponsePair<'_>) -> bool {
     let mut used = false;
-    if !matches!(pair.ask, Ask::Lock(_) | Ask::Campaign(_)) {
+    if !matches!(
+        pair.api_request,
+        ApiRequest::Lock(_) | ApiRequest::Campaign(_)
+    ) {
         return used;
     }
-    for answer in [&mut pair.reference, &mut pair.subject] {
-        if let Err(refusal) = answer
-            && (refusal.text.ends_with("context deadline exceeded")
-                || refusal.text == "Timeout expired")
+    for response in [&mut pair.reference, &mut pair.subject] {
+        if let Err(error) = response
+            && (error.text.ends_with("context deadline exceeded")
+                || error.text == "Timeout expired")
         {
-            refusal.code = 4;
-            refusal.text = "it took too long".to_owned();
+            error.code = 4;
+            error.text = "it took too long".to_owned();
             used = true;
         }
     }
     used
 }
 
-fn order(pair: &mut Pair<'_>) -> bool {
-    both(pair, |reply| match reply {
-        Reply::LeaseTimeToLive(reply) => {
+fn order(pair: &mut ResponsePair<'_>) -> bool {
+    apply_to_both(pair, |reply| match reply {
+        ApiResponse::LeaseTimeToLive(reply) => {
             reply.keys.sort();
             !reply.keys.is_empty()
         }
-        Reply::LeaseLeases(reply) => {
+        ApiResponse::LeaseLeases(reply) => {
             reply.leases.sort_by_key(|lease| lease.id);
             true
         }

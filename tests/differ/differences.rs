@@ -5,13 +5,13 @@ use fated::pb::etcdserverpb::{MemberAddRequest, RangeRequest, TxnRequest, reques
 use fated_core::check;
 
 use crate::{
-    ask::{Ask, Reply},
-    compare::{Pair, Rule, difference},
+    ask::{ApiRequest, ApiResponse},
+    compare::{ResponsePair, Rule, difference},
     ties,
 };
 
 /// A rule for requests that are changed for the reference. See `question`.
-pub const USELESS_URL: &str = "Addresses that can never work are refused";
+pub const UNUSABLE_URL: &str = "Addresses that can never work are refused";
 /// A rule for streams. See `streams`.
 pub const PROGRESS: &str = "A request for progress is kept while a watch reads history";
 
@@ -31,9 +31,9 @@ pub fn all() -> Vec<Rule> {
         difference(
             "Ties of a sort stand in the order of their keys",
             "Go's sort leaves them in any order once there are more than twelve",
-            ties::even,
+            ties::equalize_order,
         ),
-        difference(USELESS_URL, "etcd finds out later", unchanged),
+        difference(UNUSABLE_URL, "etcd finds out later", unchanged),
     ]
 }
 
@@ -55,23 +55,25 @@ pub fn newest() -> Vec<Rule> {
 }
 
 /// Returns the request to send to the reference.
-pub fn question(ask: &Ask) -> Ask {
-    match ask {
-        Ask::RangeStream(request) if is_sorted_stream(request) => Ask::Range(request.clone()),
-        Ask::MemberAdd(request) if has_useless_url(request) => {
+pub fn reference_request(api_request: &ApiRequest) -> ApiRequest {
+    match api_request {
+        ApiRequest::RangeStream(request) if is_sorted_stream(request) => {
+            ApiRequest::Range(request.clone())
+        }
+        ApiRequest::MemberAdd(request) if has_unusable_url(request) => {
             // With the original request only the reference would add a member.
             let peer_ur_ls = vec![String::new()];
-            Ask::MemberAdd(MemberAddRequest {
+            ApiRequest::MemberAdd(MemberAddRequest {
                 peer_ur_ls,
                 ..request.clone()
             })
         }
-        ask => ask.clone(),
+        api_request => api_request.clone(),
     }
 }
 
 /// Returns true if the request has an unusable URL that etcd accepts.
-pub fn has_useless_url(request: &MemberAddRequest) -> bool {
+pub fn has_unusable_url(request: &MemberAddRequest) -> bool {
     let useless = |url: &String| url.contains("//:") || url.contains('@');
     request.peer_ur_ls.iter().any(useless)
 }
@@ -82,27 +84,30 @@ fn is_sorted_stream(request: &RangeRequest) -> bool {
         && check::is_sorted_without_order(request)
 }
 
-fn sorted_stream(pair: &mut Pair<'_>) -> bool {
-    if let (Ask::RangeStream(request), Ok(Reply::Range(range))) = (pair.ask, &pair.reference)
+fn sorted_stream(pair: &mut ResponsePair<'_>) -> bool {
+    if let (ApiRequest::RangeStream(request), Ok(ApiResponse::Range(range))) =
+        (pair.api_request, &pair.reference)
         && is_sorted_stream(request)
     {
-        pair.reference = Ok(Reply::RangeStream(range.clone()));
+        pair.reference = Ok(ApiResponse::RangeStream(range.clone()));
         return true;
     }
     false
 }
 
-fn hash(pair: &mut Pair<'_>) -> bool {
-    let (Ok(Reply::Hash(one)), Ok(Reply::Hash(two))) = (&pair.reference, &mut pair.subject) else {
+fn hash(pair: &mut ResponsePair<'_>) -> bool {
+    let (Ok(ApiResponse::Hash(one)), Ok(ApiResponse::Hash(two))) =
+        (&pair.reference, &mut pair.subject)
+    else {
         return false;
     };
     two.hash = one.hash;
     true
 }
 
-fn hash_of_nothing(pair: &mut Pair<'_>) -> bool {
-    let (Ask::HashKv(request), Ok(Reply::HashKv(one)), Ok(Reply::HashKv(two))) =
-        (pair.ask, &mut pair.reference, &pair.subject)
+fn hash_of_nothing(pair: &mut ResponsePair<'_>) -> bool {
+    let (ApiRequest::HashKv(request), Ok(ApiResponse::HashKv(one)), Ok(ApiResponse::HashKv(two))) =
+        (pair.api_request, &mut pair.reference, &pair.subject)
     else {
         return false;
     };
@@ -115,11 +120,11 @@ fn hash_of_nothing(pair: &mut Pair<'_>) -> bool {
     explained
 }
 
-fn leases_of_keys(pair: &mut Pair<'_>) -> bool {
+fn leases_of_keys(pair: &mut ResponsePair<'_>) -> bool {
     let (Ok(one), Ok(two)) = (&mut pair.reference, &mut pair.subject) else {
         return false;
     };
-    if !has_keys_only(pair.ask) {
+    if !has_keys_only(pair.api_request) {
         return false;
     }
     let mut bare = Vec::new();
@@ -135,7 +140,7 @@ fn leases_of_keys(pair: &mut Pair<'_>) -> bool {
 }
 
 /// Returns true if the request or one of its operations is a keys-only range.
-fn has_keys_only(ask: &Ask) -> bool {
+fn has_keys_only(api_request: &ApiRequest) -> bool {
     fn in_txn(txn: &TxnRequest) -> bool {
         let mut ops = txn.success.iter().chain(&txn.failure);
         ops.any(|op| match &op.request {
@@ -144,14 +149,14 @@ fn has_keys_only(ask: &Ask) -> bool {
             _ => false,
         })
     }
-    match ask {
-        Ask::Range(range) | Ask::RangeStream(range) => range.keys_only,
-        Ask::Txn(txn) => in_txn(txn),
+    match api_request {
+        ApiRequest::Range(range) | ApiRequest::RangeStream(range) => range.keys_only,
+        ApiRequest::Txn(txn) => in_txn(txn),
         _ => false,
     }
 }
 
 /// Placeholder for rules that are applied elsewhere.
-pub fn unchanged(_: &mut Pair<'_>) -> bool {
+pub fn unchanged(_: &mut ResponsePair<'_>) -> bool {
     false
 }

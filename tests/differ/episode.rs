@@ -7,31 +7,31 @@ use fated::pb::etcdserverpb::{RangeRequest, StatusRequest, watch_request::Reques
 
 use crate::{
     Options,
-    ask::{Answer, Ask, Ids, Refusal, Reply},
-    compare::{Pair, Rules},
+    ask::{ApiRequest, ApiResponse, CallResult, GrpcError, IdMap},
+    compare::{ResponsePair, Rules},
     differences,
-    generate::{self, Switches},
-    older::{self, Question, Reference},
+    generate::{self, RequestGroups},
+    older::{self, Reference, ReferenceSource},
     servers::Server,
-    side::{Progress, Side},
+    side::{Progress, ServerClient},
     streams, users,
-    world::World,
+    world::GeneratorState,
 };
 
 /// Timeout for the streams of both servers to become equal.
-const SETTLE_LIMIT: Duration = Duration::from_secs(8);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Polling interval.
 const COMPARE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Timeout for etcd to delete compacted records. The deletions become visible with its next commit,
 /// every 100 ms. Until then, its hash of a revision without live keys includes records that are
 /// about to be deleted.
-const REMOVAL_LIMIT: Duration = Duration::from_secs(3);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for etcd to sync its unsynced watchers.
 const CATCH_UP: Duration = Duration::from_millis(150);
 
 /// Serializes the start of servers.
-static STARTING: Mutex<()> = Mutex::new(());
+static START_LOCK: Mutex<()> = Mutex::new(());
 
 /// A difference that no rule covers.
 pub struct Finding {
@@ -42,7 +42,7 @@ pub struct Finding {
     /// Name of the call.
     pub call: &'static str,
     /// Request.
-    pub ask: String,
+    pub api_request: String,
     /// Response of etcd.
     pub reference: String,
     /// Response of fated.
@@ -59,25 +59,25 @@ impl Finding {
 }
 
 /// Progress of a stream on both servers, and the number of requested watches.
-type Compared = ((Progress, Progress), usize);
+type ComparedProgress = ((Progress, Progress), usize);
 
 /// Two servers and the state of the comparison.
 pub struct Episode {
     number: usize,
     trace: bool,
-    switches: Switches,
-    world: World,
-    ids: Ids,
-    reference: Side,
-    subject: Side,
+    switches: RequestGroups,
+    world: GeneratorState,
+    ids: IdMap,
+    reference: ServerClient,
+    subject: ServerClient,
     /// Number of requested watches of each stream.
     created: BTreeMap<usize, usize>,
     /// State of each stream at its last comparison, and whether it was equal.
-    compared: BTreeMap<usize, (Compared, bool)>,
+    compared: BTreeMap<usize, (ComparedProgress, bool)>,
     /// Number of requests so far.
-    pub asked: usize,
+    pub requests_sent: usize,
     /// Whether only etcd executed the last request, which is a known difference.
-    apart: bool,
+    diverged: bool,
     /// Number of progress notifications from both servers.
     pub progress: usize,
     /// Number of hashes that etcd returned correctly only after it had deleted compacted records.
@@ -92,16 +92,16 @@ impl Episode {
         number: usize,
         seed: u64,
         trace: bool,
-        switches: Switches,
+        switches: RequestGroups,
         (options, version): (&Options, Reference),
     ) -> Result<Self, String> {
         let servers = {
             // Each start selects free ports and binds them slightly later.
-            let _alone = STARTING.lock().map_err(|error| error.to_string())?;
+            let _alone = START_LOCK.lock().map_err(|error| error.to_string())?;
             let reference = Server::start(&options.reference)?;
             (reference, Server::start(&options.subject)?)
         };
-        let mut reference = Side::new(&servers.0.endpoint(), options.gateway);
+        let mut reference = ServerClient::new(&servers.0.endpoint(), options.gateway);
         if version == Reference::Newest {
             wait_for_storage_version(&mut reference).await?;
         }
@@ -109,14 +109,14 @@ impl Episode {
             number,
             trace,
             switches,
-            world: users::begun(World::new(seed, version), switches.users),
-            ids: Ids::default(),
+            world: users::prepare_episode(GeneratorState::new(seed, version), switches.users),
+            ids: IdMap::default(),
             reference,
-            subject: Side::new(&servers.1.endpoint(), options.gateway),
+            subject: ServerClient::new(&servers.1.endpoint(), options.gateway),
             created: BTreeMap::new(),
             compared: BTreeMap::new(),
-            asked: 0,
-            apart: false,
+            requests_sent: 0,
+            diverged: false,
             progress: 0,
             early_hashes: 0,
             servers,
@@ -124,7 +124,7 @@ impl Episode {
     }
 
     /// Returns the end of the reference's log, or its panic message.
-    pub fn last_words(&self) -> String {
+    pub fn reference_log_tail(&self) -> String {
         let log = self.servers.0.log();
         let lines: Vec<&str> = log.lines().collect();
         let panic = lines.iter().position(|line| line.contains("panic"));
@@ -141,21 +141,21 @@ impl Episode {
         calls: &mut BTreeMap<&'static str, usize>,
         findings: &mut Vec<Finding>,
     ) {
-        while self.asked < requests {
-            let ask = generate::next(&mut self.world, self.switches);
+        while self.requests_sent < requests {
+            let api_request = generate::next(&mut self.world, self.switches);
             if self.trace {
-                println!("{} {ask:?}", self.asked);
+                println!("{} {api_request:?}", self.requests_sent);
             }
-            let finding = if ask == Ask::Settle {
+            let finding = if api_request == ApiRequest::Settle {
                 self.settle(Duration::ZERO).await
-            } else if ask == Ask::SettleBehind {
+            } else if api_request == ApiRequest::SettleBehind {
                 self.settle(CATCH_UP).await
             } else {
-                self.asked += 1;
-                *calls.entry(ask.name()).or_default() += 1;
-                self.step(&ask, rules).await
+                self.requests_sent += 1;
+                *calls.entry(api_request.name()).or_default() += 1;
+                self.step(&api_request, rules).await
             };
-            if finding.is_none() && std::mem::take(&mut self.apart) && !self.same_state().await {
+            if finding.is_none() && std::mem::take(&mut self.diverged) && !self.same_state().await {
                 return; // the servers have different keys after a known difference
             }
             let Some(finding) = finding else { continue };
@@ -173,68 +173,82 @@ impl Episode {
         }
     }
 
-    async fn step(&mut self, ask: &Ask, rules: &mut Rules) -> Option<Finding> {
-        self.note(ask, rules);
+    async fn step(&mut self, api_request: &ApiRequest, rules: &mut Rules) -> Option<Finding> {
+        self.note(api_request, rules);
         if self.switches.users {
-            let speaker = users::speaker(ask, &mut self.world);
-            (self.reference.speaker, self.subject.speaker) = (speaker, speaker);
+            let current_user = users::choose_user(api_request, &mut self.world);
+            (self.reference.current_user, self.subject.current_user) = (current_user, current_user);
             if self.trace {
-                println!("    as {speaker:?}");
+                println!("    as {current_user:?}");
             }
         }
-        let translated = self.ids.translate_request(ask);
-        let question = differences::question(ask);
-        let question = match self.world.reference {
-            Reference::Newest => Question::Send(question),
-            Reference::Older => older::question(&question),
+        let translated = self.ids.translate_request(api_request);
+        let query = differences::reference_request(api_request);
+        let query = match self.world.reference {
+            Reference::Newest => ReferenceSource::Send(query),
+            Reference::Older => older::reference_request(&query),
         };
-        let (reference, subject) = match question {
-            Question::Send(question) => {
-                tokio::join!(self.reference.ask(question), self.subject.ask(translated))
+        let (reference, subject) = match query {
+            ReferenceSource::Send(query) => {
+                tokio::join!(
+                    self.reference.execute(query),
+                    self.subject.execute(translated)
+                )
             }
-            Question::Known(answer) => {
-                rules.met(older::BAD_SORT, 1);
-                (answer, self.subject.ask(translated).await)
+            ReferenceSource::Known(response) => {
+                rules.count_uses(older::BAD_SORT, 1);
+                (response, self.subject.execute(translated).await)
             }
         };
-        if matches!(ask, Ask::Lock(_) | Ask::Campaign(_)) && reference.is_err() {
-            let waited = reference.as_ref().is_err_and(Refusal::is_timeout_or_cancel);
+        if matches!(api_request, ApiRequest::Lock(_) | ApiRequest::Campaign(_))
+            && reference.is_err()
+        {
+            let waited = reference
+                .as_ref()
+                .is_err_and(GrpcError::is_timeout_or_cancel);
             if let Some(removal) =
-                users::delete_abandoned_key(ask).filter(|_| self.switches.users && waited)
+                users::delete_abandoned_key(api_request).filter(|_| self.switches.users && waited)
             {
                 self.log_in_as_root().await;
                 // If the key does not exist, there is nothing to remove.
-                let _ = self.reference.ask(removal).await;
+                let _ = self.reference.execute(removal).await;
             }
             // The key of a call that timed out is removed after its response.
             self.wait_for_equal_revisions().await;
         }
-        if let (Ask::RangeStream(request), Ok(Reply::RangeStream(merged))) = (ask, &subject) {
-            let whole = self.subject.ask(Ask::Range(request.clone())).await;
-            if whole != Ok(Reply::Range(merged.clone())) {
-                let asked = format!("as a Range and as a stream {request:?}");
-                return Some(self.finding("RangeStream", &asked, &whole, &subject));
+        if let (ApiRequest::RangeStream(request), Ok(ApiResponse::RangeStream(merged))) =
+            (api_request, &subject)
+        {
+            let whole = self
+                .subject
+                .execute(ApiRequest::Range(request.clone()))
+                .await;
+            if whole != Ok(ApiResponse::Range(merged.clone())) {
+                let label = format!("as a Range and as a stream {request:?}");
+                return Some(self.finding("RangeStream", &label, &whole, &subject));
             }
         }
-        let reference = self.hash_after_removal(ask, reference, &subject).await;
+        let reference = self
+            .hash_after_removal(api_request, reference, &subject)
+            .await;
         self.pair_ids(&reference, &subject);
         if self.trace {
             println!("    {reference:?}\n    {subject:?}");
         }
-        self.world.learn(ask, &reference);
-        let mut pair = Pair {
-            ask,
-            reference: users::comparable(reference),
-            subject: users::comparable(subject),
+        self.world.update(api_request, &reference);
+        let mut pair = ResponsePair {
+            api_request,
+            reference: users::strip_generated_values(reference),
+            subject: users::strip_generated_values(subject),
         };
-        let apart = pair.reference.is_ok() && pair.subject.is_err();
+        let diverged = pair.reference.is_ok() && pair.subject.is_err();
         if rules.agree(&mut pair, &self.ids) {
-            self.apart = apart;
+            self.diverged = diverged;
             return None;
         }
         Some(self.finding(
-            ask.name(),
-            &format!("{ask:?}"),
+            api_request.name(),
+            &format!("{api_request:?}"),
             &pair.reference,
             &pair.subject,
         ))
@@ -242,24 +256,30 @@ impl Episode {
 
     /// Repeats a HashKV call until the reference has deleted compacted records, if that gives
     /// fated's result. Otherwise returns the first response.
-    async fn hash_after_removal(&mut self, ask: &Ask, first: Answer, subject: &Answer) -> Answer {
-        let hash = |answer: &Answer| match answer {
-            Ok(Reply::HashKv(reply)) => Some((reply.hash, reply.compact_revision)),
+    async fn hash_after_removal(
+        &mut self,
+        api_request: &ApiRequest,
+        first: CallResult,
+        subject: &CallResult,
+    ) -> CallResult {
+        let hash = |response: &CallResult| match response {
+            Ok(ApiResponse::HashKv(reply)) => Some((reply.hash, reply.compact_revision)),
             _ => None,
         };
-        let wanted = hash(subject);
-        let of_nothing = matches!(&first, Ok(Reply::HashKv(reply)) if reply.hash_revision == 0);
+        let expected = hash(subject);
+        let of_nothing =
+            matches!(&first, Ok(ApiResponse::HashKv(reply)) if reply.hash_revision == 0);
         if of_nothing && self.world.reference == Reference::Newest {
             return first; // permanent, see `differences`
         }
-        if hash(&first) == wanted || wanted.is_none() || hash(&first).is_none() {
+        if hash(&first) == expected || expected.is_none() || hash(&first).is_none() {
             return first;
         }
-        let began = tokio::time::Instant::now();
-        while began.elapsed() < REMOVAL_LIMIT {
+        let started_at = tokio::time::Instant::now();
+        while started_at.elapsed() < REMOVAL_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            let again = self.reference.ask(ask.clone()).await;
-            if hash(&again) == wanted {
+            let again = self.reference.execute(api_request.clone()).await;
+            if hash(&again) == expected {
                 self.early_hashes += 1;
                 return again;
             }
@@ -270,7 +290,7 @@ impl Episode {
     fn finding(
         &self,
         call: &'static str,
-        ask: &str,
+        api_request: &str,
         reference: &dyn std::fmt::Debug,
         subject: &dyn std::fmt::Debug,
     ) -> Finding {
@@ -280,35 +300,35 @@ impl Episode {
         };
         Finding {
             episode: self.number,
-            request: self.asked,
+            request: self.requests_sent,
             call,
-            ask: short(ask.to_owned()),
+            api_request: short(api_request.to_owned()),
             reference: short(format!("{reference:?}")),
             subject: short(format!("{subject:?}")),
         }
     }
 
-    fn note(&mut self, ask: &Ask, rules: &mut Rules) {
-        match ask {
-            Ask::OpenStream(number) => {
+    fn note(&mut self, api_request: &ApiRequest, rules: &mut Rules) {
+        match api_request {
+            ApiRequest::OpenStream(number) => {
                 self.created.insert(*number, 0);
             }
-            Ask::CloseStream(number) => {
+            ApiRequest::CloseStream(number) => {
                 self.created.remove(number);
                 self.count_known_differences(*number, rules);
             }
-            Ask::Watch(number, request) => {
+            ApiRequest::Watch(number, request) => {
                 let older = self.world.reference == Reference::Older;
                 if older && older::has_negative_start(request) {
-                    rules.met(older::NEGATIVE_START, 1);
+                    rules.count_uses(older::NEGATIVE_START, 1);
                 }
                 if let Some(RequestUnion::CreateRequest(_)) = &request.request_union {
                     *self.created.entry(*number).or_default() += 1;
                 }
             }
-            Ask::MemberAdd(request) => {
-                let useless = differences::has_useless_url(request);
-                rules.met(differences::USELESS_URL, useless.into());
+            ApiRequest::MemberAdd(request) => {
+                let useless = differences::has_unusable_url(request);
+                rules.count_uses(differences::UNUSABLE_URL, useless.into());
             }
             _ => {}
         }
@@ -320,24 +340,24 @@ impl Episode {
         let two = self.subject.received(number);
         let compactions = &self.world.compactions;
         let reference = self.world.reference;
-        let met = streams::met(reference, compactions, &one, &two);
+        let known = streams::count_known(reference, compactions, &one, &two);
         match reference {
-            Reference::Newest => rules.met(differences::PROGRESS, met.progress_withheld),
+            Reference::Newest => rules.count_uses(differences::PROGRESS, known.progress_withheld),
             Reference::Older => {
-                rules.met(older::TOMBSTONE, met.kept_deletions);
-                rules.met(older::PROGRESS, met.progress_withheld);
+                rules.count_uses(older::TOMBSTONE, known.kept_deletions);
+                rules.count_uses(older::PROGRESS, known.progress_withheld);
             }
         }
-        self.progress += met.progress_told;
+        self.progress += known.progress_sent;
     }
 
     /// Records ids that each server generated itself.
-    fn pair_ids(&mut self, reference: &Answer, subject: &Answer) {
+    fn pair_ids(&mut self, reference: &CallResult, subject: &CallResult) {
         match (reference, subject) {
-            (Ok(Reply::LeaseGrant(one)), Ok(Reply::LeaseGrant(two))) => {
+            (Ok(ApiResponse::LeaseGrant(one)), Ok(ApiResponse::LeaseGrant(two))) => {
                 self.ids.lease(one.id, two.id);
             }
-            (Ok(Reply::MemberAdd(one)), Ok(Reply::MemberAdd(two))) => {
+            (Ok(ApiResponse::MemberAdd(one)), Ok(ApiResponse::MemberAdd(two))) => {
                 if let (Some(one), Some(two)) = (&one.member, &two.member) {
                     self.ids.member(one.id, two.id);
                 }
@@ -348,7 +368,7 @@ impl Episode {
 
     /// Waits until every stream has received the same from both servers and nothing more arrives.
     async fn settle(&mut self, at_least: Duration) -> Option<Finding> {
-        let began = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         let mut before = None;
         loop {
             let now = (self.reference.progress(), self.subject.progress());
@@ -357,12 +377,12 @@ impl Episode {
                 let progress = (now.0[stream], now.1[stream]);
                 !self.is_same(*stream, progress)
             });
-            let calm = odd.is_none() && before.as_ref() == Some(&now);
-            if calm && began.elapsed() >= at_least {
+            let alarm_resets = odd.is_none() && before.as_ref() == Some(&now);
+            if alarm_resets && started_at.elapsed() >= at_least {
                 return None;
             }
-            if began.elapsed() > SETTLE_LIMIT {
-                return odd.and_then(|stream| self.unlike(stream));
+            if started_at.elapsed() > SETTLE_TIMEOUT {
+                return odd.and_then(|stream| self.first_difference(stream));
             }
             before = Some(now);
             tokio::time::sleep(COMPARE_INTERVAL).await;
@@ -378,13 +398,13 @@ impl Episode {
         {
             return *same;
         }
-        let same = self.unlike(stream).is_none();
+        let same = self.first_difference(stream).is_none();
         self.compared.insert(stream, (state, same));
         same
     }
 
     /// Returns the first difference on a stream.
-    fn unlike(&self, number: usize) -> Option<Finding> {
+    fn first_difference(&self, number: usize) -> Option<Finding> {
         let one = self.reference.received(number);
         let mut two = self.subject.received(number);
         for response in &mut two.responses {
@@ -392,30 +412,36 @@ impl Episode {
         }
         let reference = self.world.reference;
         if reference == Reference::Older {
-            two = older::reworded(two);
+            two = older::normalize_cancel_reason(two);
         }
-        let wanted = self.created[&number];
-        let unlike = streams::unlike(reference, wanted, &self.world.compactions, &one, &two)?;
-        let ask = format!("stream {number}, {}", unlike.place);
-        Some(self.finding("Settle", &ask, &unlike.reference, &unlike.subject))
+        let expected = self.created[&number];
+        let difference =
+            streams::first_difference(reference, expected, &self.world.compactions, &one, &two)?;
+        let api_request = format!("stream {number}, {}", difference.place);
+        Some(self.finding(
+            "Settle",
+            &api_request,
+            &difference.reference,
+            &difference.subject,
+        ))
     }
 
     /// Waits until both servers have the same stable revision, or a timeout.
     async fn wait_for_equal_revisions(&mut self) {
         self.log_in_as_root().await;
-        let began = tokio::time::Instant::now();
-        let mut calm = 0;
-        while calm < 3 && began.elapsed() < SETTLE_LIMIT {
+        let started_at = tokio::time::Instant::now();
+        let mut alarm_resets = 0;
+        while alarm_resets < 3 && started_at.elapsed() < SETTLE_TIMEOUT {
             tokio::time::sleep(COMPARE_INTERVAL).await;
             let any = || {
-                Ask::Range(RangeRequest {
+                ApiRequest::Range(RangeRequest {
                     key: Bytes::from_static(b"a"),
                     ..Default::default()
                 })
             };
-            let one = revision(self.reference.ask(any()).await);
-            let two = revision(self.subject.ask(any()).await);
-            calm = if one == two { calm + 1 } else { 0 };
+            let one = revision(self.reference.execute(any()).await);
+            let two = revision(self.subject.execute(any()).await);
+            alarm_resets = if one == two { alarm_resets + 1 } else { 0 };
         }
     }
 
@@ -423,9 +449,9 @@ impl Episode {
     async fn log_in_as_root(&mut self) {
         if self.switches.users {
             for side in [&mut self.reference, &mut self.subject] {
-                side.speaker = Some(users::ROOT);
+                side.current_user = Some(users::ROOT);
                 // Fails if authentication is disabled.
-                let _ = side.ask(users::log_in(users::ROOT, users::ROOT)).await;
+                let _ = side.execute(users::log_in(users::ROOT, users::ROOT)).await;
             }
         }
     }
@@ -433,18 +459,18 @@ impl Episode {
     /// Returns true if both servers have the same keys at the same revision.
     async fn same_state(&mut self) -> bool {
         let everything = || {
-            Ask::Range(RangeRequest {
+            ApiRequest::Range(RangeRequest {
                 key: Bytes::from_static(b"\0"),
                 range_end: Bytes::from_static(b"\0"),
                 ..Default::default()
             })
         };
         self.log_in_as_root().await;
-        let one = self.reference.ask(everything()).await;
-        let two = self.subject.ask(everything()).await;
-        let ask = everything();
-        let mut pair = Pair {
-            ask: &ask,
+        let one = self.reference.execute(everything()).await;
+        let two = self.subject.execute(everything()).await;
+        let api_request = everything();
+        let mut pair = ResponsePair {
+            api_request: &api_request,
             reference: one,
             subject: two,
         };
@@ -454,11 +480,13 @@ impl Episode {
 
 /// Waits until etcd reports its own version as storage version. It sets that in steps after it
 /// starts to serve. Until then its snapshots contain no version or an older one.
-async fn wait_for_storage_version(reference: &mut Side) -> Result<(), String> {
-    let began = tokio::time::Instant::now();
-    while began.elapsed() < SETTLE_LIMIT {
-        let status = reference.ask(Ask::Status(StatusRequest {})).await;
-        if let Ok(Reply::Status(status)) = &status
+async fn wait_for_storage_version(reference: &mut ServerClient) -> Result<(), String> {
+    let started_at = tokio::time::Instant::now();
+    while started_at.elapsed() < SETTLE_TIMEOUT {
+        let status = reference
+            .execute(ApiRequest::Status(StatusRequest {}))
+            .await;
+        if let Ok(ApiResponse::Status(status)) = &status
             && minor(&status.storage_version) == minor(&status.version)
         {
             return Ok(());
@@ -473,9 +501,9 @@ fn minor(version: &str) -> Option<&str> {
     version.rsplit_once('.').map(|(minor, _)| minor)
 }
 
-fn revision(answer: Answer) -> Option<i64> {
+fn revision(response: CallResult) -> Option<i64> {
     let mut seen = None;
-    if let Ok(mut reply) = answer {
+    if let Ok(mut reply) = response {
         reply.each_header(&mut |header| seen = Some(header.revision));
     }
     seen

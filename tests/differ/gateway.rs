@@ -58,10 +58,12 @@ impl Service<Request<Body>> for Connection {
         let method = method(request.uri().path());
         let whole = method.filter(|method| !method.is_server_streaming());
         match (&self.gateway, whole) {
-            (Some(address), Some(method)) => Box::pin(translated(address.clone(), method, request)),
+            (Some(address), Some(method)) => {
+                Box::pin(call_gateway(address.clone(), method, request))
+            }
             (_, _) => {
-                let answer = self.grpc.call(request);
-                Box::pin(async move { Ok(answer.await?) })
+                let response = self.grpc.call(request);
+                Box::pin(async move { Ok(response.await?) })
             }
         }
     }
@@ -74,7 +76,7 @@ fn method(path: &str) -> Option<MethodDescriptor> {
 }
 
 /// Translates a gRPC call to a gateway request and its result to a gRPC response.
-async fn translated(
+async fn call_gateway(
     address: String,
     method: MethodDescriptor,
     request: Request<Body>,
@@ -88,29 +90,33 @@ async fn translated(
     let path = gateway_path(method.name()).ok_or("the gateway has no such call")?;
     let (code, text) = post(&address, &path, &head.headers, &json).await?;
     if code != 200 {
-        return Ok(refusal(&text)?.into_http());
+        return Ok(parse_error(&text)?.into_http());
     }
     let mut reader = serde_json::Deserializer::from_slice(&text);
-    let answer = DynamicMessage::deserialize(method.output(), &mut reader)?;
+    let response = DynamicMessage::deserialize(method.output(), &mut reader)?;
     let mut framed = BytesMut::new();
     framed.put_u8(0);
-    framed.put_u32(u32::try_from(answer.encoded_len())?);
-    answer.encode(&mut framed)?;
+    framed.put_u32(u32::try_from(response.encoded_len())?);
+    response.encode(&mut framed)?;
     let trailers = HeaderMap::from_iter([(
         http::HeaderName::from_static("grpc-status"),
         HeaderValue::from_static("0"),
     )]);
     let body = Full::new(framed.freeze()).with_trailers(async move { Some(Ok(trailers)) });
-    let mut answer = Response::new(Body::new(body));
+    let mut response = Response::new(Body::new(body));
     let grpc = HeaderValue::from_static("application/grpc");
-    answer.headers_mut().insert("content-type", grpc);
-    Ok(answer)
+    response.headers_mut().insert("content-type", grpc);
+    Ok(response)
 }
 
-fn refusal(text: &[u8]) -> Result<Status, Failure> {
-    let told: Value = serde_json::from_slice(text)?;
-    let code = told["code"].as_i64().ok_or("a refusal without a code")?;
-    let message = told["message"].as_str().ok_or("a refusal without a text")?;
+fn parse_error(text: &[u8]) -> Result<Status, Failure> {
+    let error_body: Value = serde_json::from_slice(text)?;
+    let code = error_body["code"]
+        .as_i64()
+        .ok_or("a refusal without a code")?;
+    let message = error_body["message"]
+        .as_str()
+        .ok_or("a refusal without a text")?;
     Ok(Status::new(i32::try_from(code)?.into(), message))
 }
 
@@ -126,19 +132,19 @@ async fn post(
          Content-Length: {}\r\n",
         body.len()
     );
-    for (ours, theirs) in [("token", "Authorization"), ("grpc-timeout", "Grpc-Timeout")] {
-        if let Some(value) = headers.get(ours) {
-            head += &format!("{theirs}: {}\r\n", value.to_str()?);
+    for (grpc_name, http_name) in [("token", "Authorization"), ("grpc-timeout", "Grpc-Timeout")] {
+        if let Some(value) = headers.get(grpc_name) {
+            head += &format!("{http_name}: {}\r\n", value.to_str()?);
         }
     }
     head += "\r\n";
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(&[head.as_bytes(), body].concat()).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n");
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n");
     let end = end.ok_or("an answer that breaks off")?;
-    let code = std::str::from_utf8(&answer[..end])?.split(' ').nth(1);
+    let code = std::str::from_utf8(&response[..end])?.split(' ').nth(1);
     let code = code.ok_or("an answer without a code")?.parse()?;
-    Ok((code, Bytes::from(answer).slice(end + 4..)))
+    Ok((code, Bytes::from(response).slice(end + 4..)))
 }

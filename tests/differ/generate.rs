@@ -13,7 +13,7 @@ use fated::pb::etcdserverpb::{
     alarm_request::AlarmAction, watch_request::RequestUnion,
 };
 
-use crate::{ask::Ask, locks, txns, users, world::World};
+use crate::{ask::ApiRequest, locks, txns, users, world::GeneratorState};
 
 /// Maximum number of open streams.
 const STREAMS_MAX: usize = 5;
@@ -24,7 +24,7 @@ const LONG_SECONDS: i64 = 100_000;
 
 /// Optional groups of requests.
 #[derive(Clone, Copy, Default)]
-pub struct Switches {
+pub struct RequestGroups {
     /// Users, roles and tokens.
     pub users: bool,
     /// Lock and Election calls.
@@ -36,35 +36,35 @@ pub struct Switches {
 }
 
 /// Returns the next request.
-pub fn next(world: &mut World, switches: Switches) -> Ask {
+pub fn next(world: &mut GeneratorState, switches: RequestGroups) -> ApiRequest {
     world.planned = !world.queue.is_empty();
-    if let Some(ask) = world.queue.pop_front() {
-        return ask;
+    if let Some(api_request) = world.queue.pop_front() {
+        return api_request;
     }
-    world.calm_in = world.calm_in.saturating_sub(1);
-    if world.calm_in == 0
-        && let Some(ask) = world.calm.pop()
+    world.alarm_reset_in = world.alarm_reset_in.saturating_sub(1);
+    if world.alarm_reset_in == 0
+        && let Some(api_request) = world.alarm_resets.pop()
     {
-        return ask;
+        return api_request;
     }
     if switches.users && world.random.one_in(4) {
         return users::next(world);
     }
     match world.random.below(1000) {
-        0..220 => Ask::Put(put(world)),
-        220..400 => Ask::Range(range(world)),
-        400..430 => Ask::RangeStream(range(world)),
-        430..510 => Ask::DeleteRange(delete_range(world)),
-        510..700 => Ask::Txn(txns::txn(world)),
+        0..220 => ApiRequest::Put(put(world)),
+        220..400 => ApiRequest::Range(range(world)),
+        400..430 => ApiRequest::RangeStream(range(world)),
+        430..510 => ApiRequest::DeleteRange(delete_range(world)),
+        510..700 => ApiRequest::Txn(txns::txn(world)),
         700..712 => compact(world),
         712..755 => grant(world),
-        755..775 => Ask::LeaseRevoke(LeaseRevokeRequest { id: world.lease() }),
-        775..795 => Ask::LeaseTimeToLive(LeaseTimeToLiveRequest {
+        755..775 => ApiRequest::LeaseRevoke(LeaseRevokeRequest { id: world.lease() }),
+        775..795 => ApiRequest::LeaseTimeToLive(LeaseTimeToLiveRequest {
             id: world.lease(),
             keys: world.random.one_in(2),
         }),
-        795..800 => Ask::LeaseLeases(LeaseLeasesRequest {}),
-        800..815 => Ask::LeaseKeepAlive(LeaseKeepAliveRequest { id: world.lease() }),
+        795..800 => ApiRequest::LeaseLeases(LeaseLeasesRequest {}),
+        800..815 => ApiRequest::LeaseKeepAlive(LeaseKeepAliveRequest { id: world.lease() }),
         815..845 => member(world),
         845..885 => maintenance(world, switches),
         // Keys of locks contain lease ids.
@@ -73,7 +73,7 @@ pub fn next(world: &mut World, switches: Switches) -> Ask {
     }
 }
 
-pub(crate) fn put(world: &mut World) -> PutRequest {
+pub(crate) fn put(world: &mut GeneratorState) -> PutRequest {
     let lease = world.lease_or_none();
     PutRequest {
         key: world.key(),
@@ -85,7 +85,7 @@ pub(crate) fn put(world: &mut World) -> PutRequest {
     }
 }
 
-pub(crate) fn range(world: &mut World) -> RangeRequest {
+pub(crate) fn range(world: &mut GeneratorState) -> RangeRequest {
     let key = world.key();
     let range_end = world.range_end(&key);
     let sorted = world.random.one_in(2);
@@ -106,7 +106,7 @@ pub(crate) fn range(world: &mut World) -> RangeRequest {
     }
 }
 
-pub(crate) fn delete_range(world: &mut World) -> DeleteRangeRequest {
+pub(crate) fn delete_range(world: &mut GeneratorState) -> DeleteRangeRequest {
     let key = world.key();
     // Ranges are rarely deleted, so that keys remain for reads.
     let range_end = match world.random.one_in(3) {
@@ -120,43 +120,45 @@ pub(crate) fn delete_range(world: &mut World) -> DeleteRangeRequest {
     }
 }
 
-fn compact(world: &mut World) -> Ask {
+fn compact(world: &mut GeneratorState) -> ApiRequest {
     let back = world.random.up_to(30);
     let revision = match world.random.one_in(3) {
         true => world.any_revision(),
         false => (world.revision - back).max(1),
     };
     // A watch that still reads history could receive either the events or the compaction.
-    world.queue.push_back(Ask::Compact(CompactionRequest {
-        revision,
-        physical: world.random.one_in(3),
-    }));
+    world
+        .queue
+        .push_back(ApiRequest::Compact(CompactionRequest {
+            revision,
+            physical: world.random.one_in(3),
+        }));
     match std::mem::take(&mut world.reads_history) {
-        true => Ask::SettleBehind,
-        false => Ask::Settle,
+        true => ApiRequest::SettleBehind,
+        false => ApiRequest::Settle,
     }
 }
 
-fn grant(world: &mut World) -> Ask {
+fn grant(world: &mut GeneratorState) -> ApiRequest {
     let id = match world.random.below(10) {
         0 => match world.lease() {
             0 if !world.own_ids => 4321,
             id => id,
         },
-        1 => world.random.of(&[-5, i64::MIN]),
+        1 => world.random.choose(&[-5, i64::MIN]),
         2..=6 if world.own_ids => 0,
         _ => 1000 + world.random.up_to(1000),
     };
     // Leases with the minimum TTL are revoked immediately, because no lease may expire.
     let hostile = [0, -1, 1, i64::MIN, i64::MAX, 9_000_000_000, 9_000_000_001];
     let ttl = match world.random.one_in(5) {
-        true => world.random.of(&hostile),
+        true => world.random.choose(&hostile),
         false => LONG_SECONDS + world.random.up_to(100),
     };
-    Ask::LeaseGrant(LeaseGrantRequest { ttl, id })
+    ApiRequest::LeaseGrant(LeaseGrantRequest { ttl, id })
 }
 
-fn urls(world: &mut World) -> Vec<String> {
+fn urls(world: &mut GeneratorState) -> Vec<String> {
     let one = [
         "http://127.0.0.1:3/",
         "http://127.0.0.1:1",
@@ -172,28 +174,28 @@ fn urls(world: &mut World) -> Vec<String> {
         "://",
         "%zz",
     ];
-    let count = world.random.of(&[0, 1, 1, 1, 1, 2]);
+    let count = world.random.choose(&[0, 1, 1, 1, 1, 2]);
     // Member ids are hashes of the URL and the time in seconds, so every URL is unique.
     world.addresses += 1;
     let fresh = format!("http://127.0.0.1:{}", 1000 + world.addresses);
     let mut url = || match world.random.one_in(3) {
-        true => world.random.of(&one).to_owned(),
+        true => world.random.choose(&one).to_owned(),
         false => fresh.clone(),
     };
     (0..count).map(|_| url()).collect()
 }
 
-fn member(world: &mut World) -> Ask {
+fn member(world: &mut GeneratorState) -> ApiRequest {
     match world.random.below(6) {
-        0 | 1 => Ask::MemberList(MemberListRequest {
+        0 | 1 => ApiRequest::MemberList(MemberListRequest {
             linearizable: world.random.one_in(2),
         }),
-        2 => Ask::MemberAdd(MemberAddRequest {
+        2 => ApiRequest::MemberAdd(MemberAddRequest {
             peer_ur_ls: urls(world),
             // A second voter that is not running would stop a cluster of one.
             is_learner: true,
         }),
-        3 => Ask::MemberRemove(MemberRemoveRequest {
+        3 => ApiRequest::MemberRemove(MemberRemoveRequest {
             id: world.any_member(),
         }),
         4 => {
@@ -201,23 +203,23 @@ fn member(world: &mut World) -> Ask {
             // turns a learner into a voter when its URL is changed.
             let own = vec![format!("http://127.0.0.1:{}", 1 + world.random.below(3))];
             match world.random.one_in(3) {
-                true => Ask::MemberUpdate(MemberUpdateRequest {
+                true => ApiRequest::MemberUpdate(MemberUpdateRequest {
                     id: world.member,
                     peer_ur_ls: own,
                 }),
-                false => Ask::MemberUpdate(MemberUpdateRequest {
-                    id: world.random.of(&[0, 1, 12345, u64::MAX]),
+                false => ApiRequest::MemberUpdate(MemberUpdateRequest {
+                    id: world.random.choose(&[0, 1, 12345, u64::MAX]),
                     peer_ur_ls: urls(world),
                 }),
             }
         }
-        _ => Ask::MemberPromote(MemberPromoteRequest {
+        _ => ApiRequest::MemberPromote(MemberPromoteRequest {
             id: world.any_member(),
         }),
     }
 }
 
-fn maintenance(world: &mut World, switches: Switches) -> Ask {
+fn maintenance(world: &mut GeneratorState, switches: RequestGroups) -> ApiRequest {
     match world.random.below(40) {
         // The hash includes lease ids.
         0..=9 if !world.own_ids => {
@@ -225,29 +227,29 @@ fn maintenance(world: &mut World, switches: Switches) -> Ask {
                 true => world.compacted,
                 false => world.any_revision(),
             };
-            Ask::HashKv(HashKvRequest { revision })
+            ApiRequest::HashKv(HashKvRequest { revision })
         }
-        10..=15 => Ask::Status(StatusRequest {}),
-        16 => Ask::Hash(HashRequest {}),
-        17 => Ask::Defragment(DefragmentRequest {}),
-        18 => Ask::Snapshot(SnapshotRequest {}),
+        10..=15 => ApiRequest::Status(StatusRequest {}),
+        16 => ApiRequest::Hash(HashRequest {}),
+        17 => ApiRequest::Defragment(DefragmentRequest {}),
+        18 => ApiRequest::Snapshot(SnapshotRequest {}),
         19..=24 => {
             let target_id = match world.random.one_in(3) {
                 true => world.member,
                 false => world.any_member(),
             };
-            Ask::MoveLeader(MoveLeaderRequest { target_id })
+            ApiRequest::MoveLeader(MoveLeaderRequest { target_id })
         }
         25..=30 if switches.downgrades => {
             // Valid targets depend on the version of the server. These are always invalid.
             let versions = ["", "3", "x", "2.0", "9.0", "-1.0", "v3.5"];
-            Ask::Downgrade(DowngradeRequest {
+            ApiRequest::Downgrade(DowngradeRequest {
                 action: world.number(3),
-                version: world.random.of(&versions).to_owned(),
+                version: world.random.choose(&versions).to_owned(),
             })
         }
         31..=36 if switches.alarms => alarm(world),
-        _ => Ask::Alarm(AlarmRequest {
+        _ => ApiRequest::Alarm(AlarmRequest {
             action: AlarmAction::Get as i32,
             member_id: world.any_member(),
             alarm: world.number(3),
@@ -256,65 +258,65 @@ fn maintenance(world: &mut World, switches: Switches) -> Ask {
 }
 
 /// Raises an alarm for a few requests, or sends an unusual alarm request.
-fn alarm(world: &mut World) -> Ask {
+fn alarm(world: &mut GeneratorState) -> ApiRequest {
     let member_id = match world.random.one_in(2) {
         true => world.member,
         // Member 0 clears the alarms of all members in fated, as etcd's API documents. etcd's code
         // does not.
         false => world.any_member().max(1),
     };
-    let ask = |action: AlarmAction, alarm: i32| {
-        Ask::Alarm(AlarmRequest {
+    let api_request = |action: AlarmAction, alarm: i32| {
+        ApiRequest::Alarm(AlarmRequest {
             action: action as i32,
             member_id,
             alarm,
         })
     };
     // With two kinds of alarms, the older etcd applies the one that was raised last.
-    if !world.calm.is_empty() || world.random.one_in(4) {
-        return ask(AlarmAction::Deactivate, world.number(3));
+    if !world.alarm_resets.is_empty() || world.random.one_in(4) {
+        return execute(AlarmAction::Deactivate, world.number(3));
     }
     let kind = match world.random.one_in(2) {
         true => AlarmType::Nospace as i32,
         // etcd panics on an unknown kind.
-        false => world.random.of(&[0, AlarmType::Corrupt as i32]),
+        false => world.random.choose(&[0, AlarmType::Corrupt as i32]),
     };
-    world.calm = [AlarmType::Nospace as i32, AlarmType::Corrupt as i32, kind]
-        .map(|kind| ask(AlarmAction::Deactivate, kind))
+    world.alarm_resets = [AlarmType::Nospace as i32, AlarmType::Corrupt as i32, kind]
+        .map(|kind| execute(AlarmAction::Deactivate, kind))
         .into();
-    world.calm_in = 1 + world.random.below(12);
-    ask(AlarmAction::Activate, kind)
+    world.alarm_reset_in = 1 + world.random.below(12);
+    execute(AlarmAction::Activate, kind)
 }
 
-fn watch(world: &mut World) -> Ask {
+fn watch(world: &mut GeneratorState) -> ApiRequest {
     let numbers: Vec<usize> = world.streams.keys().copied().collect();
     if numbers.len() < STREAMS_MAX && (numbers.is_empty() || world.random.one_in(8)) {
         world.opened += 1;
-        return Ask::OpenStream(world.opened);
+        return ApiRequest::OpenStream(world.opened);
     }
-    let number = world.random.of(&numbers);
+    let number = world.random.choose(&numbers);
     let watches = world.streams[&number].clone();
     if watches.len() >= WATCHES_MAX * 2 || world.random.one_in(40) {
         // Compares the stream before it is closed.
-        world.queue.push_back(Ask::CloseStream(number));
-        return Ask::Settle;
+        world.queue.push_back(ApiRequest::CloseStream(number));
+        return ApiRequest::Settle;
     }
-    let asks = |union: RequestUnion| {
+    let watch_request = |union: RequestUnion| {
         let request_union = Some(union);
-        Ask::Watch(number, WatchRequest { request_union })
+        ApiRequest::Watch(number, WatchRequest { request_union })
     };
     match world.random.below(10) {
         0..=5 if watches.len() < WATCHES_MAX => {
             // Waits until the watch exists, because the next write must be visible to it on both
             // servers.
-            world.queue.push_back(Ask::Settle);
+            world.queue.push_back(ApiRequest::Settle);
             let create = create(world, &watches);
             world.reads_history |= create.start_revision > 0;
-            asks(RequestUnion::CreateRequest(create))
+            watch_request(RequestUnion::CreateRequest(create))
         }
         6 | 7 => {
             let watch_id = match world.random.one_in(4) {
-                true => world.random.of(&[-1, 99, i64::MAX]),
+                true => world.random.choose(&[-1, 99, i64::MAX]),
                 false => world.random.up_to(6),
             };
             let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
@@ -331,24 +333,30 @@ fn watch(world: &mut World) -> Ask {
                     ..Default::default()
                 },
             });
-            world.queue.extend([asks(cancel), asks(fence), Ask::Settle]);
-            Ask::Settle
+            world.queue.extend([
+                watch_request(cancel),
+                watch_request(fence),
+                ApiRequest::Settle,
+            ]);
+            ApiRequest::Settle
         }
         8 => {
             // Requests progress when no events are pending, so that both servers report the same
             // revision.
             let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-            world.queue.extend([asks(progress), Ask::Settle]);
-            Ask::Settle
+            world
+                .queue
+                .extend([watch_request(progress), ApiRequest::Settle]);
+            ApiRequest::Settle
         }
-        _ => Ask::Settle,
+        _ => ApiRequest::Settle,
     }
 }
 
-fn create(world: &mut World, watches: &[i64]) -> WatchCreateRequest {
+fn create(world: &mut GeneratorState, watches: &[i64]) -> WatchCreateRequest {
     let key = world.key();
     let range_end = world.range_end(&key);
-    let filters = world.random.of(&[0, 0, 0, 1, 1, 2, 3]);
+    let filters = world.random.choose(&[0, 0, 0, 1, 1, 2, 3]);
     WatchCreateRequest {
         key,
         range_end,
@@ -358,8 +366,8 @@ fn create(world: &mut World, watches: &[i64]) -> WatchCreateRequest {
         prev_kv: world.random.one_in(2),
         watch_id: match world.random.below(6) {
             // Responses for watch -1 could not be distinguished from those of the stream itself.
-            0 => world.random.of(&[-2, 5, 1 << 40, i64::MAX, i64::MIN]),
-            1 if !watches.is_empty() => world.random.of(watches),
+            0 => world.random.choose(&[-2, 5, 1 << 40, i64::MAX, i64::MIN]),
+            1 if !watches.is_empty() => world.random.choose(watches),
             _ => 0,
         },
         fragment: world.random.one_in(3),

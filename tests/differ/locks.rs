@@ -9,51 +9,51 @@ use fated::pb::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 
-use crate::{ask::Ask, world::World};
+use crate::{ask::ApiRequest, world::GeneratorState};
 
 /// Returns the next Lock or Election call.
-pub fn next(world: &mut World) -> Ask {
-    let name = Bytes::from_static(world.random.of(&[b"l1", b"l2", b"a/", b""]));
+pub fn next(world: &mut GeneratorState) -> ApiRequest {
+    let name = Bytes::from_static(world.random.choose(&[b"l1", b"l2", b"a/", b""]));
     match world.random.below(12) {
-        0 | 1 => Ask::Lock(LockRequest {
+        0 | 1 => ApiRequest::Lock(LockRequest {
             name,
-            lease: given_lease(world),
+            lease: nonzero_lease(world),
         }),
         2 | 3 => {
-            let held = world.locks.clone();
-            let key = match held.is_empty() || world.random.one_in(5) {
+            let locks = world.locks.clone();
+            let key = match locks.is_empty() || world.random.one_in(5) {
                 true => world.key(),
-                false => world.random.of(&held),
+                false => world.random.choose(&locks),
             };
-            Ask::Unlock(UnlockRequest { key })
+            ApiRequest::Unlock(UnlockRequest { key })
         }
-        4 | 5 => Ask::Campaign(CampaignRequest {
+        4 | 5 => ApiRequest::Campaign(CampaignRequest {
             name,
-            lease: given_lease(world),
+            lease: nonzero_lease(world),
             value: world.value(),
         }),
-        6 | 7 => Ask::Proclaim(ProclaimRequest {
+        6 | 7 => ApiRequest::Proclaim(ProclaimRequest {
             leader: leader(world),
             value: world.value(),
         }),
-        8 => Ask::Leader(LeaderRequest { name }),
-        9 => Ask::Observe(LeaderRequest { name }),
-        _ => Ask::Resign(ResignRequest {
+        8 => ApiRequest::Leader(LeaderRequest { name }),
+        9 => ApiRequest::Observe(LeaderRequest { name }),
+        _ => ApiRequest::Resign(ResignRequest {
             leader: leader(world),
         }),
     }
 }
 
 /// Returns a nonzero lease id, which may not exist.
-fn given_lease(world: &mut World) -> i64 {
+fn nonzero_lease(world: &mut GeneratorState) -> i64 {
     match world.lease() {
         0 => 4711,
         lease => lease,
     }
 }
 
-fn leader(world: &mut World) -> Option<LeaderKey> {
-    let won = world.leaders.clone();
+fn leader(world: &mut GeneratorState) -> Option<LeaderKey> {
+    let leaders = world.leaders.clone();
     match world.random.below(8) {
         0 => None,
         1 => Some(LeaderKey {
@@ -61,9 +61,9 @@ fn leader(world: &mut World) -> Option<LeaderKey> {
             key: world.key(),
             rev: world.any_revision(),
             // With lease 0 the server would create one.
-            lease: given_lease(world),
+            lease: nonzero_lease(world),
         }),
-        _ if won.is_empty() => None,
-        _ => Some(world.random.of(&won)),
+        _ if leaders.is_empty() => None,
+        _ => Some(world.random.choose(&leaders)),
     }
 }

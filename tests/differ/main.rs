@@ -26,7 +26,7 @@ mod world;
 use std::{path::PathBuf, process::ExitCode, sync::Mutex, thread, time::Instant};
 
 use episode::{Episode, Finding};
-use generate::Switches;
+use generate::RequestGroups;
 use older::Reference;
 use tally::Tally;
 
@@ -39,7 +39,7 @@ const EPISODE_REQUESTS_OF_USERS: usize = 1000;
 const THREADS: usize = 4;
 /// Maximum number of episodes to repeat after a broken connection to the reference. The seed
 /// determines all requests, so a real difference occurs again, and a repeated break is reported.
-const BREAKS_MAX: usize = 4;
+const RETRIES_MAX: usize = 4;
 /// Number of findings after which the run stops.
 const FINDINGS_MAX: usize = 100;
 
@@ -114,11 +114,11 @@ fn main() -> ExitCode {
 }
 
 /// Distribution of episodes over the threads.
-struct Plan {
+struct EpisodeQueue {
     /// Number of the next episode.
     next: usize,
     /// Requests per episode.
-    each: usize,
+    episode_requests: usize,
     /// Number of requests that are not assigned to an episode yet.
     left: usize,
     /// Number of episodes repeated after a broken connection to the reference.
@@ -127,10 +127,10 @@ struct Plan {
     findings: usize,
 }
 
-impl Plan {
+impl EpisodeQueue {
     /// Returns the next episode and its number of requests, or `None` if the run is complete.
     fn take(&mut self) -> Option<(usize, usize)> {
-        let requests = self.each.min(self.left);
+        let requests = self.episode_requests.min(self.left);
         if requests == 0 || self.findings >= FINDINGS_MAX {
             return None;
         }
@@ -142,11 +142,11 @@ impl Plan {
 
 /// Runs episodes concurrently, because they mostly wait.
 fn run(options: &Options) -> Result<bool, String> {
-    let began = Instant::now();
-    let reference = Reference::of(&options.reference)?;
-    let plan = Mutex::new(Plan {
+    let started_at = Instant::now();
+    let reference = Reference::detect(&options.reference)?;
+    let plan = Mutex::new(EpisodeQueue {
         next: options.from,
-        each: match options.users {
+        episode_requests: match options.users {
             true => EPISODE_REQUESTS_OF_USERS,
             false => EPISODE_REQUESTS,
         },
@@ -156,7 +156,7 @@ fn run(options: &Options) -> Result<bool, String> {
     });
     let threads = if options.trace { 1 } else { THREADS };
     let tallies = thread::scope(|scope| {
-        let work = || scope.spawn(|| episodes(options, reference, &plan, began));
+        let work = || scope.spawn(|| episodes(options, reference, &plan, started_at));
         let running: Vec<_> = (0..threads).map(|_| work()).collect();
         let ended = running.into_iter().map(|thread| match thread.join() {
             Ok(outcome) => outcome,
@@ -165,7 +165,7 @@ fn run(options: &Options) -> Result<bool, String> {
         ended.collect::<Result<Vec<_>, _>>()
     })?;
     let mut whole = Tally::new(reference);
-    whole.meets_all = !options.users && !options.gateway;
+    whole.expects_all_rules = !options.users && !options.gateway;
     for tally in tallies {
         whole.add(tally);
     }
@@ -178,8 +178,8 @@ fn run(options: &Options) -> Result<bool, String> {
 fn episodes(
     options: &Options,
     reference: Reference,
-    plan: &Mutex<Plan>,
-    began: Instant,
+    plan: &Mutex<EpisodeQueue>,
+    started_at: Instant,
 ) -> Result<Tally, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -188,25 +188,26 @@ fn episodes(
     let plan = || plan.lock().expect("no holder panics");
     let mut tally = Tally::new(reference);
     loop {
-        let taken = plan().take();
-        let Some((number, requests)) = taken else {
+        let assigned = plan().take();
+        let Some((number, requests)) = assigned else {
             return Ok(tally);
         };
         let once = || runtime.block_on(episode(options, reference, number, requests));
         let mut found = once()?;
-        if found.findings.iter().any(Finding::is_connection_failure) && plan().broken < BREAKS_MAX {
+        if found.findings.iter().any(Finding::is_connection_failure) && plan().broken < RETRIES_MAX
+        {
             plan().broken += 1;
             found = once()?;
         }
         let mut plan = plan();
         // An episode ends early if the servers no longer have the same keys.
-        plan.left += requests - found.asked.clamp(1, requests);
+        plan.left += requests - found.requests_sent.clamp(1, requests);
         plan.findings += found.findings.len();
         println!(
             "episode {number}: {} requests, {} findings so far, {:.0} seconds",
-            found.asked,
+            found.requests_sent,
             plan.findings,
-            began.elapsed().as_secs_f64(),
+            started_at.elapsed().as_secs_f64(),
         );
         drop(plan);
         tally.add(found);
@@ -223,7 +224,7 @@ async fn episode(
         .seed
         .wrapping_mul(1_000_003)
         .wrapping_add(number as u64);
-    let switches = Switches {
+    let switches = RequestGroups {
         users: options.users,
         locks: true,
         alarms: true,
@@ -236,9 +237,9 @@ async fn episode(
     episode.run(requests, rules, calls, findings).await;
     if findings.iter().any(Finding::is_connection_failure) {
         println!("episode {number}: etcd's connection broke");
-        println!("{}", episode.last_words());
+        println!("{}", episode.reference_log_tail());
     }
-    tally.asked = episode.asked;
+    tally.requests_sent = episode.requests_sent;
     tally.early_hashes = episode.early_hashes;
     Ok(tally)
 }

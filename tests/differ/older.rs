@@ -13,10 +13,10 @@ use fated::pb::etcdserverpb::{
 use fated_core::check;
 
 use crate::{
-    ask::{Answer, Ask, Refusal, Reply},
-    compare::{Pair, Rule, difference},
+    ask::{ApiRequest, ApiResponse, CallResult, GrpcError},
+    compare::{ResponsePair, Rule, difference},
     differences::unchanged,
-    side::Received,
+    side::StreamLog,
 };
 
 /// A rule that is counted when the request is sent.
@@ -98,11 +98,12 @@ pub enum Reference {
 
 impl Reference {
     /// Runs the binary with `--version` and prints its version.
-    pub fn of(binary: &Path) -> Result<Self, String> {
-        let said = Command::new(binary).arg("--version").output();
-        let said = said.map_err(|error| format!("cannot start {}: {error}", binary.display()))?;
-        let said = String::from_utf8_lossy(&said.stdout).into_owned();
-        let line = said.lines().next().unwrap_or_default();
+    pub fn detect(binary: &Path) -> Result<Self, String> {
+        let output = Command::new(binary).arg("--version").output();
+        let output =
+            output.map_err(|error| format!("cannot start {}: {error}", binary.display()))?;
+        let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        let line = output.lines().next().unwrap_or_default();
         println!("reference: {line}");
         let version = line.rsplit(' ').next().unwrap_or_default();
         let mut numbers = version
@@ -111,17 +112,17 @@ impl Reference {
         match (numbers.next(), numbers.next()) {
             (Some(major), Some(minor)) if (major, minor) >= (3, 7) => Ok(Self::Newest),
             (Some(_), Some(_)) => Ok(Self::Older),
-            _ => Err(format!("{} tells no version: {said}", binary.display())),
+            _ => Err(format!("{} tells no version: {output}", binary.display())),
         }
     }
 }
 
 /// Source of an older reference's response.
-pub enum Question {
+pub enum ReferenceSource {
     /// The response to this request.
-    Send(Ask),
+    Send(ApiRequest),
     /// A fixed response, that of etcd 3.7, because the reference would panic.
-    Known(Answer),
+    Known(CallResult),
 }
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -145,19 +146,21 @@ pub fn has_negative_start(request: &WatchRequest) -> bool {
 }
 
 /// Returns the request to send to an older reference.
-pub fn question(ask: &Ask) -> Question {
-    match ask {
-        Ask::Range(request) | Ask::RangeStream(request) if has_bad_sort(request) => {
+pub fn reference_request(api_request: &ApiRequest) -> ReferenceSource {
+    match api_request {
+        ApiRequest::Range(request) | ApiRequest::RangeStream(request) if has_bad_sort(request) => {
             let text = match request.key.is_empty() {
                 true => "etcdserver: key is not provided",
                 false => "etcdserver: invalid sort option",
             };
             let text = text.to_owned();
-            Question::Known(Err(Refusal { code: 3, text }))
+            ReferenceSource::Known(Err(GrpcError { code: 3, text }))
         }
         // The stream must return the same as the Range.
-        Ask::RangeStream(request) => Question::Send(Ask::Range(request.clone())),
-        Ask::Watch(number, request) if has_negative_start(request) => {
+        ApiRequest::RangeStream(request) => {
+            ReferenceSource::Send(ApiRequest::Range(request.clone()))
+        }
+        ApiRequest::Watch(number, request) if has_negative_start(request) => {
             // An empty range is rejected in the same way, with another reason.
             let create = WatchCreateRequest {
                 key: bytes::Bytes::from_static(b"b"),
@@ -165,15 +168,15 @@ pub fn question(ask: &Ask) -> Question {
                 ..Default::default()
             };
             let request_union = Some(RequestUnion::CreateRequest(create));
-            Question::Send(Ask::Watch(*number, WatchRequest { request_union }))
+            ReferenceSource::Send(ApiRequest::Watch(*number, WatchRequest { request_union }))
         }
-        ask => Question::Send(ask.clone()),
+        api_request => ReferenceSource::Send(api_request.clone()),
     }
 }
 
 /// Replaces the cancel reason for a negative start revision, because the reference gets an empty
 /// range instead.
-pub fn reworded(mut received: Received) -> Received {
+pub fn normalize_cancel_reason(mut received: StreamLog) -> StreamLog {
     for response in &mut received.responses {
         if response.created && response.cancel_reason == COMPACTED {
             EMPTY_RANGE.clone_into(&mut response.cancel_reason);
@@ -182,52 +185,58 @@ pub fn reworded(mut received: Received) -> Received {
     received
 }
 
-fn status(pair: &mut Pair<'_>) -> bool {
-    let (Ok(Reply::Status(one)), Ok(Reply::Status(two))) = (&pair.reference, &mut pair.subject)
+fn status(pair: &mut ResponsePair<'_>) -> bool {
+    let (Ok(ApiResponse::Status(one)), Ok(ApiResponse::Status(two))) =
+        (&pair.reference, &mut pair.subject)
     else {
         return false;
     };
-    let told = !two.storage_version.is_empty() && two.db_size_quota > 0;
+    let is_reported = !two.storage_version.is_empty() && two.db_size_quota > 0;
     two.storage_version.clone_from(&one.storage_version);
     two.db_size_quota = one.db_size_quota;
     two.downgrade_info.clone_from(&one.downgrade_info);
-    told
+    is_reported
 }
 
-fn hash_revision(pair: &mut Pair<'_>) -> bool {
-    let (Ok(Reply::HashKv(one)), Ok(Reply::HashKv(two))) = (&pair.reference, &mut pair.subject)
+fn hash_revision(pair: &mut ResponsePair<'_>) -> bool {
+    let (Ok(ApiResponse::HashKv(one)), Ok(ApiResponse::HashKv(two))) =
+        (&pair.reference, &mut pair.subject)
     else {
         return false;
     };
-    let asked = match pair.ask {
-        Ask::HashKv(request) if request.revision != 0 => request.revision,
+    let requested = match pair.api_request {
+        ApiRequest::HashKv(request) if request.revision != 0 => request.revision,
         _ => one.header.as_ref().map_or(0, |header| header.revision),
     };
-    let right = two.hash_revision == asked;
+    let right = two.hash_revision == requested;
     two.hash_revision = 0;
     right
 }
 
 /// The reference received a Range instead of the RangeStream.
-fn range_stream(pair: &mut Pair<'_>) -> bool {
-    if let (Ok(Reply::RangeStream(_)), Ok(Reply::Range(range))) = (&pair.subject, &pair.reference) {
-        pair.reference = Ok(Reply::RangeStream(range.clone()));
+fn range_stream(pair: &mut ResponsePair<'_>) -> bool {
+    if let (Ok(ApiResponse::RangeStream(_)), Ok(ApiResponse::Range(range))) =
+        (&pair.subject, &pair.reference)
+    {
+        pair.reference = Ok(ApiResponse::RangeStream(range.clone()));
         return true;
     }
     // RangeStream rejects sort orders and filters before it reads anything.
-    if let (Err(refusal), Ask::RangeStream(request)) = (&pair.subject, pair.ask)
-        && refusal.code == 12
-        && Some(refusal.text.as_str()) == check::range_stream_unsupported(request)
-        && !matches!(&pair.reference, Err(refusal) if refusal.code == 3)
+    if let (Err(error), ApiRequest::RangeStream(request)) = (&pair.subject, pair.api_request)
+        && error.code == 12
+        && Some(error.text.as_str()) == check::range_stream_unsupported(request)
+        && !matches!(&pair.reference, Err(error) if error.code == 3)
     {
-        pair.reference = Err(refusal.clone());
+        pair.reference = Err(error.clone());
         return true;
     }
     false
 }
 
-fn different_first_error(pair: &mut Pair<'_>) -> bool {
-    let (Ask::Txn(_), Err(one), Err(two)) = (pair.ask, &pair.reference, &pair.subject) else {
+fn different_first_error(pair: &mut ResponsePair<'_>) -> bool {
+    let (ApiRequest::Txn(_), Err(one), Err(two)) =
+        (pair.api_request, &pair.reference, &pair.subject)
+    else {
         return false;
     };
     let of_put = ["key not found", "requested lease not found"];
@@ -247,8 +256,9 @@ fn different_first_error(pair: &mut Pair<'_>) -> bool {
     explained
 }
 
-fn alarm_text(pair: &mut Pair<'_>) -> bool {
-    let (Ok(Reply::Status(one)), Ok(Reply::Status(two))) = (&mut pair.reference, &pair.subject)
+fn alarm_text(pair: &mut ResponsePair<'_>) -> bool {
+    let (Ok(ApiResponse::Status(one)), Ok(ApiResponse::Status(two))) =
+        (&mut pair.reference, &pair.subject)
     else {
         return false;
     };
@@ -261,7 +271,7 @@ fn alarm_text(pair: &mut Pair<'_>) -> bool {
     true
 }
 
-fn nested_put(pair: &mut Pair<'_>) -> bool {
+fn nested_put(pair: &mut ResponsePair<'_>) -> bool {
     fn puts(ops: &[RequestOp]) -> bool {
         ops.iter().any(|op| match &op.request {
             Some(Request::RequestPut(_)) => true,
@@ -269,7 +279,7 @@ fn nested_put(pair: &mut Pair<'_>) -> bool {
             _ => false,
         })
     }
-    let (Ask::Txn(txn), Err(two)) = (pair.ask, &pair.subject) else {
+    let (ApiRequest::Txn(txn), Err(two)) = (pair.api_request, &pair.subject) else {
         return false;
     };
     let outer = |op: &RequestOp| matches!(&op.request, Some(Request::RequestPut(_)));
@@ -283,9 +293,9 @@ fn nested_put(pair: &mut Pair<'_>) -> bool {
     explained
 }
 
-fn cancel_of_none(pair: &mut Pair<'_>) -> bool {
-    let (Ask::Downgrade(request), Err(one), Ok(Reply::Downgrade(two))) =
-        (pair.ask, &pair.reference, &pair.subject)
+fn cancel_of_none(pair: &mut ResponsePair<'_>) -> bool {
+    let (ApiRequest::Downgrade(request), Err(one), Ok(ApiResponse::Downgrade(two))) =
+        (pair.api_request, &pair.reference, &pair.subject)
     else {
         return false;
     };
@@ -298,16 +308,14 @@ fn cancel_of_none(pair: &mut Pair<'_>) -> bool {
     explained
 }
 
-fn hash_of_compacted(pair: &mut Pair<'_>) -> bool {
-    let (Err(refusal), Ok(Reply::HashKv(two)), Ask::HashKv(request)) =
-        (&pair.reference, &pair.subject, pair.ask)
+fn hash_of_compacted(pair: &mut ResponsePair<'_>) -> bool {
+    let (Err(error), Ok(ApiResponse::HashKv(two)), ApiRequest::HashKv(request)) =
+        (&pair.reference, &pair.subject, pair.api_request)
     else {
         return false;
     };
-    let explained = refusal.code == 11
-        && refusal
-            .text
-            .ends_with("required revision has been compacted")
+    let explained = error.code == 11
+        && error.text.ends_with("required revision has been compacted")
         && request.revision == two.hash_revision;
     if explained {
         pair.reference = pair.subject.clone();
@@ -315,11 +323,11 @@ fn hash_of_compacted(pair: &mut Pair<'_>) -> bool {
     explained
 }
 
-fn snapshot(pair: &mut Pair<'_>) -> bool {
-    let Ok(Reply::Snapshot(two)) = &mut pair.subject else {
+fn snapshot(pair: &mut ResponsePair<'_>) -> bool {
+    let Ok(ApiResponse::Snapshot(two)) = &mut pair.subject else {
         return false;
     };
-    let told = !two.version.is_empty();
+    let is_reported = !two.version.is_empty();
     two.version.clear();
-    told
+    is_reported
 }

@@ -23,19 +23,19 @@ impl Random {
         usize::try_from(self.next() % bound).expect("it is below a bound that fits")
     }
 
-    /// Returns true with a probability of one in `of`.
-    pub fn one_in(&mut self, of: usize) -> bool {
-        self.below(of) == 0
+    /// Returns true with a probability of one in `odds`.
+    pub fn one_in(&mut self, odds: usize) -> bool {
+        self.below(odds) == 0
     }
 
-    /// Returns a number from zero to `most`.
-    pub fn up_to(&mut self, most: i64) -> i64 {
-        let most = usize::try_from(most.max(0)).expect("it is not negative");
-        i64::try_from(self.below(most + 1)).expect("it is not above `most`")
+    /// Returns a number from zero to `max`.
+    pub fn up_to(&mut self, max: i64) -> i64 {
+        let max = usize::try_from(max.max(0)).expect("it is not negative");
+        i64::try_from(self.below(max + 1)).expect("it is not above `most`")
     }
 
     /// Returns one of these values.
-    pub fn of<T: Clone>(&mut self, choices: &[T]) -> T {
+    pub fn choose<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())].clone()
     }
 }

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 /// Log message of both servers when they are ready.
 const READY: &str = "ready to serve client requests";
 /// Timeout for a server to become ready.
-const READY_LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Peer URL that both servers advertise.
 const PEER: &str = "http://127.0.0.1:1";
 
@@ -36,8 +36,8 @@ impl Server {
         let log = File::create(home.path().join("log")).map_err(|error| error.to_string())?;
         let errors = log.try_clone().map_err(|error| error.to_string())?;
         let mut command = Command::new(binary);
-        let ours = |name: &str| name.starts_with("ETCD") || name.starts_with("FATED");
-        for (name, _) in std::env::vars().filter(|(name, _)| ours(name)) {
+        let is_server_variable = |name: &str| name.starts_with("ETCD") || name.starts_with("FATED");
+        for (name, _) in std::env::vars().filter(|(name, _)| is_server_variable(name)) {
             command.env_remove(name);
         }
         let child = command
@@ -62,7 +62,7 @@ impl Server {
     }
 
     fn wait_ready(&mut self, binary: &Path) -> Result<(), String> {
-        let end = Instant::now() + READY_LIMIT;
+        let end = Instant::now() + READY_TIMEOUT;
         while Instant::now() < end && matches!(self.child.try_wait(), Ok(None)) {
             if self.log().contains(READY) {
                 return Ok(());

@@ -26,23 +26,23 @@ use tonic::{
 };
 
 use crate::{
-    ask::{Answer, Ask, Refusal, Reply},
+    ask::{ApiRequest, ApiResponse, CallResult, GrpcError},
     gateway::Connection,
 };
 
 /// Timeout of a call. Its expiry counts as the response.
-const CALL_LIMIT: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a call that may wait for another client.
 const TIMEOUT: Duration = Duration::from_millis(300);
 const MESSAGE_MAX: usize = 1 << 30;
 
 /// Responses received on a stream and its end.
 #[derive(Clone, Default, Debug)]
-pub struct Received {
+pub struct StreamLog {
     /// The responses in order.
     pub responses: Vec<WatchResponse>,
     /// Status at the end of the stream, if it has ended.
-    pub end: Option<Refusal>,
+    pub end: Option<GrpcError>,
 }
 
 /// Progress of a stream.
@@ -56,18 +56,18 @@ pub struct Progress {
 
 struct WatchStream {
     requests: UnboundedSender<WatchRequest>,
-    received: Arc<Mutex<Received>>,
+    received: Arc<Mutex<StreamLog>>,
 }
 
 /// Client of a server with its open streams.
-pub struct Side {
+pub struct ServerClient {
     endpoint: Endpoint,
     /// Address of the JSON gateway, if calls use it.
     gateway: Option<String>,
     connection: Connection,
     streams: BTreeMap<usize, WatchStream>,
     /// User that sends the requests. `None` without authentication.
-    pub speaker: Option<&'static str>,
+    pub current_user: Option<&'static str>,
     /// The last token of each user.
     tokens: BTreeMap<String, AsciiMetadataValue>,
 }
@@ -78,11 +78,11 @@ macro_rules! client {
     };
     // Uses a separate connection, because a connection with many canceled calls sometimes breaks,
     // together with its watches.
-    (apart $side:ident, $client:ident) => {
+    (diverged $side:ident, $client:ident) => {
         client!($side, $client, $side.connect())
     };
     ($side:ident, $client:ident, $channel:expr) => {
-        $client::with_interceptor($channel, $side.speaks())
+        $client::with_interceptor($channel, $side.token_interceptor())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX)
     };
@@ -91,21 +91,21 @@ macro_rules! client {
 macro_rules! unary {
     ($side:ident, $client:ident, $method:ident, $request:ident, $kind:ident) => {{
         let mut client = client!($side, $client);
-        bounded(CALL_LIMIT, client.$method($request))
+        with_timeout(CALL_TIMEOUT, client.$method($request))
             .await
-            .map(Reply::$kind)
+            .map(ApiResponse::$kind)
     }};
     (patient $side:ident, $client:ident, $method:ident, $request:ident, $kind:ident) => {{
-        let mut client = client!(apart $side, $client);
+        let mut client = client!(diverged $side, $client);
         let mut request = Request::new($request);
         request.set_timeout(TIMEOUT);
-        bounded(CALL_LIMIT, client.$method(request))
+        with_timeout(CALL_TIMEOUT, client.$method(request))
             .await
-            .map(Reply::$kind)
+            .map(ApiResponse::$kind)
     }};
 }
 
-impl Side {
+impl ServerClient {
     /// Creates a client of `endpoint`, which connects on the first call. With `gateway`, calls are
     /// sent as JSON.
     pub fn new(endpoint: &str, gateway: bool) -> Self {
@@ -118,7 +118,7 @@ impl Side {
             endpoint,
             gateway,
             streams: BTreeMap::new(),
-            speaker: None,
+            current_user: None,
             tokens: BTreeMap::new(),
         }
     }
@@ -128,8 +128,10 @@ impl Side {
     }
 
     /// Returns an interceptor that adds the token of the current user.
-    fn speaks(&self) -> impl Interceptor + Clone + use<> {
-        let token = self.speaker.and_then(|speaker| self.tokens.get(speaker));
+    fn token_interceptor(&self) -> impl Interceptor + Clone + use<> {
+        let token = self
+            .current_user
+            .and_then(|current_user| self.tokens.get(current_user));
         let token = token.cloned();
         move |mut request: Request<()>| {
             if let Some(token) = &token {
@@ -140,114 +142,127 @@ impl Side {
     }
 
     /// Sends a request and waits for the response.
-    pub async fn ask(&mut self, ask: Ask) -> Answer {
-        let user = match &ask {
-            Ask::Authenticate(request) => Some(request.name.clone()),
+    pub async fn execute(&mut self, api_request: ApiRequest) -> CallResult {
+        let user = match &api_request {
+            ApiRequest::Authenticate(request) => Some(request.name.clone()),
             _ => None,
         };
-        match self.call(ask).await {
+        match self.call(api_request).await {
             Ok(reply) => {
-                if let (Some(user), Reply::Authenticate(reply)) = (user, &reply) {
+                if let (Some(user), ApiResponse::Authenticate(reply)) = (user, &reply) {
                     let token = reply.token.parse().expect("a token is plain text");
                     self.tokens.insert(user, token);
                 }
                 Ok(reply)
             }
-            Err(status) => Err(Refusal {
+            Err(status) => Err(GrpcError {
                 code: status.code() as i32,
                 text: status.message().to_owned(),
             }),
         }
     }
 
-    async fn call(&mut self, ask: Ask) -> Result<Reply, Status> {
-        match ask {
-            Ask::Range(r) => unary!(self, KvClient, range, r, Range),
-            Ask::RangeStream(r) => self.range_stream(r).await.map(Reply::RangeStream),
-            Ask::Put(r) => unary!(self, KvClient, put, r, Put),
-            Ask::DeleteRange(r) => unary!(self, KvClient, delete_range, r, DeleteRange),
-            Ask::Txn(r) => unary!(self, KvClient, txn, r, Txn),
-            Ask::Compact(r) => unary!(self, KvClient, compact, r, Compact),
-            Ask::LeaseGrant(r) => unary!(self, LeaseClient, lease_grant, r, LeaseGrant),
-            Ask::LeaseRevoke(r) => unary!(self, LeaseClient, lease_revoke, r, LeaseRevoke),
-            Ask::LeaseTimeToLive(r) => {
+    async fn call(&mut self, api_request: ApiRequest) -> Result<ApiResponse, Status> {
+        match api_request {
+            ApiRequest::Range(r) => unary!(self, KvClient, range, r, Range),
+            ApiRequest::RangeStream(r) => self.range_stream(r).await.map(ApiResponse::RangeStream),
+            ApiRequest::Put(r) => unary!(self, KvClient, put, r, Put),
+            ApiRequest::DeleteRange(r) => unary!(self, KvClient, delete_range, r, DeleteRange),
+            ApiRequest::Txn(r) => unary!(self, KvClient, txn, r, Txn),
+            ApiRequest::Compact(r) => unary!(self, KvClient, compact, r, Compact),
+            ApiRequest::LeaseGrant(r) => unary!(self, LeaseClient, lease_grant, r, LeaseGrant),
+            ApiRequest::LeaseRevoke(r) => unary!(self, LeaseClient, lease_revoke, r, LeaseRevoke),
+            ApiRequest::LeaseTimeToLive(r) => {
                 unary!(self, LeaseClient, lease_time_to_live, r, LeaseTimeToLive)
             }
-            Ask::LeaseLeases(r) => unary!(self, LeaseClient, lease_leases, r, LeaseLeases),
-            Ask::LeaseKeepAlive(r) => {
+            ApiRequest::LeaseLeases(r) => unary!(self, LeaseClient, lease_leases, r, LeaseLeases),
+            ApiRequest::LeaseKeepAlive(r) => {
                 let requests = tokio_stream::iter([r]);
                 let mut client = client!(self, LeaseClient);
-                let answers = bounded(CALL_LIMIT, client.lease_keep_alive(requests)).await?;
-                first(answers).await.map(Reply::LeaseKeepAlive)
+                let responses =
+                    with_timeout(CALL_TIMEOUT, client.lease_keep_alive(requests)).await?;
+                first(responses).await.map(ApiResponse::LeaseKeepAlive)
             }
-            Ask::MemberAdd(r) => unary!(self, ClusterClient, member_add, r, MemberAdd),
-            Ask::MemberRemove(r) => unary!(self, ClusterClient, member_remove, r, MemberRemove),
-            Ask::MemberUpdate(r) => unary!(self, ClusterClient, member_update, r, MemberUpdate),
-            Ask::MemberPromote(r) => unary!(self, ClusterClient, member_promote, r, MemberPromote),
-            Ask::MemberList(r) => unary!(self, ClusterClient, member_list, r, MemberList),
-            Ask::Alarm(r) => unary!(self, MaintenanceClient, alarm, r, Alarm),
-            Ask::Status(r) => unary!(self, MaintenanceClient, status, r, Status),
-            Ask::Defragment(r) => unary!(self, MaintenanceClient, defragment, r, Defragment),
-            Ask::Hash(r) => unary!(self, MaintenanceClient, hash, r, Hash),
-            Ask::HashKv(r) => unary!(self, MaintenanceClient, hash_kv, r, HashKv),
-            Ask::Snapshot(r) => self.snapshot(r).await.map(Reply::Snapshot),
-            Ask::MoveLeader(r) => unary!(self, MaintenanceClient, move_leader, r, MoveLeader),
-            Ask::Downgrade(r) => unary!(self, MaintenanceClient, downgrade, r, Downgrade),
-            Ask::Lock(r) => unary!(patient self, LockClient, lock, r, Lock),
-            Ask::Unlock(r) => unary!(self, LockClient, unlock, r, Unlock),
-            Ask::Campaign(r) => unary!(patient self, ElectionClient, campaign, r, Campaign),
-            Ask::Proclaim(r) => unary!(self, ElectionClient, proclaim, r, Proclaim),
-            Ask::Leader(r) => unary!(self, ElectionClient, leader, r, Leader),
-            Ask::Observe(r) => self.observe(r).await.map(Reply::Observe),
-            Ask::Resign(r) => unary!(self, ElectionClient, resign, r, Resign),
-            Ask::AuthEnable(r) => unary!(self, AuthClient, auth_enable, r, AuthEnable),
-            Ask::AuthDisable(r) => unary!(self, AuthClient, auth_disable, r, AuthDisable),
-            Ask::AuthStatus(r) => unary!(self, AuthClient, auth_status, r, AuthStatus),
-            Ask::Authenticate(r) => unary!(self, AuthClient, authenticate, r, Authenticate),
-            Ask::UserAdd(r) => unary!(self, AuthClient, user_add, r, UserAdd),
-            Ask::UserGet(r) => unary!(self, AuthClient, user_get, r, UserGet),
-            Ask::UserList(r) => unary!(self, AuthClient, user_list, r, UserList),
-            Ask::UserDelete(r) => unary!(self, AuthClient, user_delete, r, UserDelete),
-            Ask::UserChangePassword(r) => unary!(
+            ApiRequest::MemberAdd(r) => unary!(self, ClusterClient, member_add, r, MemberAdd),
+            ApiRequest::MemberRemove(r) => {
+                unary!(self, ClusterClient, member_remove, r, MemberRemove)
+            }
+            ApiRequest::MemberUpdate(r) => {
+                unary!(self, ClusterClient, member_update, r, MemberUpdate)
+            }
+            ApiRequest::MemberPromote(r) => {
+                unary!(self, ClusterClient, member_promote, r, MemberPromote)
+            }
+            ApiRequest::MemberList(r) => unary!(self, ClusterClient, member_list, r, MemberList),
+            ApiRequest::Alarm(r) => unary!(self, MaintenanceClient, alarm, r, Alarm),
+            ApiRequest::Status(r) => unary!(self, MaintenanceClient, status, r, Status),
+            ApiRequest::Defragment(r) => unary!(self, MaintenanceClient, defragment, r, Defragment),
+            ApiRequest::Hash(r) => unary!(self, MaintenanceClient, hash, r, Hash),
+            ApiRequest::HashKv(r) => unary!(self, MaintenanceClient, hash_kv, r, HashKv),
+            ApiRequest::Snapshot(r) => self.snapshot(r).await.map(ApiResponse::Snapshot),
+            ApiRequest::MoveLeader(r) => {
+                unary!(self, MaintenanceClient, move_leader, r, MoveLeader)
+            }
+            ApiRequest::Downgrade(r) => unary!(self, MaintenanceClient, downgrade, r, Downgrade),
+            ApiRequest::Lock(r) => unary!(patient self, LockClient, lock, r, Lock),
+            ApiRequest::Unlock(r) => unary!(self, LockClient, unlock, r, Unlock),
+            ApiRequest::Campaign(r) => unary!(patient self, ElectionClient, campaign, r, Campaign),
+            ApiRequest::Proclaim(r) => unary!(self, ElectionClient, proclaim, r, Proclaim),
+            ApiRequest::Leader(r) => unary!(self, ElectionClient, leader, r, Leader),
+            ApiRequest::Observe(r) => self.observe(r).await.map(ApiResponse::Observe),
+            ApiRequest::Resign(r) => unary!(self, ElectionClient, resign, r, Resign),
+            ApiRequest::AuthEnable(r) => unary!(self, AuthClient, auth_enable, r, AuthEnable),
+            ApiRequest::AuthDisable(r) => unary!(self, AuthClient, auth_disable, r, AuthDisable),
+            ApiRequest::AuthStatus(r) => unary!(self, AuthClient, auth_status, r, AuthStatus),
+            ApiRequest::Authenticate(r) => unary!(self, AuthClient, authenticate, r, Authenticate),
+            ApiRequest::UserAdd(r) => unary!(self, AuthClient, user_add, r, UserAdd),
+            ApiRequest::UserGet(r) => unary!(self, AuthClient, user_get, r, UserGet),
+            ApiRequest::UserList(r) => unary!(self, AuthClient, user_list, r, UserList),
+            ApiRequest::UserDelete(r) => unary!(self, AuthClient, user_delete, r, UserDelete),
+            ApiRequest::UserChangePassword(r) => unary!(
                 self,
                 AuthClient,
                 user_change_password,
                 r,
                 UserChangePassword
             ),
-            Ask::UserGrantRole(r) => unary!(self, AuthClient, user_grant_role, r, UserGrantRole),
-            Ask::UserRevokeRole(r) => unary!(self, AuthClient, user_revoke_role, r, UserRevokeRole),
-            Ask::RoleAdd(r) => unary!(self, AuthClient, role_add, r, RoleAdd),
-            Ask::RoleGet(r) => unary!(self, AuthClient, role_get, r, RoleGet),
-            Ask::RoleList(r) => unary!(self, AuthClient, role_list, r, RoleList),
-            Ask::RoleDelete(r) => unary!(self, AuthClient, role_delete, r, RoleDelete),
-            Ask::RoleGrantPermission(r) => unary!(
+            ApiRequest::UserGrantRole(r) => {
+                unary!(self, AuthClient, user_grant_role, r, UserGrantRole)
+            }
+            ApiRequest::UserRevokeRole(r) => {
+                unary!(self, AuthClient, user_revoke_role, r, UserRevokeRole)
+            }
+            ApiRequest::RoleAdd(r) => unary!(self, AuthClient, role_add, r, RoleAdd),
+            ApiRequest::RoleGet(r) => unary!(self, AuthClient, role_get, r, RoleGet),
+            ApiRequest::RoleList(r) => unary!(self, AuthClient, role_list, r, RoleList),
+            ApiRequest::RoleDelete(r) => unary!(self, AuthClient, role_delete, r, RoleDelete),
+            ApiRequest::RoleGrantPermission(r) => unary!(
                 self,
                 AuthClient,
                 role_grant_permission,
                 r,
                 RoleGrantPermission
             ),
-            Ask::RoleRevokePermission(r) => unary!(
+            ApiRequest::RoleRevokePermission(r) => unary!(
                 self,
                 AuthClient,
                 role_revoke_permission,
                 r,
                 RoleRevokePermission
             ),
-            Ask::OpenStream(number) => self.open_stream(number).await,
-            Ask::Watch(number, request) => {
+            ApiRequest::OpenStream(number) => self.open_stream(number).await,
+            ApiRequest::Watch(number, request) => {
                 if let Some(stream) = self.streams.get(&number) {
                     // An error means that the stream has ended, which the comparison reports.
                     let _ = stream.requests.send(request);
                 }
-                Ok(Reply::Sent)
+                Ok(ApiResponse::Sent)
             }
-            Ask::CloseStream(number) => {
+            ApiRequest::CloseStream(number) => {
                 self.streams.remove(&number);
-                Ok(Reply::Sent)
+                Ok(ApiResponse::Sent)
             }
-            Ask::Settle | Ask::SettleBehind => Ok(Reply::Sent),
+            ApiRequest::Settle | ApiRequest::SettleBehind => Ok(ApiResponse::Sent),
         }
     }
 
@@ -255,9 +270,9 @@ impl Side {
     /// field set in any chunk is kept. Only the last chunk may contain more than records.
     async fn range_stream(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let mut client = client!(self, KvClient);
-        let mut chunks = bounded(CALL_LIMIT, client.range_stream(request)).await?;
+        let mut chunks = with_timeout(CALL_TIMEOUT, client.range_stream(request)).await?;
         let mut whole = RangeResponse::default();
-        while let Some(chunk) = bounded_plain(chunks.message()).await? {
+        while let Some(chunk) = with_call_timeout(chunks.message()).await? {
             if whole.header.is_some() || whole.more || whole.count != 0 {
                 return Err(Status::data_loss(
                     "a chunk before the last says more than its records",
@@ -274,18 +289,18 @@ impl Side {
     /// the last message.
     async fn snapshot(&self, request: SnapshotRequest) -> Result<SnapshotResponse, Status> {
         let mut client = client!(self, MaintenanceClient);
-        let mut messages = bounded(CALL_LIMIT, client.snapshot(request)).await?;
-        let mut told = SnapshotResponse::default();
-        while let Some(message) = bounded_plain(messages.message()).await? {
-            told.header = told.header.or(message.header);
-            told.version = message.version;
-            told.remaining_bytes = message.remaining_bytes;
+        let mut messages = with_timeout(CALL_TIMEOUT, client.snapshot(request)).await?;
+        let mut summary = SnapshotResponse::default();
+        while let Some(message) = with_call_timeout(messages.message()).await? {
+            summary.header = summary.header.or(message.header);
+            summary.version = message.version;
+            summary.remaining_bytes = message.remaining_bytes;
         }
-        Ok(told)
+        Ok(summary)
     }
 
     async fn observe(&self, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-        let mut client = client!(apart self, ElectionClient);
+        let mut client = client!(diverged self, ElectionClient);
         let waiting = async move { first(client.observe(request).await?.into_inner()).await };
         // etcd sends the response headers only with the first leader, so the timeout covers the
         // whole call.
@@ -293,33 +308,33 @@ impl Side {
         seen.unwrap_or_else(|_| Err(Status::deadline_exceeded("nobody leads")))
     }
 
-    async fn open_stream(&mut self, number: usize) -> Result<Reply, Status> {
+    async fn open_stream(&mut self, number: usize) -> Result<ApiResponse, Status> {
         let (requests, queue) = unbounded_channel();
         let mut client = client!(self, WatchClient);
         let outgoing = UnboundedReceiverStream::new(queue);
         let opening = async move { client.watch(outgoing).await };
-        let received = Arc::new(Mutex::new(Received::default()));
-        let shelf = Arc::clone(&received);
+        let received = Arc::new(Mutex::new(StreamLog::default()));
+        let stream_log = Arc::clone(&received);
         // etcd sends the response headers only with the first response, so this does not wait for
         // them.
         tokio::spawn(async move {
             let end = match opening.await {
-                Ok(responses) => collect(responses.into_inner(), &shelf).await,
+                Ok(responses) => collect(responses.into_inner(), &stream_log).await,
                 Err(status) => status,
             };
-            let end = Refusal {
+            let end = GrpcError {
                 code: end.code() as i32,
                 text: end.message().to_owned(),
             };
-            shelf.lock().expect("no holder panics").end = Some(end);
+            stream_log.lock().expect("no holder panics").end = Some(end);
         });
         self.streams
             .insert(number, WatchStream { requests, received });
-        Ok(Reply::Sent)
+        Ok(ApiResponse::Sent)
     }
 
     /// Returns everything received on this stream.
-    pub fn received(&self, stream: usize) -> Received {
+    pub fn received(&self, stream: usize) -> StreamLog {
         let received = self.streams[&stream].received.lock();
         received.expect("no holder panics").clone()
     }
@@ -340,12 +355,12 @@ impl Side {
 
 async fn collect(
     mut responses: tonic::Streaming<WatchResponse>,
-    shelf: &Mutex<Received>,
+    stream_log: &Mutex<StreamLog>,
 ) -> Status {
     loop {
         match responses.message().await {
             Ok(Some(response)) => {
-                shelf
+                stream_log
                     .lock()
                     .expect("no holder panics")
                     .responses
@@ -357,24 +372,24 @@ async fn collect(
     }
 }
 
-async fn bounded<T>(
+async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
     match tokio::time::timeout(limit, call).await {
-        Ok(answer) => answer.map(Response::into_inner),
+        Ok(response) => response.map(Response::into_inner),
         Err(_) => Err(Status::aborted("no answer in time")),
     }
 }
 
-async fn bounded_plain<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    match tokio::time::timeout(CALL_LIMIT, call).await {
-        Ok(answer) => answer,
+async fn with_call_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    match tokio::time::timeout(CALL_TIMEOUT, call).await {
+        Ok(response) => response,
         Err(_) => Err(Status::aborted("no answer in time")),
     }
 }
 
-async fn first<T>(mut answers: tonic::Streaming<T>) -> Result<T, Status> {
-    let answer = bounded_plain(answers.message()).await?;
-    answer.ok_or_else(|| Status::aborted("the stream ended without an answer"))
+async fn first<T>(mut responses: tonic::Streaming<T>) -> Result<T, Status> {
+    let response = with_call_timeout(responses.message()).await?;
+    response.ok_or_else(|| Status::aborted("the stream ended without an answer"))
 }

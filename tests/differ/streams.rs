@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 
 use fated::pb::{etcdserverpb::WatchResponse, mvccpb::event::EventType};
 
-use crate::{older::Reference, side::Received};
+use crate::{older::Reference, side::StreamLog};
 
 /// Watch id of responses that belong to the stream itself.
 const STREAM: i64 = -1;
 
 /// First difference between two streams.
-pub struct Unlike {
+pub struct StreamDifference {
     /// Watch id and number of equal items before the difference.
     pub place: String,
     /// Items from etcd after the equal ones.
@@ -24,39 +24,40 @@ pub struct Unlike {
 }
 
 /// Counts of known differences.
-pub struct Met {
+pub struct KnownDifferences {
     /// Deletions at a compacted revision that only fated sent.
     pub kept_deletions: usize,
     /// Progress notifications from only one server.
     pub progress_withheld: usize,
     /// Progress notifications from both servers.
-    pub progress_told: usize,
+    pub progress_sent: usize,
 }
 
-/// Returns the first difference on a stream with `wanted` requested watches, given the revisions of
+/// Returns the first difference on a stream with `expected` requested watches, given the revisions of
 /// earlier compactions.
-pub fn unlike(
+pub fn first_difference(
     reference: Reference,
-    wanted: usize,
+    expected: usize,
     compactions: &BTreeSet<i64>,
-    one: &Received,
-    two: &Received,
-) -> Option<Unlike> {
-    let created = |received: &Received| {
+    one: &StreamLog,
+    two: &StreamLog,
+) -> Option<StreamDifference> {
+    let created = |received: &StreamLog| {
         received
             .responses
             .iter()
-            .filter(|told| told.created)
+            .filter(|reported| reported.created)
             .count()
     };
-    let answered = created(one) >= wanted && created(two) >= wanted;
+    let answered = created(one) >= expected && created(two) >= expected;
     if one.end != two.end || (one.end.is_none() && !answered) {
-        let tell = |side: &Received| vec![format!("{} created, end {:?}", created(side), side.end)];
-        let place = format!("{wanted} watches");
-        return Some(Unlike {
+        let summarize =
+            |side: &StreamLog| vec![format!("{} created, end {:?}", created(side), side.end)];
+        let place = format!("{expected} watches");
+        return Some(StreamDifference {
             place,
-            reference: tell(one),
-            subject: tell(two),
+            reference: summarize(one),
+            subject: summarize(two),
         });
     }
     // The newest etcd drops a progress request while a watch reads history, and 3.5.1 responds to
@@ -66,10 +67,10 @@ pub fn unlike(
         Reference::Newest => (one, two),
         Reference::Older => (two, one),
     };
-    if !is_within(&progress(fewer), &progress(more)) {
+    if !is_subsequence(&progress(fewer), &progress(more)) {
         let (reference, subject) = (progress(one), progress(two));
         let place = "progress".to_owned();
-        return Some(Unlike {
+        return Some(StreamDifference {
             place,
             reference,
             subject,
@@ -78,9 +79,12 @@ pub fn unlike(
     let all = one.responses.iter().chain(&two.responses);
     let watches: BTreeSet<i64> = all.map(|response| response.watch_id).collect();
     watches.into_iter().find_map(|id| {
-        let (mut left, mut right) = (told(&one.responses, id), told(&two.responses, id));
+        let (mut left, mut right) = (
+            describe_watch(&one.responses, id),
+            describe_watch(&two.responses, id),
+        );
         let kept = kept_deletions(reference, compactions, two, id);
-        if lost(&left, &right, &kept) {
+        if differs_only_by(&left, &right, &kept) {
             right = without(&right, &kept);
         }
         let same = left
@@ -89,7 +93,7 @@ pub fn unlike(
             .take_while(|(one, two)| one == two)
             .count();
         let place = format!("watch {id}, behind {same} same");
-        (left != right).then(|| Unlike {
+        (left != right).then(|| StreamDifference {
             place,
             reference: left.split_off(same),
             subject: right.split_off(same),
@@ -98,23 +102,31 @@ pub fn unlike(
 }
 
 /// Counts the known differences of streams that are otherwise equal.
-pub fn met(
+pub fn count_known(
     reference: Reference,
     compactions: &BTreeSet<i64>,
-    one: &Received,
-    two: &Received,
-) -> Met {
+    one: &StreamLog,
+    two: &StreamLog,
+) -> KnownDifferences {
     let told_by = [progress(one).len(), progress(two).len()];
-    let watches: BTreeSet<i64> = two.responses.iter().map(|told| told.watch_id).collect();
+    let watches: BTreeSet<i64> = two
+        .responses
+        .iter()
+        .map(|reported| reported.watch_id)
+        .collect();
     let kept = watches.into_iter().map(|id| {
         let kept = kept_deletions(reference, compactions, two, id);
-        let lost = lost(&told(&one.responses, id), &told(&two.responses, id), &kept);
+        let lost = differs_only_by(
+            &describe_watch(&one.responses, id),
+            &describe_watch(&two.responses, id),
+            &kept,
+        );
         if lost { kept.len() } else { 0 }
     });
-    Met {
+    KnownDifferences {
         kept_deletions: kept.sum(),
         progress_withheld: told_by[0].abs_diff(told_by[1]),
-        progress_told: told_by[0].min(told_by[1]),
+        progress_sent: told_by[0].min(told_by[1]),
     }
 }
 
@@ -123,7 +135,7 @@ pub fn met(
 fn kept_deletions(
     reference: Reference,
     compactions: &BTreeSet<i64>,
-    received: &Received,
+    received: &StreamLog,
     id: i64,
 ) -> Vec<String> {
     if reference == Reference::Newest {
@@ -143,16 +155,16 @@ fn kept_deletions(
 }
 
 /// Returns true if the reference sent the same as fated except for these deletions.
-fn lost(reference: &[String], subject: &[String], kept: &[String]) -> bool {
+fn differs_only_by(reference: &[String], subject: &[String], kept: &[String]) -> bool {
     !kept.is_empty() && reference == without(subject, kept)
 }
 
-fn without(told: &[String], kept: &[String]) -> Vec<String> {
-    let told = told.iter().filter(|one| !kept.contains(one));
-    told.cloned().collect()
+fn without(reported: &[String], kept: &[String]) -> Vec<String> {
+    let reported = reported.iter().filter(|one| !kept.contains(one));
+    reported.cloned().collect()
 }
 
-fn progress(received: &Received) -> Vec<String> {
+fn progress(received: &StreamLog) -> Vec<String> {
     let responses = received
         .responses
         .iter()
@@ -164,24 +176,25 @@ fn is_progress(response: &WatchResponse) -> bool {
     response.watch_id == STREAM && !response.created && !response.canceled
 }
 
-fn is_within(part: &[String], whole: &[String]) -> bool {
+fn is_subsequence(part: &[String], whole: &[String]) -> bool {
     let mut rest = whole.iter();
-    part.iter().all(|wanted| rest.any(|there| there == wanted))
+    part.iter()
+        .all(|expected| rest.any(|item| item == expected))
 }
 
-fn told(responses: &[WatchResponse], id: i64) -> Vec<String> {
-    let mut told = Vec::new();
+fn describe_watch(responses: &[WatchResponse], id: i64) -> Vec<String> {
+    let mut reported = Vec::new();
     let responses = responses.iter().filter(|response| !is_progress(response));
     for response in responses.filter(|response| response.watch_id == id) {
-        told.extend(response.events.iter().map(|event| format!("{event:?}")));
+        reported.extend(response.events.iter().map(|event| format!("{event:?}")));
         if response.events.is_empty() {
-            told.push(words(response));
+            reported.push(describe_response(response));
         }
     }
-    told
+    reported
 }
 
-fn words(response: &WatchResponse) -> String {
+fn describe_response(response: &WatchResponse) -> String {
     let reason = &response.cancel_reason;
     let revision = response.header.as_ref().map_or(0, |header| header.revision);
     format!(

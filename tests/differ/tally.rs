@@ -16,11 +16,11 @@ pub struct Tally {
     /// Differences that no rule covers.
     pub findings: Vec<Finding>,
     /// Number of requests.
-    pub asked: usize,
+    pub requests_sent: usize,
     /// Number of hashes that etcd returned correctly only after it had deleted compacted records.
     pub early_hashes: usize,
     /// Whether every rule must be used. Runs with users or the gateway do not cover all of them.
-    pub meets_all: bool,
+    pub expects_all_rules: bool,
 }
 
 impl Tally {
@@ -30,9 +30,9 @@ impl Tally {
             rules: Rules::new(reference),
             calls: BTreeMap::new(),
             findings: Vec::new(),
-            asked: 0,
+            requests_sent: 0,
             early_hashes: 0,
-            meets_all: true,
+            expects_all_rules: true,
         }
     }
 
@@ -43,7 +43,7 @@ impl Tally {
             *self.calls.entry(call).or_default() += times;
         }
         self.findings.extend(other.findings);
-        self.asked += other.asked;
+        self.requests_sent += other.requests_sent;
         self.early_hashes += other.early_hashes;
     }
 
@@ -56,7 +56,7 @@ impl Tally {
         self.findings.sort_by_key(|found| found.episode);
         for found in self.findings.iter().take(PRINTED_MAX) {
             println!("\nDIFF episode {} request {}", found.episode, found.request);
-            println!("  asked   {}", found.ask);
+            println!("  asked   {}", found.api_request);
             println!("  etcd    {}", found.reference);
             println!("  fated   {}", found.subject);
         }
@@ -74,12 +74,12 @@ impl Tally {
         let unmet = self.rules.report();
         println!(
             "{} requests, {} unexplained differences {kinds:?}",
-            self.asked,
+            self.requests_sent,
             self.findings.len()
         );
-        if unmet > 0 && self.meets_all {
+        if unmet > 0 && self.expects_all_rules {
             println!("ERROR {unmet} rules were never met: remove them, or make a longer run");
         }
-        self.findings.is_empty() && (unmet == 0 || !self.meets_all)
+        self.findings.is_empty() && (unmet == 0 || !self.expects_all_rules)
     }
 }

@@ -12,21 +12,23 @@ use fated::pb::{
 };
 
 use crate::{
-    ask::{Ask, Reply},
-    compare::Pair,
+    ask::{ApiRequest, ApiResponse},
+    compare::ResponsePair,
 };
 
 /// Reorders fated's records with equal sort keys like etcd's, if the responses are otherwise the
 /// same.
-pub fn even(pair: &mut Pair<'_>) -> bool {
-    match (pair.ask, &pair.reference, &mut pair.subject) {
-        (Ask::Range(request), Ok(Reply::Range(one)), Ok(Reply::Range(two))) => {
+pub fn equalize_order(pair: &mut ResponsePair<'_>) -> bool {
+    match (pair.api_request, &pair.reference, &mut pair.subject) {
+        (ApiRequest::Range(request), Ok(ApiResponse::Range(one)), Ok(ApiResponse::Range(two))) => {
             equalize_range(request, one, two)
         }
-        (Ask::RangeStream(request), Ok(Reply::RangeStream(one)), Ok(Reply::RangeStream(two))) => {
-            equalize_range(request, one, two)
-        }
-        (Ask::Txn(request), Ok(Reply::Txn(one)), Ok(Reply::Txn(two))) => {
+        (
+            ApiRequest::RangeStream(request),
+            Ok(ApiResponse::RangeStream(one)),
+            Ok(ApiResponse::RangeStream(two)),
+        ) => equalize_range(request, one, two),
+        (ApiRequest::Txn(request), Ok(ApiResponse::Txn(one)), Ok(ApiResponse::Txn(two))) => {
             equalize_txn(request, one, two)
         }
         _ => false,
@@ -43,8 +45,8 @@ fn equalize_txn(request: &TxnRequest, one: &TxnResponse, two: &mut TxnResponse) 
         &request.failure
     };
     let mut used = false;
-    let answers = one.responses.iter().zip(&mut two.responses);
-    for (RequestOp { request }, (left, right)) in branch.iter().zip(answers) {
+    let responses = one.responses.iter().zip(&mut two.responses);
+    for (RequestOp { request }, (left, right)) in branch.iter().zip(responses) {
         used |= match (request, &left.response, &mut right.response) {
             (
                 Some(Request::RequestRange(request)),

@@ -7,11 +7,11 @@ use fated::pb::etcdserverpb::{
 use crate::{
     generate::{delete_range, put, range},
     older::{Reference, has_bad_sort},
-    world::World,
+    world::GeneratorState,
 };
 
 /// Returns a random transaction.
-pub fn txn(world: &mut World) -> TxnRequest {
+pub fn txn(world: &mut GeneratorState) -> TxnRequest {
     if world.random.one_in(150) {
         return wide(world);
     }
@@ -47,11 +47,11 @@ fn clear_ignore_flags(txn: &mut TxnRequest) {
     }
 }
 
-fn nested(world: &mut World, depth: usize) -> TxnRequest {
+fn nested(world: &mut GeneratorState, depth: usize) -> TxnRequest {
     let (compares, then, otherwise) = (
-        world.random.of(&[0, 0, 1, 1, 2, 3]),
-        world.random.of(&[0, 1, 1, 2, 3]),
-        world.random.of(&[0, 0, 1, 2]),
+        world.random.choose(&[0, 0, 1, 1, 2, 3]),
+        world.random.choose(&[0, 1, 1, 2, 3]),
+        world.random.choose(&[0, 0, 1, 2]),
     );
     let reads_only = world.random.one_in(4);
     TxnRequest {
@@ -64,7 +64,7 @@ fn nested(world: &mut World, depth: usize) -> TxnRequest {
 }
 
 /// Returns a transaction with about the maximum number of items, which may exceed it by one.
-fn wide(world: &mut World) -> TxnRequest {
+fn wide(world: &mut GeneratorState) -> TxnRequest {
     let count = 127 + world.random.below(3);
     let key = |number: usize| format!("w/{number}").into();
     let operation = |number: usize| RequestOp {
@@ -82,7 +82,7 @@ fn wide(world: &mut World) -> TxnRequest {
     txn
 }
 
-fn op(world: &mut World, depth: usize, reads_only: bool) -> RequestOp {
+fn op(world: &mut GeneratorState, depth: usize, reads_only: bool) -> RequestOp {
     if world.random.one_in(150) {
         return RequestOp { request: None };
     }
@@ -113,7 +113,7 @@ fn op(world: &mut World, depth: usize, reads_only: bool) -> RequestOp {
     }
 }
 
-fn compare(world: &mut World) -> Compare {
+fn compare(world: &mut GeneratorState) -> Compare {
     let key = world.key();
     let range_end = match world.random.one_in(4) {
         true => world.range_end(&key),

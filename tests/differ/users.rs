@@ -22,8 +22,8 @@ use fated::pb::{
 };
 
 use crate::{
-    ask::{Answer, Ask, Reply},
-    world::World,
+    ask::{ApiRequest, ApiResponse, CallResult},
+    world::GeneratorState,
 };
 
 /// Name of the user and of the role with all permissions.
@@ -33,12 +33,12 @@ const ROLES: [&str; 5] = ["r", "s", "t", "u", ROOT];
 const PASSWORDS: [&str; 3] = ["one", "two", ""];
 
 /// Prepares an episode. With users, it starts with requests that create them.
-pub fn begun(mut world: World, users: bool) -> World {
+pub fn prepare_episode(mut world: GeneratorState, users: bool) -> GeneratorState {
     if !users {
         return world;
     }
     world.ordered = true;
-    world.queue.extend(enabling());
+    world.queue.extend(enable_auth_requests());
     for (user, role) in [("a", "r"), ("b", "s"), ("c", "t")] {
         world.queue.push_back(add_user(user, PASSWORDS[0], false));
         world.queue.push_back(add_role(role));
@@ -46,7 +46,7 @@ pub fn begun(mut world: World, users: bool) -> World {
             user: user.to_owned(),
             role: role.to_owned(),
         };
-        world.queue.push_back(Ask::UserGrantRole(grant));
+        world.queue.push_back(ApiRequest::UserGrantRole(grant));
         for _ in 0..3 {
             let permission = permission(&mut world);
             let grant = grant_permission(role, permission, &mut world);
@@ -64,28 +64,28 @@ pub fn begun(mut world: World, users: bool) -> World {
 }
 
 /// Returns the requests that enable authentication from any state.
-fn enabling() -> [Ask; 4] {
+fn enable_auth_requests() -> [ApiRequest; 4] {
     [
         add_user(ROOT, ROOT, false),
-        Ask::UserGrantRole(AuthUserGrantRoleRequest {
+        ApiRequest::UserGrantRole(AuthUserGrantRoleRequest {
             user: ROOT.to_owned(),
             role: ROOT.to_owned(),
         }),
-        Ask::AuthEnable(AuthEnableRequest {}),
+        ApiRequest::AuthEnable(AuthEnableRequest {}),
         log_in(ROOT, ROOT),
     ]
 }
 
 /// Returns an Authenticate request.
-pub fn log_in(user: &str, password: &str) -> Ask {
-    Ask::Authenticate(AuthenticateRequest {
+pub fn log_in(user: &str, password: &str) -> ApiRequest {
+    ApiRequest::Authenticate(AuthenticateRequest {
         name: user.to_owned(),
         password: password.to_owned(),
     })
 }
 
-fn add_user(name: &str, password: &str, no_password: bool) -> Ask {
-    Ask::UserAdd(AuthUserAddRequest {
+fn add_user(name: &str, password: &str, no_password: bool) -> ApiRequest {
+    ApiRequest::UserAdd(AuthUserAddRequest {
         name: name.to_owned(),
         password: password.to_owned(),
         options: no_password.then_some(UserAddOptions { no_password }),
@@ -93,81 +93,85 @@ fn add_user(name: &str, password: &str, no_password: bool) -> Ask {
     })
 }
 
-fn add_role(name: &str) -> Ask {
-    Ask::RoleAdd(AuthRoleAddRequest {
+fn add_role(name: &str) -> ApiRequest {
+    ApiRequest::RoleAdd(AuthRoleAddRequest {
         name: name.to_owned(),
     })
 }
 
-fn permission(world: &mut World) -> Permission {
+fn permission(world: &mut GeneratorState) -> Permission {
     let key = world.key();
     Permission {
         range_end: world.range_end(&key),
         key,
-        perm_type: world.random.of(&[0, 1, 2, 2]),
+        perm_type: world.random.choose(&[0, 1, 2, 2]),
     }
 }
 
-fn grant_permission(role: &'static str, permission: Permission, world: &mut World) -> Ask {
+fn grant_permission(
+    role: &'static str,
+    permission: Permission,
+    world: &mut GeneratorState,
+) -> ApiRequest {
     if !world.granted.insert((role, permission.key.clone())) {
-        return Ask::RoleGet(AuthRoleGetRequest {
+        return ApiRequest::RoleGet(AuthRoleGetRequest {
             role: role.to_owned(),
         });
     }
-    Ask::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+    ApiRequest::RoleGrantPermission(AuthRoleGrantPermissionRequest {
         name: role.to_owned(),
         perm: Some(permission),
     })
 }
 
 /// Returns a random request about users.
-pub fn next(world: &mut World) -> Ask {
+pub fn next(world: &mut GeneratorState) -> ApiRequest {
     let name = match world.random.one_in(30) {
         true => "",
-        false => world.random.of(&USERS),
+        false => world.random.choose(&USERS),
     };
     let role = match world.random.one_in(30) {
         true => "",
-        false => world.random.of(&ROLES),
+        false => world.random.choose(&ROLES),
     };
     let (user, of_role) = (name.to_owned(), role.to_owned());
     match world.random.below(60) {
         0..16 => {
             let known = world.passwords.get(name).copied().unwrap_or("one");
             let password = match world.random.one_in(8) {
-                true => world.random.of(&PASSWORDS),
+                true => world.random.choose(&PASSWORDS),
                 false => known,
             };
             log_in(name, password)
         }
         16..19 => add(name, world),
-        19 => Ask::UserDelete(AuthUserDeleteRequest { name: user }),
-        20..22 => Ask::UserGet(AuthUserGetRequest { name: user }),
-        22 => Ask::UserList(AuthUserListRequest {}),
+        19 => ApiRequest::UserDelete(AuthUserDeleteRequest { name: user }),
+        20..22 => ApiRequest::UserGet(AuthUserGetRequest { name: user }),
+        22 => ApiRequest::UserList(AuthUserListRequest {}),
         23 if name != ROOT => {
-            let password = world.random.of(&PASSWORDS);
+            let password = world.random.choose(&PASSWORDS);
             if !password.is_empty() {
                 world.passwords.insert(name, password);
             }
-            Ask::UserChangePassword(AuthUserChangePasswordRequest {
+            ApiRequest::UserChangePassword(AuthUserChangePasswordRequest {
                 name: user,
                 password: password.to_owned(),
-                hashed_password: world.random.of(&["", "", "%", "YWJj"]).to_owned(),
+                hashed_password: world.random.choose(&["", "", "%", "YWJj"]).to_owned(),
             })
         }
-        24..30 => Ask::UserGrantRole(AuthUserGrantRoleRequest {
+        24..30 => ApiRequest::UserGrantRole(AuthUserGrantRoleRequest {
             user,
             role: of_role,
         }),
-        30..33 => Ask::UserRevokeRole(AuthUserRevokeRoleRequest {
+        30..33 => ApiRequest::UserRevokeRole(AuthUserRevokeRoleRequest {
             name: user,
             role: of_role,
         }),
         33..36 => add_role(role),
-        36 => Ask::RoleDelete(AuthRoleDeleteRequest { role: of_role }),
-        37..40 => Ask::RoleGet(AuthRoleGetRequest { role: of_role }),
-        40 => Ask::RoleList(AuthRoleListRequest {}),
-        41 => Ask::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+        36 => ApiRequest::RoleDelete(AuthRoleDeleteRequest { role: of_role }),
+        37..40 => ApiRequest::RoleGet(AuthRoleGetRequest { role: of_role }),
+        40 => ApiRequest::RoleList(AuthRoleListRequest {}),
+        41 => ApiRequest::RoleGrantPermission(AuthRoleGrantPermissionRequest {
             name: of_role,
             perm: None,
         }),
@@ -177,7 +181,7 @@ pub fn next(world: &mut World) -> Ask {
         }
         52..56 => {
             let Permission { key, range_end, .. } = permission(world);
-            Ask::RoleRevokePermission(AuthRoleRevokePermissionRequest {
+            ApiRequest::RoleRevokePermission(AuthRoleRevokePermissionRequest {
                 role: of_role,
                 key,
                 range_end,
@@ -185,24 +189,24 @@ pub fn next(world: &mut World) -> Ask {
         }
         56 if world.random.one_in(4) => {
             // A few requests while authentication is disabled, then enables it again.
-            let between: Vec<Ask> = (0..world.random.below(4))
-                .map(|_| Ask::UserGet(AuthUserGetRequest { name: user.clone() }))
+            let between: Vec<ApiRequest> = (0..world.random.below(4))
+                .map(|_| ApiRequest::UserGet(AuthUserGetRequest { name: user.clone() }))
                 .collect();
             world.queue.extend(between);
             world
                 .queue
-                .push_back(Ask::UserDelete(AuthUserDeleteRequest { name: user }));
-            world.queue.extend(enabling());
-            Ask::AuthDisable(AuthDisableRequest {})
+                .push_back(ApiRequest::UserDelete(AuthUserDeleteRequest { name: user }));
+            world.queue.extend(enable_auth_requests());
+            ApiRequest::AuthDisable(AuthDisableRequest {})
         }
-        _ => Ask::AuthStatus(AuthStatusRequest {}),
+        _ => ApiRequest::AuthStatus(AuthStatusRequest {}),
     }
 }
 
-fn add(name: &'static str, world: &mut World) -> Ask {
+fn add(name: &'static str, world: &mut GeneratorState) -> ApiRequest {
     let password = match name {
         ROOT => ROOT,
-        _ => world.random.of(&PASSWORDS),
+        _ => world.random.choose(&PASSWORDS),
     };
     let no_password = name != ROOT && world.random.one_in(6);
     // If the user exists, its password does not change, and later logins with the new one fail.
@@ -211,20 +215,20 @@ fn add(name: &'static str, world: &mut World) -> Ask {
 }
 
 /// Returns the user that sends a request.
-pub fn speaker(ask: &Ask, world: &mut World) -> Option<&'static str> {
-    let manages = matches!(
-        ask,
-        Ask::AuthEnable(_)
-            | Ask::AuthDisable(_)
-            | Ask::UserAdd(_)
-            | Ask::UserDelete(_)
-            | Ask::UserChangePassword(_)
-            | Ask::UserGrantRole(_)
-            | Ask::UserRevokeRole(_)
-            | Ask::RoleAdd(_)
-            | Ask::RoleDelete(_)
-            | Ask::RoleGrantPermission(_)
-            | Ask::RoleRevokePermission(_)
+pub fn choose_user(api_request: &ApiRequest, world: &mut GeneratorState) -> Option<&'static str> {
+    let is_admin_call = matches!(
+        api_request,
+        ApiRequest::AuthEnable(_)
+            | ApiRequest::AuthDisable(_)
+            | ApiRequest::UserAdd(_)
+            | ApiRequest::UserDelete(_)
+            | ApiRequest::UserChangePassword(_)
+            | ApiRequest::UserGrantRole(_)
+            | ApiRequest::UserRevokeRole(_)
+            | ApiRequest::RoleAdd(_)
+            | ApiRequest::RoleDelete(_)
+            | ApiRequest::RoleGrantPermission(_)
+            | ApiRequest::RoleRevokePermission(_)
     );
     if world.planned {
         return Some(ROOT);
@@ -232,22 +236,22 @@ pub fn speaker(ask: &Ask, world: &mut World) -> Option<&'static str> {
     match world.random.below(20) {
         0 => None,
         1..=9 => Some(ROOT),
-        _ if manages => Some(ROOT),
-        _ => Some(world.random.of(&USERS)),
+        _ if is_admin_call => Some(ROOT),
+        _ => Some(world.random.choose(&USERS)),
     }
 }
 
 /// Returns a request that deletes the key of a timed-out call. With authentication, etcd tries to
 /// delete that key without a token and fails.
-pub fn delete_abandoned_key(ask: &Ask) -> Option<Ask> {
-    let (name, lease) = match ask {
-        Ask::Lock(request) => (&request.name, request.lease),
-        Ask::Campaign(request) => (&request.name, request.lease),
+pub fn delete_abandoned_key(api_request: &ApiRequest) -> Option<ApiRequest> {
+    let (name, lease) = match api_request {
+        ApiRequest::Lock(request) => (&request.name, request.lease),
+        ApiRequest::Campaign(request) => (&request.name, request.lease),
         _ => return None,
     };
     let sign = if lease < 0 { "-" } else { "" };
     let own = format!("/{sign}{:x}", lease.unsigned_abs());
-    Some(Ask::DeleteRange(DeleteRangeRequest {
+    Some(ApiRequest::DeleteRange(DeleteRangeRequest {
         key: [name, own.as_bytes()].concat().into(),
         ..Default::default()
     }))
@@ -255,13 +259,13 @@ pub fn delete_abandoned_key(ask: &Ask) -> Option<Ask> {
 
 /// Removes values that each server generates: tokens, and the order of permissions with the same
 /// start key.
-pub fn comparable(mut answer: Answer) -> Answer {
-    match &mut answer {
-        Ok(Reply::Authenticate(reply)) => {
+pub fn strip_generated_values(mut response: CallResult) -> CallResult {
+    match &mut response {
+        Ok(ApiResponse::Authenticate(reply)) => {
             assert!(!reply.token.is_empty(), "a token is never empty");
             reply.token = "a token".to_owned();
         }
-        Ok(Reply::RoleGet(reply)) => {
+        Ok(ApiResponse::RoleGet(reply)) => {
             let order = |a: &Permission, b: &Permission| {
                 (&a.key, &a.range_end, a.perm_type).cmp(&(&b.key, &b.range_end, b.perm_type))
             };
@@ -269,5 +273,5 @@ pub fn comparable(mut answer: Answer) -> Answer {
         }
         _ => {}
     }
-    answer
+    response
 }

@@ -10,7 +10,7 @@ use fated::pb::{
 };
 
 use crate::{
-    ask::{Answer, Ask, Reply},
+    ask::{ApiRequest, ApiResponse, CallResult},
     older::Reference,
     random::Random,
 };
@@ -39,7 +39,7 @@ const KEYS: [&[u8]; 16] = [
 const SHORT_SECONDS: i64 = 10_000;
 
 /// State of the generator.
-pub struct World {
+pub struct GeneratorState {
     /// Version range of the reference.
     pub reference: Reference,
     /// Random number generator.
@@ -75,11 +75,11 @@ pub struct World {
     /// Whether the current request comes from `queue` and must succeed.
     pub planned: bool,
     /// Requests to send next.
-    pub queue: VecDeque<Ask>,
+    pub queue: VecDeque<ApiRequest>,
     /// Requests that clear an alarm.
-    pub calm: Vec<Ask>,
+    pub alarm_resets: Vec<ApiRequest>,
     /// Number of requests until the alarm is cleared.
-    pub calm_in: usize,
+    pub alarm_reset_in: usize,
     /// Whether the end of a range must be greater than its start. See `users` for the reason.
     pub ordered: bool,
     /// Granted permissions: the role and the start of the range.
@@ -88,7 +88,7 @@ pub struct World {
     pub passwords: BTreeMap<&'static str, &'static str>,
 }
 
-impl World {
+impl GeneratorState {
     /// Creates the state for a new member, with a seed for random choices.
     pub fn new(seed: u64, reference: Reference) -> Self {
         let mut random = Random::new(seed);
@@ -112,8 +112,8 @@ impl World {
             locks: Vec::new(),
             planned: false,
             queue: VecDeque::new(),
-            calm: Vec::new(),
-            calm_in: 0,
+            alarm_resets: Vec::new(),
+            alarm_reset_in: 0,
             ordered: false,
             granted: BTreeSet::new(),
             passwords: BTreeMap::new(),
@@ -121,8 +121,8 @@ impl World {
     }
 
     /// Updates the state from a response of etcd.
-    pub fn learn(&mut self, ask: &Ask, answer: &Answer) {
-        let Ok(reply) = answer else { return };
+    pub fn update(&mut self, api_request: &ApiRequest, response: &CallResult) {
+        let Ok(reply) = response else { return };
         let mut seen = 0;
         let mut member = 0;
         reply.clone().each_header(&mut |header| {
@@ -133,44 +133,44 @@ impl World {
         if member != 0 {
             self.member = member;
         }
-        match (ask, reply) {
-            (Ask::Compact(request), _) => {
+        match (api_request, reply) {
+            (ApiRequest::Compact(request), _) => {
                 self.compacted = request.revision;
                 self.compactions.insert(request.revision);
             }
-            (_, Reply::LeaseGrant(granted)) => {
+            (_, ApiResponse::LeaseGrant(granted)) => {
                 self.leases.push(granted.id);
                 if granted.ttl < SHORT_SECONDS {
                     // Revoked immediately: the lease must not expire, because the servers' clocks
                     // differ.
                     let id = granted.id;
                     self.queue
-                        .push_front(Ask::LeaseRevoke(LeaseRevokeRequest { id }));
+                        .push_front(ApiRequest::LeaseRevoke(LeaseRevokeRequest { id }));
                 }
             }
-            (Ask::LeaseRevoke(request), _) => {
+            (ApiRequest::LeaseRevoke(request), _) => {
                 self.leases.retain(|lease| *lease != request.id);
                 self.ended.push(request.id);
             }
-            (_, Reply::MemberAdd(added)) => {
+            (_, ApiResponse::MemberAdd(added)) => {
                 self.learners
                     .extend(added.member.iter().map(|member| member.id));
             }
-            (Ask::OpenStream(number), _) => {
+            (ApiRequest::OpenStream(number), _) => {
                 self.streams.insert(*number, Vec::new());
             }
-            (Ask::CloseStream(number), _) => {
+            (ApiRequest::CloseStream(number), _) => {
                 self.streams.remove(number);
             }
-            (Ask::Watch(number, request), _) => self.learn_watch(*number, request),
-            (_, Reply::Campaign(won)) => self.leaders.extend(won.leader.clone()),
-            (_, Reply::Lock(lock)) => self.locks.push(lock.key.clone()),
-            (Ask::Unlock(request), _) => self.locks.retain(|key| *key != request.key),
+            (ApiRequest::Watch(number, request), _) => self.update_watches(*number, request),
+            (_, ApiResponse::Campaign(won)) => self.leaders.extend(won.leader.clone()),
+            (_, ApiResponse::Lock(lock)) => self.locks.push(lock.key.clone()),
+            (ApiRequest::Unlock(request), _) => self.locks.retain(|key| *key != request.key),
             _ => {}
         }
     }
 
-    fn learn_watch(&mut self, number: usize, request: &WatchRequest) {
+    fn update_watches(&mut self, number: usize, request: &WatchRequest) {
         if let (Some(watches), Some(RequestUnion::CreateRequest(create))) =
             (self.streams.get_mut(&number), &request.request_union)
         {
@@ -184,7 +184,7 @@ impl World {
             0 => Bytes::new(),
             1 => Bytes::from(vec![b'k'; 3000]),
             2 => Bytes::from(format!("a/{}", self.random.below(500))),
-            _ => Bytes::from_static(self.random.of(&KEYS)),
+            _ => Bytes::from_static(self.random.choose(&KEYS)),
         }
     }
 
@@ -226,7 +226,9 @@ impl World {
             1..=8 => Bytes::new(),
             _ => {
                 let length = self.random.below(6);
-                let letters: Vec<u8> = (0..length).map(|_| self.random.of(b"abc\0\xff")).collect();
+                let letters: Vec<u8> = (0..length)
+                    .map(|_| self.random.choose(b"abc\0\xff"))
+                    .collect();
                 letters.into()
             }
         }
@@ -276,7 +278,7 @@ impl World {
     /// Returns an enum value below `known`, rarely an undefined one.
     pub fn number(&mut self, known: usize) -> i32 {
         if self.random.one_in(40) {
-            return self.random.of(&[-1, 7, 99, i32::MAX, i32::MIN]);
+            return self.random.choose(&[-1, 7, 99, i32::MAX, i32::MIN]);
         }
         i32::try_from(self.random.below(known)).expect("enums are small")
     }
@@ -294,14 +296,14 @@ impl World {
     pub fn lease(&mut self) -> i64 {
         match self.random.below(12) {
             0 => 0,
-            1 => self.random.of(&[-1, 1, 77, i64::MAX, i64::MIN]),
+            1 => self.random.choose(&[-1, 1, 77, i64::MAX, i64::MIN]),
             2 if !self.ended.is_empty() => {
                 let ended = self.ended.clone();
-                self.random.of(&ended)
+                self.random.choose(&ended)
             }
             _ if !self.leases.is_empty() => {
                 let leases = self.leases.clone();
-                self.random.of(&leases)
+                self.random.choose(&leases)
             }
             _ => 0,
         }
@@ -311,10 +313,10 @@ impl World {
     pub fn any_member(&mut self) -> u64 {
         match self.random.below(6) {
             0 => 0,
-            1 => self.random.of(&[1, u64::MAX]),
+            1 => self.random.choose(&[1, u64::MAX]),
             _ if !self.learners.is_empty() => {
                 let learners = self.learners.clone();
-                self.random.of(&learners)
+                self.random.choose(&learners)
             }
             _ => 12345,
         }

@@ -14,16 +14,16 @@ use proptest::prelude::*;
 
 use super::{
     observer::Observer,
-    world::{Disk, Member, State, World},
+    world::{AppliedState, Disk, Member, SimCluster},
 };
 
 const MEMBERS_MAX: u64 = 6;
 
 /// A single run: the simulated cluster, its observer, and the parameters that the seed selected.
-struct Run {
-    world: World,
+struct RandomRun {
+    world: SimCluster,
     observer: Observer,
-    dice: Entropy,
+    entropy: Entropy,
     proposals: u64,
     read: u64,
     /// Blocked connections, by sender and receiver.
@@ -39,42 +39,42 @@ struct Run {
     config: Config,
 }
 
-impl Run {
+impl RandomRun {
     fn new(seed: u64) -> Self {
-        let mut dice = Entropy::from_seed(seed);
-        let voters = [1, 3, 3, 5][usize::try_from(dice.below(4)).expect("small")];
-        let mut config = Config::new(MemberId::new(1), 10, 1 + u32::from(dice.one_in(2)));
-        config.pre_vote = !dice.one_in(4);
-        config.check_quorum = !dice.one_in(4);
-        config.append_bytes_max = if dice.one_in(2) { 1 } else { 200 };
-        config.inflight_appends_max = 1 + usize::try_from(dice.below(6)).expect("small");
-        config.inflight_bytes_max = if dice.one_in(2) { 0 } else { 150 };
+        let mut entropy = Entropy::from_seed(seed);
+        let voters = [1, 3, 3, 5][usize::try_from(entropy.below(4)).expect("small")];
+        let mut config = Config::new(MemberId::new(1), 10, 1 + u32::from(entropy.one_in(2)));
+        config.pre_vote = !entropy.one_in(4);
+        config.check_quorum = !entropy.one_in(4);
+        config.append_bytes_max = if entropy.one_in(2) { 1 } else { 200 };
+        config.inflight_appends_max = 1 + usize::try_from(entropy.below(6)).expect("small");
+        config.inflight_bytes_max = if entropy.one_in(2) { 0 } else { 150 };
         config.uncommitted_bytes_max = 200;
-        config.apply_bytes_max = if dice.one_in(2) { 1 } else { 500 };
+        config.apply_bytes_max = if entropy.one_in(2) { 1 } else { 500 };
         let mut run = Self {
-            world: World::new(seed),
+            world: SimCluster::new(seed),
             observer: Observer::default(),
             proposals: 0,
             read: 0,
             cut: BTreeSet::new(),
-            loss: if dice.one_in(2) {
+            loss: if entropy.one_in(2) {
                 1000
             } else {
-                3 + dice.below(20)
+                3 + entropy.below(20)
             },
-            repeats: if dice.one_in(2) {
+            repeats: if entropy.one_in(2) {
                 1000
             } else {
-                2 + dice.below(20)
+                2 + entropy.below(20)
             },
-            crashes: !dice.one_in(3),
-            membership: dice.one_in(2),
-            calm: 1 + dice.below(8),
-            slow: dice
+            crashes: !entropy.one_in(3),
+            membership: entropy.one_in(2),
+            calm: 1 + entropy.below(8),
+            slow: entropy
                 .one_in(2)
-                .then(|| MemberId::new(1 + dice.below(voters))),
+                .then(|| MemberId::new(1 + entropy.below(voters))),
             config,
-            dice,
+            entropy,
         };
         let conf = ConfState::of_voters((1..=voters).map(MemberId::new));
         for id in 1..=voters {
@@ -86,9 +86,9 @@ impl Run {
     fn add(&mut self, id: MemberId, conf: ConfState) {
         let mut config = self.config.clone();
         config.id = id;
-        let state = State {
+        let state = AppliedState {
             conf,
-            ..State::default()
+            ..AppliedState::default()
         };
         let disk = Disk {
             state,
@@ -98,7 +98,7 @@ impl Run {
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.dice.below(bound as u64)).expect("small")
+        usize::try_from(self.entropy.below(bound as u64)).expect("small")
     }
 
     fn any_member(&mut self) -> MemberId {
@@ -123,7 +123,7 @@ impl Run {
 
     fn step(&mut self) {
         let has_output = |m: &Member| m.raft.as_ref().is_some_and(Raft::has_output);
-        match self.dice.below(100) {
+        match self.entropy.below(100) {
             0..35 => self.deliver_any(),
             35..60 => {
                 if let Some(id) = self.any_with(has_output) {
@@ -132,7 +132,7 @@ impl Run {
             }
             60..72 => {
                 if let Some(id) = self.any_with(|member| !member.jobs.is_empty())
-                    && (self.slow != Some(id) || self.dice.one_in(8))
+                    && (self.slow != Some(id) || self.entropy.one_in(8))
                 {
                     self.world.persist(id);
                 }
@@ -145,7 +145,7 @@ impl Run {
             }
             80..85 => {
                 // Mostly all clocks advance, sometimes only one.
-                let ids = if self.dice.one_in(4) {
+                let ids = if self.entropy.one_in(4) {
                     vec![self.any_member()]
                 } else {
                     self.world.ids()
@@ -156,14 +156,14 @@ impl Run {
             }
             85..95 => self.request(),
             95..97 => self.maintain(),
-            _ if self.dice.one_in(self.calm) => self.fault(),
+            _ if self.entropy.one_in(self.calm) => self.fault(),
             _ => {}
         }
         self.observer.check(&mut self.world);
     }
 
     fn deliver_any(&mut self) {
-        if !self.world.snapshots.is_empty() && self.dice.one_in(3) {
+        if !self.world.snapshots.is_empty() && self.entropy.one_in(3) {
             self.deliver_any_snapshot();
             return;
         }
@@ -171,7 +171,7 @@ impl Run {
             return;
         }
         // Mostly delivers in order, as connections do, and sometimes in random order.
-        let span = if self.dice.one_in(4) {
+        let span = if self.entropy.one_in(4) {
             self.world.network.len()
         } else {
             1
@@ -179,15 +179,15 @@ impl Run {
         let slot = self.below(span);
         let message = &self.world.network[slot];
         let blocked = self.cut.contains(&(message.from, message.to));
-        if blocked || self.dice.one_in(self.loss) {
+        if blocked || self.entropy.one_in(self.loss) {
             let message = self.world.network.remove(slot);
             self.observer.count("message lost");
-            if blocked && self.dice.one_in(4) && self.world.member(message.from).raft.is_some() {
+            if blocked && self.entropy.one_in(4) && self.world.member(message.from).raft.is_some() {
                 self.world.raft(message.from).report_unreachable(message.to);
             }
             return;
         }
-        if self.dice.one_in(self.repeats) {
+        if self.entropy.one_in(self.repeats) {
             let copy = self.world.network[slot].clone();
             let later = self.below(self.world.network.len() + 1);
             self.world.network.insert(later, copy);
@@ -201,13 +201,13 @@ impl Run {
         let slot = self.below(self.world.snapshots.len());
         let snapshot = &self.world.snapshots[slot];
         let blocked =
-            self.cut.contains(&(snapshot.from, snapshot.to)) || self.dice.one_in(self.loss);
-        let (snapshot, taken) = if blocked {
+            self.cut.contains(&(snapshot.from, snapshot.to)) || self.entropy.one_in(self.loss);
+        let (snapshot, accepted) = if blocked {
             (self.world.snapshots.remove(slot), false)
         } else {
             self.world.deliver_snapshot(slot)
         };
-        if taken {
+        if accepted {
             self.observer.count("snapshot installed");
         }
         if self.world.member(snapshot.from).raft.is_some() {
@@ -218,7 +218,7 @@ impl Run {
 
     fn request(&mut self) {
         let Some(id) = self.any_running() else { return };
-        match self.dice.below(20) {
+        match self.entropy.below(20) {
             0..10 => {
                 self.proposals += 1;
                 let text = format!("p{}", self.proposals);
@@ -230,7 +230,7 @@ impl Run {
                 let boot = self.world.member(id).boots;
                 let name = ReadId::new(self.read % 1000 + 1);
                 if self.world.read(id, name) {
-                    self.observer.read_begins(id, boot, name);
+                    self.observer.record_read_start(id, boot, name);
                 }
             }
             16..18 => {
@@ -255,7 +255,7 @@ impl Run {
         ];
         let mut changes = Vec::new();
         for _ in 0..self.below(3) {
-            let member = MemberId::new(1 + self.dice.below(MEMBERS_MAX));
+            let member = MemberId::new(1 + self.entropy.below(MEMBERS_MAX));
             changes.push((kinds[self.below(3)], member));
         }
         for (_, member) in &changes {
@@ -277,16 +277,16 @@ impl Run {
             return;
         }
         self.world.checkpoint(id);
-        if self.dice.one_in(2) {
+        if self.entropy.one_in(2) {
             let applied = self.world.raft(id).applied();
-            let keep = self.dice.below(4);
+            let keep = self.entropy.below(4);
             self.world.compact(id, applied.back(keep));
         }
     }
 
     fn fault(&mut self) {
         let id = self.any_member();
-        match self.dice.below(8) {
+        match self.entropy.below(8) {
             0..4 if self.crashes => {
                 if self.world.member(id).raft.is_some() {
                     if !self.world.member(id).jobs.is_empty() {
@@ -301,12 +301,12 @@ impl Run {
             5 => {
                 for other in self.world.ids() {
                     self.cut.insert((id, other));
-                    if self.dice.one_in(2) {
+                    if self.entropy.one_in(2) {
                         self.cut.insert((other, id));
                     }
                 }
             }
-            6 if self.dice.one_in(4) => self.world.raft_if_running(id, |raft| raft.campaign()),
+            6 if self.entropy.one_in(4) => self.world.raft_if_running(id, |raft| raft.campaign()),
             _ => {}
         }
     }
@@ -322,9 +322,9 @@ impl Run {
         }
         let mut goal: Option<LogIndex> = None;
         for _ in 0..600 {
-            self.calm_round();
+            self.fault_free_round();
             if let Some(goal) = goal {
-                if self.everyone_applied(goal) {
+                if self.all_applied(goal) {
                     return;
                 }
             } else {
@@ -343,11 +343,11 @@ impl Run {
     /// Sends the leader, if any, a last proposal and a read. Returns the index that every member
     /// must reach after the leader has completed both.
     fn settle(&mut self) -> Option<LogIndex> {
-        let leads = |id: &MemberId| {
+        let is_leader = |id: &MemberId| {
             let raft = self.world.member(*id).raft.as_ref();
             raft.is_some_and(|raft| raft.role() == Role::Leader)
         };
-        let leader = self.world.ids().into_iter().rfind(leads)?;
+        let leader = self.world.ids().into_iter().rfind(is_leader)?;
         self.proposals += 1;
         let text = format!("p{}", self.proposals);
         if self.world.propose(leader, &text).is_err() {
@@ -355,29 +355,29 @@ impl Run {
         }
         let goal = self.world.raft(leader).last().index;
         for _ in 0..30 {
-            self.calm_round();
+            self.fault_free_round();
         }
         self.read += 1000;
         let (boot, name) = (self.world.member(leader).boots, ReadId::new(self.read));
         if !self.world.read(leader, name) {
             return None;
         }
-        self.observer.read_begins(leader, boot, name);
-        let answered = self.observer.seen.get("read answered").copied();
+        self.observer.record_read_start(leader, boot, name);
+        let answered = self.observer.event_counts.get("read answered").copied();
         for _ in 0..10 {
-            self.calm_round();
+            self.fault_free_round();
         }
-        let now = self.observer.seen.get("read answered").copied();
+        let now = self.observer.event_counts.get("read answered").copied();
         (now > answered && self.observer.committed() >= goal).then_some(goal)
     }
 
-    fn everyone_applied(&mut self, goal: LogIndex) -> bool {
-        let leads = |m: &&Member| {
+    fn all_applied(&mut self, goal: LogIndex) -> bool {
+        let is_leader = |m: &&Member| {
             m.raft
                 .as_ref()
                 .is_some_and(|raft| raft.role() == Role::Leader)
         };
-        let Some(leader) = self.world.members.values().rfind(leads) else {
+        let Some(leader) = self.world.members.values().rfind(is_leader) else {
             return false;
         };
         let conf = leader.raft.as_ref().expect("running").conf_state().clone();
@@ -389,7 +389,7 @@ impl Run {
             .all(|id| self.world.member(*id).state.id.index >= goal)
     }
 
-    fn calm_round(&mut self) {
+    fn fault_free_round(&mut self) {
         for id in self.world.ids() {
             self.world.raft(id).tick();
         }
@@ -417,8 +417,8 @@ impl Run {
     }
 }
 
-fn run(seed: u64, steps: usize) -> Run {
-    let mut run = Run::new(seed);
+fn run(seed: u64, steps: usize) -> RandomRun {
+    let mut run = RandomRun::new(seed);
     for _ in 0..steps {
         run.step();
     }
@@ -454,13 +454,13 @@ fn seeds_of_fixed_bugs_pass() {
 /// Goal: the random schedules reach all rare paths that they are meant to test.
 #[test]
 fn schedules_reach_the_rare_paths() {
-    let mut seen = std::collections::BTreeMap::new();
+    let mut event_counts = std::collections::BTreeMap::new();
     for seed in 0..120 {
-        for (what, count) in run(seed, 4000).observer.seen {
-            *seen.entry(what).or_insert(0) += count;
+        for (event, count) in run(seed, 4000).observer.event_counts {
+            *event_counts.entry(event).or_insert(0) += count;
         }
     }
-    for what in [
+    for event in [
         "leader elected",
         "append refused",
         "pre-vote refused",
@@ -476,8 +476,8 @@ fn schedules_reach_the_rare_paths() {
         "committed an older term",
     ] {
         assert!(
-            seen.contains_key(what),
-            "no schedule reached: {what} ({seen:?})"
+            event_counts.contains_key(event),
+            "no schedule reached: {event} ({event_counts:?})"
         );
     }
 }

@@ -11,7 +11,7 @@ use fated_core::{
     raft::{Body, ConfState, Entry, EntryKind, Message, Role, quorum},
 };
 
-use super::world::World;
+use super::world::SimCluster;
 
 /// History of the cluster.
 #[derive(Default)]
@@ -31,8 +31,8 @@ pub struct Observer {
     /// Commit index at the start of each read, by member, boot and read id.
     reads: BTreeMap<(MemberId, u64, ReadId), LogIndex>,
     /// Event counts, which show that a run was meaningful.
-    pub seen: BTreeMap<&'static str, u64>,
-    seen_leading: BTreeSet<(MemberId, Term)>,
+    pub event_counts: BTreeMap<&'static str, u64>,
+    known_leaderships: BTreeSet<(MemberId, Term)>,
 }
 
 impl Observer {
@@ -44,13 +44,13 @@ impl Observer {
     }
 
     /// Counts an event.
-    pub fn count(&mut self, what: &'static str) {
-        *self.seen.entry(what).or_default() += 1;
+    pub fn count(&mut self, event: &'static str) {
+        *self.event_counts.entry(event).or_default() += 1;
     }
 
     /// Records the start of a read. Everything committed so far may have been acknowledged to a
     /// client.
-    pub fn read_begins(&mut self, member: MemberId, boot: u64, read: ReadId) {
+    pub fn record_read_start(&mut self, member: MemberId, boot: u64, read: ReadId) {
         let floor = self.committed();
         let before = self.reads.insert((member, boot, read), floor);
         assert!(before.is_none(), "a read name was used twice in a boot");
@@ -62,7 +62,7 @@ impl Observer {
     }
 
     /// Checks all guarantees after a step.
-    pub fn check(&mut self, world: &mut World) {
+    pub fn check(&mut self, world: &mut SimCluster) {
         for (member, entries, before) in std::mem::take(&mut world.written) {
             for entry in &entries {
                 assert!(
@@ -73,7 +73,7 @@ impl Observer {
             }
         }
         for entries in std::mem::take(&mut world.persisted) {
-            self.see_entries(&entries);
+            self.record_entries(&entries);
         }
         for message in std::mem::take(&mut world.left) {
             self.check_message(&message);
@@ -110,7 +110,7 @@ impl Observer {
     /// Records entries that a member has written to disk or sent to another member. They are
     /// permanent from then on. (A sole voter that loses its memory may lead the same term again.
     /// Entries that existed only in its memory leave no trace.)
-    fn see_entries(&mut self, entries: &[Entry]) {
+    fn record_entries(&mut self, entries: &[Entry]) {
         for entry in entries {
             let known = self
                 .entries
@@ -144,14 +144,14 @@ impl Observer {
         match &message.body {
             Body::AppendReject { .. } => self.count("append refused"),
             Body::PreVoteReply { granted: false, .. } => self.count("pre-vote refused"),
-            Body::Append { entries, .. } => self.see_entries(entries),
+            Body::Append { entries, .. } => self.record_entries(entries),
             Body::TimeoutNow => self.count("transfer told"),
             _ => {}
         }
     }
 
     /// Checks that a vote or an acknowledgement is durable on the sender's disk before it is sent.
-    fn check_promise_is_durable(&self, world: &World, message: &Message) {
+    fn check_promise_is_durable(&self, world: &SimCluster, message: &Message) {
         let disk = &world.member(message.from).disk;
         match &message.body {
             Body::Vote { .. } | Body::VoteReply { granted: true, .. } => {
@@ -173,7 +173,7 @@ impl Observer {
         }
     }
 
-    fn check_member(&mut self, world: &World, id: MemberId) {
+    fn check_member(&mut self, world: &SimCluster, id: MemberId) {
         let member = world.member(id);
         let disk_term = member.disk.hard_state.term;
         let term = self.terms.entry(id).or_default();
@@ -184,7 +184,7 @@ impl Observer {
         if raft.role() == Role::Leader {
             let leader = *self.leaders.entry(raft.term()).or_insert(id);
             assert_eq!(leader, id, "election safety: two leaders of one term");
-            if self.seen_leading.insert((id, raft.term())) {
+            if self.known_leaderships.insert((id, raft.term())) {
                 self.count("leader elected");
                 for (&index, committed) in &self.ledger {
                     let has = raft
@@ -201,7 +201,7 @@ impl Observer {
         self.check_committed_entries(world, id);
     }
 
-    fn check_committed_entries(&mut self, world: &World, id: MemberId) {
+    fn check_committed_entries(&mut self, world: &SimCluster, id: MemberId) {
         let raft = world.member(id).raft.as_ref().expect("running");
         let (known, committed) = (self.committed(), raft.committed());
         // The log of every member must match the ledger up to its commit index.

@@ -24,7 +24,7 @@ use fated_core::{
 use super::{
     observer::Observer,
     print::{show_conf, show_entries, show_entry, show_hard_state, show_id, show_message},
-    world::{APPLICATION_FORMAT, Disk, State, World},
+    world::{APPLICATION_FORMAT, AppliedState, Disk, SimCluster},
 };
 
 #[test]
@@ -72,7 +72,7 @@ fn scripts_print_what_they_expect() {
 /// Runs a script and returns it with the current output.
 fn run(text: &str) -> String {
     let mut script = Script {
-        world: World::new(1),
+        world: SimCluster::new(1),
         observer: Observer::default(),
         print: String::new(),
         quiet: false,
@@ -106,18 +106,18 @@ fn run(text: &str) -> String {
 }
 
 struct Script {
-    world: World,
+    world: SimCluster,
     observer: Observer,
     print: String,
     quiet: bool,
 }
 
 /// A command line with words and options of the form `name=value` or `name`.
-struct Line<'a> {
+struct CommandLine<'a> {
     words: Vec<&'a str>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> CommandLine<'a> {
     fn numbers(&self) -> Vec<u64> {
         self.words
             .iter()
@@ -154,7 +154,7 @@ impl<'a> Line<'a> {
 }
 
 impl Script {
-    fn say(&mut self, line: impl AsRef<str>) {
+    fn print_line(&mut self, line: impl AsRef<str>) {
         if !self.quiet {
             self.print.push_str(line.as_ref());
             self.print.push('\n');
@@ -168,11 +168,11 @@ impl Script {
             words.remove(0);
         }
         let name = words.remove(0);
-        self.execute(name, &Line { words });
+        self.execute(name, &CommandLine { words });
         self.observer.check(&mut self.world);
     }
 
-    fn execute(&mut self, name: &str, line: &Line<'_>) {
+    fn execute(&mut self, name: &str, line: &CommandLine<'_>) {
         let members = line.members();
         match name {
             "add-nodes" => self.add_nodes(line),
@@ -198,11 +198,11 @@ impl Script {
             "propose" | "propose-conf-change" | "read" | "transfer" => {
                 self.request(name, line, members[0]);
             }
-            _ => self.tell(name, line, members[0]),
+            _ => self.notify(name, line, members[0]),
         }
     }
 
-    fn request(&mut self, name: &str, line: &Line<'_>, id: MemberId) {
+    fn request(&mut self, name: &str, line: &CommandLine<'_>, id: MemberId) {
         let raft = self.world.raft(id);
         let result = match name {
             "propose" => raft.propose(Bytes::from(line.words[1..].join(" "))),
@@ -217,14 +217,14 @@ impl Script {
             Ok(()) if name == "read" => {
                 let boot = self.world.member(id).boots;
                 self.observer
-                    .read_begins(id, boot, ReadId::new(line.numbers()[1]));
+                    .record_read_start(id, boot, ReadId::new(line.numbers()[1]));
             }
             Ok(()) => {}
-            Err(error) => self.say(format!("{id} refuses: {error}")),
+            Err(error) => self.print_line(format!("{id} refuses: {error}")),
         }
     }
 
-    fn tell(&mut self, name: &str, line: &Line<'_>, id: MemberId) {
+    fn notify(&mut self, name: &str, line: &CommandLine<'_>, id: MemberId) {
         let numbers = line.numbers();
         let second = numbers.get(1).copied().unwrap_or_default();
         let raft = self.world.raft(id);
@@ -242,13 +242,13 @@ impl Script {
             "compact" => {
                 self.world.checkpoint(id);
                 let first = self.world.compact(id, LogIndex::new(second));
-                self.say(format!("{id} forgets up to {first}"));
+                self.print_line(format!("{id} forgets up to {first}"));
             }
             _ => panic!("unknown command {name}"),
         }
     }
 
-    fn add_nodes(&mut self, line: &Line<'_>) {
+    fn add_nodes(&mut self, line: &CommandLine<'_>) {
         let conf = ConfState {
             learners: line
                 .list("learners")
@@ -281,10 +281,10 @@ impl Script {
             return;
         }
         let durable = show_id(self.world.raft(id).durable());
-        self.say(format!("{id} is durable up to {durable}"));
+        self.print_line(format!("{id} is durable up to {durable}"));
         for slot in before..self.world.network.len() {
             let text = show_message(&self.world.network[slot]);
-            self.say(format!("  {text}"));
+            self.print_line(format!("  {text}"));
         }
         self.observer.check(&mut self.world);
     }
@@ -293,30 +293,30 @@ impl Script {
         while let Some(entry) = self.world.member(id).to_apply.front().cloned() {
             let before = self.world.member(id).state.conf.clone();
             self.world.apply(id, 1);
-            self.say(format!("{id} applies {}", show_entry(&entry)));
+            self.print_line(format!("{id} applies {}", show_entry(&entry)));
             let after = self.world.member(id).state.conf.clone();
             if entry.kind == EntryKind::ConfChange {
                 let unchanged = if before == after { " (unchanged)" } else { "" };
-                self.say(format!("{id} has {}{unchanged}", show_conf(&after)));
+                self.print_line(format!("{id} has {}{unchanged}", show_conf(&after)));
             }
             self.observer.check(&mut self.world);
         }
     }
 
     /// Delivers all queued messages to the given members, in order. `from=` restricts the senders.
-    fn deliver(&mut self, line: &Line<'_>) -> bool {
+    fn deliver(&mut self, line: &CommandLine<'_>) -> bool {
         let (to, from) = (line.members(), line.list("from"));
         let mut any = false;
         let mut slot = 0;
         while slot < self.world.network.len() {
             let message = &self.world.network[slot];
-            let wanted = from.is_empty() || from.contains(&message.from.get());
-            if !wanted || !to.contains(&message.to) {
+            let matches_sender = from.is_empty() || from.contains(&message.from.get());
+            if !matches_sender || !to.contains(&message.to) {
                 slot += 1;
                 continue;
             }
             let message = self.world.deliver(slot);
-            self.say(format!("> {}", show_message(&message)));
+            self.print_line(format!("> {}", show_message(&message)));
             any = true;
         }
         any
@@ -329,7 +329,7 @@ impl Script {
             .iter()
             .position(|message| message.to == to);
         let message = self.world.deliver(slot.expect("a message to deliver"));
-        self.say(format!("> {}", show_message(&message)));
+        self.print_line(format!("> {}", show_message(&message)));
     }
 
     /// Moves the first message to the member to the end of the queue.
@@ -353,15 +353,15 @@ impl Script {
         self.world.network.extend(copies);
     }
 
-    fn drop_messages(&mut self, line: &Line<'_>) {
+    fn drop_messages(&mut self, line: &CommandLine<'_>) {
         let (to, from) = (line.list("to"), line.list("from"));
-        let gone = |message: &Message| {
+        let dropped = |message: &Message| {
             (to.is_empty() || to.contains(&message.to.get()))
                 && (from.is_empty() || from.contains(&message.from.get()))
         };
-        let lost: Vec<Message> = self.world.network.extract_if(.., |m| gone(m)).collect();
+        let lost: Vec<Message> = self.world.network.extract_if(.., |m| dropped(m)).collect();
         for message in lost {
-            self.say(format!("x {}", show_message(&message)));
+            self.print_line(format!("x {}", show_message(&message)));
         }
     }
 
@@ -373,10 +373,10 @@ impl Script {
             .iter()
             .position(|snapshot| to.contains(&snapshot.to))
         {
-            let (snapshot, taken) = self.world.deliver_snapshot(slot);
-            let verdict = if taken { "taken" } else { "not needed" };
+            let (snapshot, accepted) = self.world.deliver_snapshot(slot);
+            let verdict = if accepted { "taken" } else { "not needed" };
             let (from, to, id) = (snapshot.from, snapshot.to, show_id(snapshot.state.id));
-            self.say(format!(
+            self.print_line(format!(
                 "> {from}->{to} snapshot {id} {}: {verdict}",
                 show_conf(&snapshot.state.conf)
             ));
@@ -387,12 +387,12 @@ impl Script {
 
     /// Runs the given members, or all, until nothing is left to do. `hold=` names members whose
     /// writes do not complete.
-    fn stabilize(&mut self, line: &Line<'_>) {
-        let named = line.members();
-        let members = if named.is_empty() {
+    fn stabilize(&mut self, line: &CommandLine<'_>) {
+        let selected = line.members();
+        let members = if selected.is_empty() {
             self.world.ids()
         } else {
-            named
+            selected
         };
         let hold = line.list("hold");
         for _ in 0..500 {
@@ -414,7 +414,7 @@ impl Script {
             }
             let words: Vec<String> = members.iter().map(ToString::to_string).collect();
             let words = words.iter().map(String::as_str).collect();
-            busy |= self.deliver(&Line { words });
+            busy |= self.deliver(&CommandLine { words });
             busy |= self.deliver_snapshots(&members);
             if !busy {
                 return;
@@ -428,38 +428,38 @@ impl Script {
             let leader = role
                 .leader
                 .map_or("nobody".to_owned(), |leader| leader.to_string());
-            self.say(format!(
+            self.print_line(format!(
                 "{id} is {} in term {}, led by {leader}",
                 role.role, role.term
             ));
         }
         if let Some(snapshot) = &output.install {
             let conf = show_conf(&snapshot.conf_state);
-            self.say(format!(
+            self.print_line(format!(
                 "{id} installs snapshot {} {conf}",
                 show_id(snapshot.id)
             ));
         }
         let entries = show_entries(&output.append);
         match output.hard_state {
-            Some(state) => self.say(format!(
+            Some(state) => self.print_line(format!(
                 "{id} writes {entries} and {}",
                 show_hard_state(&state)
             )),
             None if output.append.is_empty() => {}
-            None => self.say(format!("{id} writes {entries}")),
+            None => self.print_line(format!("{id} writes {entries}")),
         }
         for message in &output.messages {
-            self.say(format!("  {}", show_message(message)));
+            self.print_line(format!("  {}", show_message(message)));
         }
         for message in &output.after_append {
-            self.say(format!("  {} (when durable)", show_message(message)));
+            self.print_line(format!("  {} (when durable)", show_message(message)));
         }
         for read in &output.read_states {
-            self.say(format!("{id} may serve read {} at {}", read.id, read.index));
+            self.print_line(format!("{id} may serve read {} at {}", read.id, read.index));
         }
         for peer in &output.snapshot_wanted {
-            self.say(format!("{id} wants a snapshot for {peer}"));
+            self.print_line(format!("{id} wants a snapshot for {peer}"));
         }
     }
 
@@ -467,16 +467,16 @@ impl Script {
         let raft = self.world.raft(id);
         let (first, last) = (raft.first(), raft.last());
         let entries = raft.entries(first.index.next(), last.index, usize::MAX);
-        self.say(format!("after {}", show_id(first)));
+        self.print_line(format!("after {}", show_id(first)));
         for entry in entries {
-            self.say(show_entry(&entry));
+            self.print_line(show_entry(&entry));
         }
     }
 
     fn print_states(&mut self) {
         for id in self.world.ids() {
             let Some(raft) = &self.world.member(id).raft else {
-                self.say(format!("{id}: down"));
+                self.print_line(format!("{id}: down"));
                 continue;
             };
             let vote = raft.vote().map_or(0, MemberId::get);
@@ -494,7 +494,7 @@ impl Script {
                 raft.durable().index,
                 show_id(raft.last())
             );
-            self.say(text);
+            self.print_line(text);
         }
     }
 
@@ -502,7 +502,7 @@ impl Script {
         let raft: &Raft = self.world.raft(id);
         let views: Vec<_> = raft.progress().collect();
         if raft.role() != Role::Leader {
-            self.say("not a leader");
+            self.print_line("not a leader");
         }
         for (peer, view) in views {
             let mut text = format!(
@@ -519,12 +519,12 @@ impl Script {
             if view.inflight > 0 {
                 let _ = write!(text, " inflight={}", view.inflight);
             }
-            self.say(text);
+            self.print_line(text);
         }
     }
 }
 
-fn config(id: MemberId, line: &Line<'_>) -> Config {
+fn config(id: MemberId, line: &CommandLine<'_>) -> Config {
     let bytes = |name, default| {
         let number = line.number(name).unwrap_or(default);
         usize::try_from(number).expect("small")
@@ -543,7 +543,7 @@ fn config(id: MemberId, line: &Line<'_>) -> Config {
 
 /// Creates the disk of a member. `index=` sets the compacted index, `log=` the terms of the
 /// entries.
-fn disk(line: &Line<'_>, conf: &ConfState) -> Disk {
+fn disk(line: &CommandLine<'_>, conf: &ConfState) -> Disk {
     let index = line.number("index").unwrap_or_default();
     let first = EntryId::new(Term::new(u64::from(index > 0)), LogIndex::new(index));
     let entries = (index + 1..)
@@ -563,7 +563,7 @@ fn disk(line: &Line<'_>, conf: &ConfState) -> Disk {
         },
         first,
         entries,
-        state: State {
+        state: AppliedState {
             id: first,
             digest: 0,
             conf: conf.clone(),

@@ -20,7 +20,7 @@ pub const APPLICATION_FORMAT: u8 = 0xee;
 
 /// Model of the state machine, which is also the content of snapshots.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct State {
+pub struct AppliedState {
     pub id: EntryId,
     pub digest: u64,
     pub conf: ConfState,
@@ -32,7 +32,7 @@ pub struct Disk {
     pub hard_state: HardState,
     pub first: EntryId,
     pub entries: Vec<Entry>,
-    pub state: State,
+    pub state: AppliedState,
 }
 
 impl Disk {
@@ -46,7 +46,7 @@ impl Disk {
         self.entries.get(slot).map(|entry| entry.id)
     }
 
-    fn write(&mut self, job: &Job) {
+    fn write(&mut self, job: &WriteJob) {
         if let Some(state) = &job.install {
             self.first = state.id;
             self.entries.clear();
@@ -74,10 +74,10 @@ impl Disk {
 
 /// An output that is being written to disk.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct WriteJob {
     pub append: Vec<Entry>,
     pub hard_state: Option<HardState>,
-    pub install: Option<State>,
+    pub install: Option<AppliedState>,
     pub then: Vec<Message>,
 }
 
@@ -88,13 +88,13 @@ pub struct Member {
     pub raft: Option<Raft>,
     pub boots: u64,
     pub disk: Disk,
-    pub jobs: VecDeque<Job>,
+    pub jobs: VecDeque<WriteJob>,
     pub to_apply: VecDeque<Entry>,
-    pub state: State,
+    pub state: AppliedState,
     pub reads: Vec<ReadState>,
-    staged: Option<State>,
+    staged: Option<AppliedState>,
     /// Commit index at the last output. Entries up to it must not be written again.
-    told_committed: Option<LogIndex>,
+    reported_commit: Option<LogIndex>,
 }
 
 /// A snapshot in transit from a leader to a member.
@@ -103,24 +103,24 @@ pub struct Snapshot {
     pub from: MemberId,
     pub to: MemberId,
     pub term: Term,
-    pub state: State,
+    pub state: AppliedState,
 }
 
 /// An applied entry, for the observer.
-pub struct Applied {
+pub struct AppliedEntry {
     pub member: MemberId,
     pub entry: Entry,
-    pub state: State,
+    pub state: AppliedState,
 }
 
 /// The simulated cluster.
 #[derive(Default)]
-pub struct World {
+pub struct SimCluster {
     pub members: BTreeMap<MemberId, Member>,
     pub network: Vec<Message>,
     pub snapshots: Vec<Snapshot>,
     /// Entries applied since the last check by the observer.
-    pub applied: Vec<Applied>,
+    pub applied: Vec<AppliedEntry>,
     /// Messages sent since the last check by the observer.
     pub left: Vec<Message>,
     /// Entries passed to a member's disk since the last check by the observer.
@@ -131,7 +131,7 @@ pub struct World {
 }
 
 /// Applies an entry to a state. Returns the configuration change that it contains, or `None`.
-fn advance(state: &mut State, entry: &Entry) -> Option<ConfChange> {
+fn advance(state: &mut AppliedState, entry: &Entry) -> Option<ConfChange> {
     assert!(
         entry.id.index == state.id.index.next(),
         "applied out of order: {:?} after {:?}",
@@ -154,7 +154,7 @@ fn advance(state: &mut State, entry: &Entry) -> Option<ConfChange> {
     }
 }
 
-impl World {
+impl SimCluster {
     /// Creates an empty cluster. The seed determines the election timeouts.
     pub fn new(seed: u64) -> Self {
         Self {
@@ -170,13 +170,13 @@ impl World {
             config,
             raft: None,
             boots: 0,
-            state: State::default(),
+            state: AppliedState::default(),
             disk,
             jobs: VecDeque::new(),
             to_apply: VecDeque::new(),
             reads: Vec::new(),
             staged: None,
-            told_committed: None,
+            reported_commit: None,
         };
         assert!(self.members.insert(id, member).is_none(), "added twice");
         self.restart(id);
@@ -190,7 +190,7 @@ impl World {
         member.to_apply.clear();
         member.reads.clear();
         member.staged = None;
-        member.told_committed = None;
+        member.reported_commit = None;
     }
 
     /// Restarts a crashed member from its disk.
@@ -218,12 +218,15 @@ impl World {
         let Some(raft) = &mut member.raft else {
             return Output::default();
         };
-        let had = raft.has_output();
-        let before = member.told_committed;
+        let had_output = raft.has_output();
+        let before = member.reported_commit;
         let raft = member.raft.as_mut().expect("running");
         let output = raft.take_output();
-        assert!(had || output.is_empty(), "an output came unannounced");
-        member.told_committed = Some(raft.committed());
+        assert!(
+            had_output || output.is_empty(),
+            "an output came unannounced"
+        );
+        member.reported_commit = Some(raft.committed());
         let mut install = None;
         if let Some(meta) = &output.install {
             let staged = member.staged.take().expect("a snapshot was staged");
@@ -233,7 +236,7 @@ impl World {
             install = Some(staged);
         }
         member.to_apply.extend(output.apply.iter().cloned());
-        member.jobs.push_back(Job {
+        member.jobs.push_back(WriteJob {
             append: output.append.clone(),
             hard_state: output.hard_state,
             install,
@@ -254,7 +257,7 @@ impl World {
                 state,
             });
         }
-        self.leave(output.messages.clone());
+        self.send_messages(output.messages.clone());
         output
     }
 
@@ -270,7 +273,7 @@ impl World {
             raft.on_durable(entry.id);
         }
         self.persisted.push(job.append);
-        self.leave(job.then);
+        self.send_messages(job.then);
         self.release_empty_jobs(id);
         true
     }
@@ -295,7 +298,7 @@ impl World {
             }
             raft.on_applied(entry.id.index);
             let state = member.state.clone();
-            self.applied.push(Applied {
+            self.applied.push(AppliedEntry {
                 member: id,
                 entry,
                 state,
@@ -328,9 +331,9 @@ impl World {
         if let Some(first) = member.disk.id_at(upto)
             && upto > member.disk.first.index
         {
-            let gone = member.disk.first.index.distance_to(upto);
-            let gone = usize::try_from(gone).expect("small");
-            member.disk.entries.drain(..gone);
+            let dropped = member.disk.first.index.distance_to(upto);
+            let dropped = usize::try_from(dropped).expect("small");
+            member.disk.entries.drain(..dropped);
             member.disk.first = first;
         }
         upto
@@ -351,7 +354,7 @@ impl World {
     /// installed.
     pub fn deliver_snapshot(&mut self, slot: usize) -> (Snapshot, bool) {
         let snapshot = self.snapshots.remove(slot);
-        let mut taken = false;
+        let mut accepted = false;
         if let Some(member) = self.members.get_mut(&snapshot.to)
             && let Some(raft) = &mut member.raft
         {
@@ -359,12 +362,12 @@ impl World {
                 id: snapshot.state.id,
                 conf_state: snapshot.state.conf.clone(),
             };
-            taken = raft.restore(meta, snapshot.from, snapshot.term);
-            if taken {
+            accepted = raft.restore(meta, snapshot.from, snapshot.term);
+            if accepted {
                 member.staged = Some(snapshot.state.clone());
             }
         }
-        (snapshot, taken)
+        (snapshot, accepted)
     }
 
     /// Returns a member, which must exist.
@@ -421,10 +424,10 @@ impl World {
             }
             then.extend(member.jobs.pop_front().expect("just seen").then);
         }
-        self.leave(then);
+        self.send_messages(then);
     }
 
-    fn leave(&mut self, messages: Vec<Message>) {
+    fn send_messages(&mut self, messages: Vec<Message>) {
         for message in messages {
             let copy = reencoded(&message);
             self.left.push(copy.clone());

@@ -25,8 +25,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-const CALL_LIMIT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response. tonic's default is 4 MiB.
 const MESSAGE_MAX: usize = 1 << 30;
 
@@ -42,12 +42,12 @@ impl Client {
     /// Creates a client of `endpoint`, which connects on the first call.
     pub fn new(endpoint: &str) -> Self {
         let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
-        let endpoint = endpoint.connect_timeout(CONNECT_LIMIT).tcp_nodelay(true);
-        Self::over(|| endpoint.connect_lazy())
+        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
+        Self::with_channel(|| endpoint.connect_lazy())
     }
 
     /// Creates a client with a custom channel, which `open` creates inside the client's runtime.
-    pub fn over(open: impl FnOnce() -> Channel) -> Self {
+    pub fn with_channel(open: impl FnOnce() -> Channel) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -59,7 +59,7 @@ impl Client {
         Self {
             runtime,
             channel,
-            limit: CALL_LIMIT,
+            limit: CALL_TIMEOUT,
         }
     }
 

@@ -8,13 +8,13 @@ use tonic::{Code, Status};
 use super::{
     client::Client,
     permit::{PERMITS, Permit},
-    server::{Plan, Server},
+    server::{MemberPlan, Server},
     wait_for,
 };
 
 /// Configuration of a cluster.
 #[derive(Debug)]
-pub struct Builder {
+pub struct ClusterBuilder {
     members: usize,
     flags: Vec<String>,
     permits: usize,
@@ -27,11 +27,11 @@ pub struct Cluster {
     pub members: Vec<Server>,
     home: TempDir,
     flags: Vec<String>,
-    born: usize,
+    members_created: usize,
     _permit: Permit,
 }
 
-impl Builder {
+impl ClusterBuilder {
     /// Adds a flag for every member.
     pub fn flag(mut self, flag: &str) -> Self {
         self.flags.push(flag.to_owned());
@@ -48,8 +48,8 @@ impl Builder {
     pub fn start(self) -> Cluster {
         let permit = Permit::take(self.permits);
         let home = tempfile::tempdir().expect("a directory for the cluster");
-        let mut plans: Vec<Plan> = (0..self.members)
-            .map(|number| Plan::new(&format!("m{number}"), home.path(), &self.flags))
+        let mut plans: Vec<MemberPlan> = (0..self.members)
+            .map(|number| MemberPlan::new(&format!("m{number}"), home.path(), &self.flags))
             .collect();
         let urls: Vec<String> = plans
             .iter()
@@ -62,7 +62,7 @@ impl Builder {
             members: plans.into_iter().map(Server::new).collect(),
             home,
             flags: self.flags,
-            born: self.members,
+            members_created: self.members,
             _permit: permit,
         };
         cluster.start_all();
@@ -72,8 +72,8 @@ impl Builder {
 
 impl Cluster {
     /// Returns the configuration of a cluster with this number of members.
-    pub fn of(members: usize) -> Builder {
-        Builder {
+    pub fn builder(members: usize) -> ClusterBuilder {
+        ClusterBuilder {
             members,
             flags: Vec::new(),
             permits: 1,
@@ -82,14 +82,18 @@ impl Cluster {
 
     /// Adds a member to the running cluster and starts it with an empty directory. Returns its id.
     /// Retries until the cluster has been healthy long enough to accept it.
-    pub fn grow(&mut self, is_learner: bool) -> u64 {
-        let mut plan = Plan::new(&format!("m{}", self.born), self.home.path(), &self.flags);
-        self.born += 1;
-        let added = self.insist("add", |client| {
+    pub fn add_member(&mut self, is_learner: bool) -> u64 {
+        let mut plan = MemberPlan::new(
+            &format!("m{}", self.members_created),
+            self.home.path(),
+            &self.flags,
+        );
+        self.members_created += 1;
+        let added = self.retry_on_members("add", |client| {
             client.member_add(&plan.peer_url(), is_learner)
         });
         let id = added.member.expect("the new member").id;
-        let pair = |plan: &Plan| format!("{}={}", plan.name, plan.peer_url());
+        let pair = |plan: &MemberPlan| format!("{}={}", plan.name, plan.peer_url());
         let others = self.members.iter().map(|member| pair(member.plan()));
         let names: Vec<String> = others.chain([pair(&plan)]).collect();
         plan.initial_cluster = names.join(",");
@@ -101,9 +105,13 @@ impl Cluster {
     }
 
     /// Returns a member that joins with only `--join` and an empty directory. It is not started.
-    pub fn applicant(&mut self) -> Server {
-        let mut plan = Plan::new(&format!("m{}", self.born), self.home.path(), &self.flags);
-        self.born += 1;
+    pub fn joining_member(&mut self) -> Server {
+        let mut plan = MemberPlan::new(
+            &format!("m{}", self.members_created),
+            self.home.path(),
+            &self.flags,
+        );
+        self.members_created += 1;
         let endpoints: Vec<String> = self.members.iter().map(Server::endpoint).collect();
         plan.join = Some(endpoints.join(","));
         Server::new(plan)
@@ -111,15 +119,15 @@ impl Cluster {
 
     /// Promotes a learner as soon as it has caught up.
     pub fn promote(&self, id: u64) {
-        self.insist("promote", |client| client.member_promote(id));
+        self.retry_on_members("promote", |client| client.member_promote(id));
     }
 
     /// Removes a member from the cluster and waits until its process exits.
-    pub fn shrink(&mut self, place: usize) {
-        let status = self.members[place].client().status().expect("it serves");
+    pub fn remove_member(&mut self, index: usize) {
+        let status = self.members[index].client().status().expect("it serves");
         let id = status.header.expect("a header").member_id;
-        let mut leaving = self.members.remove(place);
-        self.insist("remove", |client| client.member_remove(id));
+        let mut leaving = self.members.remove(index);
+        self.retry_on_members("remove", |client| client.member_remove(id));
         let status = leaving.wait_exit(Duration::from_secs(10));
         assert!(status.success(), "a removed member ends in good order");
         let line = "the member has been permanently removed from the cluster";
@@ -128,25 +136,26 @@ impl Cluster {
 
     /// Sends a request to one member after the other until one succeeds. Retries only rejections,
     /// not timeouts.
-    pub fn insist<T>(&self, what: &str, ask: impl Fn(&Client) -> Result<T, Status>) -> T {
+    pub fn retry_on_members<T>(
+        &self,
+        action: &str,
+        call: impl Fn(&Client) -> Result<T, Status>,
+    ) -> T {
         let clients = self.clients();
-        let mut turn = 0;
+        let mut attempt = 0;
         let done = wait_for(Duration::from_secs(20), || {
-            turn += 1;
-            match ask(&clients[turn % clients.len()]) {
+            attempt += 1;
+            match call(&clients[attempt % clients.len()]) {
                 Ok(done) => Some(done),
-                Err(refusal) => {
+                Err(error) => {
                     let soft = [Code::Unavailable, Code::FailedPrecondition, Code::Unknown];
-                    assert!(soft.contains(&refusal.code()), "{what}: {refusal}");
-                    assert!(
-                        !refusal.message().contains("timed out"),
-                        "{what}: {refusal}"
-                    );
+                    assert!(soft.contains(&error.code()), "{action}: {error}");
+                    assert!(!error.message().contains("timed out"), "{action}: {error}");
                     None
                 }
             }
         });
-        done.unwrap_or_else(|| panic!("could not {what}:\n{}", self.tails()))
+        done.unwrap_or_else(|| panic!("could not {action}:\n{}", self.log_tails()))
     }
 
     /// Starts all stopped members and waits until every member is ready.
@@ -178,8 +187,8 @@ impl Cluster {
     /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
         let limit = Duration::from_secs(15);
-        let found = wait_for(limit, || self.present_leader());
-        found.unwrap_or_else(|| panic!("no leader within {limit:?}:\n{}", self.tails()))
+        let found = wait_for(limit, || self.current_leader());
+        found.unwrap_or_else(|| panic!("no leader within {limit:?}:\n{}", self.log_tails()))
     }
 
     /// Returns the index of a member that is not the leader.
@@ -204,7 +213,12 @@ impl Cluster {
             };
             status.iter().all(same).then_some(())
         });
-        equal.unwrap_or_else(|| panic!("members still differ after {limit:?}:\n{}", self.tails()));
+        equal.unwrap_or_else(|| {
+            panic!(
+                "members still differ after {limit:?}:\n{}",
+                self.log_tails()
+            )
+        });
     }
 
     /// Asserts that all members return the same HashKV at one revision.
@@ -228,30 +242,30 @@ impl Cluster {
         assert!(
             same,
             "members differ at revision {revision}: {hashes:?}\n{}",
-            self.tails()
+            self.log_tails()
         );
     }
 
     /// Returns the last log lines of all members.
-    pub fn tails(&self) -> String {
+    pub fn log_tails(&self) -> String {
         let tail = |member: &Server| format!("{}:\n{}", member.plan().name, member.log().tail());
         self.members.iter().map(tail).collect()
     }
 
     /// Returns the member with the highest term that reports itself as leader.
-    fn present_leader(&self) -> Option<usize> {
+    fn current_leader(&self) -> Option<usize> {
         let mut best = None;
-        for (place, member) in self.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             let client = member.client().with_timeout(Duration::from_millis(500));
             let Ok(status) = client.status() else {
                 continue;
             };
             let id = status.header.as_ref().map_or(0, |header| header.member_id);
             if status.leader == id && best.is_none_or(|(term, _)| term < status.raft_term) {
-                best = Some((status.raft_term, place));
+                best = Some((status.raft_term, index));
             }
         }
-        best.map(|(_, place)| place)
+        best.map(|(_, index)| index)
     }
 }
 

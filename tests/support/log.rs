@@ -8,9 +8,9 @@ use std::{
 };
 
 /// Number of last lines shown when a test fails.
-const TAIL: usize = 30;
+const TAIL_LINES: usize = 30;
 /// Marks the end of an output, which is also the end of its process.
-const END: &str = "--- end ---";
+const END_MARKER: &str = "--- end ---";
 /// Text in the first line of a panic message, and the number of lines shown of it.
 const PANIC: (&str, usize) = ("panicked at", 30);
 
@@ -26,7 +26,7 @@ impl LogLines {
             for line in BufReader::new(source).split(b'\n').map_while(Result::ok) {
                 lines.push(String::from_utf8_lossy(&line).into_owned());
             }
-            lines.push(END.to_owned());
+            lines.push(END_MARKER.to_owned());
         })
     }
 
@@ -55,7 +55,7 @@ impl LogLines {
     pub fn wait(&self, position: usize, needle: &str, limit: Duration) -> Option<String> {
         let open = |lines: &mut Vec<String>| {
             let mut lines = lines.iter().skip(position);
-            lines.all(|line| line != END && !line.contains(needle))
+            lines.all(|line| line != END_MARKER && !line.contains(needle))
         };
         let waited = self.0.1.wait_timeout_while(self.lock(), limit, open);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
@@ -72,7 +72,7 @@ impl LogLines {
         let lines = self.lock();
         let panic = lines.iter().position(|line| line.contains(PANIC.0));
         let panic = panic.map_or(&[][..], |at| &lines[at..lines.len().min(at + PANIC.1)]);
-        let last = &lines[lines.len().saturating_sub(TAIL)..];
+        let last = &lines[lines.len().saturating_sub(TAIL_LINES)..];
         panic
             .iter()
             .chain(last)

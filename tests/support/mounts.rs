@@ -14,27 +14,30 @@ const NAMESPACE_SECONDS_MAX: &str = "600";
 
 /// A mount namespace.
 #[derive(Debug)]
-pub struct Mounts {
+pub struct MountNamespace {
     holder: Child,
     /// Whether it also has a user namespace.
     mapped: bool,
 }
 
-impl Mounts {
+impl MountNamespace {
     /// Runs a shell script in a new namespace. If the system does not allow that, returns `None`
     /// and reports the test as skipped.
     pub fn new(test: &str, script: &str, arguments: &[&str]) -> Option<Self> {
-        let made = Self::hold(&["--mount"], script, arguments)
+        let created = Self::spawn_holder(&["--mount"], script, arguments)
             .map(|holder| (holder, false))
             .or_else(|| {
-                let holder =
-                    Self::hold(&["--mount", "--user", "--map-root-user"], script, arguments);
+                let holder = Self::spawn_holder(
+                    &["--mount", "--user", "--map-root-user"],
+                    script,
+                    arguments,
+                );
                 holder.map(|holder| (holder, true))
             });
-        match made {
+        match created {
             Some((holder, mapped)) => Some(Self { holder, mapped }),
             None => {
-                left_out(test, "the system allows no mounts here");
+                report_skipped(test, "the system allows no mounts here");
                 None
             }
         }
@@ -50,7 +53,7 @@ impl Mounts {
         )
     }
 
-    fn hold(flags: &[&str], script: &str, arguments: &[&str]) -> Option<Child> {
+    fn spawn_holder(flags: &[&str], script: &str, arguments: &[&str]) -> Option<Child> {
         let script = format!("{script} && echo ready && exec sleep {NAMESPACE_SECONDS_MAX}");
         let mut holder = Command::new("unshare")
             .args(flags)
@@ -90,7 +93,7 @@ impl Mounts {
     }
 }
 
-impl Drop for Mounts {
+impl Drop for MountNamespace {
     fn drop(&mut self) {
         // Errors can be ignored, because the process also exits by itself.
         let _ = self.holder.kill();
@@ -99,6 +102,6 @@ impl Drop for Mounts {
 }
 
 /// Reports a skipped test on standard error, which the test runner does not capture.
-pub fn left_out(test: &str, reason: &str) {
+pub fn report_skipped(test: &str, reason: &str) {
     let _ = writeln!(std::io::stderr(), "LEFT OUT: {test}: {reason}");
 }

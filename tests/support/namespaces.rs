@@ -20,16 +20,16 @@ const NAMESPACES: [&str; 6] = [
     "--mount-proc",
 ];
 /// Environment variable that marks the process inside the namespaces.
-const INSIDE: &str = "FATED_TEST_INSIDE";
+const INSIDE_VARIABLE: &str = "FATED_TEST_INSIDE";
 
 /// Runs `inside` in new namespaces by starting the test `name` again there. `trial` is a shell
 /// command that checks the required features. If it fails, the test is skipped.
 pub fn run(name: &str, trial: &str, permits: usize, inside: impl FnOnce()) {
-    if env::var_os(INSIDE).is_some() {
-        end_with_parent();
+    if env::var_os(INSIDE_VARIABLE).is_some() {
+        exit_with_parent();
         return inside();
     }
-    if let Err(reason) = permitted(trial) {
+    if let Err(reason) = check_permitted(trial) {
         // Written directly to standard error, so that the skipped test is visible in the output.
         let line = format!("test {name} was left out: no network namespaces here: {reason}\n");
         io::stderr().write_all(line.as_bytes()).expect("stderr");
@@ -41,7 +41,7 @@ pub fn run(name: &str, trial: &str, permits: usize, inside: impl FnOnce()) {
         .args(NAMESPACES)
         .arg(test)
         .args([name, "--exact", "--nocapture"])
-        .env(INSIDE, "1")
+        .env(INSIDE_VARIABLE, "1")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -57,7 +57,7 @@ pub fn run(name: &str, trial: &str, permits: usize, inside: impl FnOnce()) {
 }
 
 /// Exits this process, and with it all others in its namespace, when the parent test has ended.
-fn end_with_parent() {
+fn exit_with_parent() {
     thread::spawn(|| {
         let _ = io::stdin().read(&mut [0]);
         std::process::exit(1);
@@ -65,7 +65,7 @@ fn end_with_parent() {
 }
 
 /// Returns an error with the reason if the system does not allow these namespaces.
-fn permitted(trial: &str) -> Result<(), String> {
+fn check_permitted(trial: &str) -> Result<(), String> {
     let mut command = Command::new("unshare");
     command.args(NAMESPACES).args(["sh", "-c", trial]);
     let output = command

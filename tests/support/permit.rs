@@ -5,8 +5,8 @@ use std::sync::{Condvar, Mutex, PoisonError};
 /// Number of permits. A test with a cluster holds one, a test that measures time holds all.
 pub const PERMITS: usize = 2;
 
-static FREE: Mutex<usize> = Mutex::new(PERMITS);
-static RETURNED: Condvar = Condvar::new();
+static FREE_PERMITS: Mutex<usize> = Mutex::new(PERMITS);
+static PERMIT_RELEASED: Condvar = Condvar::new();
 
 /// Held while servers run, and returned on drop.
 #[derive(Debug)]
@@ -16,8 +16,8 @@ impl Permit {
     /// Waits until `count` permits are available and takes them.
     pub fn take(count: usize) -> Self {
         assert!(count <= PERMITS, "nobody could ever hold {count} permits");
-        let free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut free = RETURNED
+        let free = FREE_PERMITS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = PERMIT_RELEASED
             .wait_while(free, |free| *free < count)
             .unwrap_or_else(PoisonError::into_inner);
         *free -= count;
@@ -27,7 +27,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        *FREE.lock().unwrap_or_else(PoisonError::into_inner) += self.0;
-        RETURNED.notify_all();
+        *FREE_PERMITS.lock().unwrap_or_else(PoisonError::into_inner) += self.0;
+        PERMIT_RELEASED.notify_all();
     }
 }

@@ -12,13 +12,13 @@ use tempfile::TempDir;
 use super::{client::Client, log::LogLines, permit::Permit, ports::free_port, wait_for};
 
 /// Timeout for a member to become ready.
-pub const READY_LIMIT: Duration = Duration::from_secs(30);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Log message of a member that is ready.
 pub const READY_LINE: &str = "ready to serve client requests";
 
 /// Configuration of a member.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct MemberPlan {
     /// Member name.
     pub name: String,
     /// Client port.
@@ -41,7 +41,7 @@ pub struct Plan {
     pub variables: Vec<(String, String)>,
 }
 
-impl Plan {
+impl MemberPlan {
     /// Creates the configuration of a single-member cluster in `home`, with free ports.
     pub fn new(name: &str, home: &Path, flags: &[String]) -> Self {
         let peer_port = free_port();
@@ -96,12 +96,12 @@ impl Plan {
 /// A member. Its process is killed on drop.
 #[derive(Debug)]
 pub struct Server {
-    plan: Plan,
+    plan: MemberPlan,
     child: Option<Child>,
     log: LogLines,
     readers: Vec<JoinHandle<()>>,
     /// Position in the log at which the current run starts.
-    born: usize,
+    run_start: usize,
     /// Only set for a single member. A cluster owns them for its members.
     _home: Option<TempDir>,
     _permit: Option<Permit>,
@@ -113,7 +113,7 @@ impl Server {
         let permit = Permit::take(1);
         let home = tempfile::tempdir().expect("a directory for the member");
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let mut server = Self::new(Plan::new("m0", home.path(), &flags));
+        let mut server = Self::new(MemberPlan::new("m0", home.path(), &flags));
         server._home = Some(home);
         server._permit = Some(permit);
         server.start();
@@ -121,13 +121,13 @@ impl Server {
     }
 
     /// Creates a member without starting it.
-    pub fn new(plan: Plan) -> Self {
+    pub fn new(plan: MemberPlan) -> Self {
         Self {
             plan,
             child: None,
             log: LogLines::default(),
             readers: Vec::new(),
-            born: 0,
+            run_start: 0,
             _home: None,
             _permit: None,
         }
@@ -142,7 +142,7 @@ impl Server {
     /// Starts the process.
     pub fn spawn(&mut self) {
         assert!(self.child.is_none(), "{} runs already", self.plan.name);
-        self.born = self.log.position();
+        self.run_start = self.log.position();
         self.log.push("--- start ---".to_owned());
         let mut child = command_with_prefix(&self.plan.prefix, &self.plan.arguments())
             .envs(self.plan.variables.iter().cloned())
@@ -156,18 +156,20 @@ impl Server {
 
     /// Waits until this run is ready.
     pub fn wait_ready(&self) {
-        self.wait_log(READY_LINE, READY_LIMIT);
+        self.wait_log(READY_LINE, READY_TIMEOUT);
     }
 
     /// Waits for a line of this run that contains `needle`, and returns it.
     pub fn wait_log(&self, needle: &str, limit: Duration) -> String {
-        self.log.wait(self.born, needle, limit).unwrap_or_else(|| {
-            panic!(
-                "{} did not say {needle:?} in {limit:?}:\n{}",
-                self.plan.name,
-                self.log.tail()
-            )
-        })
+        self.log
+            .wait(self.run_start, needle, limit)
+            .unwrap_or_else(|| {
+                panic!(
+                    "{} did not say {needle:?} in {limit:?}:\n{}",
+                    self.plan.name,
+                    self.log.tail()
+                )
+            })
     }
 
     /// Kills the process with SIGKILL.
@@ -176,7 +178,7 @@ impl Server {
         self.log.push("--- kill -9 ---".to_owned());
         child.kill().expect("our own process can be killed");
         child.wait().expect("our own process can be waited for");
-        self.read_rest();
+        self.drain_output();
     }
 
     /// Sends SIGTERM and waits until the process exits.
@@ -197,7 +199,7 @@ impl Server {
             )
         });
         self.child = None;
-        self.read_rest();
+        self.drain_output();
         status
     }
 
@@ -236,12 +238,12 @@ impl Server {
     }
 
     /// Returns the configuration, to change it for the next start.
-    pub fn plan_mut(&mut self) -> &mut Plan {
+    pub fn plan_mut(&mut self) -> &mut MemberPlan {
         &mut self.plan
     }
 
     /// Returns the configuration.
-    pub fn plan(&self) -> &Plan {
+    pub fn plan(&self) -> &MemberPlan {
         &self.plan
     }
 
@@ -256,7 +258,7 @@ impl Server {
     }
 
     /// Reads the remaining output, so that it is not attributed to the next run.
-    fn read_rest(&mut self) {
+    fn drain_output(&mut self) {
         for reader in self.readers.drain(..) {
             reader.join().expect("reading lines does not panic");
         }
@@ -279,7 +281,7 @@ impl Drop for Server {
             // Errors are ignored: a process that cannot be killed cannot be handled here.
             let _ = child.kill();
             let _ = child.wait();
-            self.read_rest();
+            self.drain_output();
         }
         if thread::panicking() {
             eprintln!("last lines of {}:\n{}", self.plan.name, self.log.tail());

@@ -9,7 +9,7 @@ use std::{
 use super::{log::LogLines, wait_for};
 
 /// Timeout for a command to exit.
-const END_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running command and its output. It is killed on drop.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl Tool {
 
     /// Waits until it exits.
     pub fn wait_exit(&mut self) -> ExitStatus {
-        let status = wait_for(END_LIMIT, || {
+        let status = wait_for(EXIT_TIMEOUT, || {
             self.child.try_wait().expect("our own process")
         });
         let status =

@@ -28,7 +28,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::{
-    raw::{Answer, Connection, framed},
+    raw::{Connection, RawResponse, framed},
     server::Server,
 };
 
@@ -41,12 +41,12 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().expect("memory")
 }
 
-fn packed(message: &impl Message) -> Bytes {
+fn compress(message: &impl Message) -> Bytes {
     framed(1, &gzip(&message.encode_to_vec()))
 }
 
 /// Decodes the messages of a body, which must all be compressed.
-fn unpacked<M: Message + Default>(mut body: &[u8]) -> Vec<M> {
+fn decompress<M: Message + Default>(mut body: &[u8]) -> Vec<M> {
     let mut messages = Vec::new();
     while let Some((prefix, rest)) = body.split_first_chunk::<5>() {
         assert_eq!(prefix[0], 1, "it is compressed");
@@ -62,16 +62,16 @@ fn unpacked<M: Message + Default>(mut body: &[u8]) -> Vec<M> {
     messages
 }
 
-async fn ask(connection: &mut Connection, path: &str, body: Bytes) -> Answer {
+async fn call_gzip(connection: &mut Connection, path: &str, body: Bytes) -> RawResponse {
     let request = connection.grpc(path, GZIP, body);
-    let answer = connection.send(request).await.expect("an answer");
-    let (code, text) = answer.grpc();
+    let response = connection.send(request).await.expect("an answer");
+    let (code, text) = response.grpc();
     if code == Code::Ok {
-        assert_eq!(answer.headers["grpc-encoding"], "gzip", "{path}");
+        assert_eq!(response.headers["grpc-encoding"], "gzip", "{path}");
     } else {
         println!("{path}: {code:?} {text}");
     }
-    answer
+    response
 }
 
 #[tokio::test]
@@ -83,8 +83,8 @@ async fn compressed_requests_are_accepted() {
         value: vec![b'v'; 100_000].into(),
         ..Default::default()
     };
-    let answer = ask(&mut connection, "/etcdserverpb.KV/Put", packed(&put)).await;
-    assert_eq!(answer.grpc().0, Code::Ok);
+    let response = call_gzip(&mut connection, "/etcdserverpb.KV/Put", compress(&put)).await;
+    assert_eq!(response.grpc().0, Code::Ok);
     let range = RangeRequest {
         key: "compressed/a".into(),
         ..Default::default()
@@ -97,50 +97,58 @@ async fn compressed_requests_are_accepted() {
             ..range
         },
     ] {
-        let answer = ask(&mut connection, "/etcdserverpb.KV/Range", packed(&range)).await;
-        assert!(answer.body.len() < 10_000, "{} bytes", answer.body.len());
-        let found: Vec<RangeResponse> = unpacked(&answer.body);
+        let response = call_gzip(&mut connection, "/etcdserverpb.KV/Range", compress(&range)).await;
+        assert!(
+            response.body.len() < 10_000,
+            "{} bytes",
+            response.body.len()
+        );
+        let found: Vec<RangeResponse> = decompress(&response.body);
         assert_eq!(found[0].kvs[0].value, put.value);
     }
     let grant = LeaseGrantRequest { ttl: 600, id: 77 };
     let path = "/etcdserverpb.Lease/LeaseGrant";
-    ask(&mut connection, path, packed(&grant)).await;
-    let alive = packed(&LeaseKeepAliveRequest { id: 77 }).repeat(3);
+    call_gzip(&mut connection, path, compress(&grant)).await;
+    let alive = compress(&LeaseKeepAliveRequest { id: 77 }).repeat(3);
     let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-    let answer = ask(&mut connection, path, alive.into()).await;
-    let renewed: Vec<LeaseKeepAliveResponse> = unpacked(&answer.body);
+    let response = call_gzip(&mut connection, path, alive.into()).await;
+    let renewed: Vec<LeaseKeepAliveResponse> = decompress(&response.body);
     assert_eq!(renewed.iter().filter(|one| one.ttl == 600).count(), 3);
     let lock = LockRequest {
         name: "locked".into(),
         lease: 77,
     };
-    let answer = ask(&mut connection, "/v3lockpb.Lock/Lock", packed(&lock)).await;
-    let held: Vec<LockResponse> = unpacked(&answer.body);
-    assert_eq!(&held[0].key[..], b"locked/4d");
+    let response = call_gzip(&mut connection, "/v3lockpb.Lock/Lock", compress(&lock)).await;
+    let acquired: Vec<LockResponse> = decompress(&response.body);
+    assert_eq!(&acquired[0].key[..], b"locked/4d");
     let leader = LeaderRequest {
         name: "nobody".into(),
     };
-    let answer = ask(
+    let response = call_gzip(
         &mut connection,
         "/v3electionpb.Election/Leader",
-        packed(&leader),
+        compress(&leader),
     )
     .await;
-    assert_eq!(answer.grpc().1, "election: no leader");
+    assert_eq!(response.grpc().1, "election: no leader");
     for path in [
         "/etcdserverpb.Maintenance/Status",
         "/etcdserverpb.Cluster/MemberList",
         "/grpc.health.v1.Health/Check",
     ] {
         // A message without fields is empty and is not compressed.
-        let answer = ask(&mut connection, path, framed(0, b"")).await;
-        assert_eq!((answer.grpc().0, answer.body[0]), (Code::Ok, 1), "{path}");
+        let response = call_gzip(&mut connection, path, framed(0, b"")).await;
+        assert_eq!(
+            (response.grpc().0, response.body[0]),
+            (Code::Ok, 1),
+            "{path}"
+        );
     }
-    if !server.is_foreign() {
+    if !server.is_external() {
         let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
         // list_services: ""
-        let answer = ask(&mut connection, path, framed(1, &gzip(b"\x3a\0"))).await;
-        assert_eq!((answer.grpc().0, answer.body[0]), (Code::Ok, 1));
+        let response = call_gzip(&mut connection, path, framed(1, &gzip(b"\x3a\0"))).await;
+        assert_eq!((response.grpc().0, response.body[0]), (Code::Ok, 1));
     }
     server.assert_healthy("compressed calls").await;
 }
@@ -152,8 +160,9 @@ async fn watches_support_compression() {
     let socket = TcpStream::connect(server.address())
         .await
         .expect("it listens");
-    let begun = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(socket));
-    let (mut sender, connection) = begun.await.expect("a connection");
+    let started_at =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(socket));
+    let (mut sender, connection) = started_at.await.expect("a connection");
     tokio::spawn(connection);
     let create = WatchCreateRequest {
         key: "watched".into(),
@@ -171,16 +180,16 @@ async fn watches_support_compression() {
         .header("grpc-encoding", "gzip")
         .body(body)
         .expect("plain parts");
-    let begun = Frame::data(packed(&create));
-    messages.send(Ok(begun)).await.expect("it is open");
+    let started_at = Frame::data(compress(&create));
+    messages.send(Ok(started_at)).await.expect("it is open");
     let work = async {
-        let answer = sender.send_request(request).await.expect("an answer");
-        assert_eq!(answer.headers()["grpc-encoding"], "gzip");
-        let mut body = answer.into_body();
+        let response = sender.send_request(request).await.expect("an answer");
+        assert_eq!(response.headers()["grpc-encoding"], "gzip");
+        let mut body = response.into_body();
         let mut next = async || {
             let frame = body.frame().await.expect("more").expect("no error");
-            let mut told: Vec<WatchResponse> = unpacked(&frame.into_data().expect("data"));
-            told.remove(0)
+            let mut reported: Vec<WatchResponse> = decompress(&frame.into_data().expect("data"));
+            reported.remove(0)
         };
         assert!(next().await.created);
         let mut client = server.connect().await;
@@ -213,7 +222,7 @@ async fn invalid_compression_is_rejected() {
     let middle = "grpc: failed to read decompressed data:";
     let limit = "grpc: received message after decompression larger than max";
     let missing = "grpc: Decompressor is not installed for grpc-encoding \"zstd\"";
-    for (encoding, flag, message, code, told) in [
+    for (encoding, flag, message, code, reported) in [
         (
             "gzip",
             1,
@@ -267,10 +276,10 @@ async fn invalid_compression_is_rejected() {
     ] {
         let headers = [("grpc-encoding", encoding.as_bytes())];
         let request = connection.grpc("/etcdserverpb.KV/Put", &headers, framed(flag, &message));
-        let answer = connection.send(request).await.expect("an answer");
-        assert_eq!(answer.grpc(), (code, told));
-        if code == Code::Unimplemented && !server.is_foreign() {
-            assert_eq!(answer.headers["grpc-accept-encoding"], "identity,gzip");
+        let response = connection.send(request).await.expect("an answer");
+        assert_eq!(response.grpc(), (code, reported));
+        if code == Code::Unimplemented && !server.is_external() {
+            assert_eq!(response.headers["grpc-accept-encoding"], "identity,gzip");
         }
     }
     let read = server.connect().await.get("compressed/b").await;

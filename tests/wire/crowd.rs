@@ -36,12 +36,12 @@ fn files_max() -> usize {
     })
 }
 
-async fn assert_quick(server: &Server, during: &str) {
+async fn assert_put_is_fast(server: &Server, during: &str) {
     let mut client = server.connect().await;
     for round in 0..50 {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         client.put("crowd", "value").await.expect("a put");
-        let took = begun.elapsed();
+        let took = started_at.elapsed();
         assert!(
             took < PUT_TIMEOUT,
             "put {round} took {took:?} during {during}"
@@ -66,7 +66,7 @@ async fn ten_thousand_silent_connections() {
         }
         silent.push(socket);
     }
-    assert_quick(&server, "silence").await;
+    assert_put_is_fast(&server, "silence").await;
     let growth = server.memory_bytes().saturating_sub(before);
     println!("{count} silent connections: {} MiB more", growth / MIB);
     assert!(
@@ -113,9 +113,9 @@ async fn headers_without_end() {
             crowd.push(std::thread::spawn(move || repeat(&address, &begin, &again)));
         }
     }
-    assert_quick(&server, "headers without end").await;
-    for each in crowd {
-        each.join().expect("each connection ends");
+    assert_put_is_fast(&server, "headers without end").await;
+    for handle in crowd {
+        handle.join().expect("each connection ends");
     }
     let growth = server.memory_bytes().saturating_sub(before);
     assert!(growth < 64 * MIB, "{} MiB more", growth / MIB);
@@ -124,7 +124,7 @@ async fn headers_without_end() {
 
 /// Sends calls and cancels them immediately until `stop` is set, with a new connection whenever the
 /// server closes one. Returns the number of closed connections.
-fn take_back(address: &str, stop: &AtomicBool) -> usize {
+fn send_and_cancel(address: &str, stop: &AtomicBool) -> usize {
     let mut connections = 0;
     while !stop.load(Ordering::Relaxed) {
         let mut socket = std::net::TcpStream::connect(address).expect("a place");
@@ -154,18 +154,18 @@ async fn calls_that_are_taken_back_at_once() {
     let crowd: Vec<_> = (0..4)
         .map(|_| {
             let (address, stop) = (server.address(), Arc::clone(&stop));
-            std::thread::spawn(move || take_back(&address, &stop))
+            std::thread::spawn(move || send_and_cancel(&address, &stop))
         })
         .collect();
     for _ in 0..3 {
-        assert_quick(&server, "rapid resets").await;
+        assert_put_is_fast(&server, "rapid resets").await;
         // A client notices up to a second later that its connection was closed.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     let growth = server.memory_bytes().saturating_sub(before);
     stop.store(true, Ordering::Relaxed);
-    for each in crowd {
-        assert!(each.join().expect("no panic") > 0, "nobody was sent away");
+    for handle in crowd {
+        assert!(handle.join().expect("no panic") > 0, "nobody was sent away");
     }
     assert!(growth < 128 * MIB, "{} MiB more", growth / MIB);
     server.assert_healthy("rapid resets").await;

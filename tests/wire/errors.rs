@@ -17,10 +17,10 @@ use fated::pb::etcdserverpb::{
 };
 use tonic::{Code, Status};
 
-use super::server::{Client, Server, told};
+use super::server::{Client, Server, code_and_text};
 
 /// State of the server before the rows run.
-struct Scene {
+struct Fixture {
     compacted: i64,
     current: i64,
     lease: i64,
@@ -28,7 +28,7 @@ struct Scene {
 }
 
 /// A request, and for a stream its complete response.
-enum Ask {
+enum ApiRequest {
     Range(RangeRequest),
     RangeStream(RangeRequest),
     Put(PutRequest),
@@ -49,42 +49,44 @@ enum Ask {
 }
 
 impl Client {
-    async fn ask(&mut self, ask: Ask) -> Result<(), Status> {
-        match ask {
-            Ask::Range(request) => self.kv.range(request).await.map(drop),
-            Ask::RangeStream(request) => {
+    async fn execute(&mut self, api_request: ApiRequest) -> Result<(), Status> {
+        match api_request {
+            ApiRequest::Range(request) => self.kv.range(request).await.map(drop),
+            ApiRequest::RangeStream(request) => {
                 let mut stream = self.kv.range_stream(request).await?.into_inner();
                 while stream.message().await?.is_some() {}
                 Ok(())
             }
-            Ask::Put(request) => self.kv.put(request).await.map(drop),
-            Ask::Delete(request) => self.kv.delete_range(request).await.map(drop),
-            Ask::Txn(request) => self.kv.txn(request).await.map(drop),
-            Ask::Compact(request) => self.kv.compact(request).await.map(drop),
-            Ask::Grant(request) => self.lease.lease_grant(request).await.map(drop),
-            Ask::Revoke(request) => self.lease.lease_revoke(request).await.map(drop),
-            Ask::TimeToLive(request) => self.lease.lease_time_to_live(request).await.map(drop),
-            Ask::Leases => self
+            ApiRequest::Put(request) => self.kv.put(request).await.map(drop),
+            ApiRequest::Delete(request) => self.kv.delete_range(request).await.map(drop),
+            ApiRequest::Txn(request) => self.kv.txn(request).await.map(drop),
+            ApiRequest::Compact(request) => self.kv.compact(request).await.map(drop),
+            ApiRequest::Grant(request) => self.lease.lease_grant(request).await.map(drop),
+            ApiRequest::Revoke(request) => self.lease.lease_revoke(request).await.map(drop),
+            ApiRequest::TimeToLive(request) => {
+                self.lease.lease_time_to_live(request).await.map(drop)
+            }
+            ApiRequest::Leases => self
                 .lease
                 .lease_leases(LeaseLeasesRequest {})
                 .await
                 .map(drop),
-            Ask::HashKv(revision) => {
+            ApiRequest::HashKv(revision) => {
                 let request = HashKvRequest { revision };
                 self.maintenance.hash_kv(request).await.map(drop)
             }
-            Ask::Hash => self.maintenance.hash(HashRequest {}).await.map(drop),
-            Ask::MoveLeader(target_id) => {
+            ApiRequest::Hash => self.maintenance.hash(HashRequest {}).await.map(drop),
+            ApiRequest::MoveLeader(target_id) => {
                 let request = MoveLeaderRequest { target_id };
                 self.maintenance.move_leader(request).await.map(drop)
             }
-            Ask::Alarm(request) => self.maintenance.alarm(request).await.map(drop),
-            Ask::Status => self.maintenance.status(StatusRequest {}).await.map(drop),
-            Ask::Defragment => {
+            ApiRequest::Alarm(request) => self.maintenance.alarm(request).await.map(drop),
+            ApiRequest::Status => self.maintenance.status(StatusRequest {}).await.map(drop),
+            ApiRequest::Defragment => {
                 let request = DefragmentRequest {};
                 self.maintenance.defragment(request).await.map(drop)
             }
-            Ask::Members(linearizable) => {
+            ApiRequest::Members(linearizable) => {
                 let request = MemberListRequest { linearizable };
                 self.cluster.member_list(request).await.map(drop)
             }
@@ -92,42 +94,44 @@ impl Client {
     }
 }
 
-type Expected = Option<(Code, &'static str)>;
-type Row = (String, Ask, Expected);
+type ExpectedStatus = Option<(Code, &'static str)>;
+type ErrorCase = (String, ApiRequest, ExpectedStatus);
 
-const EMPTY_KEY: Expected = invalid("etcdserver: key is not provided");
-const KEY_NOT_FOUND: Expected = invalid("etcdserver: key not found");
-const VALUE_PROVIDED: Expected = invalid("etcdserver: value is provided");
-const LEASE_PROVIDED: Expected = invalid("etcdserver: lease is provided");
-const TOO_MANY_OPS: Expected = invalid("etcdserver: too many operations in txn request");
-const DUPLICATE_KEY: Expected = invalid("etcdserver: duplicate key given in txn request");
-const INVALID_SORT: Expected = invalid("etcdserver: invalid sort option");
-const TOO_LARGE: Expected = invalid("etcdserver: request is too large");
-const COMPACTED: Expected = Some((
+const EMPTY_KEY: ExpectedStatus = invalid("etcdserver: key is not provided");
+const KEY_NOT_FOUND: ExpectedStatus = invalid("etcdserver: key not found");
+const VALUE_PROVIDED: ExpectedStatus = invalid("etcdserver: value is provided");
+const LEASE_PROVIDED: ExpectedStatus = invalid("etcdserver: lease is provided");
+const TOO_MANY_OPS: ExpectedStatus = invalid("etcdserver: too many operations in txn request");
+const DUPLICATE_KEY: ExpectedStatus = invalid("etcdserver: duplicate key given in txn request");
+const INVALID_SORT: ExpectedStatus = invalid("etcdserver: invalid sort option");
+const TOO_LARGE: ExpectedStatus = invalid("etcdserver: request is too large");
+const COMPACTED: ExpectedStatus = Some((
     Code::OutOfRange,
     "etcdserver: mvcc: required revision has been compacted",
 ));
-const FUTURE: Expected = Some((
+const FUTURE: ExpectedStatus = Some((
     Code::OutOfRange,
     "etcdserver: mvcc: required revision is a future revision",
 ));
-const TTL_TOO_LARGE: Expected = Some((Code::OutOfRange, "etcdserver: too large lease TTL"));
-const LEASE_NOT_FOUND: Expected = Some((Code::NotFound, "etcdserver: requested lease not found"));
-const LEASE_EXIST: Expected = Some((Code::FailedPrecondition, "etcdserver: lease already exists"));
-const BAD_TRANSFEREE: Expected = Some((
+const TTL_TOO_LARGE: ExpectedStatus = Some((Code::OutOfRange, "etcdserver: too large lease TTL"));
+const LEASE_NOT_FOUND: ExpectedStatus =
+    Some((Code::NotFound, "etcdserver: requested lease not found"));
+const LEASE_EXIST: ExpectedStatus =
+    Some((Code::FailedPrecondition, "etcdserver: lease already exists"));
+const BAD_TRANSFEREE: ExpectedStatus = Some((
     Code::FailedPrecondition,
     "etcdserver: bad leader transferee",
 ));
-const NO_CUSTOM_SORT: Expected = Some((
+const NO_CUSTOM_SORT: ExpectedStatus = Some((
     Code::Unimplemented,
     "RangeStream does not support custom sort orders",
 ));
-const NO_FILTERS: Expected = Some((
+const NO_FILTERS: ExpectedStatus = Some((
     Code::Unimplemented,
     "RangeStream does not support revision filters",
 ));
 
-const fn invalid(text: &'static str) -> Expected {
+const fn invalid(text: &'static str) -> ExpectedStatus {
     Some((Code::InvalidArgument, text))
 }
 
@@ -203,34 +207,34 @@ fn nested(txn: TxnRequest) -> Op {
     Op::RequestTxn(txn)
 }
 
-fn rows(scene: &Scene) -> Vec<Row> {
-    let mut rows = kv::range_rows(scene);
-    rows.extend(kv::put_rows(scene));
+fn rows(fixture: &Fixture) -> Vec<ErrorCase> {
+    let mut rows = kv::range_rows(fixture);
+    rows.extend(kv::put_rows(fixture));
     rows.extend(kv::delete_rows());
     rows.extend(txn::txn_size_rows());
     rows.extend(txn::txn_duplicate_rows());
-    rows.extend(txn::txn_content_rows(scene));
-    rows.extend(other::compact_rows(scene));
-    rows.extend(other::lease_rows(scene));
-    rows.extend(other::maintenance_rows(scene));
+    rows.extend(txn::txn_content_rows(fixture));
+    rows.extend(other::compact_rows(fixture));
+    rows.extend(other::lease_rows(fixture));
+    rows.extend(other::maintenance_rows(fixture));
     // Early 3.5 does not check sort options, and panics on some of them.
-    rows.retain(|(.., expected)| *expected != INVALID_SORT || scene.version >= (3, 6));
+    rows.retain(|(.., expected)| *expected != INVALID_SORT || fixture.version >= (3, 6));
     // 3.5 checks the key before the lease, and has no hash at the compacted revision.
     let newer = ["unknown lease before missing key", "at the compacted"];
     rows.retain(|(name, ..)| {
-        scene.version >= (3, 6) || !newer.iter().any(|newer| name.ends_with(newer))
+        fixture.version >= (3, 6) || !newer.iter().any(|newer| name.ends_with(newer))
     });
     rows
 }
 
-fn named(rows: Vec<(&str, Ask, Expected)>) -> Vec<Row> {
+fn named_rows(rows: Vec<(&str, ApiRequest, ExpectedStatus)>) -> Vec<ErrorCase> {
     rows.into_iter()
-        .map(|(name, ask, expected)| (name.to_owned(), ask, expected))
+        .map(|(name, request, expected)| (name.to_owned(), request, expected))
         .collect()
 }
 
 /// Creates a partly compacted history, a key and a lease.
-async fn scene(client: &mut Client, version: (u32, u32)) -> Scene {
+async fn fixture(client: &mut Client, version: (u32, u32)) -> Fixture {
     for round in 0..8 {
         client.put("k", &format!("v{round}")).await.expect("a put");
     }
@@ -245,7 +249,7 @@ async fn scene(client: &mut Client, version: (u32, u32)) -> Scene {
     client.kv.compact(request).await.expect("a compaction");
     let request = LeaseGrantRequest { ttl: 600, id: 0 };
     let lease = client.lease.lease_grant(request).await.expect("a lease");
-    Scene {
+    Fixture {
         compacted,
         current: client.revision().await,
         lease: lease.into_inner().id,
@@ -260,13 +264,17 @@ async fn every_error_has_etcds_code_and_text() {
     let mut server = Server::start().await;
     let version = server.version().await;
     let mut client = server.connect().await;
-    let mut scene = scene(&mut client, version).await;
-    let names: Vec<String> = rows(&scene).into_iter().map(|(name, ..)| name).collect();
+    let mut fixture = fixture(&mut client, version).await;
+    let names: Vec<String> = rows(&fixture).into_iter().map(|(name, ..)| name).collect();
     let mut wrong = Vec::new();
     for (at, name) in names.iter().enumerate() {
-        scene.current = client.revision().await;
-        let (_, ask, expected) = rows(&scene).swap_remove(at);
-        let got = client.ask(ask).await.err().map(|status| told(&status));
+        fixture.current = client.revision().await;
+        let (_, request, expected) = rows(&fixture).swap_remove(at);
+        let got = client
+            .execute(request)
+            .await
+            .err()
+            .map(|status| code_and_text(&status));
         let expected = expected.map(|(code, text)| (code, text.to_owned()));
         if got != expected {
             wrong.push(format!("{name}: expected {expected:?}, got {got:?}"));
@@ -288,14 +296,14 @@ async fn a_refused_request_changes_nothing() {
     let server = Server::start().await;
     let version = server.version().await;
     let mut client = server.connect().await;
-    let scene = scene(&mut client, version).await;
-    for (name, ask, expected) in rows(&scene) {
+    let fixture = fixture(&mut client, version).await;
+    for (name, request, expected) in rows(&fixture) {
         if expected.is_none() {
             continue;
         }
         let before = client.revision().await;
         // The other test checks the error itself.
-        let _ = client.ask(ask).await;
+        let _ = client.execute(request).await;
         let after = client.revision().await;
         assert!(
             before == after || name.contains("future") || name.contains("next"),
@@ -329,12 +337,12 @@ async fn missing_leases_are_not_errors() {
         .await;
     let mut stream = stream.expect("a stream").into_inner();
     for id in ids {
-        let answer = stream
+        let response = stream
             .message()
             .await
             .expect("an answer")
             .expect("one per request");
-        assert_eq!((answer.id, answer.ttl), (id, 0));
+        assert_eq!((response.id, response.ttl), (id, 0));
     }
     assert!(stream.message().await.expect("an end").is_none());
 }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use fated::pb::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest, WatchCreateRequest};
 
 use super::{
-    server::{Client, Plan, Server},
-    watches::{Stream, of},
+    server::{Client, MemberPlan, Server},
+    watches::{Stream, create_request},
 };
 
 /// Maximum latency of a put by a normal client, for a debug build on a busy machine.
@@ -30,9 +30,9 @@ async fn write(client: &mut Client, key: &str, rounds: usize, bytes: usize) -> D
             value: value.into(),
             ..Default::default()
         };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         client.kv.put(request).await.expect("a put");
-        slowest = slowest.max(begun.elapsed());
+        slowest = slowest.max(started_at.elapsed());
     }
     slowest
 }
@@ -52,7 +52,7 @@ async fn read(watch: &mut Stream, rounds: usize) {
 
 async fn healthy_watch(server: &Server, key: &str) -> Stream {
     let mut stream = Stream::open(&server.connect().await);
-    stream.create(of(key)).await;
+    stream.create(create_request(key)).await;
     assert!(stream.next().await.created);
     stream
 }
@@ -88,7 +88,7 @@ async fn ten_thousand_silent_watches_on_one_stream() {
     let before = server.memory_bytes();
     let mut silent = Stream::open(&server.connect().await);
     for _ in 0..10_000 {
-        silent.create(of("flood/one")).await;
+        silent.create(create_request("flood/one")).await;
     }
     assert_others_unaffected(&mut server, "flood/one", before, 256 * MIB).await;
     // The stream is still open, and all its watches were created.
@@ -108,7 +108,7 @@ async fn a_thousand_silent_streams() {
     let mut silent = Vec::new();
     for _ in 0..1000 {
         let stream = Stream::open(&client);
-        stream.create(of("flood/many")).await;
+        stream.create(create_request("flood/many")).await;
         silent.push(stream);
         tokio::task::yield_now().await;
     }
@@ -175,10 +175,10 @@ async fn ten_silent_downloads() {
 /// log and its store, and serves further clients after others have disconnected.
 #[tokio::test]
 async fn idle_connections_do_not_exhaust_files() {
-    let mut plan = Plan::of_cluster(1).remove(0);
+    let mut plan = MemberPlan::for_cluster(1).remove(0);
     plan.files_max = Some(200);
     let mut server = Server::spawn(&plan);
-    server.until_serving().await;
+    server.wait_ready().await;
     let mut client = server.connect().await;
     let mut idle = Vec::new();
     // Some are accepted, and the others wait in the listen queue.
@@ -205,7 +205,7 @@ async fn repeated_watches_do_not_leak_memory() {
             for _ in 0..20 {
                 let prefix = WatchCreateRequest {
                     range_end: "\0".into(),
-                    ..of("a")
+                    ..create_request("a")
                 };
                 stream.create(prefix).await;
             }

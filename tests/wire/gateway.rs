@@ -24,8 +24,8 @@ async fn send(address: &str, request: Request<Body>) -> Response<Incoming> {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
     let (mut sender, connection) = handshake.expect("a connection");
     tokio::spawn(connection);
-    let answer = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await;
-    answer.expect("in time").expect("an answer")
+    let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await;
+    response.expect("in time").expect("an answer")
 }
 
 pub(super) fn request(method: Method, path: &str, body: &str) -> Request<Body> {
@@ -39,7 +39,7 @@ pub(super) fn request(method: Method, path: &str, body: &str) -> Request<Body> {
         .expect("plain parts")
 }
 
-pub(super) async fn answer(
+pub(super) async fn fetch(
     address: &str,
     request: Request<Body>,
 ) -> (StatusCode, HeaderMap, String) {
@@ -50,7 +50,7 @@ pub(super) async fn answer(
 }
 
 async fn post(address: &str, path: &str, body: &str) -> (StatusCode, Value) {
-    let (status, headers, text) = answer(address, request(Method::POST, path, body)).await;
+    let (status, headers, text) = fetch(address, request(Method::POST, path, body)).await;
     assert_eq!(
         headers["content-type"], "application/json",
         "{path}: {text}"
@@ -61,29 +61,29 @@ async fn post(address: &str, path: &str, body: &str) -> (StatusCode, Value) {
 /// Lines of a streamed response.
 struct Lines {
     body: Incoming,
-    held: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Lines {
-    fn of(response: Response<Incoming>) -> Self {
+    fn new(response: Response<Incoming>) -> Self {
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(response.headers()["content-type"], "application/json");
         Self {
             body: response.into_body(),
-            held: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
     /// Returns the next line, or `None` at the end.
     async fn next(&mut self) -> Option<Value> {
         loop {
-            if let Some(end) = self.held.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.held.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).expect("JSON"));
             }
             let frame = tokio::time::timeout(TIMEOUT, self.body.frame()).await;
             let data = frame.expect("in time")?.expect("no error").into_data();
-            self.held.extend_from_slice(&data.expect("no trailers"));
+            self.buffer.extend_from_slice(&data.expect("no trailers"));
         }
     }
 }
@@ -150,7 +150,7 @@ async fn calls_answer_in_json() {
             .as_str()
             .is_some_and(|text| text.starts_with("3."))
     );
-    let (_, _, text) = answer(&address, request(Method::POST, "/v3/kv/put", "{}")).await;
+    let (_, _, text) = fetch(&address, request(Method::POST, "/v3/kv/put", "{}")).await;
     assert_eq!(
         text,
         concat!(
@@ -214,10 +214,10 @@ async fn failures_answer_in_json() {
         ("/v3/", "{}", 404, 5, "Not Found"),
     ];
     for (path, body, http, code, message) in rows {
-        let (status, told) = post(&address, path, body).await;
-        assert_eq!(status.as_u16(), http, "{path} {body}: {told}");
+        let (status, reported) = post(&address, path, body).await;
+        assert_eq!(status.as_u16(), http, "{path} {body}: {reported}");
         assert_eq!(
-            told,
+            reported,
             json!({"code": code, "error": message, "message": message}),
             "{path} {body}"
         );
@@ -228,35 +228,39 @@ async fn failures_answer_in_json() {
         r#"{"key" "a"}"#,
         r#"{"limit":"x"}"#,
     ] {
-        let (status, told) = post(&address, "/v3/kv/range", body).await;
+        let (status, reported) = post(&address, "/v3/kv/range", body).await;
         assert_eq!(
-            (status.as_u16(), &told["code"]),
+            (status.as_u16(), &reported["code"]),
             (400, &json!(3)),
-            "{body}: {told}"
+            "{body}: {reported}"
         );
     }
-    let (status, _, text) = answer(&address, request(Method::GET, "/v3/kv/range", "")).await;
+    let (status, _, text) = fetch(&address, request(Method::GET, "/v3/kv/range", "")).await;
     assert_eq!(status, StatusCode::NOT_IMPLEMENTED);
     assert_eq!(
         text,
         r#"{"code":12,"error":"Method Not Allowed","message":"Method Not Allowed"}"#
     );
-    let (status, _, _) = answer(&address, request(Method::POST, "/v3alpha/kv/range", "{}")).await;
+    let (status, _, _) = fetch(&address, request(Method::POST, "/v3alpha/kv/range", "{}")).await;
     assert_eq!(status, StatusCode::NOT_FOUND);
     let huge = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(5 << 20));
-    let (status, told) = post(&address, "/v3/kv/put", &huge).await;
-    assert_eq!((status.as_u16(), &told["code"]), (429, &json!(8)), "{told}");
+    let (status, reported) = post(&address, "/v3/kv/put", &huge).await;
+    assert_eq!(
+        (status.as_u16(), &reported["code"]),
+        (429, &json!(8)),
+        "{reported}"
+    );
 }
 
 /// Goal: metadata is forwarded in both directions, and timeouts are applied.
 #[tokio::test]
 async fn metadata_go_through() {
     let server = Server::start_own().await;
-    let mut asked = request(Method::POST, "/v3/kv/range", r#"{"key":"YQ=="}"#);
-    asked
+    let mut query = request(Method::POST, "/v3/kv/range", r#"{"key":"YQ=="}"#);
+    query
         .headers_mut()
         .insert("grpc-metadata-hasleader", "true".parse().expect("plain"));
-    let (status, headers, _) = answer(&server.address(), asked).await;
+    let (status, headers, _) = fetch(&server.address(), query).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(headers["grpc-metadata-content-type"], "application/grpc");
     assert_eq!(headers["access-control-allow-origin"], "*");
@@ -264,14 +268,14 @@ async fn metadata_go_through() {
     let version = http::HeaderValue::from_bytes(b"\xff").expect("bytes are allowed");
     odd.headers_mut()
         .insert("grpc-metadata-client-api-version", version);
-    let (status, _, text) = answer(&server.address(), odd).await;
+    let (status, _, text) = fetch(&server.address(), odd).await;
     assert_eq!(status, StatusCode::BAD_REQUEST, "{text}");
     let mut late = request(Method::POST, "/v3/lock/lock", r#"{"name":"bQ=="}"#);
-    let (_, held) = post(&server.address(), "/v3/lock/lock", r#"{"name":"bQ=="}"#).await;
-    assert!(held["key"].is_string(), "{held}");
+    let (_, acquired) = post(&server.address(), "/v3/lock/lock", r#"{"name":"bQ=="}"#).await;
+    assert!(acquired["key"].is_string(), "{acquired}");
     late.headers_mut()
         .insert("grpc-timeout", "200m".parse().expect("plain"));
-    let (status, _, text) = answer(&server.address(), late).await;
+    let (status, _, text) = fetch(&server.address(), late).await;
     assert_eq!(status, StatusCode::GATEWAY_TIMEOUT, "{text}");
 }
 
@@ -279,19 +283,19 @@ async fn metadata_go_through() {
 #[tokio::test]
 async fn streams_keep_their_deadline() {
     let server = Server::start_own().await;
-    let asked = |timeout: &str| {
-        let mut asked = request(Method::POST, "/v3/watch", r#"{"create_request":{}}"#);
+    let query = |timeout: &str| {
+        let mut query = request(Method::POST, "/v3/watch", r#"{"create_request":{}}"#);
         let timeout = timeout.parse().expect("plain");
-        asked.headers_mut().insert("grpc-timeout", timeout);
-        asked
+        query.headers_mut().insert("grpc-timeout", timeout);
+        query
     };
-    let mut lines = Lines::of(send(&server.address(), asked("300m")).await);
+    let mut lines = Lines::new(send(&server.address(), query("300m")).await);
     let created = lines.next().await.expect("a line");
     assert_eq!(created["result"]["created"], true);
     let end = lines.next().await.expect("a line");
     assert_eq!(end["error"]["code"], 4, "{end}");
     assert_eq!(lines.next().await, None);
-    let (status, _, text) = answer(&server.address(), asked("soon")).await;
+    let (status, _, text) = fetch(&server.address(), query("soon")).await;
     let expected =
         r#"{"code":3,"error":"invalid grpc-timeout: soon","message":"invalid grpc-timeout: soon"}"#;
     assert_eq!((status, text.as_str()), (StatusCode::BAD_REQUEST, expected));
@@ -304,12 +308,12 @@ async fn a_watch_accepts_further_requests() {
     let server = Server::start_own().await;
     let address = server.address();
     let (sender, pieces) = mpsc::channel(4);
-    let mut asked = request(Method::POST, "/v3/watch", "");
-    *asked.body_mut() = StreamBody::new(ReceiverStream::new(pieces)).boxed();
+    let mut query = request(Method::POST, "/v3/watch", "");
+    *query.body_mut() = StreamBody::new(ReceiverStream::new(pieces)).boxed();
     let create = |key: &str| Bytes::from(format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
     let send_data = async |data: Bytes| sender.send(Ok(Frame::data(data))).await;
     send_data(create("dw==")).await.expect("it is open");
-    let mut lines = Lines::of(send(&address, asked).await);
+    let mut lines = Lines::new(send(&address, query).await);
     assert_eq!(
         lines.next().await.expect("a line")["result"]["created"],
         true
@@ -347,7 +351,7 @@ async fn streams_return_json_lines() {
         "/v3/lease/keepalive",
         r#"{"ID":"5"}{"ID":6} "#,
     );
-    let mut lines = Lines::of(send(&address, alive).await);
+    let mut lines = Lines::new(send(&address, alive).await);
     let first = lines.next().await.expect("a line");
     assert_eq!(
         (&first["result"]["ID"], &first["result"]["TTL"]),
@@ -361,7 +365,7 @@ async fn streams_return_json_lines() {
     assert_eq!(lines.next().await, None);
 
     let snapshot = request(Method::POST, "/v3/maintenance/snapshot", "");
-    let mut lines = Lines::of(send(&address, snapshot).await);
+    let mut lines = Lines::new(send(&address, snapshot).await);
     let (mut bytes, mut count) = (0, 0);
     while let Some(line) = lines.next().await {
         let blob = line["result"]["blob"].as_str().expect("base64");
@@ -377,12 +381,12 @@ async fn streams_return_json_lines() {
         send(&address, observe),
         post(&address, "/v3/election/campaign", campaign),
     );
-    let leader = Lines::of(response).next().await.expect("a line");
+    let leader = Lines::new(response).next().await.expect("a line");
     assert_eq!(leader["result"]["kv"]["value"], "dg==");
 
     // A rejected stream has the HTTP status of its error.
     let observe = request(Method::POST, "/v3/election/observe", r#"{"name":7}"#);
-    let (status, _, _) = answer(&address, observe).await;
+    let (status, _, _) = fetch(&address, observe).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
 }
 
@@ -399,15 +403,18 @@ async fn a_closed_connection_ends_its_call() {
         tokio::spawn(
             async move { post(&other, "/v3/lock/lock", r#"{"name":"bQ==","lease":2}"#).await },
         );
-    let count = async |wanted: &str| {
+    let count = async |expected: &str| {
         let end = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let all = r#"{"key":"bS8=","range_end":"bTA=","count_only":true}"#;
             let (_, found) = post(&address, "/v3/kv/range", all).await;
-            if found["count"] == wanted {
+            if found["count"] == expected {
                 return;
             }
-            assert!(tokio::time::Instant::now() < end, "never {wanted}: {found}");
+            assert!(
+                tokio::time::Instant::now() < end,
+                "never {expected}: {found}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -447,16 +454,16 @@ async fn hosts_and_origins_are_those_that_were_named() {
     let server = support::Server::single(&flags);
     let endpoint = server.endpoint();
     let address = address_of(&endpoint);
-    let asked = |host: &str, origin: &str, method: Method| {
-        let mut asked = request(method, "/v3/kv/range", r#"{"key":"YQ=="}"#);
-        let headers = asked.headers_mut();
+    let query = |host: &str, origin: &str, method: Method| {
+        let mut query = request(method, "/v3/kv/range", r#"{"key":"YQ=="}"#);
+        let headers = query.headers_mut();
         headers.insert("host", host.parse().expect("plain"));
         headers.insert("origin", origin.parse().expect("plain"));
-        asked
+        query
     };
-    let (status, headers, text) = answer(
+    let (status, headers, text) = fetch(
         address,
-        asked("c.example:2379", "http://b.example:80", Method::POST),
+        query("c.example:2379", "http://b.example:80", Method::POST),
     )
     .await;
     assert_eq!(status, StatusCode::MISDIRECTED_REQUEST);
@@ -464,17 +471,17 @@ async fn hosts_and_origins_are_those_that_were_named() {
     assert!(!headers.contains_key("access-control-allow-origin"));
     let host = "a.example:2379";
     let (status, headers, _) =
-        answer(address, asked(host, "http://b.example:80", Method::POST)).await;
+        fetch(address, query(host, "http://b.example:80", Method::POST)).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(
         headers["access-control-allow-origin"],
         "http://b.example:80"
     );
-    let (status, headers, _) = answer(address, asked(host, "http://x", Method::POST)).await;
+    let (status, headers, _) = fetch(address, query(host, "http://x", Method::POST)).await;
     assert_eq!(status, StatusCode::OK);
     assert!(!headers.contains_key("access-control-allow-origin"));
-    let asking = asked(host, "http://b.example:80", Method::OPTIONS);
-    let (status, headers, text) = answer(address, asking).await;
+    let asking = query(host, "http://b.example:80", Method::OPTIONS);
+    let (status, headers, text) = fetch(address, asking).await;
     assert_eq!((status, text.as_str()), (StatusCode::OK, ""));
     assert_eq!(
         headers["access-control-allow-methods"],
@@ -496,7 +503,7 @@ async fn http_can_have_a_port_of_its_own() {
     let endpoint = server.endpoint();
     let (status, _) = post(&own, "/v3/kv/range", r#"{"key":"YQ=="}"#).await;
     assert_eq!(status, StatusCode::OK);
-    let (status, _, _) = answer(&own, request(Method::GET, "/version", "")).await;
+    let (status, _, _) = fetch(&own, request(Method::GET, "/version", "")).await;
     assert_eq!(status, StatusCode::OK);
     let dial = |url: String| {
         let endpoint = tonic::transport::Endpoint::from_shared(url).expect("an address");
@@ -517,8 +524,8 @@ async fn http_can_have_a_port_of_its_own() {
         .await
         .expect_err("gRPC is not here");
     for path in ["/version", "/v3/kv/range"] {
-        let asked = request(Method::POST, path, "{}");
-        let (status, _, _) = answer(address_of(&endpoint), asked).await;
+        let query = request(Method::POST, path, "{}");
+        let (status, _, _) = fetch(address_of(&endpoint), query).await;
         assert_eq!(status, StatusCode::UNSUPPORTED_MEDIA_TYPE, "{path}");
     }
 }
@@ -528,8 +535,8 @@ async fn http_can_have_a_port_of_its_own() {
 async fn the_gateway_can_be_off() {
     let server = support::Server::single(&["--enable-grpc-gateway=false"]);
     let endpoint = server.endpoint();
-    let asked = request(Method::POST, "/v3/kv/range", r#"{"key":"YQ=="}"#);
-    let (status, _, text) = answer(address_of(&endpoint), asked).await;
+    let query = request(Method::POST, "/v3/kv/range", r#"{"key":"YQ=="}"#);
+    let (status, _, text) = fetch(address_of(&endpoint), query).await;
     assert_eq!(
         (status, text.as_str()),
         (StatusCode::NOT_FOUND, "404 page not found\n")

@@ -81,7 +81,7 @@ fn malformed() -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn malformed_messages_are_internal_errors() {
     let mut server = Server::start().await;
-    let foreign = server.is_foreign();
+    let foreign = server.is_external();
     let mut connection = Connection::open(&server.address()).await;
     for (method, _) in METHODS {
         if foreign && method.ends_with("RangeStream") {
@@ -138,15 +138,15 @@ async fn broken_frames_are_refused() {
     for (name, body) in cases {
         for (method, streams) in METHODS {
             // Go's server waits forever for a missing message.
-            if *streams || (server.is_foreign() && body.is_empty()) {
+            if *streams || (server.is_external() && body.is_empty()) {
                 continue;
             }
             let request = connection.grpc(method, &[], body.clone());
             match connection.send(request).await {
-                Ok(answer) => {
-                    let (code, text) = answer.grpc();
+                Ok(response) => {
+                    let (code, text) = response.grpc();
                     assert_ne!(code, Code::Ok, "{method}, {name}: {text}");
-                    assert_eq!(answer.messages(), 0, "{method}, {name}");
+                    assert_eq!(response.messages(), 0, "{method}, {name}");
                 }
                 // A stream reset is also a valid reaction, a timeout is not.
                 Err(error) => assert!(!error.contains("no answer"), "{method}, {name}: {error}"),
@@ -171,8 +171,8 @@ async fn a_second_message_of_a_unary_call_does_no_harm() {
     let mut body = framed(0, &range("k")).to_vec();
     body.extend_from_slice(&framed(0, &range("k")));
     let request = connection.grpc(RANGE, &[], body.into());
-    let answer = connection.send(request).await.expect("an answer");
-    assert!(answer.messages() <= 1, "{answer:?}");
+    let response = connection.send(request).await.expect("an answer");
+    assert!(response.messages() <= 1, "{response:?}");
     server.assert_healthy("two messages").await;
 }
 
@@ -206,7 +206,7 @@ async fn oversized_messages_are_refused_and_the_largest_is_taken() {
     }
     // The receive limit applies to every method, before the message is decoded.
     for (method, streams) in METHODS {
-        if *streams || (server.is_foreign() && method.ends_with("RangeStream")) {
+        if *streams || (server.is_external() && method.ends_with("RangeStream")) {
             continue;
         }
         let (code, text) = connection.call(method, &vec![0; receive + 1]).await;
@@ -247,8 +247,8 @@ async fn unknown_methods_are_unimplemented() {
     // them.
     for path in ["/", "/x", "/etcdserverpb.KV"] {
         let (code, text) = connection.call(path, &range("k")).await;
-        let fine = code == Code::Unimplemented || server.is_foreign();
-        assert!(fine, "{path}: {code} {text}");
+        let is_expected = code == Code::Unimplemented || server.is_external();
+        assert!(is_expected, "{path}: {code} {text}");
         assert_eq!(text, format!("malformed method name: {path:?}"));
     }
     connection.call("//", &range("k")).await;
@@ -272,7 +272,7 @@ async fn odd_metadata_is_refused_or_ignored() {
     ];
     for (name, value, expected) in cases {
         // Go's server rejects invalid base64, and early 3.5 panics on an invalid client version.
-        if server.is_foreign() && (name.ends_with("-bin") || value == b"\xff\xfe") {
+        if server.is_external() && (name.ends_with("-bin") || value == b"\xff\xfe") {
             continue;
         }
         let body = framed(0, &range("k"));
@@ -283,7 +283,7 @@ async fn odd_metadata_is_refused_or_ignored() {
             assert_eq!(text, "etcdserver: invalid client api version");
         }
     }
-    if server.is_foreign() {
+    if server.is_external() {
         return;
     }
     // The client version is checked before the request.
@@ -307,29 +307,29 @@ async fn deadlines_end_calls() {
             let header: &[(&str, &[u8])] = &[("grpc-timeout", timeout.as_bytes())];
             let request = connection.grpc(method, header, framed(0, &[]));
             match connection.send(request).await {
-                Ok(answer) => {
-                    let (code, _) = answer.grpc();
+                Ok(response) => {
+                    let (code, _) = response.grpc();
                     // The call may complete first. The result for an empty request is tested
                     // elsewhere. etcd returns no proper status for an expired deadline in some
                     // calls.
-                    let known = server.is_foreign() || code != Code::Unknown;
+                    let known = server.is_external() || code != Code::Unknown;
                     assert!(known, "{method} {timeout}");
                 }
                 Err(error) => assert!(!error.contains("no answer"), "{method} {timeout}: {error}"),
             }
         }
     }
-    if server.is_foreign() {
+    if server.is_external() {
         return; // Go's server resets these streams.
     }
     // An invalid timeout may be rejected or ignored, but needs a response.
     for timeout in ["", "n", "-1S", "1.5S", "1x", "123456789S", "\u{fc}"] {
         let header: &[(&str, &[u8])] = &[("grpc-timeout", timeout.as_bytes())];
         let request = connection.grpc(RANGE, header, framed(0, &range("k")));
-        let answer = connection.send(request).await.expect("an answer");
+        let response = connection.send(request).await.expect("an answer");
         assert!(
-            answer.http.is_success() || answer.http.is_client_error(),
-            "{answer:?}"
+            response.http.is_success() || response.http.is_client_error(),
+            "{response:?}"
         );
     }
     server.assert_healthy("deadlines").await;
@@ -410,15 +410,15 @@ async fn http1_requests_get_http1_answers() {
         ),
     ];
     for (request, expected) in cases {
-        let answer = send_raw_bytes(&address, &request).await;
-        let shown = String::from_utf8_lossy(&request[..request.len().min(60)]).into_owned();
-        let got = String::from_utf8_lossy(&answer).into_owned();
-        assert!(answer.starts_with(expected), "{shown:?} got {got:?}");
+        let response = send_raw_bytes(&address, &request).await;
+        let label = String::from_utf8_lossy(&request[..request.len().min(60)]).into_owned();
+        let got = String::from_utf8_lossy(&response).into_owned();
+        assert!(response.starts_with(expected), "{label:?} got {got:?}");
     }
     let grpc = b"POST /etcdserverpb.KV/Range HTTP/1.1\r\nhost: x\r\n\
         content-type: application/grpc\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0";
-    let answer = send_raw_bytes(&address, grpc).await;
-    assert!(answer.starts_with(b"HTTP/1.1 "), "{answer:?}");
+    let response = send_raw_bytes(&address, grpc).await;
+    assert!(response.starts_with(b"HTTP/1.1 "), "{response:?}");
     server.assert_healthy("requests of HTTP/1").await;
 }
 

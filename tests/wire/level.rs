@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use super::gateway::{address_of, answer, request};
+use super::gateway::{address_of, fetch, request};
 use crate::support::Server;
 
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PATH: &str = "/config/local/log";
 
 async fn put(endpoint: &str, body: &str) -> (StatusCode, String) {
-    let asked = request(Method::PUT, PATH, body);
-    let (status, _, text) = answer(address_of(endpoint), asked).await;
+    let query = request(Method::PUT, PATH, body);
+    let (status, _, text) = fetch(address_of(endpoint), query).await;
     (status, text)
 }
 
@@ -25,16 +25,16 @@ async fn the_level_of_the_log_can_be_changed() {
     let done = (StatusCode::NO_CONTENT, String::new());
     let read = async |key: &str| {
         let body = format!(r#"{{"key":"{key}"}}"#);
-        let asked = request(Method::POST, "/v3/kv/range", &body);
-        assert_eq!(answer(address_of(&endpoint), asked).await.0, StatusCode::OK);
+        let query = request(Method::POST, "/v3/kv/range", &body);
+        assert_eq!(fetch(address_of(&endpoint), query).await.0, StatusCode::OK);
     };
     read("YmVmb3Jl").await;
     assert_eq!(put(&endpoint, r#"{"Level":"DEBUG"}"#).await, done);
     read("d2l0aA==").await;
-    let told = server.wait_log("request stats", SOON);
+    let reported = server.wait_log("request stats", WAIT_TIMEOUT);
     assert!(
-        told.contains(r#""level":"debug""#) && told.contains(r#"key:\"with\""#),
-        "{told}"
+        reported.contains(r#""level":"debug""#) && reported.contains(r#"key:\"with\""#),
+        "{reported}"
     );
     for (body, reason) in [
         ("", "Invalid json body"),
@@ -46,17 +46,17 @@ async fn the_level_of_the_log_can_be_changed() {
             (StatusCode::BAD_REQUEST, refused)
         );
     }
-    let asked = request(Method::GET, PATH, "");
-    let (status, headers, _) = answer(address_of(&endpoint), asked).await;
+    let query = request(Method::GET, PATH, "");
+    let (status, headers, _) = fetch(address_of(&endpoint), query).await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     assert_eq!(headers["allow"], "PUT");
     read("c3RpbGw=").await;
-    server.wait_log("still", SOON);
+    server.wait_log("still", WAIT_TIMEOUT);
 
     assert_eq!(put(&endpoint, r#"{"Level":"INFO"}"#).await, done);
     read("YWZ0ZXI=").await;
     assert_eq!(put(&endpoint, r#"{"level":"error"}"#).await, done);
-    assert!(server.terminate(SOON).success());
+    assert!(server.terminate(WAIT_TIMEOUT).success());
     let log = server.log();
     assert_eq!(log.find(0, "before"), None);
     assert_eq!(log.find(0, "after"), None);

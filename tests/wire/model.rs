@@ -30,12 +30,12 @@ use proptest::{
 use tonic::Code;
 
 use self::{
-    generate::{some_call, some_put},
+    generate::{any_call, any_put},
     store::Model,
 };
-use super::server::{Client, Server, told};
+use super::server::{Client, Server, code_and_text};
 
-type Refusal = (Code, String);
+type GrpcError = (Code, String);
 type Keys = BTreeMap<Bytes, KeyValue>;
 /// Keys that a branch writes, and ranges that it deletes.
 type Changes = (BTreeSet<Bytes>, Vec<(Bytes, Bytes)>);
@@ -68,7 +68,7 @@ struct RevisionOffset {
 }
 
 impl RevisionOffset {
-    fn up(&self, revision: &mut i64) {
+    fn shift(&self, revision: &mut i64) {
         // Zero and negative numbers have a special meaning and stay unchanged.
         if *revision > 0 {
             *revision += self.base;
@@ -76,11 +76,11 @@ impl RevisionOffset {
     }
 
     fn range(&self, range: &mut RangeRequest) {
-        self.up(&mut range.revision);
-        self.up(&mut range.min_mod_revision);
-        self.up(&mut range.max_mod_revision);
-        self.up(&mut range.min_create_revision);
-        self.up(&mut range.max_create_revision);
+        self.shift(&mut range.revision);
+        self.shift(&mut range.min_mod_revision);
+        self.shift(&mut range.max_mod_revision);
+        self.shift(&mut range.min_create_revision);
+        self.shift(&mut range.max_create_revision);
     }
 
     fn txn(&self, txn: &mut TxnRequest) {
@@ -88,7 +88,7 @@ impl RevisionOffset {
             if let Some(TargetUnion::CreateRevision(number) | TargetUnion::ModRevision(number)) =
                 &mut compare.target_union
             {
-                self.up(number);
+                self.shift(number);
             }
         }
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -104,36 +104,42 @@ impl RevisionOffset {
         match call {
             Call::Range(range) => self.range(range),
             Call::Txn(txn) => self.txn(txn),
-            Call::Compact(compact) => self.up(&mut compact.revision),
+            Call::Compact(compact) => self.shift(&mut compact.revision),
             Call::Put(_) | Call::Delete(_) => {}
         }
     }
 }
 
-async fn ask(client: &mut Client, call: &Call) -> Result<Reply, Refusal> {
+async fn execute(client: &mut Client, call: &Call) -> Result<Reply, GrpcError> {
     let kv = &mut client.kv;
     let reply = match call.clone() {
         Call::Range(request) => kv
             .range(request)
             .await
-            .map(|it| Reply::Range(it.into_inner())),
-        Call::Put(request) => kv.put(request).await.map(|it| Reply::Put(it.into_inner())),
+            .map(|response| Reply::Range(response.into_inner())),
+        Call::Put(request) => kv
+            .put(request)
+            .await
+            .map(|response| Reply::Put(response.into_inner())),
         Call::Delete(request) => kv
             .delete_range(request)
             .await
-            .map(|it| Reply::Delete(it.into_inner())),
-        Call::Txn(request) => kv.txn(request).await.map(|it| Reply::Txn(it.into_inner())),
+            .map(|response| Reply::Delete(response.into_inner())),
+        Call::Txn(request) => kv
+            .txn(request)
+            .await
+            .map(|response| Reply::Txn(response.into_inner())),
         Call::Compact(request) => kv
             .compact(request)
             .await
-            .map(|it| Reply::Compact(it.into_inner())),
+            .map(|response| Reply::Compact(response.into_inner())),
     };
-    reply.map(bare).map_err(|status| told(&status))
+    reply.map(bare).map_err(|status| code_and_text(&status))
 }
 
 /// Clears the cluster id, member id and term of the outermost header, which the model does not
 /// have.
-fn bare(mut reply: Reply) -> Reply {
+fn strip_header_ids(mut reply: Reply) -> Reply {
     let header = match &mut reply {
         Reply::Range(reply) => &mut reply.header,
         Reply::Put(reply) => &mut reply.header,
@@ -172,9 +178,9 @@ async fn begin(client: &mut Client, strict: bool) -> (Model, RevisionOffset) {
         physical: false,
     };
     client.kv.compact(request).await.expect("a compaction");
-    let past = vec![Keys::new(); usize::try_from(base).expect("small") + 1];
+    let history = vec![Keys::new(); usize::try_from(base).expect("small") + 1];
     let model = Model {
-        past,
+        history,
         compacted: base,
     };
     let shift = RevisionOffset {
@@ -195,7 +201,7 @@ async fn run_case(
         shift.call(&mut call);
         shift.rounds += 1;
         let expected = model.call(&call);
-        let got = ask(client, &call).await;
+        let got = execute(client, &call).await;
         if !shift.strict && expected.is_err() && got.is_err() {
             continue;
         }
@@ -226,8 +232,8 @@ fn every_response_is_the_models() {
         ..Config::default()
     };
     let mut runner = TestRunner::new(config);
-    let first = vec(some_put().prop_map(Call::Put), 0..10);
-    let calls = (first, vec(some_call(), 1..40)).prop_map(|(first, then)| [first, then].concat());
+    let first = vec(any_put().prop_map(Call::Put), 0..10);
+    let calls = (first, vec(any_call(), 1..40)).prop_map(|(first, then)| [first, then].concat());
     let result = runner.run(&calls, |calls| {
         runtime.block_on(run_case(&mut client.clone(), strict, calls))
     });

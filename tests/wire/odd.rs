@@ -32,7 +32,7 @@ async fn unknown_compares_have_etcds_meaning() {
     let server = Server::start().await;
     let mut client = server.connect().await;
     client.put("cmp", "v").await.expect("a put");
-    let of = |result, target, operand| Compare {
+    let make_compare = |result, target, operand| Compare {
         key: "cmp".into(),
         result,
         target,
@@ -43,33 +43,33 @@ async fn unknown_compares_have_etcds_meaning() {
     let (version, value) = (0, 3);
     let number = |number| Some(TargetUnion::Version(number));
     let cases = [
-        (of(greater, version, None), true),
-        (of(equal, version, None), false),
+        (make_compare(greater, version, None), true),
+        (make_compare(equal, version, None), false),
         (
-            of(greater, version, Some(TargetUnion::ModRevision(999))),
+            make_compare(greater, version, Some(TargetUnion::ModRevision(999))),
             true,
         ),
-        (of(greater, version, number(i64::MAX)), false),
-        (of(greater, version, number(i64::MIN)), true),
-        (of(greater, version, number(-1)), true),
-        (of(greater, value, None), true),
-        (of(greater, value, number(7)), true),
-        (of(equal, 77, number(5)), true),
-        (of(greater, 77, number(0)), false),
-        (of(less, -1, number(9)), false),
-        (of(unequal, i32::MAX, number(9)), false),
-        (of(77, version, number(12345)), true),
-        (of(-1, version, number(12345)), true),
-        (of(i32::MIN, value, None), true),
+        (make_compare(greater, version, number(i64::MAX)), false),
+        (make_compare(greater, version, number(i64::MIN)), true),
+        (make_compare(greater, version, number(-1)), true),
+        (make_compare(greater, value, None), true),
+        (make_compare(greater, value, number(7)), true),
+        (make_compare(equal, 77, number(5)), true),
+        (make_compare(greater, 77, number(0)), false),
+        (make_compare(less, -1, number(9)), false),
+        (make_compare(unequal, i32::MAX, number(9)), false),
+        (make_compare(77, version, number(12345)), true),
+        (make_compare(-1, version, number(12345)), true),
+        (make_compare(i32::MIN, value, None), true),
     ];
     for (compare, expected) in cases {
-        let shown = format!("{compare:?}");
-        assert_eq!(succeeds(&mut client, compare).await, expected, "{shown}");
+        let label = format!("{compare:?}");
+        assert_eq!(succeeds(&mut client, compare).await, expected, "{label}");
     }
     // For a missing key, every comparison of the value is false, even an unknown one.
     let absent = Compare {
         key: "cmp/absent".into(),
-        ..of(77, value, None)
+        ..make_compare(77, value, None)
     };
     assert!(!succeeds(&mut client, absent).await);
 }
@@ -171,17 +171,17 @@ async fn extreme_numbers_in_ranges_are_taken_as_they_are() {
         ),
     ];
     for (request, keys, more) in cases {
-        let shown = format!("{request:?}");
-        let answer = client
+        let label = format!("{request:?}");
+        let response = client
             .kv
             .range(request)
             .await
             .expect("a range")
             .into_inner();
         assert_eq!(
-            (answer.kvs.len(), answer.more, answer.count),
+            (response.kvs.len(), response.more, response.count),
             (keys, more, 5),
-            "{shown}"
+            "{label}"
         );
     }
     server.assert_healthy("extreme numbers").await;
@@ -197,8 +197,8 @@ async fn a_sort_target_without_an_order_sorts_behind_the_limit() {
         range_end: "sort0".into(),
         ..Default::default()
     };
-    let gone = client.kv.delete_range(earlier).await;
-    gone.expect("a server asked before starts afresh");
+    let deleted = client.kv.delete_range(earlier).await;
+    deleted.expect("a server asked before starts afresh");
     // Later keys are written less often, so the order by version is the reverse of the key order.
     for at in 0..40 {
         for _ in at..40 {
@@ -213,15 +213,15 @@ async fn a_sort_target_without_an_order_sorts_behind_the_limit() {
         limit: 2,
         ..Default::default()
     };
-    let answer = client
+    let response = client
         .kv
         .range(by_version)
         .await
         .expect("a range")
         .into_inner();
-    let versions: Vec<i64> = answer.kvs.iter().map(|kv| kv.version).collect();
+    let versions: Vec<i64> = response.kvs.iter().map(|kv| kv.version).collect();
     assert_eq!(
-        (versions, answer.more, answer.count),
+        (versions, response.more, response.count),
         (vec![38, 39], true, 40)
     );
 }
@@ -254,15 +254,15 @@ async fn keys_may_be_any_bytes() {
             key: Bytes::from(key.clone()),
             ..Default::default()
         };
-        let answer = client
+        let response = client
             .kv
             .range(request)
             .await
             .expect("a range")
             .into_inner();
-        assert_eq!(answer.kvs.len(), 1);
-        assert_eq!(answer.kvs[0].key, &key[..]);
-        assert_eq!(usize::from(answer.kvs[0].value[0]), at);
+        assert_eq!(response.kvs.len(), 1);
+        assert_eq!(response.kvs[0].key, &key[..]);
+        assert_eq!(usize::from(response.kvs[0].value[0]), at);
     }
     server.assert_healthy("odd keys").await;
 }
@@ -286,7 +286,7 @@ async fn unknown_alarm_actions_are_answered() {
             alarm,
         };
         match client.maintenance.alarm(request).await {
-            Ok(answer) => assert!(answer.into_inner().alarms.is_empty()),
+            Ok(response) => assert!(response.into_inner().alarms.is_empty()),
             Err(status) => assert_eq!(status.message(), "etcdserver: unknown method"),
         }
     }
@@ -329,21 +329,21 @@ async fn odd_watches_are_answered_in_order() {
         sender.try_send(request).expect("space");
     }
     let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut answers = client
+    let mut responses = client
         .watch
         .watch(stream)
         .await
         .expect("a stream")
         .into_inner();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for _ in 0..5 {
         let WatchResponse {
             watch_id,
             created,
             canceled,
             ..
-        } = answers.message().await.expect("an answer").expect("more");
-        told.push((watch_id, created, canceled));
+        } = responses.message().await.expect("an answer").expect("more");
+        reported.push((watch_id, created, canceled));
     }
     let expected = [
         (i64::MAX, true, false),
@@ -352,13 +352,13 @@ async fn odd_watches_are_answered_in_order() {
         (5, false, true),
         (1, true, false),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
     client.put("odd", "v").await.expect("a put");
     let mut seen = Vec::new();
     for _ in 0..2 {
-        let answer = answers.message().await.expect("an event").expect("more");
-        assert_eq!(answer.events.len(), 1);
-        seen.push(answer.watch_id);
+        let response = responses.message().await.expect("an event").expect("more");
+        assert_eq!(response.events.len(), 1);
+        seen.push(response.watch_id);
     }
     seen.sort_unstable();
     assert_eq!(

@@ -6,13 +6,13 @@ use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
 
 use super::{
-    gateway::{address_of, answer, request},
+    gateway::{address_of, fetch, request},
     server::Server,
 };
 use crate::support;
 
-async fn asked(address: &str, method: Method, path: &str) -> (StatusCode, HeaderMap, String) {
-    answer(address, request(method, path, "{}")).await
+async fn fetch_path(address: &str, method: Method, path: &str) -> (StatusCode, HeaderMap, String) {
+    fetch(address, request(method, path, "{}")).await
 }
 
 /// Goal: a path that was appended to a base URL with a trailing slash is redirected as in etcd,
@@ -39,23 +39,23 @@ async fn odd_paths_are_redirected() {
         (&metrics, Method::GET, "//metrics", "/metrics"),
         (&metrics, Method::GET, "/a/../health", "/health"),
     ] {
-        let (status, headers, text) = asked(address, method.clone(), path).await;
+        let (status, headers, text) = fetch_path(address, method.clone(), path).await;
         assert_eq!(status, StatusCode::TEMPORARY_REDIRECT, "{path}: {text}");
         assert_eq!(headers["location"], location, "{path}");
         assert_eq!(text.contains(location), method == Method::GET, "{text}");
     }
     for path in ["/health/", "/version/", "/nothing"] {
-        let (status, _, text) = asked(client, Method::GET, path).await;
+        let (status, _, text) = fetch_path(client, Method::GET, path).await;
         assert_eq!(status, StatusCode::NOT_FOUND, "{path}: {text}");
     }
-    let (status, _, text) = asked(client, Method::POST, "/v3/kv/put/").await;
+    let (status, _, text) = fetch_path(client, Method::POST, "/v3/kv/put/").await;
     assert_eq!(status, StatusCode::NOT_FOUND, "{text}");
 }
 
 async fn post(server: &Server, path: &str, body: Vec<u8>) -> (StatusCode, Value) {
-    let mut asked: Request<_> = request(Method::POST, path, "");
-    *asked.body_mut() = Full::new(Bytes::from(body)).boxed();
-    let (status, _, text) = answer(&server.address(), asked).await;
+    let mut query: Request<_> = request(Method::POST, path, "");
+    *query.body_mut() = Full::new(Bytes::from(body)).boxed();
+    let (status, _, text) = fetch(&server.address(), query).await;
     (status, serde_json::from_str(&text).expect("JSON"))
 }
 
@@ -90,13 +90,13 @@ async fn json_is_accepted_in_any_encoding() {
         ),
         ("with blank lines", format!("\n\n{text}\n \n").into_bytes()),
     ] {
-        let (status, told) = post(&server, "/v3/kv/txn", body).await;
+        let (status, reported) = post(&server, "/v3/kv/txn", body).await;
         assert_eq!(
-            (status, &told["succeeded"]),
+            (status, &reported["succeeded"]),
             (StatusCode::OK, &json!(true)),
-            "{form}: {told}"
+            "{form}: {reported}"
         );
-        let found = &told["responses"][1]["response_range"]["kvs"][0]["value"];
+        let found = &reported["responses"][1]["response_range"]["kvs"][0]["value"];
         assert_eq!(found, "w6k=", "{form}");
     }
 }
@@ -106,7 +106,7 @@ async fn json_is_accepted_in_any_encoding() {
 async fn json_errors_contain_the_line() {
     let server = Server::start_own().await;
     let key = "looking for beginning of object key string";
-    for (path, body, told) in [
+    for (path, body, reported) in [
         (
             "/v3/kv/put",
             "{\"key\": \"YQ==\",\n\"value\": \"MQ==\",\n\"value\": \"Mg==\"}",
@@ -138,10 +138,10 @@ async fn json_errors_contain_the_line() {
             format!("proto: syntax error (line 1:2): invalid character '\u{201c}' {key}"),
         ),
     ] {
-        let (status, answer) = post(&server, path, body.as_bytes().to_vec()).await;
-        assert_eq!(status, StatusCode::BAD_REQUEST, "{answer}");
-        let expected = json!({"code": 3, "error": told, "message": told});
-        assert_eq!(answer, expected);
+        let (status, response) = post(&server, path, body.as_bytes().to_vec()).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{response}");
+        let expected = json!({"code": 3, "error": reported, "message": reported});
+        assert_eq!(response, expected);
     }
     let (_, found) = post(&server, "/v3/kv/range", br#"{"key":"YQ=="}"#.to_vec()).await;
     assert_eq!(found.get("kvs"), None, "nothing was put: {found}");

@@ -23,17 +23,17 @@ async fn who_pings_too_often_is_sent_away() {
     let endpoint = server.endpoint();
     let mut socket = TcpStream::connect(address_of(&endpoint)).await.unwrap();
     socket.write_all(BEGIN).await.unwrap();
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for count in 1..=3 {
         socket.write_all(PING).await.unwrap();
         let answered = async {
-            while heard
+            while received
                 .windows(PONG.len())
                 .filter(|part| *part == PONG)
                 .count()
                 < count
             {
-                assert!(socket.read_buf(&mut heard).await.unwrap() > 0, "the end");
+                assert!(socket.read_buf(&mut received).await.unwrap() > 0, "the end");
             }
         };
         tokio::time::timeout(TIMEOUT, answered)
@@ -41,11 +41,11 @@ async fn who_pings_too_often_is_sent_away() {
             .expect("an answer");
     }
     socket.write_all(PING).await.unwrap();
-    let rest = socket.read_to_end(&mut heard);
+    let rest = socket.read_to_end(&mut received);
     tokio::time::timeout(TIMEOUT, rest)
         .await
         .expect("the end")
         .unwrap();
-    let away = b"\0\0\x16\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0btoo_many_pings";
-    assert!(heard.ends_with(away), "{heard:?}");
+    let goaway = b"\0\0\x16\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0btoo_many_pings";
+    assert!(received.ends_with(goaway), "{received:?}");
 }

@@ -14,12 +14,12 @@ use fated::pb::{
 use tonic::{Code, Request, Status};
 
 use super::{
-    server::{Client, Plan, Server, told},
-    watches::{Stream, of},
+    server::{Client, MemberPlan, Server, code_and_text},
+    watches::{Stream, create_request},
 };
 
 /// Timeout to detect the loss of the leader. Longer than three election timeouts on a busy machine.
-const NOTICE: Duration = Duration::from_secs(10);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn with_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -43,24 +43,24 @@ fn timed_out(status: &Status) -> bool {
 
 /// Returns the index of the leader according to its own status, and all member ids.
 async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         let mut ids = Vec::new();
-        let mut leads = None;
+        let mut leader_index = None;
         for (at, server) in servers.iter().enumerate() {
             let mut client = server.connect().await;
             let status = client.maintenance.status(StatusRequest {}).await;
             let status = status.expect("a status").into_inner();
             let id = status.header.expect("a header").member_id;
             if status.leader == id {
-                leads = Some(at);
+                leader_index = Some(at);
             }
             ids.push(id);
         }
-        if let Some(leads) = leads {
-            return (leads, ids);
+        if let Some(leader_index) = leader_index {
+            return (leader_index, ids);
         }
-        assert!(begun.elapsed() < NOTICE, "nobody leads");
+        assert!(started_at.elapsed() < DETECTION_TIMEOUT, "nobody leads");
     }
 }
 
@@ -69,35 +69,38 @@ async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
 /// remaining one.
 #[tokio::test]
 async fn errors_without_leader_or_quorum_are_exact() {
-    let mut servers: Vec<Server> = Plan::of_cluster(3).iter().map(Server::spawn).collect();
+    let mut servers: Vec<Server> = MemberPlan::for_cluster(3)
+        .iter()
+        .map(Server::spawn)
+        .collect();
     for server in &servers {
-        server.until_serving().await;
+        server.wait_ready().await;
     }
-    let (leads, ids) = leader_of(&servers).await;
-    let follows = (leads + 1) % 3;
+    let (leader_index, ids) = leader_of(&servers).await;
+    let follows = (leader_index + 1) % 3;
     let mut client = servers[follows].connect().await;
-    for target_id in [ids[follows], ids[leads], 0, 12345] {
+    for target_id in [ids[follows], ids[leader_index], 0, 12345] {
         let request = MoveLeaderRequest { target_id };
         let refused = client.maintenance.move_leader(request).await;
-        let refused = told(&refused.expect_err("only the leader moves leadership"));
+        let refused = code_and_text(&refused.expect_err("only the leader moves leadership"));
         let expected = (
             Code::FailedPrecondition,
             "etcdserver: not leader".to_owned(),
         );
         assert_eq!(refused, expected);
     }
-    let mut leader = servers[leads].connect().await;
+    let mut leader = servers[leader_index].connect().await;
     let refused = leader
         .maintenance
         .move_leader(MoveLeaderRequest { target_id: 12345 })
         .await;
-    let refused = told(&refused.expect_err("nobody by that id"));
+    let refused = code_and_text(&refused.expect_err("nobody by that id"));
     assert_eq!(refused.1, "etcdserver: bad leader transferee");
-    let answer = client.kv.range(with_leader(range(false))).await;
-    answer.expect("there is a leader");
+    let response = client.kv.range(with_leader(range(false))).await;
+    response.expect("there is a leader");
 
-    let mut demanding = open_watch(&client, true).await;
-    let mut patient = open_watch(&client, false).await;
+    let mut require_leader = open_watch(&client, true).await;
+    let mut plain_watch = open_watch(&client, false).await;
     let requests = with_leader(tokio_stream::pending());
     let renewing = client.lease.lease_keep_alive(requests).await;
     let mut renewing = renewing.expect("there is a leader").into_inner();
@@ -109,21 +112,21 @@ async fn errors_without_leader_or_quorum_are_exact() {
             server.kill();
         }
     }
-    let ended = tokio::time::timeout(NOTICE, demanding.message()).await;
+    let ended = tokio::time::timeout(DETECTION_TIMEOUT, require_leader.message()).await;
     let ended = ended
         .expect("the watch is told in time")
         .expect_err("and ends");
     let no_leader = (Code::Unavailable, "etcdserver: no leader".to_owned());
-    assert_eq!(told(&ended), no_leader);
-    let ended = tokio::time::timeout(NOTICE, renewing.message()).await;
+    assert_eq!(code_and_text(&ended), no_leader);
+    let ended = tokio::time::timeout(DETECTION_TIMEOUT, renewing.message()).await;
     let ended = ended.expect("keep-alives end as watches do");
-    assert_eq!(told(&ended.expect_err("no leader")), no_leader);
-    let ended = tokio::time::timeout(NOTICE, observing.message()).await;
+    assert_eq!(code_and_text(&ended.expect_err("no leader")), no_leader);
+    let ended = tokio::time::timeout(DETECTION_TIMEOUT, observing.message()).await;
     let ended = ended.expect("an observer is told too");
-    assert_eq!(told(&ended.expect_err("no leader")), no_leader);
+    assert_eq!(code_and_text(&ended.expect_err("no leader")), no_leader);
 
     let refused = client.kv.range(with_leader(range(true))).await;
-    assert_eq!(told(&refused.expect_err("no leader")), no_leader);
+    assert_eq!(code_and_text(&refused.expect_err("no leader")), no_leader);
     let refused = client
         .watch
         .watch(with_leader(tokio_stream::pending()))
@@ -132,7 +135,7 @@ async fn errors_without_leader_or_quorum_are_exact() {
         Err(status) => status,
         Ok(stream) => stream.into_inner().message().await.expect_err("no leader"),
     };
-    assert_eq!(told(&refused), no_leader);
+    assert_eq!(code_and_text(&refused), no_leader);
     client
         .kv
         .range(range(true))
@@ -173,26 +176,26 @@ async fn errors_without_leader_or_quorum_are_exact() {
     ] {
         assert!(timed_out(&status), "{status}");
     }
-    let nothing = tokio::time::timeout(Duration::from_millis(1), patient.message()).await;
+    let nothing = tokio::time::timeout(Duration::from_millis(1), plain_watch.message()).await;
     assert!(
         nothing.is_err(),
         "a watch that demands no leader stays: {nothing:?}"
     );
 }
 
-async fn open_watch(client: &Client, demanding: bool) -> Stream {
+async fn open_watch(client: &Client, require_leader: bool) -> Stream {
     let mut stream = Stream::open_with(client, |metadata| {
-        if demanding {
+        if require_leader {
             metadata.insert("hasleader", "true".parse().expect("plain text"));
         }
     });
-    stream.create(of("watched")).await;
+    stream.create(create_request("watched")).await;
     assert!(stream.next().await.created);
     stream
 }
 
 /// Returns the status line of an HTTP response, or `None` if the member does not listen yet.
-fn page(server: &Server, path: &str) -> Option<String> {
+fn status_line(server: &Server, path: &str) -> Option<String> {
     let mut socket = TcpStream::connect(server.address()).ok()?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
     socket.write_all(request.as_bytes()).expect("it listens");
@@ -205,22 +208,25 @@ fn page(server: &Server, path: &str) -> Option<String> {
 /// it is not ready.
 #[test]
 fn a_member_is_alive_before_its_first_quorum() {
-    let server = Server::spawn(&Plan::of_cluster(3)[0]);
-    let begun = Instant::now();
-    while page(&server, "/livez").is_none() {
-        assert!(begun.elapsed() < NOTICE, "the member does not listen");
+    let server = Server::spawn(&MemberPlan::for_cluster(3)[0]);
+    let started_at = Instant::now();
+    while status_line(&server, "/livez").is_none() {
+        assert!(
+            started_at.elapsed() < DETECTION_TIMEOUT,
+            "the member does not listen"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for (path, status) in [
         ("/livez", "200 OK"),
         ("/health?serializable=true", "200 OK"),
         ("/health", "503 Service Unavailable"),
         ("/readyz/serializable_read", "200 OK"),
     ] {
-        let line = page(&server, path).expect("it listens");
+        let line = status_line(&server, path).expect("it listens");
         assert!(line.ends_with(status), "{path} answers {line}");
     }
-    let took = begun.elapsed();
+    let took = started_at.elapsed();
     assert!(took < Duration::from_secs(3), "probes took {took:?}");
 }

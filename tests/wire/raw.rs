@@ -24,7 +24,7 @@ pub struct Connection {
 
 /// A response: the HTTP status, the combined headers and trailers, and the body.
 #[derive(Debug)]
-pub struct Answer {
+pub struct RawResponse {
     pub http: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -44,7 +44,7 @@ impl Connection {
     }
 
     /// Sends a complete request and waits for the complete response. Returns only transport errors.
-    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Answer, String> {
+    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<RawResponse, String> {
         let work = async {
             self.sender
                 .ready()
@@ -58,14 +58,14 @@ impl Connection {
             if let Some(trailers) = body.trailers() {
                 headers.extend(trailers.clone());
             }
-            Ok(Answer {
+            Ok(RawResponse {
                 http: header.status,
                 headers,
                 body: body.to_bytes(),
             })
         };
-        let answer = tokio::time::timeout(TIMEOUT, work).await;
-        answer.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        let reply = tokio::time::timeout(TIMEOUT, work).await;
+        reply.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 
     /// Creates a gRPC request with this framed body and additional headers.
@@ -89,7 +89,7 @@ impl Connection {
     }
 }
 
-impl Answer {
+impl RawResponse {
     /// Returns the code and the text of the gRPC status.
     pub fn grpc(&self) -> (Code, String) {
         let status = Status::from_header_map(&self.headers);
@@ -122,7 +122,7 @@ pub fn framed(flags: u8, message: &[u8]) -> Bytes {
 /// Writes bytes to a new socket and reads until the server closes it or sends nothing for 200 ms.
 /// Ignores errors of the socket, because callers check only the server.
 pub async fn send_raw_bytes(address: &str, bytes: &[u8]) -> Vec<u8> {
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let work = async {
         let mut socket = TcpStream::connect(address).await?;
         socket.write_all(bytes).await?;
@@ -134,11 +134,11 @@ pub async fn send_raw_bytes(address: &str, bytes: &[u8]) -> Vec<u8> {
             };
             match read? {
                 0 => return std::io::Result::Ok(()),
-                length => answer.extend_from_slice(&buffer[..length]),
+                length => response.extend_from_slice(&buffer[..length]),
             }
         }
     };
     // A connection reset is a valid reaction to invalid data.
     let _ = work.await;
-    answer
+    response
 }

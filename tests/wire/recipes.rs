@@ -16,7 +16,7 @@ use fated::pb::{
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
-use super::server::{Client, Server, told};
+use super::server::{Client, Server, code_and_text};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,14 +37,14 @@ async fn lock(client: &Client, name: &str, lease: i64) -> Result<LockResponse, S
         name: Bytes::copy_from_slice(name.as_bytes()),
         lease,
     };
-    let answer = client.lock.clone().lock(request).await;
-    answer.map(tonic::Response::into_inner)
+    let response = client.lock.clone().lock(request).await;
+    response.map(tonic::Response::into_inner)
 }
 
 async fn unlock(client: &Client, key: Bytes) {
     let request = UnlockRequest { key };
-    let answer = client.lock.clone().unlock(request).await;
-    assert!(answer.expect("no error").into_inner().header.is_some());
+    let response = client.lock.clone().unlock(request).await;
+    assert!(response.expect("no error").into_inner().header.is_some());
 }
 
 fn campaign(
@@ -60,8 +60,8 @@ fn campaign(
     };
     let mut client = client.election.clone();
     tokio::spawn(async move {
-        let answer = client.campaign(request).await;
-        answer.map(tonic::Response::into_inner)
+        let response = client.campaign(request).await;
+        response.map(tonic::Response::into_inner)
     })
 }
 
@@ -74,14 +74,14 @@ async fn keys(client: &Client, name: &str) -> Vec<Bytes> {
         sort_order: 1,
         ..Default::default()
     };
-    let answer = client.kv.clone().range(request).await.expect("a read");
-    let kvs = answer.into_inner().kvs;
+    let response = client.kv.clone().range(request).await.expect("a read");
+    let kvs = response.into_inner().kvs;
     kvs.into_iter().map(|kv| kv.key).collect()
 }
 
 /// Waits until `count` keys exist below a name.
-async fn until(client: &Client, name: &str, count: usize) -> Vec<Bytes> {
-    let looking = async {
+async fn wait_for_keys(client: &Client, name: &str, count: usize) -> Vec<Bytes> {
+    let poll = async {
         loop {
             let keys = keys(client, name).await;
             if keys.len() == count {
@@ -90,11 +90,11 @@ async fn until(client: &Client, name: &str, count: usize) -> Vec<Bytes> {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let found = tokio::time::timeout(TIMEOUT, looking).await;
+    let found = tokio::time::timeout(TIMEOUT, poll).await;
     found.unwrap_or_else(|_| panic!("never {count} keys below {name}"))
 }
 
-async fn soon<T>(waiting: JoinHandle<T>) -> T {
+async fn join_in_time<T>(waiting: JoinHandle<T>) -> T {
     let ended = tokio::time::timeout(TIMEOUT, waiting).await;
     ended.expect("its turn has come").expect("no panic")
 }
@@ -120,22 +120,22 @@ async fn locks_are_granted_in_request_order() {
         waiting.push(tokio::spawn(
             async move { lock(&other, "order", lease).await },
         ));
-        until(&client, "order", at + 1).await;
+        wait_for_keys(&client, "order", at + 1).await;
     }
     let third = waiting.pop().expect("two wait");
     let second = waiting.pop().expect("two wait");
     unlock(&client, first.key).await;
-    let second = soon(second).await.expect("its turn");
+    let second = join_in_time(second).await.expect("its turn");
     assert_eq!(second.key, format!("order/{:x}", leases[1]));
     assert_eq!(keys(&client, "order").await[0], second.key);
     assert!(!third.is_finished(), "two hold the lock");
     // A revoked lease releases its lock.
     revoke(&client, leases[1]).await;
-    let third = soon(third).await.expect("its turn");
+    let third = join_in_time(third).await.expect("its turn");
     let revision = third.header.expect("a header").revision;
     assert!(revision > second.header.expect("a header").revision);
     unlock(&client, third.key).await;
-    until(&client, "order", 0).await;
+    wait_for_keys(&client, "order", 0).await;
 }
 
 /// Goal: a lock request without a lease gets one of 60 seconds, which is not renewed.
@@ -143,15 +143,15 @@ async fn locks_are_granted_in_request_order() {
 async fn a_lock_without_a_lease_ends_by_itself() {
     let server = Server::start().await;
     let client = server.connect().await;
-    let held = lock(&client, "own", 0).await.expect("it is free");
-    let hex = std::str::from_utf8(&held.key[4..]).expect("hex");
+    let acquired = lock(&client, "own", 0).await.expect("it is free");
+    let hex = std::str::from_utf8(&acquired.key[4..]).expect("hex");
     let id = i64::from_str_radix(hex, 16).expect("hex");
     let request = LeaseTimeToLiveRequest { id, keys: true };
-    let told = client.lease.clone().lease_time_to_live(request).await;
-    let told = told.expect("an answer").into_inner();
-    assert_eq!(told.granted_ttl, 60);
-    assert!(told.ttl > 0 && told.ttl <= 60, "{told:?}");
-    assert_eq!(told.keys, [held.key]);
+    let reported = client.lease.clone().lease_time_to_live(request).await;
+    let reported = reported.expect("an answer").into_inner();
+    assert_eq!(reported.granted_ttl, 60);
+    assert!(reported.ttl > 0 && reported.ttl <= 60, "{reported:?}");
+    assert_eq!(reported.keys, [acquired.key]);
     revoke(&client, id).await;
 }
 
@@ -161,42 +161,45 @@ async fn a_cancelled_wait_leaves_no_key() {
     let server = Server::start().await;
     let client = server.connect().await;
     let (holder, waiter) = (lease(&client).await, lease(&client).await);
-    let held = lock(&client, "gone", holder).await.expect("it is free");
-    let won = campaign(&client, "gone-too", holder, "a");
-    soon(won).await.expect("the only one");
+    let acquired = lock(&client, "gone", holder).await.expect("it is free");
+    let elected = campaign(&client, "gone-too", holder, "a");
+    join_in_time(elected).await.expect("the only one");
 
     let other = server.connect().await;
     let waiting = tokio::spawn(async move { lock(&other, "gone", waiter).await });
-    until(&client, "gone", 2).await;
+    wait_for_keys(&client, "gone", 2).await;
     waiting.abort();
-    assert_eq!(until(&client, "gone", 1).await.first(), Some(&held.key));
+    assert_eq!(
+        wait_for_keys(&client, "gone", 1).await.first(),
+        Some(&acquired.key)
+    );
 
     let waiting = campaign(&client, "gone-too", waiter, "b");
-    until(&client, "gone-too", 2).await;
+    wait_for_keys(&client, "gone-too", 2).await;
     waiting.abort();
-    until(&client, "gone-too", 1).await;
+    wait_for_keys(&client, "gone-too", 1).await;
 
     // A lease that the server created for the call is removed with it.
-    if !server.is_foreign() {
+    if !server.is_external() {
         let leases = async || {
             let request = LeaseLeasesRequest {};
-            let answer = client.lease.clone().lease_leases(request).await;
-            answer.expect("an answer").into_inner().leases.len()
+            let response = client.lease.clone().lease_leases(request).await;
+            response.expect("an answer").into_inner().leases.len()
         };
         let before = leases().await;
         let other = server.connect().await;
         let waiting = tokio::spawn(async move { lock(&other, "gone", 0).await });
-        until(&client, "gone", 2).await;
+        wait_for_keys(&client, "gone", 2).await;
         assert_eq!(leases().await, before + 1);
         waiting.abort();
-        until(&client, "gone", 1).await;
-        let gone = async {
+        wait_for_keys(&client, "gone", 1).await;
+        let deleted = async {
             while leases().await > before {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let gone = tokio::time::timeout(TIMEOUT, gone).await;
-        gone.expect("the lease is gone");
+        let deleted = tokio::time::timeout(TIMEOUT, deleted).await;
+        deleted.expect("the lease is gone");
     }
 
     // With a deadline, which the server also enforces.
@@ -210,18 +213,21 @@ async fn a_cancelled_wait_leaves_no_key() {
         matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled),
         "{late}"
     );
-    assert_eq!(until(&client, "gone", 1).await.first(), Some(&held.key));
+    assert_eq!(
+        wait_for_keys(&client, "gone", 1).await.first(),
+        Some(&acquired.key)
+    );
 
     // A client whose lease ends while it waits gets an error when its turn comes.
     let other = server.connect().await;
     let waiting = tokio::spawn(async move { lock(&other, "gone", waiter).await });
-    until(&client, "gone", 2).await;
+    wait_for_keys(&client, "gone", 2).await;
     revoke(&client, waiter).await;
-    until(&client, "gone", 1).await;
-    unlock(&client, held.key).await;
-    let lost = soon(waiting).await.unwrap_err();
+    wait_for_keys(&client, "gone", 1).await;
+    unlock(&client, acquired.key).await;
+    let lost = join_in_time(waiting).await.unwrap_err();
     assert_eq!(
-        told(&lost),
+        code_and_text(&lost),
         (Code::Unknown, "mutex: session is expired".to_owned())
     );
     revoke(&client, holder).await;
@@ -238,9 +244,9 @@ async fn one_candidate_leads_until_it_resigns() {
         name: "post".into(),
     };
     let mut election = client.election.clone();
-    let nobody = election.leader(name.clone()).await.unwrap_err();
+    let no_leader_error = election.leader(name.clone()).await.unwrap_err();
     assert_eq!(
-        told(&nobody),
+        code_and_text(&no_leader_error),
         (Code::Unknown, "election: no leader".to_owned())
     );
 
@@ -248,14 +254,17 @@ async fn one_candidate_leads_until_it_resigns() {
     let mut watching = client.election.clone();
     let observed = name.clone();
     let observing = tokio::spawn(async move { watching.observe(observed).await });
-    let first = soon(campaign(&client, "post", one, "a"))
+    let first = join_in_time(campaign(&client, "post", one, "a"))
         .await
         .expect("the only one");
     let leader = first.leader.clone().expect("a key");
     assert_eq!(leader.key, format!("post/{one:x}"));
     assert_eq!((leader.name.as_ref(), leader.lease), (&b"post"[..], one));
     assert_eq!(leader.rev, first.header.expect("a header").revision);
-    let mut seen = soon(observing).await.expect("a stream").into_inner();
+    let mut seen = join_in_time(observing)
+        .await
+        .expect("a stream")
+        .into_inner();
     let mut next = async || {
         let message = tokio::time::timeout(TIMEOUT, seen.message()).await;
         let kv = message
@@ -277,14 +286,14 @@ async fn one_candidate_leads_until_it_resigns() {
         .expect("it leads");
     assert_eq!(next().await, "b");
     // A leader that campaigns again only changes its value.
-    let again = soon(campaign(&client, "post", one, "c"))
+    let again = join_in_time(campaign(&client, "post", one, "c"))
         .await
         .expect("it leads");
     assert_eq!(again.leader.as_ref().expect("a key").rev, leader.rev);
     assert_eq!(next().await, "c");
 
     let waiting = campaign(&client, "post", two, "d");
-    until(&client, "post", 2).await;
+    wait_for_keys(&client, "post", 2).await;
     let now = election
         .leader(name.clone())
         .await
@@ -296,7 +305,7 @@ async fn one_candidate_leads_until_it_resigns() {
         leader: Some(leader.clone()),
     };
     election.resign(resign.clone()).await.expect("it leads");
-    let second = soon(waiting)
+    let second = join_in_time(waiting)
         .await
         .expect("its turn")
         .leader
@@ -307,7 +316,7 @@ async fn one_candidate_leads_until_it_resigns() {
     election.resign(resign).await.expect("nothing to do");
     let deposed = election.proclaim(proclaim(&leader, "e")).await.unwrap_err();
     assert_eq!(
-        told(&deposed),
+        code_and_text(&deposed),
         (Code::Unknown, "election: not leader".to_owned())
     );
     let now = election.leader(name).await.expect("a leader").into_inner();
@@ -326,18 +335,20 @@ async fn lock_and_election_errors_are_etcds() {
     let no_key = "etcdserver: key is not provided";
     let no_leader = "\"leader\" field must be provided";
     let refused = lock(&client, "no", 4711).await.unwrap_err();
-    assert_eq!(told(&refused), unknown(no_lease));
-    let refused = soon(campaign(&client, "no", 4711, "a")).await.unwrap_err();
-    assert_eq!(told(&refused), unknown(no_lease));
+    assert_eq!(code_and_text(&refused), unknown(no_lease));
+    let refused = join_in_time(campaign(&client, "no", 4711, "a"))
+        .await
+        .unwrap_err();
+    assert_eq!(code_and_text(&refused), unknown(no_lease));
     let refused = client.lock.clone().unlock(UnlockRequest::default()).await;
-    assert_eq!(told(&refused.unwrap_err()), unknown(no_key));
+    assert_eq!(code_and_text(&refused.unwrap_err()), unknown(no_key));
     // Unlocking a missing key succeeds.
     unlock(&client, "no/such".into()).await;
     let mut election = client.election.clone();
     let refused = election.proclaim(ProclaimRequest::default()).await;
-    assert_eq!(told(&refused.unwrap_err()), unknown(no_leader));
+    assert_eq!(code_and_text(&refused.unwrap_err()), unknown(no_leader));
     let refused = election.resign(ResignRequest::default()).await;
-    assert_eq!(told(&refused.unwrap_err()), unknown(no_leader));
+    assert_eq!(code_and_text(&refused.unwrap_err()), unknown(no_leader));
     let keyless = LeaderKey {
         lease: 4711,
         ..Default::default()
@@ -345,5 +356,5 @@ async fn lock_and_election_errors_are_etcds() {
     let refused = election.resign(ResignRequest {
         leader: Some(keyless),
     });
-    assert_eq!(told(&refused.await.unwrap_err()), unknown(no_key));
+    assert_eq!(code_and_text(&refused.await.unwrap_err()), unknown(no_key));
 }

@@ -48,7 +48,7 @@ pub struct Client {
 }
 
 /// Start parameters of a member.
-pub struct Plan {
+pub struct MemberPlan {
     name: String,
     client_port: u16,
     peer_port: u16,
@@ -67,7 +67,7 @@ impl Server {
                 endpoint,
                 peer_port: 0,
             };
-            server.until_serving().await;
+            server.wait_ready().await;
             return server;
         }
         Self::start_own().await
@@ -75,13 +75,13 @@ impl Server {
 
     /// Starts a new server, regardless of the environment.
     pub async fn start_own() -> Self {
-        let server = Self::spawn(&Plan::of_cluster(1)[0]);
-        server.until_serving().await;
+        let server = Self::spawn(&MemberPlan::for_cluster(1)[0]);
+        server.wait_ready().await;
         server
     }
 
     /// Starts a member without waiting until it is ready.
-    pub fn spawn(plan: &Plan) -> Self {
+    pub fn spawn(plan: &MemberPlan) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let log = File::create(directory.path().join("log")).expect("a log file");
         let client = format!("http://127.0.0.1:{}", plan.client_port);
@@ -123,8 +123,8 @@ impl Server {
     }
 
     /// Waits until a put succeeds.
-    pub async fn until_serving(&self) {
-        let begun = Instant::now();
+    pub async fn wait_ready(&self) {
+        let started_at = Instant::now();
         loop {
             let failure = match self.try_connect().await {
                 Ok(mut client) => match client.put("started", "yes").await {
@@ -133,7 +133,7 @@ impl Server {
                 },
                 Err(error) => error,
             };
-            if begun.elapsed() > START_TIMEOUT {
+            if started_at.elapsed() > START_TIMEOUT {
                 panic!("no service: {failure}\n{}", self.log_tail());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -164,7 +164,7 @@ impl Server {
     }
 
     /// Returns true if this is not a fated process started by the test.
-    pub fn is_foreign(&self) -> bool {
+    pub fn is_external(&self) -> bool {
         self.child.is_none()
     }
 
@@ -251,14 +251,14 @@ impl Drop for Server {
     }
 }
 
-impl Plan {
+impl MemberPlan {
     /// Returns the members of a new cluster on free ports.
-    pub fn of_cluster(members: usize) -> Vec<Self> {
+    pub fn for_cluster(members: usize) -> Vec<Self> {
         // Holds all ports until the last one is known, so that all are different.
-        let held: Vec<TcpListener> = (0..members * 2)
+        let listeners: Vec<TcpListener> = (0..members * 2)
             .map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"))
             .collect();
-        let port = |index: usize| held[index].local_addr().expect("bound").port();
+        let port = |index: usize| listeners[index].local_addr().expect("bound").port();
         let peers = (0..members).map(|at| format!("m{at}=http://127.0.0.1:{}", port(at * 2)));
         let initial_cluster = peers.collect::<Vec<_>>().join(",");
         (0..members)
@@ -275,15 +275,14 @@ impl Plan {
 
 impl Client {
     fn new(channel: Channel) -> Self {
-        let of = channel;
         Self {
-            kv: KvClient::new(of.clone()).max_decoding_message_size(usize::MAX),
-            watch: WatchClient::new(of.clone()).max_decoding_message_size(usize::MAX),
-            lease: LeaseClient::new(of.clone()),
-            cluster: ClusterClient::new(of.clone()),
-            maintenance: MaintenanceClient::new(of.clone()),
-            lock: LockClient::new(of.clone()),
-            election: ElectionClient::new(of),
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            lease: LeaseClient::new(channel.clone()),
+            cluster: ClusterClient::new(channel.clone()),
+            maintenance: MaintenanceClient::new(channel.clone()),
+            lock: LockClient::new(channel.clone()),
+            election: ElectionClient::new(channel),
         }
     }
 
@@ -303,8 +302,8 @@ impl Client {
             key: key.to_owned().into(),
             ..Default::default()
         };
-        let answer = self.kv.range(request).await?.into_inner();
-        Ok(answer.kvs.first().map(|kv| kv.value.to_vec()))
+        let response = self.kv.range(request).await?.into_inner();
+        Ok(response.kvs.first().map(|kv| kv.value.to_vec()))
     }
 
     /// Returns the revision of the store.
@@ -313,12 +312,12 @@ impl Client {
             key: "started".into(),
             ..Default::default()
         };
-        let answer = self.kv.range(request).await.expect("a read").into_inner();
-        answer.header.expect("a header").revision
+        let response = self.kv.range(request).await.expect("a read").into_inner();
+        response.header.expect("a header").revision
     }
 }
 
 /// Returns the code and the text of a status.
-pub fn told(status: &Status) -> (Code, String) {
+pub fn code_and_text(status: &Status) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }

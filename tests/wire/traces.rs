@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::support::Server;
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT: &str = "b7ad6b7169203331";
 
@@ -135,23 +135,23 @@ async fn calls_that_clients_trace_reach_the_collector() {
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::default())),
     };
-    let asked = traced(tokio_stream::once(create), "01");
+    let request = traced(tokio_stream::once(create), "01");
     let mut events = WatchClient::new(channel)
-        .watch(asked)
+        .watch(request)
         .await
         .unwrap()
         .into_inner();
     assert!(events.message().await.unwrap().unwrap().created);
     drop((events, kv));
-    let ended = tokio::task::spawn_blocking(move || server.terminate(SOON));
+    let ended = tokio::task::spawn_blocking(move || server.terminate(WAIT_TIMEOUT));
     assert!(ended.await.unwrap().success());
 
     let spans = collector.spans();
     let resource = collector.resource();
-    let named = |name, value: &str| (String::from(name), value.to_owned());
+    let make_attribute = |name, value: &str| (String::from(name), value.to_owned());
     let expected = [
-        named("service.instance.id", "one"),
-        named("service.name", "store"),
+        make_attribute("service.instance.id", "one"),
+        make_attribute("service.name", "store"),
     ];
     assert_eq!(resource, expected);
     let mut names: Vec<&str> = spans.iter().map(|span| span.name.as_str()).collect();
@@ -171,20 +171,21 @@ async fn calls_that_clients_trace_reach_the_collector() {
         assert_eq!(is_call, span.kind == SpanKind::Server as i32);
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
     }
-    let of = |name: &'static str| spans.iter().filter(move |span| span.name == name);
-    let inner = of("put").next().unwrap();
+    let spans_named = |name: &'static str| spans.iter().filter(move |span| span.name == name);
+    let inner = spans_named("put").next().unwrap();
     assert_eq!(attribute(inner, "key").as_deref(), Some("wanted"));
-    let outer = of("etcdserverpb.KV/Put").find(|span| span.span_id == inner.parent_span_id);
+    let outer =
+        spans_named("etcdserverpb.KV/Put").find(|span| span.span_id == inner.parent_span_id);
     let outer = outer.expect("the inner span is within the call");
     let code = "rpc.response.status_code";
     assert_eq!(attribute(outer, code).as_deref(), Some("OK"));
     assert_eq!(attribute(outer, "rpc.system.name").as_deref(), Some("grpc"));
     let method = attribute(outer, "rpc.method");
     assert_eq!(method.as_deref(), Some("etcdserverpb.KV/Put"));
-    let refused = of("etcdserverpb.KV/Put").find(|span| span.span_id != outer.span_id);
+    let refused = spans_named("etcdserverpb.KV/Put").find(|span| span.span_id != outer.span_id);
     let refused = attribute(refused.unwrap(), code);
     assert_eq!(refused.as_deref(), Some("INVALID_ARGUMENT"));
-    let watched = attribute(of("watch").next().unwrap(), "key");
+    let watched = attribute(spans_named("watch").next().unwrap(), "key");
     assert_eq!(watched.as_deref(), Some("\0"));
 }
 
@@ -209,18 +210,18 @@ async fn a_silent_collector_holds_up_nobody() {
     };
     let mut slowest = Duration::ZERO;
     for _ in 0..3000 {
-        let began = Instant::now();
+        let started_at = Instant::now();
         kv.range(range.clone()).await.unwrap();
-        slowest = slowest.max(began.elapsed());
+        slowest = slowest.max(started_at.elapsed());
     }
     assert!(slowest < Duration::from_secs(2), "{slowest:?}");
     drop(kv);
-    let began = Instant::now();
-    let ended = tokio::task::spawn_blocking(move || server.terminate(SOON));
+    let started_at = Instant::now();
+    let ended = tokio::task::spawn_blocking(move || server.terminate(WAIT_TIMEOUT));
     assert!(ended.await.unwrap().success());
     assert!(
-        began.elapsed() < Duration::from_secs(5),
+        started_at.elapsed() < Duration::from_secs(5),
         "{:?}",
-        began.elapsed()
+        started_at.elapsed()
     );
 }

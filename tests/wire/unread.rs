@@ -31,7 +31,7 @@ const CLIENT_MAX: u64 = 25 * MIB;
 /// Number of calls with more response data than the socket buffers hold.
 const FIRST_CALLS: u32 = 300;
 /// Maximum number of responses that the server prepares for a client that does not read.
-const ANSWERS_MAX: u64 = 64;
+const RESPONSES_MAX: u64 = 64;
 
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("small").to_be_bytes();
@@ -163,7 +163,7 @@ async fn who_never_reads_is_sent_away() {
         let sockets = clients.join_all().await;
         let growth = server.memory_bytes().saturating_sub(before);
         println!("values of {bytes} bytes: {} MiB more", growth / MIB);
-        let most = CLIENTS * (CLIENT_MAX + ANSWERS_MAX * bytes as u64);
+        let most = CLIENTS * (CLIENT_MAX + RESPONSES_MAX * bytes as u64);
         assert!(growth < most, "{} MiB more", growth / MIB);
         for mut socket in sockets {
             let mut last = None;
@@ -171,9 +171,9 @@ async fn who_never_reads_is_sent_away() {
                 last = Some(frame);
             }
             let (kind, _, payload) = last.expect("a last word");
-            let told = String::from_utf8_lossy(&payload[8..]).into_owned();
+            let reported = String::from_utf8_lossy(&payload[8..]).into_owned();
             assert_eq!(kind, GOAWAY);
-            assert_eq!(told, "too many calls while their answers are not read");
+            assert_eq!(reported, "too many calls while their answers are not read");
         }
     }
     server.assert_healthy("clients that never read").await;
@@ -206,8 +206,8 @@ async fn headers_may_be_long() {
         let headers: &[(&str, &[u8])] = &[("x-long", &token)];
         let body = framed(0, &range("a"));
         let request = connection.grpc("/etcdserverpb.KV/Range", headers, body);
-        let answer = connection.send(request).await.expect("an answer");
-        assert_eq!(answer.grpc(), (Code::Ok, String::new()), "{length} bytes");
+        let response = connection.send(request).await.expect("an answer");
+        assert_eq!(response.grpc(), (Code::Ok, String::new()), "{length} bytes");
     }
     server.assert_healthy("long headers").await;
 }

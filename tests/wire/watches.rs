@@ -13,13 +13,13 @@ use super::server::{Client, Server};
 /// Both directions of a watch stream.
 pub struct Stream {
     pub requests: mpsc::Sender<WatchRequest>,
-    answers: Answers,
+    responses: ResponseStream,
 }
 
 /// Responses of a stream. Opening does not wait for the response headers, which a server may send
 /// only with the first response.
-enum Answers {
-    Awaited(JoinHandle<Result<Response<Streaming<WatchResponse>>, Status>>),
+enum ResponseStream {
+    Pending(JoinHandle<Result<Response<Streaming<WatchResponse>>, Status>>),
     Open(Box<Streaming<WatchResponse>>),
 }
 
@@ -30,15 +30,15 @@ impl Stream {
     }
 
     /// Opens a stream with additional metadata.
-    pub fn open_with(client: &Client, adorn: impl FnOnce(&mut MetadataMap)) -> Self {
+    pub fn open_with(client: &Client, set_metadata: impl FnOnce(&mut MetadataMap)) -> Self {
         let (requests, receiver) = mpsc::channel(1024);
         let mut request = Request::new(ReceiverStream::new(receiver));
-        adorn(request.metadata_mut());
+        set_metadata(request.metadata_mut());
         let mut client = client.watch.clone();
-        let answers = tokio::spawn(async move { client.watch(request).await });
+        let responses = tokio::spawn(async move { client.watch(request).await });
         Self {
             requests,
-            answers: Answers::Awaited(answers),
+            responses: ResponseStream::Pending(responses),
         }
     }
 
@@ -57,19 +57,19 @@ impl Stream {
 
     /// Returns the next response, or the status of the stream at its end.
     pub async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
-        if let Answers::Awaited(awaited) = &mut self.answers {
-            let opened = awaited.await.expect("no panic")?;
-            self.answers = Answers::Open(Box::new(opened.into_inner()));
+        if let ResponseStream::Pending(pending) = &mut self.responses {
+            let opened = pending.await.expect("no panic")?;
+            self.responses = ResponseStream::Open(Box::new(opened.into_inner()));
         }
-        match &mut self.answers {
-            Answers::Open(answers) => answers.message().await,
-            Answers::Awaited(_) => unreachable!("it was opened just now"),
+        match &mut self.responses {
+            ResponseStream::Open(responses) => responses.message().await,
+            ResponseStream::Pending(_) => unreachable!("it was opened just now"),
         }
     }
 }
 
 /// Returns a create request for one key.
-pub fn of(key: &str) -> WatchCreateRequest {
+pub fn create_request(key: &str) -> WatchCreateRequest {
     WatchCreateRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
         ..Default::default()
@@ -87,7 +87,7 @@ async fn refused_watches_are_created_and_canceled_at_once() {
     stream
         .create(WatchCreateRequest {
             watch_id: 7,
-            ..of("w")
+            ..create_request("w")
         })
         .await;
     assert_eq!(stream.next().await.watch_id, 7);
@@ -97,7 +97,7 @@ async fn refused_watches_are_created_and_canceled_at_once() {
     let compacted = "etcdserver: mvcc: required revision has been compacted";
     let end = |key: &str, end: &str| WatchCreateRequest {
         range_end: Bytes::copy_from_slice(end.as_bytes()),
-        ..of(key)
+        ..create_request(key)
     };
     let mut rows = vec![
         (end("b", "a"), empty),
@@ -105,7 +105,7 @@ async fn refused_watches_are_created_and_canceled_at_once() {
         (
             WatchCreateRequest {
                 watch_id: 7,
-                ..of("x")
+                ..create_request("x")
             },
             duplicate,
         ),
@@ -121,7 +121,7 @@ async fn refused_watches_are_created_and_canceled_at_once() {
         rows.push((
             WatchCreateRequest {
                 start_revision: -1,
-                ..of("w")
+                ..create_request("w")
             },
             compacted,
         ));
@@ -134,49 +134,52 @@ async fn refused_watches_are_created_and_canceled_at_once() {
         ));
     }
     for (create, reason) in rows {
-        let shown = format!("{create:?}");
+        let label = format!("{create:?}");
         stream.create(create).await;
-        let answer = stream.next().await;
-        let told = (
-            answer.watch_id,
-            answer.created,
-            answer.canceled,
-            &answer.cancel_reason[..],
+        let response = stream.next().await;
+        let reported = (
+            response.watch_id,
+            response.created,
+            response.canceled,
+            &response.cancel_reason[..],
         );
-        assert_eq!(told, (-1, true, true, reason), "{shown}");
-        assert_eq!(answer.compact_revision, 0, "{shown}");
+        assert_eq!(reported, (-1, true, true, reason), "{label}");
+        assert_eq!(response.compact_revision, 0, "{label}");
         assert!(
-            answer.header.is_some_and(|header| header.revision > 0),
-            "{shown}"
+            response.header.is_some_and(|header| header.revision > 0),
+            "{label}"
         );
     }
 
     let legal = [
         WatchCreateRequest {
             start_revision: i64::MAX,
-            ..of("w")
+            ..create_request("w")
         },
         WatchCreateRequest {
             watch_id: -5,
-            ..of("w")
+            ..create_request("w")
         },
         end("a", "\0"),
         end("", "\0"),
-        of(""),
+        create_request(""),
     ];
     for create in legal {
-        let shown = format!("{create:?}");
+        let label = format!("{create:?}");
         stream.create(create).await;
-        let answer = stream.next().await;
-        assert!(answer.created && !answer.canceled, "{shown}: {answer:?}");
+        let response = stream.next().await;
+        assert!(
+            response.created && !response.canceled,
+            "{label}: {response:?}"
+        );
     }
     client.put("w", "v").await.expect("a put");
     let mut seen = Vec::new();
     // The write matches four watches: the first one, the one with a negative id, and two ranges.
     for _ in 0..4 {
-        let answer = stream.next().await;
-        assert_eq!(answer.events.len(), 1, "{answer:?}");
-        seen.push(answer.watch_id);
+        let response = stream.next().await;
+        assert_eq!(response.events.len(), 1, "{response:?}");
+        seen.push(response.watch_id);
     }
     assert!(seen.contains(&7) && seen.contains(&-5), "{seen:?}");
 }
@@ -200,7 +203,7 @@ async fn a_compacted_watch_gets_the_compact_revision() {
         stream
             .create(WatchCreateRequest {
                 start_revision,
-                ..of("gone")
+                ..create_request("gone")
             })
             .await;
         let created = stream.next().await;
@@ -215,7 +218,7 @@ async fn a_compacted_watch_gets_the_compact_revision() {
     stream
         .create(WatchCreateRequest {
             start_revision: revision,
-            ..of("gone")
+            ..create_request("gone")
         })
         .await;
     assert!(stream.next().await.created);
@@ -232,7 +235,7 @@ async fn one_broken_stream_does_not_touch_another() {
     let mut server = Server::start().await;
     let mut client = server.connect().await;
     let mut healthy = Stream::open(&client);
-    healthy.create(of("beside")).await;
+    healthy.create(create_request("beside")).await;
     assert!(healthy.next().await.created);
     let mut broken = super::raw::Connection::open(&server.address()).await;
     let (code, text) = broken

@@ -52,7 +52,7 @@ async fn next(socket: &mut Socket) -> Option<Value> {
     }
 }
 
-async fn tell(socket: &mut Socket, request: Value) {
+async fn send_json(socket: &mut Socket, request: Value) {
     let message = Message::text(request.to_string());
     socket.send(message).await.expect("it is open");
 }
@@ -63,7 +63,7 @@ async fn tell(socket: &mut Socket, request: Value) {
 async fn a_watch_goes_both_ways() {
     let server = Server::start_own().await;
     let (mut socket, _) = open(&server, "/v3/watch", None).await;
-    tell(&mut socket, json!({"create_request": {"key": "dw=="}})).await;
+    send_json(&mut socket, json!({"create_request": {"key": "dw=="}})).await;
     let created = next(&mut socket).await.expect("an answer");
     assert_eq!(created["result"]["created"], true);
     server.connect().await.put("w", "1").await.expect("a put");
@@ -77,7 +77,7 @@ async fn a_watch_goes_both_ways() {
         .await
         .expect("in time");
     assert!(matches!(pong, Some(Ok(Message::Pong(_)))), "{pong:?}");
-    tell(&mut socket, json!({"cancel_request": {}})).await;
+    send_json(&mut socket, json!({"cancel_request": {}})).await;
     let canceled = next(&mut socket).await.expect("an answer");
     assert_eq!(canceled["result"]["canceled"], true);
     socket.close(None).await.expect("it is open");
@@ -90,7 +90,7 @@ async fn a_unary_call_closes_the_socket() {
     let server = Server::start_own().await;
     let (mut socket, agreed) = open(&server, "/v3beta/kv/put", Some("Bearer, abc")).await;
     assert_eq!(agreed.as_deref(), Some("Bearer"));
-    tell(&mut socket, json!({"key": "YQ==", "value": "MQ=="})).await;
+    send_json(&mut socket, json!({"key": "YQ==", "value": "MQ=="})).await;
     let put = next(&mut socket).await.expect("an answer");
     assert!(put["header"]["revision"].is_string(), "{put}");
     assert_eq!(next(&mut socket).await, None);
@@ -122,7 +122,7 @@ async fn odd_upgrades_are_refused() {
     }
     // A client that disconnects in the middle of a message.
     let (mut socket, _) = open(&server, "/v3/watch", None).await;
-    tell(&mut socket, json!({"create_request": {"key": "dw=="}})).await;
+    send_json(&mut socket, json!({"create_request": {"key": "dw=="}})).await;
     next(&mut socket).await.expect("an answer");
     socket
         .send(Message::text("{\"create_request\":"))
@@ -153,12 +153,16 @@ async fn tools_can_list_services_and_messages() {
             "etcdserverpb.KV".to_owned(),
         )),
     ]);
-    let mut answers = client
+    let mut responses = client
         .server_reflection_info(requests)
         .await
         .expect("it is served")
         .into_inner();
-    let first = answers.message().await.expect("no error").expect("no end");
+    let first = responses
+        .message()
+        .await
+        .expect("no error")
+        .expect("no end");
     let Some(MessageResponse::ListServicesResponse(list)) = first.message_response else {
         panic!("{first:?}");
     };
@@ -179,7 +183,11 @@ async fn tools_can_list_services_and_messages() {
             "{name} in {names:?}"
         );
     }
-    let second = answers.message().await.expect("no error").expect("no end");
+    let second = responses
+        .message()
+        .await
+        .expect("no error")
+        .expect("no end");
     let Some(MessageResponse::FileDescriptorResponse(file)) = second.message_response else {
         panic!("{second:?}");
     };

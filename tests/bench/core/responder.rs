@@ -18,10 +18,10 @@ use prometheus::Registry;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    Operation, Plan,
-    usage::{Usage, syncs},
+    CorePlan, Operation,
+    usage::{ResourceUsage, syncs},
 };
-use crate::{key, workload::scattered};
+use crate::{key, workload::scramble};
 
 /// Number of keys in a large range and in a range within a transaction. Equal to those of the load
 /// benchmark.
@@ -29,26 +29,26 @@ const RANGE_KEYS: u64 = 1000;
 const TXN_KEYS: u64 = 100;
 
 /// Upper limit of recorded latencies.
-const DELAY_MAX: Duration = Duration::from_secs(60);
+const LATENCY_MAX: Duration = Duration::from_secs(60);
 
 /// Response sink that takes the place of the API layer.
 pub struct Responder {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ResponderState>>,
 }
 
 /// Result of a run, available after its end.
-pub struct Outcome(Arc<Mutex<State>>);
+pub struct RunOutcome(Arc<Mutex<ResponderState>>);
 
 /// Measurements of a run.
-pub struct Measurements {
+pub struct CoreMeasurements {
     micros: Histogram<u64>,
-    lasted: Duration,
-    used: Usage,
+    elapsed: Duration,
+    used: ResourceUsage,
 }
 
 /// Phase of a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum RunPhase {
     /// Writes every key once.
     Filling,
     Measuring,
@@ -56,52 +56,52 @@ enum Phase {
     Ending,
 }
 
-struct State {
-    plan: Plan,
+struct ResponderState {
+    plan: CorePlan,
     events: UnboundedSender<Event>,
     value: Bytes,
-    phase: Phase,
+    phase: RunPhase,
     /// Number of requests sent in this phase.
     sent: u64,
     in_flight: u64,
     /// Start time of each request in flight, by slot.
     sent_at: Vec<Instant>,
-    begun: Option<(Instant, Usage)>,
+    started_at: Option<(Instant, ResourceUsage)>,
     micros: Histogram<u64>,
-    measurements: Option<(Duration, Usage)>,
+    measurements: Option<(Duration, ResourceUsage)>,
     failed: Option<ApiError>,
 }
 
 impl Responder {
     /// Creates the responder and the handle for its result.
-    pub(super) fn new(plan: Plan, events: UnboundedSender<Event>) -> (Self, Outcome) {
-        let longest = u64::try_from(DELAY_MAX.as_micros()).expect("a minute");
+    pub(super) fn new(plan: CorePlan, events: UnboundedSender<Event>) -> (Self, RunOutcome) {
+        let longest = u64::try_from(LATENCY_MAX.as_micros()).expect("a minute");
         let places = usize::try_from(plan.in_flight).expect("they fit in memory");
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(ResponderState {
             plan,
             events,
             value: Bytes::from(vec![b'v'; plan.value_bytes]),
-            phase: Phase::Filling,
+            phase: RunPhase::Filling,
             sent: 0,
             in_flight: 0,
             sent_at: vec![Instant::now(); places],
-            begun: None,
+            started_at: None,
             micros: Histogram::new_with_bounds(1, longest, 3).expect("sound bounds"),
             measurements: None,
             failed: None,
         }));
-        let outcome = Outcome(Arc::clone(&state));
+        let outcome = RunOutcome(Arc::clone(&state));
         (Self { state }, outcome)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ResponderState> {
         self.state.lock().expect("no holder of the lock panics")
     }
 }
 
 impl Answers for Responder {
     fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
-        self.state().on_answer(call, result);
+        self.state().on_response(call, result);
     }
 
     fn stream(&self, _stream: StreamId, _item: StreamItem) {
@@ -110,65 +110,65 @@ impl Answers for Responder {
 
     fn ready(&self) {
         let mut state = self.state();
-        for place in 0..state.plan.in_flight {
-            state.ask(place);
+        for slot in 0..state.plan.in_flight {
+            state.call(slot);
         }
     }
 }
 
-impl State {
-    fn on_answer(&mut self, call: CallId, result: Result<Response, ApiError>) {
-        let place = call.get() % self.plan.in_flight;
-        let slot = usize::try_from(place).expect("a place in memory");
+impl ResponderState {
+    fn on_response(&mut self, call: CallId, result: Result<Response, ApiError>) {
+        let slot = call.get() % self.plan.in_flight;
+        let slot = usize::try_from(slot).expect("a place in memory");
         self.in_flight -= 1;
         match result {
-            Ok(answer) if !self.is_whole(&answer) => self.fail(ApiError::KeyNotFound),
+            Ok(response) if !self.is_complete(&response) => self.fail(ApiError::KeyNotFound),
             Ok(_) => {}
             Err(error) => self.fail(error),
         }
         let now = Instant::now();
-        if self.phase == Phase::Measuring {
+        if self.phase == RunPhase::Measuring {
             let micros = (now - self.sent_at[slot]).as_micros();
             let micros = u64::try_from(micros).unwrap_or(u64::MAX);
             self.micros.saturating_record(micros);
             self.maybe_end(now);
         }
-        if self.phase == Phase::Filling && self.sent == self.plan.keys {
+        if self.phase == RunPhase::Filling && self.sent == self.plan.keys {
             if self.in_flight > 0 {
                 return;
             }
             // All keys are written. The measurement starts with all slots at once.
-            self.phase = Phase::Measuring;
+            self.phase = RunPhase::Measuring;
             self.sent = 0;
-            self.begun = Some((Instant::now(), Usage::now()));
-            (0..self.plan.in_flight).for_each(|place| self.ask(place));
+            self.started_at = Some((Instant::now(), ResourceUsage::now()));
+            (0..self.plan.in_flight).for_each(|slot| self.call(slot));
             return;
         }
-        if self.phase == Phase::Ending {
+        if self.phase == RunPhase::Ending {
             if self.in_flight == 0 {
-                self.tell(Event::Signal(Signal::Terminate));
+                self.send_event(Event::Signal(Signal::Terminate));
             }
             return;
         }
-        self.ask(place);
+        self.call(slot);
     }
 
     fn maybe_end(&mut self, now: Instant) {
-        if let Some((begun, usage)) = &self.begun
-            && now - *begun >= self.plan.lasts
+        if let Some((started_at, usage)) = &self.started_at
+            && now - *started_at >= self.plan.duration
         {
-            self.measurements = Some((now - *begun, Usage::now().since(usage)));
-            self.phase = Phase::Ending;
+            self.measurements = Some((now - *started_at, ResourceUsage::now().since(usage)));
+            self.phase = RunPhase::Ending;
         }
     }
 
     fn fail(&mut self, error: ApiError) {
         self.failed.get_or_insert(error);
-        self.phase = Phase::Ending;
+        self.phase = RunPhase::Ending;
     }
 
-    fn ask(&mut self, place: u64) {
-        let filling = self.phase == Phase::Filling;
+    fn call(&mut self, slot: u64) {
+        let filling = self.phase == RunPhase::Filling;
         if filling && self.sent == self.plan.keys {
             return;
         }
@@ -180,16 +180,16 @@ impl State {
                 ..RangeRequest::default()
             }),
             (false, Operation::RangeKeys) => {
-                Request::Range(self.range(scattered(self.sent), RANGE_KEYS))
+                Request::Range(self.range(scramble(self.sent), RANGE_KEYS))
             }
-            (false, Operation::TxnMixed) => Request::Txn(self.txn(scattered(self.sent))),
+            (false, Operation::TxnMixed) => Request::Txn(self.txn(scramble(self.sent))),
         };
         self.sent += 1;
         self.in_flight += 1;
-        self.sent_at[usize::try_from(place).expect("a place in memory")] = Instant::now();
+        self.sent_at[usize::try_from(slot).expect("a place in memory")] = Instant::now();
         // Each slot has at most one call at a time, so call ids can be reused.
-        let call = CallId::new(self.plan.in_flight + place);
-        self.tell(Event::Call {
+        let call = CallId::new(self.plan.in_flight + slot);
+        self.send_event(Event::Call {
             call,
             credentials: Credentials::default(),
             request,
@@ -233,9 +233,9 @@ impl State {
     }
 
     /// Returns true if the response contains the expected number of keys.
-    fn is_whole(&self, answer: &Response) -> bool {
+    fn is_complete(&self, response: &Response) -> bool {
         let keys = RANGE_KEYS.min(self.plan.keys);
-        match (self.plan.op, answer) {
+        match (self.plan.op, response) {
             (Operation::RangeKeys, Response::EncodedRange(range)) => {
                 range.rest.count.unsigned_abs() == keys
             }
@@ -245,37 +245,37 @@ impl State {
         }
     }
 
-    fn tell(&self, event: Event) {
+    fn send_event(&self, event: Event) {
         // The event loop may have stopped. Its own error is then reported.
         let _ = self.events.send(event);
     }
 }
 
-impl Outcome {
+impl RunOutcome {
     /// Returns the measurements, or the error of the run.
-    pub fn take(self) -> Result<Measurements, String> {
+    pub fn take(self) -> Result<CoreMeasurements, String> {
         let state = self.0.lock().expect("no holder of the lock panics");
         if let Some(error) = state.failed {
             return Err(format!("an answer failed: {}", error.text()));
         }
-        let (lasted, used) = state.measurements.clone().ok_or("it was not measured")?;
-        Ok(Measurements {
+        let (elapsed, used) = state.measurements.clone().ok_or("it was not measured")?;
+        Ok(CoreMeasurements {
             micros: state.micros.clone(),
-            lasted,
+            elapsed,
             used,
         })
     }
 }
 
-impl Measurements {
+impl CoreMeasurements {
     /// Formats the measurements as one JSON object.
-    pub(super) fn line(&self, plan: Plan, registry: &Registry) -> String {
+    pub(super) fn line(&self, plan: CorePlan, registry: &Registry) -> String {
         let count = self.micros.len();
         let per = |total: f64| total / count.max(1) as f64;
         let millis = |quantile| self.micros.value_at_quantile(quantile) as f64 / 1000.0;
         let allocations = self.used.allocations.map_or_else(
             || "null".to_owned(),
-            |made| format!("{:.2}", per(made as f64)),
+            |count| format!("{:.2}", per(count as f64)),
         );
         format!(
             concat!(
@@ -288,7 +288,7 @@ impl Measurements {
             plan.in_flight,
             plan.value_bytes,
             count,
-            count as f64 / self.lasted.as_secs_f64(),
+            count as f64 / self.elapsed.as_secs_f64(),
             millis(0.5),
             millis(0.99),
             self.micros.max() as f64 / 1000.0,

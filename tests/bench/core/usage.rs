@@ -6,7 +6,7 @@ use prometheus::Registry;
 
 /// Resource usage since the start, or between two points in time.
 #[derive(Clone, Default)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// CPU time of the calling thread.
     pub core: Duration,
     /// CPU time of all threads.
@@ -17,13 +17,15 @@ pub struct Usage {
     pub allocations: Option<u64>,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Returns the usage since the start of the process.
     pub fn now() -> Self {
         let threads = fs::read_dir("/proc/self/task").into_iter().flatten();
-        let spent = threads.flatten().map(|thread| ran(&thread.path()));
+        let spent = threads
+            .flatten()
+            .map(|thread| thread_cpu_time(&thread.path()));
         Self {
-            core: ran("/proc/thread-self".as_ref()),
+            core: thread_cpu_time("/proc/thread-self".as_ref()),
             process: spent.sum(),
             written: written(),
             allocations: crate::allocations::count(),
@@ -43,7 +45,7 @@ impl Usage {
 }
 
 /// Returns the CPU time of a thread.
-fn ran(thread: &std::path::Path) -> Duration {
+fn thread_cpu_time(thread: &std::path::Path) -> Duration {
     let text = fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
     let nanos = text.split_whitespace().next().and_then(|n| n.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))
@@ -58,10 +60,10 @@ fn written() -> u64 {
 /// Returns the number of log syncs.
 pub fn syncs(registry: &Registry) -> u64 {
     let families = registry.gather();
-    let named = |family: &&prometheus::proto::MetricFamily| {
+    let has_name = |family: &&prometheus::proto::MetricFamily| {
         family.name() == "etcd_disk_wal_fsync_duration_seconds"
     };
-    let family = families.iter().find(named);
+    let family = families.iter().find(has_name);
     let metric = family.and_then(|family| family.get_metric().first());
     metric.map_or(0, |metric| metric.get_histogram().get_sample_count())
 }

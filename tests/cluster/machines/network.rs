@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use crate::support::{Client, log::LogLines, namespaces::command as run, wait_for};
 
 /// Shell command that checks the required features of the system.
-pub const TRIAL: &str = "mount -t tmpfs tmpfs /run && ip link add bridge type bridge && \
+pub const FEATURE_PROBE: &str = "mount -t tmpfs tmpfs /run && ip link add bridge type bridge && \
     ip netns add a && ip link add v0 type veth peer name eth0 netns a && \
     ip link set v0 master bridge && \
     ip netns exec a true";
@@ -30,7 +30,7 @@ pub struct Network {
 
 /// A machine and its member.
 pub struct Machine {
-    place: usize,
+    index: usize,
     home: PathBuf,
     initial_cluster: String,
     child: Option<Child>,
@@ -40,7 +40,7 @@ pub struct Machine {
 
 impl Network {
     /// Creates `count` machines without starting their members.
-    pub fn of(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         // Names of network namespaces are files in `/run`.
         run("mount -t tmpfs tmpfs /run");
         run("ip link set lo up");
@@ -50,10 +50,10 @@ impl Network {
         run("ip link add void type bridge");
         run("ip link set void up");
         let home = tempfile::tempdir().expect("a directory for the members");
-        let urls = (0..count).map(|place| format!("m{place}=http://{}:2380", address(place)));
+        let urls = (0..count).map(|index| format!("m{index}=http://{}:2380", address(index)));
         let urls: Vec<String> = urls.collect();
-        let machine = |place| Machine {
-            place,
+        let machine = |index| Machine {
+            index,
             home: home.path().to_owned(),
             initial_cluster: urls.join(","),
             child: None,
@@ -77,8 +77,9 @@ impl Network {
             let leader = all[0].leader;
             let same = leader != 0 && all.iter().all(|status| status.leader == leader);
             let mut members = all.iter().map(|status| status.header.as_ref());
-            let place = members.position(|header| header.is_some_and(|of| of.member_id == leader));
-            place.filter(|_| same)
+            let index =
+                members.position(|header| header.is_some_and(|header| header.member_id == leader));
+            index.filter(|_| same)
         };
         wait_for(Duration::from_secs(20), agreed).expect("the members agree on a leader")
     }
@@ -97,24 +98,24 @@ impl Machine {
     /// Creates the namespace and the bridge port. The addresses are always the same, as those of a
     /// real machine after a restart.
     fn install(&self) {
-        let (place, address) = (self.place, address(self.place));
-        run(&format!("ip netns add m{place}"));
+        let (index, address) = (self.index, address(self.index));
+        run(&format!("ip netns add m{index}"));
         run(&format!(
-            "ip link add v{place} type veth peer name eth0 netns m{place}"
+            "ip link add v{index} type veth peer name eth0 netns m{index}"
         ));
         run(&format!(
-            "ip -n m{place} link set eth0 address 02:00:00:00:00:0{place}"
+            "ip -n m{index} link set eth0 address 02:00:00:00:00:0{index}"
         ));
-        run(&format!("ip -n m{place} addr add {address}/24 dev eth0"));
-        run(&format!("ip -n m{place} link set lo up"));
-        run(&format!("ip -n m{place} link set eth0 up"));
-        run(&format!("ip link set v{place} master bridge"));
-        run(&format!("ip link set v{place} up"));
+        run(&format!("ip -n m{index} addr add {address}/24 dev eth0"));
+        run(&format!("ip -n m{index} link set lo up"));
+        run(&format!("ip -n m{index} link set eth0 up"));
+        run(&format!("ip link set v{index} master bridge"));
+        run(&format!("ip link set v{index} up"));
     }
 
     /// Starts the member.
     pub fn start(&mut self) {
-        let own = address(self.place);
+        let own = address(self.index);
         let binary = env::var_os("FATED_MACHINES_BINARY");
         let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_fated").into());
         let mut command = Command::new("ip");
@@ -140,22 +141,22 @@ impl Machine {
     /// Disconnects the machine without a link failure on either side: its port is moved to an
     /// isolated bridge.
     pub fn unplug(&self) {
-        run(&format!("ip link set v{} master void", self.place));
+        run(&format!("ip link set v{} master void", self.index));
     }
 
     /// Reconnects the machine.
     pub fn plug_in(&self) {
-        run(&format!("ip link set v{} master bridge", self.place));
+        run(&format!("ip link set v{} master bridge", self.index));
     }
 
     /// Simulates a power failure. No connection is closed, neither now nor after the recovery.
     pub fn lose_power(&mut self) {
         self.unplug();
         self.end();
-        let place = self.place;
+        let index = self.index;
         // Deleting the port prevents the kernel from closing the connections.
-        run(&format!("ip link delete v{place}"));
-        run(&format!("ip netns delete m{place}"));
+        run(&format!("ip link delete v{index}"));
+        run(&format!("ip netns delete m{index}"));
     }
 
     /// Restores the power. The member is not started.
@@ -165,12 +166,12 @@ impl Machine {
 
     /// Returns the name of the machine and its member.
     pub fn name(&self) -> String {
-        format!("m{}", self.place)
+        format!("m{}", self.index)
     }
 
     /// Returns the client URL of the member.
     pub fn endpoint(&self) -> String {
-        format!("http://{}:2379", address(self.place))
+        format!("http://{}:2379", address(self.index))
     }
 
     /// Returns a new client of the member.
@@ -199,7 +200,7 @@ impl Machine {
     }
 
     fn metrics(&self) -> std::io::Result<String> {
-        let mut stream = TcpStream::connect((address(self.place), 2379))?;
+        let mut stream = TcpStream::connect((address(self.index), 2379))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: m\r\nConnection: close\r\n\r\n")?;
         let mut page = String::new();
@@ -228,6 +229,6 @@ impl Drop for Machine {
     }
 }
 
-fn address(place: usize) -> String {
-    format!("10.77.0.{}", place + 1)
+fn address(index: usize) -> String {
+    format!("10.77.0.{}", index + 1)
 }

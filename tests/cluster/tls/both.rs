@@ -6,14 +6,14 @@ use std::{
     time::Duration,
 };
 
-use super::{TlsMember, visitor::Visitor};
+use super::{TlsMember, visitor::TlsClient};
 use crate::support::Client;
 
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn exchange(port: u16, request: &[u8]) -> Vec<u8> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     socket.write_all(request).unwrap();
     let mut reply = Vec::new();
     socket.read_to_end(&mut reply).unwrap();
@@ -26,7 +26,7 @@ fn exchange(port: u16, request: &[u8]) -> Vec<u8> {
 fn one_port_serves_clients_with_tls_and_without() {
     let mut secure = TlsMember::start(&[], |_, _| {});
     let port = secure.port();
-    let visitor = Visitor::new(port, &secure.authority.pem());
+    let visitor = TlsClient::new(port, &secure.authority.pem());
     let text = "Client sent an HTTP request to an HTTPS server.";
     for request in [
         "GET /health HTTP/1.1\r\nHost: m\r\n\r\n",
@@ -37,9 +37,9 @@ fn one_port_serves_clients_with_tls_and_without() {
         assert!(reply.contains(text), "{request}: {reply}");
     }
     let reason = "first record does not look like a TLS handshake";
-    secure.server.wait_log(reason, SOON);
+    secure.server.wait_log(reason, WAIT_TIMEOUT);
 
-    secure.server.terminate(SOON);
+    secure.server.terminate(WAIT_TIMEOUT);
     let urls = format!("http://127.0.0.1:{port},https://127.0.0.1:{port}");
     let flags = &mut secure.server.plan_mut().flags;
     flags.push(format!("--listen-client-urls={urls}"));
@@ -56,7 +56,7 @@ fn one_port_serves_clients_with_tls_and_without() {
     );
     assert!(health.starts_with(b"HTTP/1.1 200"), "{health:?}");
 
-    secure.server.terminate(SOON);
+    secure.server.terminate(WAIT_TIMEOUT);
     let flags = &mut secure.server.plan_mut().flags;
     flags.push(format!("--listen-client-urls=http://127.0.0.1:{port}"));
     secure.server.start();

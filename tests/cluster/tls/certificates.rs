@@ -20,7 +20,7 @@ pub const HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     /// Intermediate certificates between this CA and the root.
-    above: String,
+    chain_pem: String,
 }
 
 /// Attributes of a certificate.
@@ -49,7 +49,7 @@ impl Default for CertificateOptions<'_> {
 
 /// Files of a certificate with its chain and of its key.
 #[derive(Clone, Debug)]
-pub struct Files {
+pub struct CertificateFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
@@ -60,16 +60,16 @@ impl Authority {
         let issuer = CertifiedIssuer::self_signed(params_of_ca(name), key());
         Self {
             issuer: issuer.expect("it is signed"),
-            above: String::new(),
+            chain_pem: String::new(),
         }
     }
 
     /// Creates an intermediate CA signed by this one.
-    pub fn below(&self, name: &str) -> Self {
+    pub fn intermediate(&self, name: &str) -> Self {
         let issuer = CertifiedIssuer::signed_by(params_of_ca(name), key(), &self.issuer);
         let issuer = issuer.expect("it is signed");
-        let above = format!("{}{}", issuer.pem(), self.above);
-        Self { issuer, above }
+        let chain_pem = format!("{}{}", issuer.pem(), self.chain_pem);
+        Self { issuer, chain_pem }
     }
 
     /// Returns the certificate of the CA.
@@ -78,30 +78,39 @@ impl Authority {
     }
 
     /// Issues a certificate and writes it and its key to files in `dir` with the prefix `name`.
-    pub fn issue(&self, dir: &Path, name: &str, wish: &CertificateOptions<'_>) -> Files {
-        let hosts: Vec<String> = wish.hosts.iter().map(|host| (*host).to_owned()).collect();
+    pub fn issue(
+        &self,
+        dir: &Path,
+        name: &str,
+        options: &CertificateOptions<'_>,
+    ) -> CertificateFiles {
+        let hosts: Vec<String> = options
+            .hosts
+            .iter()
+            .map(|host| (*host).to_owned())
+            .collect();
         let mut params = CertificateParams::new(hosts).expect("names of hosts");
         params
             .distinguished_name
-            .push(DnType::CommonName, wish.common_name);
-        params.serial_number = Some(SerialNumber::from(wish.serial));
+            .push(DnType::CommonName, options.common_name);
+        params.serial_number = Some(SerialNumber::from(options.serial));
         let epoch = date_time_ymd(1970, 1, 1);
-        params.not_before = epoch + in_days(wish.days.0);
-        params.not_after = epoch + in_days(wish.days.1);
+        params.not_before = epoch + in_days(options.days.0);
+        params.not_after = epoch + in_days(options.days.1);
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        if wish.is_ca {
+        if options.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         }
         let own = key();
         let certificate = params.signed_by(&own, &self.issuer).expect("it is signed");
-        let files = Files {
+        let files = CertificateFiles {
             certificate: dir.join(format!("{name}.crt")),
             key: dir.join(format!("{name}.key")),
         };
-        let chain = format!("{}{}", certificate.pem(), self.above);
+        let chain = format!("{}{}", certificate.pem(), self.chain_pem);
         fs::write(&files.certificate, chain).expect("written");
         fs::write(&files.key, own.serialize_pem()).expect("written");
         files

@@ -5,10 +5,10 @@ use std::{fs, time::Duration};
 use super::{
     TlsMember,
     certificates::{Authority, CertificateOptions, HOSTS},
-    visitor::Visitor,
+    visitor::TlsClient,
 };
 
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Goal: TLS needs only a server certificate, and all endpoints are available over HTTP/1 and
 /// HTTP/2 and with any host name.
@@ -17,27 +17,27 @@ fn everything_is_served_behind_tls() {
     let secure = TlsMember::start(&["--host-whitelist=known.example"], |_, _| {});
     secure
         .server
-        .wait_log("serving client traffic securely", SOON);
-    let visitor = Visitor::new(secure.port(), &secure.authority.pem());
+        .wait_log("serving client traffic securely", WAIT_TIMEOUT);
+    let visitor = TlsClient::new(secure.port(), &secure.authority.pem());
     let client = visitor.client();
     client.put("a", "1").unwrap();
     assert_eq!(client.get("a").unwrap().unwrap(), "1");
     let mut watch = client.watch_prefix("a", 0).unwrap();
     let large = "x".repeat(1_000_000);
     client.put("a", large.clone()).unwrap();
-    let seen = watch.next(SOON).unwrap().unwrap();
+    let seen = watch.next(WAIT_TIMEOUT).unwrap().unwrap();
     assert_eq!(seen.events[0].kv.as_ref().unwrap().value, large);
     for (path, part) in [
         ("/health", "\"health\":\"true\""),
         ("/metrics", "etcd_server_has_leader 1"),
         ("/version", "etcdserver"),
     ] {
-        let answer = visitor.get(path, "unknown.example").unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
-        assert!(answer.contains(part), "{path}: {answer}");
+        let response = visitor.get(path, "unknown.example").unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+        assert!(response.contains(part), "{path}: {response}");
     }
-    let stranger = Visitor::new(secure.port(), &Authority::new("another CA").pem());
-    assert!(!stranger.is_served(), "it has to look who answers");
+    let outsider = TlsClient::new(secure.port(), &Authority::new("another CA").pem());
+    assert!(!outsider.is_served(), "it has to look who answers");
 }
 
 /// Goal: with `--client-cert-auth` only clients with a currently valid certificate of a trusted CA
@@ -57,32 +57,35 @@ fn only_valid_client_certificates_are_accepted() {
     });
     let home = secure.home.path();
     let trusted = secure.authority.pem();
-    let between = secure.authority.below("between");
-    let stranger = Authority::new("a stranger");
-    let wish = CertificateOptions::default();
+    let between = secure.authority.intermediate("between");
+    let outsider = Authority::new("a stranger");
+    let options = CertificateOptions::default();
     let cases = [
-        ("good", &secure.authority, wish, None),
-        ("of the second CA", &other, wish, None),
-        ("by way of another CA", &between, wish, None),
+        ("good", &secure.authority, options, None),
+        ("of the second CA", &other, options, None),
+        ("by way of another CA", &between, options, None),
         (
             "made as a CA by accident",
             &secure.authority,
             CertificateOptions {
                 is_ca: true,
-                ..wish
+                ..options
             },
             None,
         ),
         (
             "without names",
             &secure.authority,
-            CertificateOptions { hosts: &[], ..wish },
+            CertificateOptions {
+                hosts: &[],
+                ..options
+            },
             None,
         ),
         (
             "of a stranger",
-            &stranger,
-            wish,
+            &outsider,
+            options,
             Some("certificate signed by unknown authority"),
         ),
         (
@@ -90,7 +93,7 @@ fn only_valid_client_certificates_are_accepted() {
             &secure.authority,
             CertificateOptions {
                 days: (-9, -1),
-                ..wish
+                ..options
             },
             Some("certificate has expired or is not yet valid"),
         ),
@@ -99,39 +102,42 @@ fn only_valid_client_certificates_are_accepted() {
             &secure.authority,
             CertificateOptions {
                 days: (1, 9),
-                ..wish
+                ..options
             },
             Some("certificate has expired or is not yet valid"),
         ),
         (
             "revoked",
             &secure.authority,
-            CertificateOptions { serial: 7, ..wish },
+            CertificateOptions {
+                serial: 7,
+                ..options
+            },
             Some("certificate serial 07 revoked"),
         ),
     ];
-    for (name, authority, wish, refusal) in cases {
+    for (name, authority, options, error) in cases {
         let file = name.replace(' ', "-");
         let own = authority.issue(
             home,
             &file,
             &CertificateOptions {
                 common_name: name,
-                ..wish
+                ..options
             },
         );
-        let visitor = Visitor::with(secure.port(), &trusted, Some(&own));
-        assert_eq!(visitor.is_served(), refusal.is_none(), "{name} by gRPC");
-        let answer = visitor.get("/health", "localhost").unwrap_or_default();
+        let visitor = TlsClient::with_certificate(secure.port(), &trusted, Some(&own));
+        assert_eq!(visitor.is_served(), error.is_none(), "{name} by gRPC");
+        let response = visitor.get("/health", "localhost").unwrap_or_default();
         assert_eq!(
-            answer.contains("\"true\""),
-            refusal.is_none(),
-            "{name}: {answer}"
+            response.contains("\"true\""),
+            error.is_none(),
+            "{name}: {response}"
         );
-        if let Some(reason) = refusal {
+        if let Some(reason) = error {
             let line = secure
                 .server
-                .wait_log(&format!("\"common-name\":\"{name}\""), SOON);
+                .wait_log(&format!("\"common-name\":\"{name}\""), WAIT_TIMEOUT);
             assert!(
                 line.contains("rejected connection on client endpoint"),
                 "{line}"
@@ -142,10 +148,10 @@ fn only_valid_client_certificates_are_accepted() {
             );
         }
     }
-    assert!(!Visitor::new(secure.port(), &trusted).is_served());
+    assert!(!TlsClient::new(secure.port(), &trusted).is_served());
     secure
         .server
-        .wait_log("client didn't provide a certificate", SOON);
+        .wait_log("client didn't provide a certificate", WAIT_TIMEOUT);
 }
 
 /// Goal: clients with a valid certificate can be restricted to certain names.
@@ -162,17 +168,17 @@ fn clients_can_be_chosen_by_name() {
         let secure = TlsMember::start(&flags, |_, _| {});
         let is_served = names.map(|name| {
             let host = format!("{name}.example");
-            let wish = CertificateOptions {
+            let options = CertificateOptions {
                 common_name: name,
                 hosts: &[&host],
                 ..CertificateOptions::default()
             };
-            secure.visitor(name, &wish).is_served()
+            secure.tls_client(name, &options).is_served()
         });
         assert_eq!(is_served, [true, false], "{flag}");
         secure
             .server
-            .wait_log("client certificate authentication failed", SOON);
+            .wait_log("client certificate authentication failed", WAIT_TIMEOUT);
     }
 }
 
@@ -188,11 +194,11 @@ fn metrics_are_served_by_tls() {
         "scraper",
         &CertificateOptions::default(),
     );
-    let scraper = Visitor::with(port, &trusted, Some(&own));
-    let answer = scraper.get("/metrics", HOSTS[0]).unwrap();
-    assert!(answer.contains("etcd_server_has_leader"), "{answer}");
+    let scraper = TlsClient::with_certificate(port, &trusted, Some(&own));
+    let response = scraper.get("/metrics", HOSTS[0]).unwrap();
+    assert!(response.contains("etcd_server_has_leader"), "{response}");
     assert!(
-        Visitor::new(port, &trusted)
+        TlsClient::new(port, &trusted)
             .get("/metrics", HOSTS[0])
             .is_err()
     );

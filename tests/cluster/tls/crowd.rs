@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{TlsMember, visitor::Visitor};
+use super::{TlsMember, visitor::TlsClient};
 use crate::support::wait_for;
 
 /// Number of incomplete handshakes, and of connections that send nothing.
@@ -14,14 +14,14 @@ const INCOMPLETE_CONNECTIONS: usize = 500;
 /// Start of a TLS ClientHello.
 const CLIENT_HELLO_START: [u8; 9] = [22, 3, 1, 2, 0, 1, 0, 1, 252];
 /// Timeout for a new connection and a write in the meantime.
-const LIMIT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Goal: a thousand connections with incomplete handshakes do not delay other clients, and the
 /// server closes them.
 #[test]
 fn those_who_stop_half_way_hold_up_nobody() {
     let secure = TlsMember::start(&[], |_, _| {});
-    let visitor = Visitor::new(secure.port(), &secure.authority.pem());
+    let visitor = TlsClient::new(secure.port(), &secure.authority.pem());
     let open = || TcpStream::connect(("127.0.0.1", secure.port())).expect("it listens");
     let mut crowd = Vec::new();
     for _ in 0..INCOMPLETE_CONNECTIONS {
@@ -30,10 +30,10 @@ fn those_who_stop_half_way_hold_up_nobody() {
         crowd.extend([stops, open()]);
     }
     for _ in 0..20 {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let client = visitor.client();
         client.put("a", "1").unwrap();
-        assert!(began.elapsed() < LIMIT, "{:?}", began.elapsed());
+        assert!(started_at.elapsed() < TIMEOUT, "{:?}", started_at.elapsed());
     }
     let first = &crowd[0];
     first.set_nonblocking(true).unwrap();

@@ -6,29 +6,29 @@ use tempfile::TempDir;
 
 use super::{
     TlsMember,
-    certificates::{Authority, CertificateOptions, Files},
+    certificates::{Authority, CertificateFiles, CertificateOptions},
     client_tls_flags,
-    visitor::Visitor,
+    visitor::TlsClient,
 };
-use crate::support::{Server, permit::Permit, server::Plan, wait_for};
+use crate::support::{Server, permit::Permit, server::MemberPlan, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn by_tcp(plan: &Plan) -> String {
+fn tcp_peer_url(plan: &MemberPlan) -> String {
     format!("https://127.0.0.1:{}", plan.peer_port)
 }
 
 /// Starts three members with TLS at their peer URLs.
-fn three(
+fn start_three(
     home: &TempDir,
-    url: impl Fn(&Plan) -> String,
-    flags: impl Fn(&Plan) -> Vec<String>,
+    url: impl Fn(&MemberPlan) -> String,
+    flags: impl Fn(&MemberPlan) -> Vec<String>,
 ) -> Vec<Server> {
-    let mut plans = ["m0", "m1", "m2"].map(|name| Plan::new(name, home.path(), &[]));
-    let named = plans
+    let mut plans = ["m0", "m1", "m2"].map(|name| MemberPlan::new(name, home.path(), &[]));
+    let names = plans
         .iter()
         .map(|plan| format!("{}={}", plan.name, url(plan)));
-    let initial_cluster = named.collect::<Vec<_>>().join(",");
+    let initial_cluster = names.collect::<Vec<_>>().join(",");
     let mut members = Vec::new();
     for plan in &mut plans {
         plan.initial_cluster.clone_from(&initial_cluster);
@@ -44,7 +44,7 @@ fn three(
     members
 }
 
-fn peer_tls_flags(own: &Files) -> Vec<String> {
+fn peer_tls_flags(own: &CertificateFiles) -> Vec<String> {
     vec![
         format!("--peer-cert-file={}", own.certificate.display()),
         format!("--peer-key-file={}", own.key.display()),
@@ -60,12 +60,12 @@ fn members_verify_each_other() {
     let authority = Authority::new("the CA of the members");
     let ca = home.path().join("peers.crt");
     fs::write(&ca, authority.pem()).unwrap();
-    let mut members = three(&home, by_tcp, |plan| {
-        let wish = CertificateOptions {
+    let mut members = start_three(&home, by_tcp, |plan| {
+        let options = CertificateOptions {
             common_name: &plan.name,
             ..CertificateOptions::default()
         };
-        let mut flags = peer_tls_flags(&authority.issue(home.path(), &plan.name, &wish));
+        let mut flags = peer_tls_flags(&authority.issue(home.path(), &plan.name, &options));
         flags.push("--peer-client-cert-auth".to_owned());
         flags.push(format!("--peer-trusted-ca-file={}", ca.display()));
         flags.push("--peer-cert-allowed-cn=m0,m1,m2".to_owned());
@@ -88,7 +88,7 @@ fn members_verify_each_other() {
         common_name: "m9",
         ..CertificateOptions::default()
     };
-    for (name, wish, reason) in [
+    for (name, options, reason) in [
         (
             "elsewhere",
             Some(elsewhere),
@@ -101,11 +101,11 @@ fn members_verify_each_other() {
         ),
         ("nobody", None, "client didn't provide a certificate"),
     ] {
-        let own = wish.map(|wish| authority.issue(home.path(), name, &wish));
-        let visitor = Visitor::with(port, &authority.pem(), own.as_ref());
+        let own = options.map(|options| authority.issue(home.path(), name, &options));
+        let visitor = TlsClient::with_certificate(port, &authority.pem(), own.as_ref());
         // With TLS 1.3 the client's handshake completes before the member checks its certificate.
         drop(visitor.connect());
-        let line = members[1].wait_log(reason, SOON);
+        let line = members[1].wait_log(reason, WAIT_TIMEOUT);
         assert!(
             line.contains("rejected connection on peer endpoint"),
             "{line}"
@@ -116,8 +116,8 @@ fn members_verify_each_other() {
     members[2].kill();
     fs::remove_dir_all(&members[2].plan().data_dir).unwrap();
     members[2].spawn();
-    assert_eq!(members[2].wait_exit(SOON).code(), Some(1));
-    members[2].wait_log("has already been bootstrapped", SOON);
+    assert_eq!(members[2].wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    members[2].wait_log("has already been bootstrapped", WAIT_TIMEOUT);
 }
 
 /// Goal: `--auto-tls` and `--peer-auto-tls` enable TLS without certificate files, and the generated
@@ -126,7 +126,7 @@ fn members_verify_each_other() {
 fn members_make_their_own_certificates() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let mut members = three(&home, by_tcp, |plan| {
+    let mut members = start_three(&home, by_tcp, |plan| {
         let url = format!("https://127.0.0.1:{}", plan.client_port);
         vec![
             "--peer-auto-tls".to_owned(),
@@ -135,19 +135,19 @@ fn members_make_their_own_certificates() {
             format!("--advertise-client-urls={url}"),
         ]
     });
-    let made = members[0]
+    let created = members[0]
         .plan()
         .data_dir
         .join("fixtures")
         .join("client")
         .join("cert.pem");
-    let before = fs::read_to_string(&made).unwrap();
-    let visitor = Visitor::new(members[0].plan().client_port, &before);
+    let before = fs::read_to_string(&created).unwrap();
+    let visitor = TlsClient::new(members[0].plan().client_port, &before);
     visitor.client().put("a", "1").unwrap();
     members[0].restart();
-    assert_eq!(fs::read_to_string(&made).unwrap(), before);
+    assert_eq!(fs::read_to_string(&created).unwrap(), before);
     let client = visitor.client();
-    let read = wait_for(SOON, || client.get("a").ok().flatten());
+    let read = wait_for(WAIT_TIMEOUT, || client.get("a").ok().flatten());
     assert_eq!(read.expect("it is in the cluster again"), "1");
 }
 
@@ -160,7 +160,7 @@ fn a_member_joins_by_tls() {
     let ca = home.path().join("ca.crt");
     fs::write(&ca, authority.pem()).unwrap();
     let plan = |name: &str| {
-        let mut plan = Plan::new(name, home.path(), &[]);
+        let mut plan = MemberPlan::new(name, home.path(), &[]);
         let own = authority.issue(home.path(), name, &CertificateOptions::default());
         let peer = format!("https://127.0.0.1:{}", plan.peer_port);
         plan.initial_cluster = format!("{name}={peer}");
@@ -183,9 +183,10 @@ fn a_member_joins_by_tls() {
     let mut second = Server::new(second);
     second.start();
     let own = authority.issue(home.path(), "client", &CertificateOptions::default());
-    let visitor = Visitor::with(second.plan().client_port, &authority.pem(), Some(&own));
+    let visitor =
+        TlsClient::with_certificate(second.plan().client_port, &authority.pem(), Some(&own));
     let client = visitor.client();
-    let votes = wait_for(SOON, || {
+    let votes = wait_for(WAIT_TIMEOUT, || {
         let members = client.members().ok()?.members;
         (members.len() == 2 && members.iter().all(|member| !member.is_learner)).then_some(())
     });
@@ -203,8 +204,8 @@ fn unix_sockets_support_tls() {
     fs::write(&ca, authority.pem()).unwrap();
     let own = authority.issue(home.path(), "own", &CertificateOptions::default());
     let socket = |name: &str| home.path().join(format!("{name}.sock"));
-    let url = |plan: &Plan| format!("unixs://{}", socket(&plan.name).display());
-    let members = three(&home, url, |plan| {
+    let url = |plan: &MemberPlan| format!("unixs://{}", socket(&plan.name).display());
+    let members = start_three(&home, url, |plan| {
         let mut flags = peer_tls_flags(&own);
         flags.push("--peer-client-cert-auth".to_owned());
         flags.push(format!("--peer-trusted-ca-file={}", ca.display()));
@@ -218,9 +219,11 @@ fn unix_sockets_support_tls() {
     });
     members[0].client().put("a", "1").unwrap();
     assert_eq!(members[2].client().get("a").unwrap().unwrap(), "1");
-    let visitor = Visitor::new(0, &authority.pem());
-    let answer = visitor.get_by(&socket("clients-of-m1"), "/health").unwrap();
-    assert!(answer.contains("\"health\":\"true\""), "{answer}");
+    let visitor = TlsClient::new(0, &authority.pem());
+    let response = visitor
+        .get_over_unix_socket(&socket("clients-of-m1"), "/health")
+        .unwrap();
+    assert!(response.contains("\"health\":\"true\""), "{response}");
 }
 
 /// Goal: bootstrap through a discovery service works if the service requires client certificates.
@@ -231,7 +234,7 @@ fn the_discovery_service_supports_tls() {
     let own = secure
         .authority
         .issue(secure.home.path(), "finder", &CertificateOptions::default());
-    let visitor = Visitor::with(secure.port(), &secure.authority.pem(), Some(&own));
+    let visitor = TlsClient::with_certificate(secure.port(), &secure.authority.pem(), Some(&own));
     let service = visitor.client();
     service.put("/_etcd/registry/t/_config/size", "2").unwrap();
     let flags = [
@@ -242,7 +245,7 @@ fn the_discovery_service_supports_tls() {
         format!("--discovery-key={}", own.key.display()),
     ];
     let members = ["a", "b"].map(|name| {
-        let mut plan = Plan::new(name, secure.home.path(), &flags);
+        let mut plan = MemberPlan::new(name, secure.home.path(), &flags);
         plan.initial_cluster = String::new();
         let mut member = Server::new(plan);
         member.spawn();

@@ -10,7 +10,7 @@ use super::{
 use crate::support::{Server, Tool};
 
 /// Timeout for a log line.
-const SOON: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the TLS flags for files in the directory of the member.
 fn files(home: &str, ca: &str, pair: &str) -> Vec<String> {
@@ -91,7 +91,7 @@ fn connection_errors_have_a_cause_and_a_remedy() {
         "didn't provide a certificate",
         "first record",
     ] {
-        let line = secure.server.wait_log(cause, SOON);
+        let line = secure.server.wait_log(cause, WAIT_TIMEOUT);
         assert!(
             line.contains("rejected connection on client endpoint"),
             "{line}"
@@ -120,14 +120,14 @@ fn connections_to_wrong_ports_are_explained() {
         );
     }
     // These errors may be temporary, so the command retries until its timeout.
-    let brief = ["--command-timeout=1s", "--dial-timeout=300ms"].map(str::to_owned);
+    let short_timeouts = ["--command-timeout=1s", "--dial-timeout=300ms"].map(str::to_owned);
     let port = crate::support::ports::free_port();
     let refused = "connection refused; start the member";
-    check(&format!("127.0.0.1:{port}"), &brief, refused);
+    check(&format!("127.0.0.1:{port}"), &short_timeouts, refused);
     let missing = "no such file or directory; start the member";
-    check("unix:///nowhere/socket", &brief, missing);
+    check("unix:///nowhere/socket", &short_timeouts, missing);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let late = "no answer within 300ms; check that the member runs";
-    check(&address, &brief, late);
+    check(&address, &short_timeouts, late);
 }

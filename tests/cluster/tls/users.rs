@@ -11,7 +11,7 @@ use fated::pb::{
 };
 use tonic::{Code, Request, Status};
 
-use super::{TlsMember, certificates::CertificateOptions, visitor::Visitor};
+use super::{TlsMember, certificates::CertificateOptions, visitor::TlsClient};
 use crate::support::Client;
 
 const READ_WRITE: i32 = 2;
@@ -60,8 +60,8 @@ pub fn log_in(client: &Client, name: &str) -> Result<String, Status> {
         name: name.to_owned(),
         password: format!("secret of {name}"),
     };
-    let answer = client.run(AuthClient::new(client.channel()).authenticate(request))?;
-    Ok(answer.token)
+    let response = client.run(AuthClient::new(client.channel()).authenticate(request))?;
+    Ok(response.token)
 }
 
 /// Returns a request with this token.
@@ -77,14 +77,14 @@ pub fn with_token<T>(request: T, token: &str) -> Request<T> {
 fn certificates_name_users() {
     let flags = ["--client-cert-auth", "--trusted-ca-file={home}/ca.crt"];
     let secure = TlsMember::start(&flags, |_, _| {});
-    let named = |name| {
-        let wish = CertificateOptions {
+    let client_named = |name| {
+        let options = CertificateOptions {
             common_name: name,
             ..CertificateOptions::default()
         };
-        secure.visitor(name, &wish).client()
+        secure.tls_client(name, &options).client()
     };
-    let [root, ann, otto] = ["root", "ann", "otto"].map(named);
+    let [root, ann, otto] = ["root", "ann", "otto"].map(client_named);
     otto.put("other", "0").unwrap();
     enable_users(&root).unwrap();
     root.put("other", "1").unwrap();
@@ -103,8 +103,8 @@ fn certificates_name_users() {
         };
         ann.run(LockClient::new(ann.channel()).lock(request))
     };
-    let held = lock("app/lock").unwrap();
-    assert!(held.key.starts_with(b"app/lock/"));
+    let acquired = lock("app/lock").unwrap();
+    assert!(acquired.key.starts_with(b"app/lock/"));
     let refused = lock("lock").unwrap_err();
     assert!(refused.message().contains("permission denied"), "{refused}");
     assert_eq!(root.get("other").unwrap().unwrap(), "1");
@@ -115,15 +115,15 @@ fn certificates_name_users() {
 fn signed_tokens_name_users() {
     let token = "--auth-token=jwt,sign-method=ES384,priv-key={home}/server.key";
     let secure = TlsMember::start(&[token], |_, _| {});
-    let client = Visitor::new(secure.port(), &secure.authority.pem()).client();
+    let client = TlsClient::new(secure.port(), &secure.authority.pem()).client();
     enable_users(&client).unwrap();
     let log_in = |name: &str, password: &str| {
         let request = AuthenticateRequest {
             name: name.into(),
             password: password.into(),
         };
-        let answer = client.run(AuthClient::new(client.channel()).authenticate(request));
-        answer.map(|answer| answer.token)
+        let response = client.run(AuthClient::new(client.channel()).authenticate(request));
+        response.map(|response| response.token)
     };
     assert_eq!(code(log_in("ann", "secret")), Code::InvalidArgument);
     let ann = log_in("ann", "secret of ann").unwrap();

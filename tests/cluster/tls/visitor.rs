@@ -19,26 +19,26 @@ use rustls::{
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Endpoint, Uri};
 
-use super::certificates::Files;
+use super::certificates::CertificateFiles;
 use crate::support::Client;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS client that trusts certain CAs and may have a certificate.
 #[derive(Clone, Debug)]
-pub struct Visitor {
+pub struct TlsClient {
     config: ClientConfig,
     port: u16,
 }
 
-impl Visitor {
+impl TlsClient {
     /// Creates a client that trusts these CAs and has no certificate.
     pub fn new(port: u16, trusted: &str) -> Self {
-        Self::with(port, trusted, None)
+        Self::with_certificate(port, trusted, None)
     }
 
     /// Creates a client with an optional certificate.
-    pub fn with(port: u16, trusted: &str, own: Option<&Files>) -> Self {
+    pub fn with_certificate(port: u16, trusted: &str, own: Option<&CertificateFiles>) -> Self {
         let mut roots = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(trusted.as_bytes()) {
             roots.add(root.expect("PEM")).expect("a certificate");
@@ -77,7 +77,7 @@ impl Visitor {
             }
         });
         let endpoint = Endpoint::from_static("https://localhost");
-        Client::over(|| endpoint.connect_with_connector_lazy(connect)).with_timeout(LIMIT)
+        Client::with_channel(|| endpoint.connect_with_connector_lazy(connect)).with_timeout(TIMEOUT)
     }
 
     /// Returns true if a gRPC call succeeds.
@@ -93,11 +93,11 @@ impl Visitor {
     /// Opens a connection and completes the TLS handshake.
     pub fn connect(&self) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let socket = TcpStream::connect(("127.0.0.1", self.port))?;
-        socket.set_read_timeout(Some(LIMIT))?;
-        self.shake_hands(socket)
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        self.handshake(socket)
     }
 
-    fn shake_hands<S: Read + Write>(
+    fn handshake<S: Read + Write>(
         &self,
         socket: S,
     ) -> io::Result<StreamOwned<ClientConnection, S>> {
@@ -112,34 +112,34 @@ impl Visitor {
 
     /// Sends an HTTP/1.1 request with this host name and returns the response.
     pub fn get(&self, path: &str, host: &str) -> io::Result<String> {
-        ask(self.connect()?, path, host)
+        http_get(self.connect()?, path, host)
     }
 
     /// Sends an HTTP/1.1 request over a unix socket and returns the response.
-    pub fn get_by(&self, socket: &Path, path: &str) -> io::Result<String> {
+    pub fn get_over_unix_socket(&self, socket: &Path, path: &str) -> io::Result<String> {
         let socket = UnixStream::connect(socket)?;
-        socket.set_read_timeout(Some(LIMIT))?;
-        ask(self.shake_hands(socket)?, path, "localhost")
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        http_get(self.handshake(socket)?, path, "localhost")
     }
 
     /// Returns the certificate of the server.
-    pub fn sees(&self) -> Vec<u8> {
+    pub fn server_certificate(&self) -> Vec<u8> {
         let stream = self.connect().expect("it is served");
-        let shown = stream.conn.peer_certificates().expect("there is one");
-        shown[0].to_vec()
+        let chain = stream.conn.peer_certificates().expect("there is one");
+        chain[0].to_vec()
     }
 }
 
-fn ask(mut stream: impl Read + Write, path: &str, host: &str) -> io::Result<String> {
+fn http_get(mut stream: impl Read + Write, path: &str, host: &str) -> io::Result<String> {
     write!(
         stream,
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
     )?;
-    let mut answer = Vec::new();
-    match stream.read_to_end(&mut answer) {
+    let mut response = Vec::new();
+    match stream.read_to_end(&mut response) {
         // The response may be complete although the server sent no TLS close notification.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
         Ok(_) | Err(_) => {}
     }
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }

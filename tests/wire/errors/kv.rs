@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns the same rows for Range, for RangeStream, and for a range within read-only and writing
 /// transactions.
-pub fn range_rows(scene: &Scene) -> Vec<Row> {
+pub fn range_rows(fixture: &Fixture) -> Vec<ErrorCase> {
     let at = |revision| RangeRequest {
         revision,
         ..range("k")
@@ -29,16 +29,16 @@ pub fn range_rows(scene: &Scene) -> Vec<Row> {
         ("sort order max", sorted(i32::MAX, 0), INVALID_SORT),
         ("sort target 5", sorted(0, 5), INVALID_SORT),
         ("sort target -1", sorted(1, -1), INVALID_SORT),
-        ("next revision", at(scene.current + 1), FUTURE),
+        ("next revision", at(fixture.current + 1), FUTURE),
         ("largest revision", at(i64::MAX), FUTURE),
         (
             "revision before the compacted",
-            at(scene.compacted - 1),
+            at(fixture.compacted - 1),
             COMPACTED,
         ),
         ("first revision", at(1), COMPACTED),
-        ("the compacted revision", at(scene.compacted), None),
-        ("the current revision", at(scene.current), None),
+        ("the compacted revision", at(fixture.compacted), None),
+        ("the current revision", at(fixture.current), None),
         (
             "negative limit",
             RangeRequest {
@@ -86,23 +86,35 @@ pub fn range_rows(scene: &Scene) -> Vec<Row> {
         let writing = then([Op::RequestPut(put("w")), Op::RequestRange(request.clone())]);
         rows.push((
             format!("range, {name}"),
-            Ask::Range(request.clone()),
+            ApiRequest::Range(request.clone()),
             expected,
         ));
         rows.push((
             format!("local range, {name}"),
-            Ask::Range(serializable),
+            ApiRequest::Range(serializable),
             expected,
         ));
-        rows.push((format!("count, {name}"), Ask::Range(counting), expected));
-        rows.push((format!("reading txn, {name}"), Ask::Txn(reading), expected));
+        rows.push((
+            format!("count, {name}"),
+            ApiRequest::Range(counting),
+            expected,
+        ));
+        rows.push((
+            format!("reading txn, {name}"),
+            ApiRequest::Txn(reading),
+            expected,
+        ));
         // The put before the range creates the next revision, but checks use the state before the
         // transaction.
-        rows.push((format!("writing txn, {name}"), Ask::Txn(writing), expected));
-        if scene.version >= (3, 7) {
+        rows.push((
+            format!("writing txn, {name}"),
+            ApiRequest::Txn(writing),
+            expected,
+        ));
+        if fixture.version >= (3, 7) {
             rows.push((
                 format!("stream, {name}"),
-                Ask::RangeStream(request),
+                ApiRequest::RangeStream(request),
                 expected,
             ));
         }
@@ -110,33 +122,37 @@ pub fn range_rows(scene: &Scene) -> Vec<Row> {
     let lowest = at(i64::MIN);
     rows.push((
         "range, smallest revision".to_owned(),
-        Ask::Range(lowest.clone()),
+        ApiRequest::Range(lowest.clone()),
         None,
     ));
     // In a transaction only revision 0 means the latest one. A negative revision counts as
     // compacted.
-    let gone = Ask::Txn(then([Op::RequestRange(lowest)]));
-    rows.push(("txn range, smallest revision".to_owned(), gone, COMPACTED));
-    if scene.version >= (3, 7) {
-        rows.extend(named(vec![
+    let compacted_txn = ApiRequest::Txn(then([Op::RequestRange(lowest)]));
+    rows.push((
+        "txn range, smallest revision".to_owned(),
+        compacted_txn,
+        COMPACTED,
+    ));
+    if fixture.version >= (3, 7) {
+        rows.extend(named_rows(vec![
             (
                 "stream, descending",
-                Ask::RangeStream(sorted(2, 0)),
+                ApiRequest::RangeStream(sorted(2, 0)),
                 NO_CUSTOM_SORT,
             ),
             (
                 "stream, by version",
-                Ask::RangeStream(sorted(1, 1)),
+                ApiRequest::RangeStream(sorted(1, 1)),
                 NO_CUSTOM_SORT,
             ),
             (
                 "stream, ascending keys",
-                Ask::RangeStream(sorted(1, 0)),
+                ApiRequest::RangeStream(sorted(1, 0)),
                 None,
             ),
             (
                 "stream, filter",
-                Ask::RangeStream(RangeRequest {
+                ApiRequest::RangeStream(RangeRequest {
                     min_mod_revision: 1,
                     ..range("k")
                 }),
@@ -144,7 +160,7 @@ pub fn range_rows(scene: &Scene) -> Vec<Row> {
             ),
             (
                 "stream, negative filter",
-                Ask::RangeStream(RangeRequest {
+                ApiRequest::RangeStream(RangeRequest {
                     max_create_revision: -1,
                     ..range("k")
                 }),
@@ -155,7 +171,7 @@ pub fn range_rows(scene: &Scene) -> Vec<Row> {
     rows
 }
 
-pub fn put_rows(scene: &Scene) -> Vec<Row> {
+pub fn put_rows(fixture: &Fixture) -> Vec<ErrorCase> {
     let keep_value = |name: &str| PutRequest {
         value: Bytes::new(),
         ignore_value: true,
@@ -224,7 +240,7 @@ pub fn put_rows(scene: &Scene) -> Vec<Row> {
         ),
         ("keep the value", keep_value("k"), None),
         ("keep the lease", keep_lease("k"), None),
-        ("known lease", under(scene.lease), None),
+        ("known lease", under(fixture.lease), None),
         (
             "empty value",
             PutRequest {
@@ -238,26 +254,38 @@ pub fn put_rows(scene: &Scene) -> Vec<Row> {
     for (name, request, expected) in everywhere {
         let deeper = then([nested(then([Op::RequestPut(request.clone())]))]);
         let txn = then([Op::RequestPut(request.clone())]);
-        rows.push((format!("put, {name}"), Ask::Put(request), expected));
-        rows.push((format!("txn put, {name}"), Ask::Txn(txn), expected));
-        rows.push((format!("nested put, {name}"), Ask::Txn(deeper), expected));
+        rows.push((format!("put, {name}"), ApiRequest::Put(request), expected));
+        rows.push((format!("txn put, {name}"), ApiRequest::Txn(txn), expected));
+        rows.push((
+            format!("nested put, {name}"),
+            ApiRequest::Txn(deeper),
+            expected,
+        ));
     }
     let large = |bytes: usize| PutRequest {
         value: vec![b'x'; bytes].into(),
         ..put("large")
     };
     let limit = 1_572_864;
-    rows.extend(named(vec![
+    rows.extend(named_rows(vec![
         (
             "put, far too large",
-            Ask::Put(large(limit + 400_000)),
+            ApiRequest::Put(large(limit + 400_000)),
             TOO_LARGE,
         ),
-        ("put, value of the limit", Ask::Put(large(limit)), TOO_LARGE),
-        ("put, below the limit", Ask::Put(large(limit - 512)), None),
+        (
+            "put, value of the limit",
+            ApiRequest::Put(large(limit)),
+            TOO_LARGE,
+        ),
+        (
+            "put, below the limit",
+            ApiRequest::Put(large(limit - 512)),
+            None,
+        ),
         (
             "txn, too large in sum",
-            Ask::Txn(then((0..2).map(|at| {
+            ApiRequest::Txn(then((0..2).map(|at| {
                 Op::RequestPut(PutRequest {
                     key: key(&format!("l{at}")),
                     ..large(limit / 2)
@@ -267,7 +295,7 @@ pub fn put_rows(scene: &Scene) -> Vec<Row> {
         ),
         (
             "delete, too large",
-            Ask::Delete(DeleteRangeRequest {
+            ApiRequest::Delete(DeleteRangeRequest {
                 key: vec![b'x'; limit].into(),
                 ..delete("", "")
             }),
@@ -277,27 +305,31 @@ pub fn put_rows(scene: &Scene) -> Vec<Row> {
     rows
 }
 
-pub fn delete_rows() -> Vec<Row> {
-    named(vec![
-        ("delete, empty key", Ask::Delete(delete("", "")), EMPTY_KEY),
+pub fn delete_rows() -> Vec<ErrorCase> {
+    named_rows(vec![
+        (
+            "delete, empty key",
+            ApiRequest::Delete(delete("", "")),
+            EMPTY_KEY,
+        ),
         (
             "delete, empty key with end",
-            Ask::Delete(delete("", "z")),
+            ApiRequest::Delete(delete("", "z")),
             EMPTY_KEY,
         ),
         (
             "delete, nothing there",
-            Ask::Delete(delete("none", "")),
+            ApiRequest::Delete(delete("none", "")),
             None,
         ),
         (
             "delete, end before key",
-            Ask::Delete(delete("k", "a")),
+            ApiRequest::Delete(delete("k", "a")),
             None,
         ),
         (
             "txn delete, empty key",
-            Ask::Txn(then([Op::RequestDeleteRange(delete("", ""))])),
+            ApiRequest::Txn(then([Op::RequestDeleteRange(delete("", ""))])),
             EMPTY_KEY,
         ),
     ])

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub fn txn_size_rows() -> Vec<Row> {
+pub fn txn_size_rows() -> Vec<ErrorCase> {
     let compares = |count| TxnRequest {
         compare: vec![compare("c"); count],
         ..Default::default()
@@ -10,76 +10,92 @@ pub fn txn_size_rows() -> Vec<Row> {
     let ranges = |count| vec![Op::RequestRange(range("k")); count];
     let crowded = |outer: usize, inner: TxnRequest| then(puts(outer - 1).chain([nested(inner)]));
     let bad_too = then(puts(128).chain([Op::RequestPut(put(""))]));
-    named(vec![
-        ("txn, nothing at all", Ask::Txn(TxnRequest::default()), None),
-        ("txn, 128 compares", Ask::Txn(compares(128)), None),
-        ("txn, 129 compares", Ask::Txn(compares(129)), TOO_MANY_OPS),
-        ("txn, 128 puts", Ask::Txn(then(puts(128))), None),
-        ("txn, 129 puts", Ask::Txn(then(puts(129))), TOO_MANY_OPS),
+    named_rows(vec![
+        (
+            "txn, nothing at all",
+            ApiRequest::Txn(TxnRequest::default()),
+            None,
+        ),
+        ("txn, 128 compares", ApiRequest::Txn(compares(128)), None),
+        (
+            "txn, 129 compares",
+            ApiRequest::Txn(compares(129)),
+            TOO_MANY_OPS,
+        ),
+        ("txn, 128 puts", ApiRequest::Txn(then(puts(128))), None),
+        (
+            "txn, 129 puts",
+            ApiRequest::Txn(then(puts(129))),
+            TOO_MANY_OPS,
+        ),
         (
             "txn, 129 in else",
-            Ask::Txn(branches([], ranges(129))),
+            ApiRequest::Txn(branches([], ranges(129))),
             TOO_MANY_OPS,
         ),
         (
             "txn, 128 in both",
-            Ask::Txn(branches(ranges(128), ranges(128))),
+            ApiRequest::Txn(branches(ranges(128), ranges(128))),
             None,
         ),
-        ("txn, size before content", Ask::Txn(bad_too), TOO_MANY_OPS),
+        (
+            "txn, size before content",
+            ApiRequest::Txn(bad_too),
+            TOO_MANY_OPS,
+        ),
         (
             "txn, nested 64 + 65",
-            Ask::Txn(crowded(64, then(ranges(65)))),
+            ApiRequest::Txn(crowded(64, then(ranges(65)))),
             TOO_MANY_OPS,
         ),
         (
             "txn, nested 64 + 64",
-            Ask::Txn(crowded(64, then(ranges(64)))),
+            ApiRequest::Txn(crowded(64, then(ranges(64)))),
             None,
         ),
         (
             "txn, nested 64 + 65 in else",
-            { Ask::Txn(crowded(64, branches([], ranges(65)))) },
+            { ApiRequest::Txn(crowded(64, branches([], ranges(65)))) },
             TOO_MANY_OPS,
         ),
         (
             "txn, nested 64 + 65 compares",
-            Ask::Txn(crowded(64, compares(65))),
+            ApiRequest::Txn(crowded(64, compares(65))),
             TOO_MANY_OPS,
         ),
         (
             "txn, nested 128 + 1",
-            Ask::Txn(crowded(128, then(ranges(1)))),
+            ApiRequest::Txn(crowded(128, then(ranges(1)))),
             TOO_MANY_OPS,
         ),
         (
             "txn, nested 128 + 0",
-            Ask::Txn(crowded(128, TxnRequest::default())),
+            ApiRequest::Txn(crowded(128, TxnRequest::default())),
             None,
         ),
         (
             "txn, nested 1 + 1 + 127",
-            Ask::Txn(then([nested(then([nested(then(ranges(127)))]))])),
+            ApiRequest::Txn(then([nested(then([nested(then(ranges(127)))]))])),
             TOO_MANY_OPS,
         ),
         (
             "txn, nested 1 + 1 + 126",
-            Ask::Txn(then([nested(then([nested(then(ranges(126)))]))])),
+            ApiRequest::Txn(then([nested(then([nested(then(ranges(126)))]))])),
             None,
         ),
         (
             "txn, forty deep",
-            Ask::Txn((0..40).fold(then(ranges(1)), |txn, _| then([nested(txn)]))),
+            ApiRequest::Txn((0..40).fold(then(ranges(1)), |txn, _| then([nested(txn)]))),
             None,
         ),
     ])
 }
 
-pub fn txn_duplicate_rows() -> Vec<Row> {
+pub fn txn_duplicate_rows() -> Vec<ErrorCase> {
     let p = |name: &str| Op::RequestPut(put(name));
     let d = |name: &str, end: &str| Op::RequestDeleteRange(delete(name, end));
     let n = |success: Vec<Op>, failure: Vec<Op>| nested(branches(success, failure));
-    let cases: Vec<(&str, TxnRequest, Expected)> = vec![
+    let cases: Vec<(&str, TxnRequest, ExpectedStatus)> = vec![
         ("same key twice", then([p("a"), p("a")]), DUPLICATE_KEY),
         (
             "same key twice in else",
@@ -205,11 +221,11 @@ pub fn txn_duplicate_rows() -> Vec<Row> {
     ];
     cases
         .into_iter()
-        .map(|(name, txn, expected)| (format!("txn, {name}"), Ask::Txn(txn), expected))
+        .map(|(name, txn, expected)| (format!("txn, {name}"), ApiRequest::Txn(txn), expected))
         .collect()
 }
 
-pub fn txn_content_rows(scene: &Scene) -> Vec<Row> {
+pub fn txn_content_rows(fixture: &Fixture) -> Vec<ErrorCase> {
     let empty_op = || TxnRequest {
         success: vec![RequestOp::default()],
         ..Default::default()
@@ -223,7 +239,7 @@ pub fn txn_content_rows(scene: &Scene) -> Vec<Row> {
         ..Default::default()
     };
     let future = RangeRequest {
-        revision: scene.current + 1000,
+        revision: fixture.current + 1000,
         ..range("k")
     };
     let unsorted = RangeRequest {
@@ -234,47 +250,51 @@ pub fn txn_content_rows(scene: &Scene) -> Vec<Row> {
         lease: 999_999,
         ..put("k")
     };
-    named(vec![
-        ("txn, empty operation", Ask::Txn(empty_op()), KEY_NOT_FOUND),
+    named_rows(vec![
+        (
+            "txn, empty operation",
+            ApiRequest::Txn(empty_op()),
+            KEY_NOT_FOUND,
+        ),
         (
             "txn, empty operation in else",
-            Ask::Txn(empty_op_else),
+            ApiRequest::Txn(empty_op_else),
             KEY_NOT_FOUND,
         ),
         (
             "txn, nested empty operation",
-            Ask::Txn(then([nested(empty_op())])),
+            ApiRequest::Txn(then([nested(empty_op())])),
             KEY_NOT_FOUND,
         ),
         (
             "txn, empty compare key",
-            Ask::Txn(empty_compare.clone()),
+            ApiRequest::Txn(empty_compare.clone()),
             EMPTY_KEY,
         ),
         (
             "txn, nested empty compare key",
-            Ask::Txn(then([nested(empty_compare)])),
+            ApiRequest::Txn(then([nested(empty_compare)])),
             EMPTY_KEY,
         ),
         (
             "txn, bad sort in the branch not taken",
-            Ask::Txn(branches([], [Op::RequestRange(unsorted)])),
+            ApiRequest::Txn(branches([], [Op::RequestRange(unsorted)])),
             INVALID_SORT,
         ),
         // Errors that depend on the store do not matter in a branch that does not run.
         (
             "txn, future revision in the branch not taken",
-            Ask::Txn(branches([], [Op::RequestRange(future.clone())])),
+            ApiRequest::Txn(branches([], [Op::RequestRange(future.clone())])),
             None,
         ),
         (
             "txn, unknown lease in the branch not taken",
-            Ask::Txn(branches([], [Op::RequestPut(missing.clone())])),
+            ApiRequest::Txn(branches([], [Op::RequestPut(missing.clone())])),
             None,
         ),
         (
             "txn, first error in order of operations",
-            Ask::Txn(then([
+            ApiRequest::Txn(then([
                 Op::RequestPut(missing),
                 Op::RequestRange(future.clone()),
             ])),
@@ -282,7 +302,7 @@ pub fn txn_content_rows(scene: &Scene) -> Vec<Row> {
         ),
         (
             "txn, future revision after a nested put",
-            Ask::Txn(then([
+            ApiRequest::Txn(then([
                 nested(then([Op::RequestPut(put("a"))])),
                 Op::RequestRange(future),
             ])),

@@ -4,30 +4,30 @@ use super::*;
 
 /// All keys at each revision. Reads before `compacted` return an error.
 pub struct Model {
-    pub past: Vec<Keys>,
+    pub history: Vec<Keys>,
     pub compacted: i64,
 }
 
 /// A write in progress: the resulting keys, and whether anything was changed.
-struct Write {
+struct PendingWrite {
     keys: Keys,
     revision: i64,
     changed: bool,
 }
 
-fn refused(code: Code, text: &str) -> Refusal {
+fn grpc_error(code: Code, text: &str) -> GrpcError {
     (code, format!("etcdserver: {text}"))
 }
 
-fn future() -> Refusal {
-    refused(
+fn future() -> GrpcError {
+    grpc_error(
         Code::OutOfRange,
         "mvcc: required revision is a future revision",
     )
 }
 
-fn compacted() -> Refusal {
-    refused(
+fn compacted() -> GrpcError {
+    grpc_error(
         Code::OutOfRange,
         "mvcc: required revision has been compacted",
     )
@@ -49,7 +49,7 @@ fn within(key: &[u8], begin: &[u8], end: &[u8]) -> bool {
 }
 
 /// Returns the response to a range over these keys.
-fn show(keys: &Keys, request: &RangeRequest, revision: i64) -> RangeResponse {
+fn range_response(keys: &Keys, request: &RangeRequest, revision: i64) -> RangeResponse {
     let inside = |key: &Bytes| within(key, &request.key, &request.range_end);
     let mut kvs: Vec<KeyValue> = keys
         .iter()
@@ -73,8 +73,9 @@ fn show(keys: &Keys, request: &RangeRequest, revision: i64) -> RangeResponse {
     if request.sort_order == 0 && !filtered && limit > 0 {
         kvs.truncate(limit.saturating_add(1));
     }
-    let between =
-        |it: i64, low: i64, high: i64| (low == 0 || it >= low) && (high == 0 || it <= high);
+    let between = |value: i64, low: i64, high: i64| {
+        (low == 0 || value >= low) && (high == 0 || value <= high)
+    };
     kvs.retain(|kv| {
         between(
             kv.mod_revision,
@@ -121,7 +122,7 @@ fn show(keys: &Keys, request: &RangeRequest, revision: i64) -> RangeResponse {
     }
 }
 
-fn holds(keys: &Keys, compare: &Compare) -> bool {
+fn compare_holds(keys: &Keys, compare: &Compare) -> bool {
     let inside = |key: &Bytes| within(key, &compare.key, &compare.range_end);
     let found: Vec<&KeyValue> = keys
         .iter()
@@ -154,8 +155,8 @@ fn holds(keys: &Keys, compare: &Compare) -> bool {
 }
 
 /// Returns the writes and deletes of a branch, or an error if they may overlap.
-fn conflicts(ops: &[RequestOp]) -> Result<Changes, Refusal> {
-    let duplicate = || refused(Code::InvalidArgument, "duplicate key given in txn request");
+fn conflicts(ops: &[RequestOp]) -> Result<Changes, GrpcError> {
+    let duplicate = || grpc_error(Code::InvalidArgument, "duplicate key given in txn request");
     // This check treats a range end of one zero byte as a literal key.
     let covers = |deletes: &[(Bytes, Bytes)], key: &Bytes| {
         deletes.iter().any(|(begin, end)| {
@@ -201,37 +202,37 @@ fn conflicts(ops: &[RequestOp]) -> Result<Changes, Refusal> {
 
 impl Model {
     fn current(&self) -> i64 {
-        i64::try_from(self.past.len()).expect("few") - 1
+        i64::try_from(self.history.len()).expect("few") - 1
     }
 
     fn keys(&self) -> &Keys {
-        self.past.last().expect("there is always a present")
+        self.history.last().expect("there is always a present")
     }
 
     fn at(&self, revision: i64) -> &Keys {
-        &self.past[usize::try_from(revision).expect("checked")]
+        &self.history[usize::try_from(revision).expect("checked")]
     }
 
-    fn write(&self) -> Write {
-        Write {
+    fn write(&self) -> PendingWrite {
+        PendingWrite {
             keys: self.keys().clone(),
             revision: self.current() + 1,
             changed: false,
         }
     }
 
-    fn end(&mut self, write: Write) {
+    fn end(&mut self, write: PendingWrite) {
         if write.changed {
-            self.past.push(write.keys);
+            self.history.push(write.keys);
         }
     }
 
     /// Executes a call and returns its response.
-    pub fn call(&mut self, call: &Call) -> Result<Reply, Refusal> {
+    pub fn call(&mut self, call: &Call) -> Result<Reply, GrpcError> {
         match call {
             Call::Range(request) => self.range(request).map(Reply::Range),
             Call::Put(request) => {
-                self.may_put(request)?;
+                self.check_put(request)?;
                 let mut write = self.write();
                 let reply = write.put(request);
                 self.end(write);
@@ -258,7 +259,7 @@ impl Model {
         }
     }
 
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
+    fn range(&self, request: &RangeRequest) -> Result<RangeResponse, GrpcError> {
         let revision = request.revision;
         if revision > self.current() {
             return Err(future());
@@ -271,32 +272,35 @@ impl Model {
         if revision > 0 && revision < self.compacted {
             return Err(compacted());
         }
-        Ok(show(keys, request, self.current()))
+        Ok(range_response(keys, request, self.current()))
     }
 
-    fn may_put(&self, request: &PutRequest) -> Result<(), Refusal> {
-        let keeps = request.ignore_value || request.ignore_lease;
-        if keeps && !self.keys().contains_key(&request.key) {
-            return Err(refused(Code::InvalidArgument, "key not found"));
+    fn check_put(&self, request: &PutRequest) -> Result<(), GrpcError> {
+        let needs_previous = request.ignore_value || request.ignore_lease;
+        if needs_previous && !self.keys().contains_key(&request.key) {
+            return Err(grpc_error(Code::InvalidArgument, "key not found"));
         }
         Ok(())
     }
 
-    fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Refusal> {
+    fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, GrpcError> {
         conflicts(&request.success)?;
         conflicts(&request.failure)?;
-        self.may_txn(request)?;
+        self.check_txn(request)?;
         let mut write = self.write();
         let before = self.keys().clone();
         let mut reply = write.txn(self, &before, request);
-        let revision = write.seen();
+        let revision = write.read_revision();
         reply.header = header(revision);
         self.end(write);
         Ok(reply)
     }
 
     fn branch<'a>(keys: &Keys, request: &'a TxnRequest) -> (bool, &'a [RequestOp]) {
-        let succeeded = request.compare.iter().all(|compare| holds(keys, compare));
+        let succeeded = request
+            .compare
+            .iter()
+            .all(|compare| compare_holds(keys, compare));
         let branch = if succeeded {
             &request.success
         } else {
@@ -306,7 +310,7 @@ impl Model {
     }
 
     /// Checks the operations that will run, in their order and on the state before the transaction.
-    fn may_txn(&self, request: &TxnRequest) -> Result<(), Refusal> {
+    fn check_txn(&self, request: &TxnRequest) -> Result<(), GrpcError> {
         for op in Self::branch(self.keys(), request).1 {
             match op
                 .request
@@ -321,17 +325,17 @@ impl Model {
                     return Err(compacted());
                 }
                 Op::RequestRange(_) | Op::RequestDeleteRange(_) => {}
-                Op::RequestPut(put) => self.may_put(put)?,
-                Op::RequestTxn(txn) => self.may_txn(txn)?,
+                Op::RequestPut(put) => self.check_put(put)?,
+                Op::RequestTxn(txn) => self.check_txn(txn)?,
             }
         }
         Ok(())
     }
 }
 
-impl Write {
+impl PendingWrite {
     /// Returns the revision that reads within the transaction see.
-    fn seen(&self) -> i64 {
+    fn read_revision(&self) -> i64 {
         if self.changed {
             self.revision
         } else {
@@ -364,20 +368,20 @@ impl Write {
 
     fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let inside = |key: &Bytes| within(key, &request.key, &request.range_end);
-        let gone: Vec<KeyValue> = self
+        let removed: Vec<KeyValue> = self
             .keys
             .iter()
             .filter(|(key, _)| inside(key))
             .map(|(_, kv)| kv.clone())
             .collect();
-        for kv in &gone {
+        for kv in &removed {
             self.keys.remove(&kv.key);
             self.changed = true;
         }
         DeleteRangeResponse {
-            header: header(self.seen()),
-            deleted: i64::try_from(gone.len()).expect("few"),
-            prev_kvs: if request.prev_kv { gone } else { Vec::new() },
+            header: header(self.read_revision()),
+            deleted: i64::try_from(removed.len()).expect("few"),
+            prev_kvs: if request.prev_kv { removed } else { Vec::new() },
         }
     }
 
@@ -385,26 +389,26 @@ impl Write {
         let (succeeded, branch) = Model::branch(before, request);
         let mut responses = Vec::new();
         for op in branch {
-            let said = match op
+            let result = match op
                 .request
                 .as_ref()
                 .expect("every generated operation is one")
             {
                 Op::RequestRange(range) => {
-                    let past = range.revision > 0 && range.revision < self.revision;
-                    let keys = if past {
+                    let history = range.revision > 0 && range.revision < self.revision;
+                    let keys = if history {
                         model.at(range.revision)
                     } else {
                         &self.keys
                     };
-                    Said::ResponseRange(show(keys, range, self.seen()))
+                    Said::ResponseRange(range_response(keys, range, self.read_revision()))
                 }
                 Op::RequestPut(put) => Said::ResponsePut(self.put(put)),
                 Op::RequestDeleteRange(delete) => Said::ResponseDeleteRange(self.delete(delete)),
                 Op::RequestTxn(txn) => Said::ResponseTxn(self.txn(model, before, txn)),
             };
             responses.push(ResponseOp {
-                response: Some(said),
+                response: Some(result),
             });
         }
         TxnResponse {

@@ -21,8 +21,8 @@ async fn fill(client: &mut Client) {
         range_end: "stream0".into(),
         ..Default::default()
     };
-    let gone = client.kv.delete_range(earlier).await;
-    gone.expect("a server asked before starts afresh");
+    let deleted = client.kv.delete_range(earlier).await;
+    deleted.expect("a server asked before starts afresh");
     for at in 0..RECORDS {
         let value = format!("{:03}", RECORDS - at).repeat(4000);
         let put = client.put(&format!("stream/{at:03}"), &value).await;
@@ -39,8 +39,8 @@ fn all() -> RangeRequest {
 }
 
 async fn range(client: &mut Client, request: &RangeRequest) -> RangeResponse {
-    let answer = client.kv.range(request.clone()).await;
-    answer.expect("a range").into_inner()
+    let response = client.kv.range(request.clone()).await;
+    response.expect("a range").into_inner()
 }
 
 /// Returns the merged chunks and their number. `between` runs after the first chunk.
@@ -77,7 +77,7 @@ async fn merged_chunks_are_the_range() {
     let revision = now.header.expect("a header").revision;
     for limit in [0, 1, 10, 11, 100, 299, 300, 301, -1] {
         let plain = RangeRequest { limit, ..all() };
-        let questions = [
+        let requests = [
             RangeRequest {
                 keys_only: true,
                 ..plain.clone()
@@ -93,12 +93,12 @@ async fn merged_chunks_are_the_range() {
             },
             plain,
         ];
-        for question in questions {
-            let expected = range(&mut client, &question).await;
-            let (whole, _) = merged(&mut client, &question, async || {}).await;
-            assert_eq!(whole.count, expected.count, "{question:?}");
-            assert_eq!(whole.more, expected.more, "{question:?}");
-            assert!(whole == expected, "{question:?}");
+        for request in requests {
+            let expected = range(&mut client, &request).await;
+            let (whole, _) = merged(&mut client, &request, async || {}).await;
+            assert_eq!(whole.count, expected.count, "{request:?}");
+            assert_eq!(whole.more, expected.more, "{request:?}");
+            assert!(whole == expected, "{request:?}");
         }
     }
 }
@@ -108,7 +108,7 @@ async fn merged_chunks_are_the_range() {
 #[tokio::test]
 async fn a_sorted_stream_is_the_sorted_range() {
     let server = Server::start().await;
-    if server.is_foreign() {
+    if server.is_external() {
         return;
     }
     let mut client = server.connect().await;
@@ -156,16 +156,16 @@ async fn a_watch_behind_a_list_misses_nothing() {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    let asked = tokio_stream::StreamExt::chain(
+    let query = tokio_stream::StreamExt::chain(
         tokio_stream::once(request),
         tokio_stream::pending::<WatchRequest>(),
     );
-    let watch = client.watch.watch(asked).await.expect("a watch");
+    let watch = client.watch.watch(query).await.expect("a watch");
     let mut watch = watch.into_inner();
     let mut keys = Vec::new();
     while keys.len() < 3 {
-        let told = watch.message().await.expect("no error").expect("no end");
-        let kvs = told.events.into_iter().filter_map(|event| event.kv);
+        let reported = watch.message().await.expect("no error").expect("no end");
+        let kvs = reported.events.into_iter().filter_map(|event| event.kv);
         keys.extend(kvs.map(|kv| kv.key));
     }
     assert_eq!(keys, ["stream/000", "stream/299", "stream/new"]);
