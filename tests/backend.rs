@@ -119,7 +119,7 @@ fn read_all<B: Backend>(executor: &Executor<B>, id: SnapshotId, bytes_max: usize
             bytes_max,
         };
         let DiskOutcome::SnapshotChunk { data, next } = executor.execute(&read).unwrap() else {
-            panic!("a read brought no chunk");
+            panic!("a snapshot read returned no chunk");
         };
         chunks.push(data);
         cursor = next;
@@ -229,7 +229,9 @@ impl BackendPair {
     }
 
     fn lmdb(&self) -> &Executor<Lmdb> {
-        self.lmdb.as_ref().expect("closed only while it reopens")
+        self.lmdb
+            .as_ref()
+            .expect("the store is open except during a reopen")
     }
 
     fn id(&mut self) -> SnapshotId {
@@ -312,8 +314,14 @@ impl BackendPair {
         memory.stage_open(id).unwrap();
         lmdb.stage_write(id, &batch).unwrap();
         memory.stage_write(id, &batch).unwrap();
-        assert!(lmdb.stage_install(id).is_err(), "it is not sealed");
-        assert!(memory.stage_install(id).is_err(), "it is not sealed");
+        assert!(
+            lmdb.stage_install(id).is_err(),
+            "the snapshot is not sealed"
+        );
+        assert!(
+            memory.stage_install(id).is_err(),
+            "the snapshot is not sealed"
+        );
         if seal {
             lmdb.stage_seal(id).unwrap();
             memory.stage_seal(id).unwrap();

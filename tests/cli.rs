@@ -37,7 +37,7 @@ fn the_version_is_on_standard_output() {
         .lines()
         .find_map(|line| line.strip_prefix("etcd Version: "));
     let numbers: Vec<u32> = line
-        .expect("the line is there")
+        .expect("the line is present")
         .split('.')
         .map(|number| number.parse().expect("a number"))
         .collect();

@@ -158,7 +158,7 @@ fn snapshots_are_read_during_commits() {
                 bytes_max: 500,
             };
             let DiskOutcome::SnapshotChunk { data, next } = reader.execute(&read).unwrap() else {
-                panic!("a read brought no chunk");
+                panic!("a snapshot read returned no chunk");
             };
             copy.execute(&DiskOp::StageWrite { id, data }).unwrap();
             cursor = next;

@@ -221,7 +221,7 @@ impl ChurnWorkload {
             assert_eq!(
                 run.machine.hash_backend().expect("read"),
                 memory.machine.hash_backend().expect("read"),
-                "packing pages changed what they hold"
+                "packing pages changed their content"
             );
         }
         let (put, rewritten) = (run.put_bytes, run.rewritten_bytes);

@@ -88,7 +88,7 @@ pub async fn connect(endpoint: &str, authority: &str, socket: TcpStream) -> Resu
     if !endpoint.starts_with("https://") {
         return Ok(Box::pin(socket));
     }
-    let connector = TLS.get().ok_or("an endpoint at https needs --ca")?;
+    let connector = TLS.get().ok_or("an https endpoint requires --ca")?;
     let host = authority
         .rsplit_once(':')
         .map_or(authority, |(host, _)| host);

@@ -242,7 +242,7 @@ impl LoadProcess {
         };
         match load.line().await?.as_str() {
             "ready" => Ok(load),
-            other => Err(format!("the load said {other}")),
+            other => Err(format!("unexpected output of the load process: {other}")),
         }
     }
 

@@ -117,7 +117,7 @@ impl Conn {
         }
         body.finish().await?;
         if buffer.len() < PREFIX_BYTES {
-            return Err("an answer without a message".to_owned());
+            return Err("the response has no message".to_owned());
         }
         A::decode(&buffer[PREFIX_BYTES..]).map_err(text)
     }
@@ -188,7 +188,7 @@ impl ResponseBody {
             self.status = status(&prefix.headers);
             self.body = Some(body);
         }
-        let body = self.body.as_mut().expect("the prefix is there");
+        let body = self.body.as_mut().expect("the prefix is present");
         match body.data().await {
             None => Ok(None),
             Some(Err(error)) => Err(text(error)),
@@ -210,7 +210,7 @@ impl ResponseBody {
         trailers
             .as_ref()
             .and_then(status)
-            .unwrap_or_else(|| Err("an answer without a status".to_owned()))
+            .unwrap_or_else(|| Err("the response has no gRPC status".to_owned()))
     }
 }
 

@@ -137,9 +137,13 @@ mod tests {
             ..WatchResponse::default()
         };
         let bytes = response.encode_to_vec();
-        let read_back = read(&bytes).expect("it is whole");
+        let read_back = read(&bytes).expect("the message is complete");
         assert_eq!(read_back.numbers, [5, 1 << 40]);
         assert!(read_back.created && !read_back.canceled);
-        assert_eq!(read(&bytes[..bytes.len() - 1]), None, "it was cut off");
+        assert_eq!(
+            read(&bytes[..bytes.len() - 1]),
+            None,
+            "the message is truncated"
+        );
     }
 }

@@ -147,7 +147,7 @@ async fn update(conn: &mut Conn, objects: &KnownObjects, number: u64) -> Result<
                 Some(Response::ResponseRange(read)) => {
                     read.kvs.first().map_or(0, |kv| kv.mod_revision)
                 }
-                _ => return Err("a swap that failed without telling the object".to_owned()),
+                _ => return Err("a failed swap did not return the object".to_owned()),
             },
         };
         revision.fetch_max(now, Ordering::Relaxed);
@@ -211,7 +211,7 @@ async fn renew_leases(mut conn: Conn, leases: Vec<i64>) -> Result<(), String> {
         }
         for _ in &leases {
             if stream.next().await?.ttl <= 0 {
-                return Err("the lease of a node is gone".to_owned());
+                return Err("the lease of a node has expired".to_owned());
             }
         }
         sleep(Duration::from_secs(1)).await;

@@ -76,7 +76,7 @@ async fn main() -> ExitCode {
     // Returning normally stops the started servers and removes their data.
     let done = tokio::select! {
         done = run(&command) => done,
-        () = wait_for_signal() => Err("it was told to stop".to_owned()),
+        () = wait_for_signal() => Err("interrupted by a signal".to_owned()),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -254,6 +254,6 @@ pub async fn puts(subject: &ServerUnderTest<'_>, keys: u64) -> Result<Measuremen
     let last = conn.call(&RANGE, &get(key(keys - 1))).await?;
     match last.count {
         1 => Ok(measurements),
-        _ => Err("the last key is not there".to_owned()),
+        _ => Err("the last key is missing".to_owned()),
     }
 }

@@ -174,10 +174,10 @@ impl Client {
                     .next()
                     .and_then(|one| one.response);
                 let Some(Response::ResponseRange(read)) = read else {
-                    return Err("a swap that failed without telling the key".to_owned());
+                    return Err("a failed swap did not return the key".to_owned());
                 };
                 self.revision = read.kvs.first().map_or(0, |kv| kv.mod_revision);
-                return Err("a swap of a key of its own failed".to_owned());
+                return Err("a swap of the client's own key failed".to_owned());
             }
         }
         Ok(())
@@ -215,10 +215,10 @@ impl Client {
             Some(stream) => stream.send(&request)?,
             None => leases.stream = Some(self.conn.stream(&KEEP_ALIVE, frame(&request)).await?),
         }
-        let stream = leases.stream.as_mut().expect("it is open");
+        let stream = leases.stream.as_mut().expect("the stream is open");
         match stream.next().await? {
             kept if kept.ttl > 0 => Ok(()),
-            kept => Err(format!("lease {} is gone", kept.id)),
+            kept => Err(format!("lease {} has expired", kept.id)),
         }
     }
 }

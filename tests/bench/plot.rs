@@ -126,7 +126,7 @@ fn render_chart(title: &str, bars: &[Bar]) -> String {
     let scale = Scale::for_bars(bars);
     let height = TOP + LINE * bars.len() as f64 + 12.0;
     let mut svg = String::new();
-    let mut put = |line: String| writeln!(svg, "{line}").expect("memory does not fail");
+    let mut put = |line: String| writeln!(svg, "{line}").expect("writing to a String cannot fail");
     put(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" \
          viewBox=\"0 0 {WIDTH} {height}\" \

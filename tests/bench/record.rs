@@ -103,7 +103,7 @@ impl Recorder {
     /// Returns the duration of counting in seconds.
     pub fn seconds(&self) -> f64 {
         let inner = self.lock();
-        let open = inner.open.expect("it was opened");
+        let open = inner.open.expect("recording has started");
         let end = inner.closed.unwrap_or_else(Instant::now);
         (end - open).as_secs_f64()
     }
@@ -151,7 +151,7 @@ impl Recorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, RecorderState> {
-        self.inner.lock().expect("nobody panics while holding it")
+        self.inner.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(
             value_for(&[0.0, 5.0, 1.0, 0.0]),
             None,
-            "two seconds say nothing"
+            "two seconds are too few samples"
         );
     }
 }

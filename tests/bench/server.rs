@@ -190,10 +190,7 @@ impl Member {
             if ended.is_some() || probe.is_err() {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
                 let last: Vec<_> = log.lines().rev().take(5).collect();
-                return Err(format!(
-                    "{} does not serve: {last:?}",
-                    self.binary.display()
-                ));
+                return Err(format!("{} is not ready: {last:?}", self.binary.display()));
             }
             sleep(READY_POLL_INTERVAL).await;
         }
@@ -214,7 +211,7 @@ impl Member {
             if started_at.elapsed() > STOP_TIMEOUT {
                 child.kill().map_err(text)?;
                 child.wait().map_err(text)?;
-                return Err(format!("it does not end by {signal}"));
+                return Err(format!("the server did not exit after {signal}"));
             }
             sleep(READY_POLL_INTERVAL).await;
         }

@@ -24,10 +24,15 @@ fn fated() -> PathBuf {
         .args(["test", "--no-run", "--quiet", "--locked"])
         .current_dir(root)
         .status();
-    assert!(built.expect("cargo is there").success(), "fated is built");
-    let this = std::env::current_exe().expect("it runs");
+    assert!(
+        built.expect("cargo is installed").success(),
+        "fated is built"
+    );
+    let this = std::env::current_exe().expect("the process is running");
     let deps = this.parent().expect("a test is in a directory");
-    deps.parent().expect("so is that").join("fated")
+    deps.parent()
+        .expect("the directory has a parent")
+        .join("fated")
 }
 
 fn spec() -> WorkloadSpec {
@@ -92,7 +97,8 @@ async fn assert_rows_are_measured(filter: impl Fn(&RowKind) -> bool) {
     for row in rows::all().iter().filter(|row| filter(&row.kind)) {
         let done = cells::measure(row, &subject, &sizes()).await;
         let measurements = done.unwrap_or_else(|error| panic!("{}: {error}", row.name));
-        let stolen = measurement(&measurements, "stolen_percent").expect("each cell tells it");
+        let stolen =
+            measurement(&measurements, "stolen_percent").expect("every cell has this measurement");
         assert!((0.0..=100.0).contains(&stolen), "{}: {stolen}", row.name);
         for target in &row.targets {
             let seen = measurement(&measurements, target.measurement);
@@ -152,7 +158,10 @@ async fn failures_are_counted() {
     let address = listen.local_addr().expect("it listens");
     drop(listen);
     let endpoint = format!("http://{address}");
-    assert!(Conn::open(&endpoint).await.is_err(), "nobody is there");
+    assert!(
+        Conn::open(&endpoint).await.is_err(),
+        "no server is listening"
+    );
     tokio::spawn(async move { null::run(&null::Options { listen: address }).await });
     while Conn::open(&endpoint).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -166,6 +175,6 @@ async fn failures_are_counted() {
     let done = workload::run(Workload::RangeMany, &spec(), &endpoints, &()).await;
     assert!(
         measurement(&done.expect("it serves"), "errors") > Some(0.0),
-        "answers are looked at"
+        "responses are validated"
     );
 }

@@ -119,7 +119,8 @@ pub fn verdicts(row: &Row, results: &Results, binaries: &Binaries) -> Vec<String
 /// Returns the document with the results of all rows.
 pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &RowSizes) -> String {
     let mut text = String::new();
-    let mut write_line = |line: &str| writeln!(text, "{line}").expect("memory does not fail");
+    let mut write_line =
+        |line: &str| writeln!(text, "{line}").expect("writing to a String cannot fail");
     write_line("# What was measured\n");
     write_line("Written by `cargo bench-server compare`;");
     write_line("[benchmarks](../../docs/benchmarks.md) tells how a row is measured again.");
@@ -334,8 +335,9 @@ mod tests {
             against: TargetReference::Etcd,
             bound: Bound::AtLeast(2.0),
         };
-        let verdict =
-            |pairs: &[CellPair]| Verdict::from_pairs(&target, pairs).expect("something was seen");
+        let verdict = |pairs: &[CellPair]| {
+            Verdict::from_pairs(&target, pairs).expect("there is at least one ratio")
+        };
         let good = verdict(&[
             pair(10.0, 5.0, 0),
             pair(10.0, 21.0, 0),

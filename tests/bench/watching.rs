@@ -76,18 +76,17 @@ impl PendingPuts {
     fn begin(&self, watchers: usize) -> (u64, oneshot::Receiver<()>) {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (done, all) = oneshot::channel();
-        self.slots.lock().expect("nobody panics while holding it")[slot_index(number)] =
-            PendingPut {
-                started_at: Instant::now(),
-                left: watchers,
-                done: Some(done),
-            };
+        self.slots.lock().expect("the lock is not poisoned")[slot_index(number)] = PendingPut {
+            started_at: Instant::now(),
+            left: watchers,
+            done: Some(done),
+        };
         (number, all)
     }
 
     /// Records received events.
     fn record_events(&self, numbers: &[u64], recorder: &Recorder) {
-        let mut slots = self.slots.lock().expect("nobody panics while holding it");
+        let mut slots = self.slots.lock().expect("the lock is not poisoned");
         for number in numbers.iter().filter(|number| **number > 0) {
             let slot = &mut slots[slot_index(*number)];
             recorder.note(slot.started_at);
@@ -211,7 +210,7 @@ async fn read(mut stream: WatchStream, pending: Arc<PendingPuts>, recorder: Arc<
                     continue;
                 }
                 Some(_) => "a watch was canceled".to_owned(),
-                None => "an answer that cannot be read".to_owned(),
+                None => "malformed watch response".to_owned(),
             },
             Err(error) => error,
         };
@@ -328,7 +327,7 @@ async fn write_history(conn: &mut Conn) -> Result<(), String> {
     while seen < PAST_EVENTS {
         let message = stream.raw().await?;
         seen += events::read(&message)
-            .ok_or("an answer that cannot be read")?
+            .ok_or("malformed watch response")?
             .numbers
             .len();
     }

@@ -43,7 +43,7 @@ const DAMAGES: [(&str, Damage); 11] = [
 fn no_private_key_is_printed() {
     let home = tempfile::tempdir().expect("a directory");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let used_port = listener.local_addr().expect("it is bound").port();
+    let used_port = listener.local_addr().expect("the listener is bound").port();
     let key = KeyPair::generate().expect("a key");
     let pem = key.serialize_pem();
     let generated = rcgen::CertificateParams::default().self_signed(&key);

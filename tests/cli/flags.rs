@@ -113,7 +113,10 @@ fn every_flag_of_etcd_is_known() {
     let names: Vec<String> = match std::env::var_os("ETCD") {
         None => FLAGS.split_whitespace().map(str::to_owned).collect(),
         Some(etcd) => {
-            let help = Command::new(etcd).arg("--help").output().expect("it runs");
+            let help = Command::new(etcd)
+                .arg("--help")
+                .output()
+                .expect("the process is running");
             let flags = flags(&text(&help.stdout)).into_iter().map(|flag| flag.0);
             let accepted =
                 flags.filter(|name| !["discovery", "discovery-proxy"].contains(&&**name));

@@ -17,7 +17,7 @@ fn state(socket: &UnixDatagram) -> String {
     let found = wait_for(WAIT_TIMEOUT, || {
         receive(socket).filter(|text| !text.contains("WATCHDOG"))
     });
-    found.expect("the supervisor is told")
+    found.expect("the supervisor is notified")
 }
 
 fn supervised_server(home: &std::path::Path, address: &str, more: &[(&str, &str)]) -> Server {
@@ -48,19 +48,22 @@ fn a_supervisor_is_notified_of_the_state() {
     server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
     server.spawn();
     assert!(state(&socket).contains("READY=1"));
-    server.client().put("k", "v").expect("who is ready serves");
+    server
+        .client()
+        .put("k", "v")
+        .expect("a ready member serves requests");
 
     for _ in 0..5 {
         let ping = wait_for(WAIT_TIMEOUT, || {
             receive(&socket).filter(|text| text == "WATCHDOG=1")
         });
-        ping.expect("the event loop turns without any work");
+        ping.expect("an idle event loop pings the watchdog");
     }
     server.pause();
     while receive(&socket).is_some() {}
     let silent = (0..5).all(|_| receive(&socket).is_none());
     server.resume();
-    assert!(silent, "a loop that stands still says nothing");
+    assert!(silent, "a stalled event loop sends no ping");
 
     fs::rename(&log, home.path().join("old")).unwrap();
     let pid = server.pid().to_string();
@@ -79,7 +82,10 @@ fn a_supervisor_is_notified_of_the_state() {
             .unwrap()
             .contains("opened the files of the log anew")
     );
-    server.client().put("k", "v").expect("it still serves");
+    server
+        .client()
+        .put("k", "v")
+        .expect("the member still serves requests");
 
     let ended = server.terminate(WAIT_TIMEOUT);
     assert!(ended.success());
@@ -87,7 +93,7 @@ fn a_supervisor_is_notified_of_the_state() {
     let rest = wait_for(Duration::from_millis(500), || {
         receive(&socket).filter(|text| text.contains("STOPPING"))
     });
-    assert_eq!(rest, None, "it is said once");
+    assert_eq!(rest, None, "the message appears once");
 }
 
 /// Goal: abstract sockets are supported, and the member sends no pings to a watchdog of another

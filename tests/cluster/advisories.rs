@@ -153,7 +153,7 @@ fn passwords_and_tokens_are_written_nowhere() {
         .unwrap();
     assert!(server.terminate(Duration::from_secs(10)).success());
     let stored = |secret| contains(&server.plan().data_dir, secret);
-    assert!(stored("to be found"), "this is how it would be found");
+    assert!(stored("to be found"), "the search finds stored data");
     for secret in ["secret of ann", &token] {
         assert!(!stored(secret), "{secret:?} is stored");
         assert_eq!(server.log().find(0, secret), None);

@@ -58,7 +58,7 @@ fn the_audit_log_contains_users_and_results() {
             .into_iter()
             .find(|line| line["key"] == "app/a" && line["user"] == "ann")
     });
-    let entry = entry.expect("a call is written soon");
+    let entry = entry.expect("the call is logged in time");
     assert_eq!(entry["method"], "/etcdserverpb.KV/Put");
     assert_eq!(
         (entry["revision"].as_i64(), &entry["outcome"]),
@@ -92,7 +92,7 @@ fn the_audit_log_contains_users_and_results() {
     assert_ne!(
         outcome("/etcdserverpb.Watch/Watch", "key", "app/a"),
         "OK",
-        "it showed no token"
+        "the call had no token"
     );
     for secret in ["some-value", "secret of", &token[..]] {
         assert!(!text.contains(secret), "{secret:?} is in {text}");
@@ -129,7 +129,7 @@ fn the_author_of_a_revision_is_stored() {
         let read = client.prefix("short", false).unwrap();
         read.kvs.is_empty().then(|| read.header.unwrap().revision)
     });
-    let ended = ended.expect("the lease ends");
+    let ended = ended.expect("the lease expires");
     enable_users(&client).unwrap();
     let (ann, root) = (
         log_in(&client, "ann").unwrap(),
@@ -148,7 +148,7 @@ fn the_author_of_a_revision_is_stored() {
     assert_eq!(
         code(revision_author(&client, last, &ann)),
         Code::PermissionDenied,
-        "only root is told"
+        "only root may read the author"
     );
     let check = |client: &Client, revision, user, kind: EventType, key: &str| {
         let entry = revision_author(client, revision, &root).unwrap();

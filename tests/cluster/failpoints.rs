@@ -69,9 +69,11 @@ impl FailpointMember {
     /// Waits until a failpoint ends the process with a panic, and restarts the member.
     fn wait_for_panic_and_restart(mut self) -> Self {
         let ended = wait_for(WAIT_TIMEOUT, || {
-            self.child.try_wait().expect("our own process")
+            self.child
+                .try_wait()
+                .expect("the child's status is readable")
         });
-        assert_eq!(ended.expect("the place was reached").code(), Some(2));
+        assert_eq!(ended.expect("the failpoint was reached").code(), Some(2));
         let member = Self::start(self.plan.clone(), "");
         member.wait_ready();
         member
@@ -123,7 +125,10 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
             };
             acknowledged.push(key);
             if name.starts_with("compact") && number == 20 {
-                let revision = response.header.expect("every answer has one").revision;
+                let revision = response
+                    .header
+                    .expect("every response has a header")
+                    .revision;
                 let _ = client.compact(revision);
             }
             if name.starts_with("defrag") && number == 20 {
@@ -217,7 +222,11 @@ fn lease_and_stream_failpoints_end_the_process() {
         let kept = wait_for(WAIT_TIMEOUT, || {
             members[0].client().time_to_live(lease).ok()
         });
-        assert_eq!(kept.expect("it serves again").granted_ttl, 600, "{name}");
+        assert_eq!(
+            kept.expect("the member serves again").granted_ttl,
+            600,
+            "{name}"
+        );
     }
     members[0].set("defragOpenFileError", "1*return(\"no room\")");
     let client = members[0].client();

@@ -102,7 +102,7 @@ fn members_bootstrap_by_dns_records() {
         names.sort();
         (names == ["a", "b"]).then_some(())
     };
-    wait_for(WAIT_TIMEOUT, names).expect("each member tells its name");
+    wait_for(WAIT_TIMEOUT, names).expect("each member publishes its name");
 
     let mut outsider = plan("c", &flags);
     outsider.spawn();
@@ -141,16 +141,15 @@ fn initial_members_may_know_each_other_by_other_names() {
     members[1].spawn();
     for (member, unstarted) in members[..2].iter().zip(["c-says-a", "c-says-b"]) {
         let names_match = || (names(member)? == ["a", "b", unstarted]).then_some(());
-        wait_for(WAIT_TIMEOUT, names_match)
-            .expect("those who have started are known by their own names");
+        wait_for(WAIT_TIMEOUT, names_match).expect("started members are listed by their own names");
     }
     members[1].restart();
     let names_match = || (names(&members[1])? == ["a", "b", "c-says-b"]).then_some(());
-    wait_for(WAIT_TIMEOUT, names_match).expect("a restart forgets nothing");
+    wait_for(WAIT_TIMEOUT, names_match).expect("the names survive a restart");
     members[2].spawn();
     for member in &members {
         let names_match = || (names(member)? == ["a", "b", "c"]).then_some(());
-        wait_for(WAIT_TIMEOUT, names_match).expect("all have told their names");
+        wait_for(WAIT_TIMEOUT, names_match).expect("all members have published their names");
         member
             .client()
             .put(member.plan().name.clone(), "x")

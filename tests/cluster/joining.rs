@@ -111,7 +111,7 @@ fn a_joining_member_serves_no_empty_store() {
     let reported = status.header.unwrap().revision;
     assert!(reported >= revision, "its status shows revision {reported}");
     let found = joiner_client.prefix("key/", true).unwrap().kvs.len();
-    assert_eq!(found, 200, "a read that needs no agreement");
+    assert_eq!(found, 200, "a serializable read");
     joining.wait_ready();
     cluster.members.push(joining);
 }

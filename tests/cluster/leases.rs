@@ -59,7 +59,7 @@ fn a_lease_keeps_its_remaining_time_when_the_leader_dies() {
     let left = wait_for(Duration::from_secs(15), || survivor.time_to_live(78).ok());
     let elapsed = granting.elapsed();
     let left = left.unwrap_or_else(|| panic!("no leader:\n{}", cluster.log_tails()));
-    let left = Duration::from_secs(u64::try_from(left.ttl).expect("the lease lives"));
+    let left = Duration::from_secs(u64::try_from(left.ttl).expect("the lease is alive"));
     // The server rounds down to whole seconds.
     assert!(
         left + Duration::from_secs(1) >= ttl.saturating_sub(elapsed),
@@ -104,5 +104,5 @@ fn wait_for_expiry(client: &Client, limit: Duration) -> Instant {
         Ok(None) => Some(Instant::now()),
         Ok(Some(_)) | Err(_) => None,
     });
-    expired.expect("the lease ends")
+    expired.expect("the lease expires")
 }

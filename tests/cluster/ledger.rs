@@ -108,7 +108,7 @@ impl Ledger {
         let state = self.state();
         assert!(
             !state.revisions.is_empty(),
-            "nothing was acknowledged, so nothing is shown"
+            "no write was acknowledged, so the run proves nothing"
         );
         for (member, client) in cluster.members.iter().zip(cluster.clients()) {
             let name = &member.plan().name;

@@ -64,7 +64,7 @@ fn a_follower_loses_power(network: &mut Network, outage: Duration) {
     });
     let added = added.and_then(|added| added.member);
     let removed = client.member_remove(added.expect("all are healthy").id);
-    removed.expect("a learner may always go");
+    removed.expect("a learner can always be removed");
     let begin = Instant::now();
     network.machines[lost].lose_power();
     for index in [leader, other] {
@@ -167,7 +167,7 @@ fn report(label: &str, took: Duration, limit: Duration) {
 fn assert_unhealthy<T>(label: &str, response: Result<T, Status>) {
     let error = response
         .err()
-        .unwrap_or_else(|| panic!("{label} was let in"));
+        .unwrap_or_else(|| panic!("{label} was accepted"));
     assert_eq!(error.code(), Code::Unavailable, "{label}: {error}");
     assert!(
         error.message().contains("unhealthy cluster"),

@@ -69,7 +69,7 @@ fn replace_lost(cluster: &mut Cluster) {
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
     let status = lost.wait_exit(Duration::from_secs(10));
-    assert!(!status.success(), "it has run before");
+    assert!(!status.success(), "the member was bootstrapped before");
     lost.wait_log("has run before", Duration::from_secs(1));
     cluster.retry_on_members("remove", |client| client.member_remove(id));
     let learner = cluster.add_member(true);

@@ -25,7 +25,7 @@ fn port_probes_cause_no_warning() {
     let mut silent = connect();
     let limit = Some(Duration::from_secs(10));
     silent.set_read_timeout(limit).expect("a positive time");
-    assert_eq!(silent.read(&mut [0]).expect("it was closed"), 0);
+    assert_eq!(silent.read(&mut [0]).expect("the connection was closed"), 0);
     let mut outsider = connect();
     let text = b"GET / HTTP/1.1\r\nHost: of another service\r\n\r\n";
     outsider.write_all(text).expect("it listens");

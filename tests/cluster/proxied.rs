@@ -40,7 +40,7 @@ impl ProxyProcess {
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut child = command(&arguments).stdout(Stdio::null()).spawn().unwrap();
         let log = LogLines::default();
-        log.collect(child.stderr.take().expect("it is piped"));
+        log.collect(child.stderr.take().expect("the stream is piped"));
         let ready = || {
             READY
                 .iter()
@@ -78,7 +78,7 @@ fn metric(port: u16, name: &str) -> u64 {
     socket.read_to_string(&mut page).unwrap();
     let mut values = page.lines().filter_map(|line| line.strip_prefix(name));
     let value = values.find_map(|rest| rest.trim().parse().ok());
-    value.unwrap_or_else(|| panic!("{name} is not there"))
+    value.unwrap_or_else(|| panic!("metric {name} is missing"))
 }
 
 /// Goal: clients of a proxy or gateway are not affected by a crash of the leader and lose no
@@ -91,7 +91,7 @@ fn proxies_survive_a_crash_of_the_leader() {
     let clients = [gateway.client(), proxy.client()];
     let put = |client: &Client, key: &str| {
         let written = wait_for(WAIT_TIMEOUT, || client.put(key.to_owned(), "v").ok());
-        assert!(written.is_some(), "nobody takes {key}");
+        assert!(written.is_some(), "no put of {key} succeeded");
     };
     let mut watch = clients[1].watch_prefix("w/", 0).unwrap();
     put(&clients[0], "w/0");
@@ -102,7 +102,10 @@ fn proxies_survive_a_crash_of_the_leader() {
     put(&clients[1], "w/3");
     let mut seen = Vec::new();
     while seen.last().is_none_or(|key| key != "w/3") {
-        let response = watch.next(WAIT_TIMEOUT).expect("all is told").unwrap();
+        let response = watch
+            .next(WAIT_TIMEOUT)
+            .expect("every event is delivered")
+            .unwrap();
         let keys = response.events.into_iter().filter_map(|event| event.kv);
         seen.extend(keys.map(|pair| String::from_utf8(pair.key.to_vec()).unwrap()));
     }
@@ -129,7 +132,7 @@ fn a_proxy_merges_equal_watches() {
     for watch in &mut watches {
         let response = watch
             .next(WAIT_TIMEOUT)
-            .expect("everybody is told")
+            .expect("every watcher receives the event")
             .unwrap();
         assert_eq!(response.events.len(), 1);
     }
@@ -201,7 +204,7 @@ fn proxies_are_listed_as_members() {
         .collect();
     assert!(urls.contains(&&format!("127.0.0.1:{port}")), "{urls:?}");
     drop(second);
-    listed(1).expect("its lease ends");
+    listed(1).expect("the proxy's lease expires");
 }
 
 /// Goal: a proxy that was started with one endpoint keeps working after the permanent loss of that
@@ -222,7 +225,7 @@ fn a_proxy_discovers_all_members() {
     assert!(learned.is_some(), "{}", proxy.log.tail());
     cluster.members[0].kill();
     let written = wait_for(WAIT_TIMEOUT, || client.put("a", "2").ok());
-    assert!(written.is_some(), "it knows nobody else");
+    assert!(written.is_some(), "the proxy has no other endpoint");
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn lock_waits_survive_a_leader_crash() {
     let mut service = LockClient::new(client.channel());
     let acquired = client
         .run(service.lock(lock_request(leases[0])))
-        .expect("it is free");
+        .expect("the lock is free");
     let mut election = ElectionClient::new(client.channel());
     let campaign = |lease: i64| CampaignRequest {
         name: "e".into(),
@@ -48,7 +48,7 @@ fn lock_waits_survive_a_leader_crash() {
     };
     let elected = client
         .run(election.campaign(campaign(leases[0])))
-        .expect("the only one");
+        .expect("the only candidate is elected");
 
     let waiting = |name: &'static str| {
         let client = cluster.members[second_follower]
@@ -81,15 +81,17 @@ fn lock_waits_survive_a_leader_crash() {
         "no leader again:\n{}",
         cluster.log_tails()
     );
-    assert!(!locker.is_finished(), "two hold the lock");
+    assert!(!locker.is_finished(), "two clients hold the lock");
     assert!(!candidate.is_finished(), "two lead");
 
     let unlock = UnlockRequest { key: acquired.key };
-    client.run(service.unlock(unlock)).expect("it was held");
+    client
+        .run(service.unlock(unlock))
+        .expect("the lock was held");
     let next = locker.join().expect("no panic").expect("its turn");
     assert_eq!(next, "m/2");
     // The elected candidate loses its lease.
-    client.revoke(leases[0]).expect("it was there");
+    client.revoke(leases[0]).expect("the lease exists");
     let next = candidate.join().expect("no panic").expect("its turn");
     assert_eq!(next, "e/2");
     let name = LeaderRequest { name: "e".into() };

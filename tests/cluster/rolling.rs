@@ -54,7 +54,7 @@ fn a_rolling_restart_loses_no_write_or_event() {
             };
             handed_over += usize::from(cluster.leader() == index);
             let status = cluster.members[index].terminate(WAIT_TIMEOUT);
-            assert!(status.success(), "it ends in good order");
+            assert!(status.success(), "the member exits successfully");
             cluster.members[index].start();
             // Waits for writes, because the restarts are too quick for the load to notice them.
             let before = load.ledger.acknowledged();

@@ -102,7 +102,7 @@ fn one_member_ends_leases() {
     let expired = crate::support::wait_for(Duration::from_secs(10), || {
         client.get("short").unwrap().is_none().then_some(())
     });
-    expired.expect("the lease runs out");
+    expired.expect("the lease expires");
     assert_eq!(client.time_to_live(short.id).unwrap().ttl, -1);
 }
 
@@ -186,7 +186,7 @@ fn a_new_member_is_small_on_disk() {
     server.client().put("a", "b").unwrap();
     let used = used_bytes(&server.plan().data_dir);
     assert!(used <= 20 * MIB, "{} KiB", used / 1024);
-    assert!(used > 0, "it keeps its data somewhere else");
+    assert!(used > 0, "the data is not in the data directory");
 }
 
 /// A second process is rejected, because two would corrupt the data.
@@ -200,7 +200,7 @@ fn a_second_process_on_the_same_data_is_refused() {
     let output = command(&plan.arguments()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{text}");
-    let last = text.lines().last().expect("it says why");
+    let last = text.lines().last().expect("the error states the cause");
     assert!(
         last.contains("another process already uses the data directory"),
         "{text}"

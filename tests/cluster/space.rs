@@ -21,7 +21,7 @@ fn alarm(client: &Client, action: AlarmAction, member_id: u64) -> AlarmResponse 
         alarm: AlarmType::Nospace as i32,
     };
     let response = client.run(client.maintenance().alarm(request));
-    response.expect("alarms are told and changed at any time")
+    response.expect("alarm calls always succeed")
 }
 
 fn assert_rejected(result: Result<impl std::fmt::Debug, Status>) {
@@ -40,7 +40,7 @@ fn fill(client: &Client) -> usize {
             return number;
         }
     }
-    panic!("16 MB fitted into one");
+    panic!("16 MB did not exceed the quota");
 }
 
 fn put_in_txn() -> TxnRequest {
@@ -63,7 +63,7 @@ fn assert_growth_rejected(client: &Client) {
     assert_rejected(client.grant(60, 0));
     assert!(client.get("full000").expect("reads work").is_some());
     client.txn(TxnRequest::default()).expect("nothing grows");
-    client.keep_alive(1).expect("leases go on");
+    client.keep_alive(1).expect("leases still work");
     let status = client.status().expect("status works");
     assert_eq!(status.db_size_quota, 1_048_576);
     let is_alarm =
@@ -208,7 +208,7 @@ fn a_file_becomes_shorter_by_itself() {
         let (file, live) = (status.db_size, status.db_size_in_use);
         (live < 3_000_000 && file * 10 <= live * 13).then_some(())
     };
-    wait_for(WAIT_TIMEOUT, shorter).expect("the file follows what is live");
+    wait_for(WAIT_TIMEOUT, shorter).expect("the file shrinks to the live data");
     server.restart();
     let client = server.client();
     let beside = client.get("beside").expect("read").expect("written before");

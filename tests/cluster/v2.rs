@@ -30,7 +30,7 @@ fn http_request(server: &Server, method: &str, path: &str, headers: &str, form: 
     socket.write_all(request.as_bytes()).expect("it listens");
     let mut response = String::new();
     let read = socket.read_to_string(&mut response);
-    read.expect("an answer in time");
+    read.expect("a response before the timeout");
     response
 }
 
@@ -88,7 +88,7 @@ fn the_tree_is_replicated() {
         let response = get(&cluster.members[second_follower], "/ends?quorum=true");
         response.contains("404 Not Found").then_some(())
     });
-    assert!(expired.is_some(), "/ends never ends");
+    assert!(expired.is_some(), "/ends did not expire");
     cluster.members[leader].start();
     cluster.settle();
     cluster.assert_same_hash();

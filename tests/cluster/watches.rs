@@ -105,7 +105,7 @@ fn collect_for(watch: &mut Watch<'_>, length: Duration, seen: &mut Vec<ReceivedE
         let Some(response) = watch.next(rest) else {
             return;
         };
-        take(response.expect("the member lives"), seen);
+        take(response.expect("the member is running"), seen);
     }
 }
 
@@ -121,7 +121,7 @@ pub fn collect_until(watch: &mut Watch<'_>, last: i64, seen: &mut Vec<ReceivedEv
     while seen.last().is_none_or(|event| event.0 < last) {
         let response = watch.next(WAIT_TIMEOUT);
         let response = response.unwrap_or_else(|| panic!("{} events, then none", seen.len()));
-        take(response.expect("the member lives"), seen);
+        take(response.expect("the member is running"), seen);
     }
 }
 

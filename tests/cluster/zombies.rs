@@ -35,14 +35,18 @@ fn a_removed_member_exits_after_a_restart() {
     for _ in 0..2 {
         removed.spawn();
         let status = removed.wait_exit(WAIT_TIMEOUT);
-        assert!(status.success(), "a removed member ends in good order");
+        assert!(status.success(), "a removed member exits successfully");
         removed.wait_log(REMOVED, WAIT_TIMEOUT);
     }
     fs::remove_dir_all(&removed.plan().data_dir).unwrap();
     removed.spawn();
     assert!(!removed.wait_exit(WAIT_TIMEOUT).success());
     removed.wait_log("was removed from the running cluster", WAIT_TIMEOUT);
-    assert_eq!(leader_and_term(&client), before, "it disturbed them");
+    assert_eq!(
+        leader_and_term(&client),
+        before,
+        "the removed member disrupted the cluster"
+    );
 
     let joined = cluster.joining_member();
     cluster.members.push(joined);
@@ -57,14 +61,18 @@ fn a_removed_member_exits_after_a_restart() {
     };
     let follower = (0..2)
         .find(|at| !is_leader(at))
-        .expect("one of them follows");
+        .expect("one member is a follower");
     let mut lost = cluster.members.remove(follower);
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
     assert!(!lost.wait_exit(WAIT_TIMEOUT).success());
     lost.wait_log("has already been bootstrapped", WAIT_TIMEOUT);
-    assert_eq!(leader_and_term(&client), before, "it disturbed them");
+    assert_eq!(
+        leader_and_term(&client),
+        before,
+        "the removed member disrupted the cluster"
+    );
     assert_eq!(client.get("key").unwrap(), Some("value".into()));
     cluster.assert_same_hash();
 }
@@ -84,7 +92,7 @@ fn a_member_that_removed_itself_stays_removed() {
     assert_eq!(removed.members.len(), 2);
     for _ in 0..2 {
         let status = leaving.wait_exit(WAIT_TIMEOUT);
-        assert!(status.success(), "a removed member ends in good order");
+        assert!(status.success(), "a removed member exits successfully");
         leaving.wait_log(REMOVED, WAIT_TIMEOUT);
         leaving.spawn();
     }

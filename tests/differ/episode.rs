@@ -493,7 +493,7 @@ async fn wait_for_storage_version(reference: &mut ServerClient) -> Result<(), St
         }
         tokio::time::sleep(COMPARE_INTERVAL).await;
     }
-    Err("etcd does not tell the version of its storage".to_owned())
+    Err("etcd does not report its storage version".to_owned())
 }
 
 /// Returns a version without its patch number.

@@ -26,7 +26,7 @@ use tonic::{Status, body::Body, codegen::Service, transport::Channel};
 const PREFIX_BYTES: usize = 5;
 
 static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(pb::DESCRIPTORS).expect("the compiler made it"));
+    LazyLock::new(|| DescriptorPool::decode(pb::DESCRIPTORS).expect("the descriptor set is valid"));
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -111,12 +111,10 @@ async fn call_gateway(
 
 fn parse_error(text: &[u8]) -> Result<Status, Failure> {
     let error_body: Value = serde_json::from_slice(text)?;
-    let code = error_body["code"]
-        .as_i64()
-        .ok_or("a refusal without a code")?;
+    let code = error_body["code"].as_i64().ok_or("the error has no code")?;
     let message = error_body["message"]
         .as_str()
-        .ok_or("a refusal without a text")?;
+        .ok_or("the error has no message")?;
     Ok(Status::new(i32::try_from(code)?.into(), message))
 }
 
@@ -143,8 +141,8 @@ async fn post(
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await?;
     let end = response.windows(4).position(|four| four == b"\r\n\r\n");
-    let end = end.ok_or("an answer that breaks off")?;
+    let end = end.ok_or("the response is truncated")?;
     let code = std::str::from_utf8(&response[..end])?.split(' ').nth(1);
-    let code = code.ok_or("an answer without a code")?.parse()?;
+    let code = code.ok_or("the response has no status code")?.parse()?;
     Ok((code, Bytes::from(response).slice(end + 4..)))
 }

@@ -185,7 +185,7 @@ fn episodes(
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let plan = || plan.lock().expect("no holder panics");
+    let plan = || plan.lock().expect("the lock is not poisoned");
     let mut tally = Tally::new(reference);
     loop {
         let assigned = plan().take();

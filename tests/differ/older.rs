@@ -112,7 +112,7 @@ impl Reference {
         match (numbers.next(), numbers.next()) {
             (Some(major), Some(minor)) if (major, minor) >= (3, 7) => Ok(Self::Newest),
             (Some(_), Some(_)) => Ok(Self::Older),
-            _ => Err(format!("{} tells no version: {output}", binary.display())),
+            _ => Err(format!("{} printed no version: {output}", binary.display())),
         }
     }
 }

@@ -20,7 +20,7 @@ impl Random {
     /// Returns a number below `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
         let bound = u64::try_from(bound.max(1)).expect("bounds fit");
-        usize::try_from(self.next() % bound).expect("it is below a bound that fits")
+        usize::try_from(self.next() % bound).expect("the value is below a usize bound")
     }
 
     /// Returns true with a probability of one in `odds`.
@@ -30,8 +30,8 @@ impl Random {
 
     /// Returns a number from zero to `max`.
     pub fn up_to(&mut self, max: i64) -> i64 {
-        let max = usize::try_from(max.max(0)).expect("it is not negative");
-        i64::try_from(self.below(max + 1)).expect("it is not above `most`")
+        let max = usize::try_from(max.max(0)).expect("the bound is not negative");
+        i64::try_from(self.below(max + 1)).expect("the value is at most `max`")
     }
 
     /// Returns one of these values.

@@ -326,7 +326,7 @@ impl ServerClient {
                 code: end.code() as i32,
                 text: end.message().to_owned(),
             };
-            stream_log.lock().expect("no holder panics").end = Some(end);
+            stream_log.lock().expect("the lock is not poisoned").end = Some(end);
         });
         self.streams
             .insert(number, WatchStream { requests, received });
@@ -336,13 +336,13 @@ impl ServerClient {
     /// Returns everything received on this stream.
     pub fn received(&self, stream: usize) -> StreamLog {
         let received = self.streams[&stream].received.lock();
-        received.expect("no holder panics").clone()
+        received.expect("the lock is not poisoned").clone()
     }
 
     /// Returns the progress of each open stream.
     pub fn progress(&self) -> BTreeMap<usize, Progress> {
         let streams = self.streams.iter().map(|(number, stream)| {
-            let received = stream.received.lock().expect("no holder panics");
+            let received = stream.received.lock().expect("the lock is not poisoned");
             let progress = Progress {
                 responses: received.responses.len(),
                 ended: received.end.is_some(),
@@ -362,7 +362,7 @@ async fn collect(
             Ok(Some(response)) => {
                 stream_log
                     .lock()
-                    .expect("no holder panics")
+                    .expect("the lock is not poisoned")
                     .responses
                     .push(response);
             }
@@ -378,14 +378,14 @@ async fn with_timeout<T>(
 ) -> Result<T, Status> {
     match tokio::time::timeout(limit, call).await {
         Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::aborted("no answer in time")),
+        Err(_) => Err(Status::aborted("no response before the timeout")),
     }
 }
 
 async fn with_call_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(response) => response,
-        Err(_) => Err(Status::aborted("no answer in time")),
+        Err(_) => Err(Status::aborted("no response before the timeout")),
     }
 }
 

@@ -254,6 +254,6 @@ fn the_term_is_never_behind_the_log() {
     assert_eq!(
         hard_state.map(|state| state.term),
         Some(Term::new(3)),
-        "and it is written again"
+        "the entry is written again"
     );
 }

@@ -96,7 +96,7 @@ impl Observer {
             let boot = world.member(id).boots;
             for read in std::mem::take(&mut world.member_mut(id).reads) {
                 let floor = self.reads.get(&(id, boot, read.id));
-                let floor = floor.expect("an answer to a read nobody asked for in this boot");
+                let floor = floor.expect("the read was requested in this boot");
                 assert!(
                     read.index >= *floor,
                     "linearizable reads: {id} got {} after {floor} was committed",

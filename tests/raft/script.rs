@@ -420,7 +420,7 @@ impl Script {
                 return;
             }
         }
-        panic!("the members never come to rest");
+        panic!("the cluster does not stabilize");
     }
 
     fn print_output(&mut self, id: MemberId, output: &Output) {

@@ -222,10 +222,7 @@ impl SimCluster {
         let before = member.reported_commit;
         let raft = member.raft.as_mut().expect("running");
         let output = raft.take_output();
-        assert!(
-            had_output || output.is_empty(),
-            "an output came unannounced"
-        );
+        assert!(had_output || output.is_empty(), "output without has_output");
         member.reported_commit = Some(raft.committed());
         let mut install = None;
         if let Some(meta) = &output.install {

@@ -256,7 +256,7 @@ impl Client {
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(request)),
         };
-        requests.send(create).expect("the receiver is at hand");
+        requests.send(create).expect("the receiver is alive");
         let mut service = WatchClient::new(self.channel()).max_decoding_message_size(MESSAGE_MAX);
         let responses = self.run(service.watch(UnboundedReceiverStream::new(source)))?;
         let mut watch = Watch {

@@ -129,7 +129,7 @@ impl Cluster {
         let mut leaving = self.members.remove(index);
         self.retry_on_members("remove", |client| client.member_remove(id));
         let status = leaving.wait_exit(Duration::from_secs(10));
-        assert!(status.success(), "a removed member ends in good order");
+        assert!(status.success(), "a removed member exits successfully");
         let line = "the member has been permanently removed from the cluster";
         leaving.wait_log(line, Duration::from_secs(1));
     }

@@ -65,7 +65,7 @@ impl MountNamespace {
             .spawn()
             .ok()?;
         let mut line = String::new();
-        let mut output = BufReader::new(holder.stdout.take().expect("it is piped"));
+        let mut output = BufReader::new(holder.stdout.take().expect("the stream is piped"));
         let read = output.read_line(&mut line);
         if read.is_ok() && line == "ready\n" {
             return Some(holder);

@@ -46,9 +46,11 @@ pub fn run(name: &str, trial: &str, permits: usize, inside: impl FnOnce()) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("it was permitted a moment ago");
+        .expect("the probe for namespaces succeeded");
     let alive = child.stdin.take();
-    let output = child.wait_with_output().expect("our own process");
+    let output = child
+        .wait_with_output()
+        .expect("the child's status is readable");
     drop(alive);
     for text in [&output.stdout, &output.stderr] {
         println!("{}", String::from_utf8_lossy(text));

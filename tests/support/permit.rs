@@ -15,7 +15,7 @@ pub struct Permit(usize);
 impl Permit {
     /// Waits until `count` permits are available and takes them.
     pub fn take(count: usize) -> Self {
-        assert!(count <= PERMITS, "nobody could ever hold {count} permits");
+        assert!(count <= PERMITS, "{count} permits exceed the total");
         let free = FREE_PERMITS.lock().unwrap_or_else(PoisonError::into_inner);
         let mut free = PERMIT_RELEASED
             .wait_while(free, |free| *free < count)

@@ -148,8 +148,12 @@ impl Server {
             .envs(self.plan.variables.iter().cloned())
             .spawn()
             .expect("the binary was built with this test");
-        let errors = self.log.collect(child.stderr.take().expect("it is piped"));
-        let output = self.log.collect(child.stdout.take().expect("it is piped"));
+        let errors = self
+            .log
+            .collect(child.stderr.take().expect("the stream is piped"));
+        let output = self
+            .log
+            .collect(child.stdout.take().expect("the stream is piped"));
         self.readers = vec![errors, output];
         self.child = Some(child);
     }
@@ -165,7 +169,7 @@ impl Server {
             .wait(self.run_start, needle, limit)
             .unwrap_or_else(|| {
                 panic!(
-                    "{} did not say {needle:?} in {limit:?}:\n{}",
+                    "{} did not log {needle:?} in {limit:?}:\n{}",
                     self.plan.name,
                     self.log.tail()
                 )
@@ -174,10 +178,10 @@ impl Server {
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the process is running");
         self.log.push("--- kill -9 ---".to_owned());
-        child.kill().expect("our own process can be killed");
-        child.wait().expect("our own process can be waited for");
+        child.kill().expect("the child can be killed");
+        child.wait().expect("the child can be reaped");
         self.drain_output();
     }
 
@@ -189,11 +193,13 @@ impl Server {
 
     /// Waits until the process exits.
     pub fn wait_exit(&mut self, limit: Duration) -> ExitStatus {
-        let child = self.child.as_mut().expect("it runs");
-        let status = wait_for(limit, || child.try_wait().expect("our own process"));
+        let child = self.child.as_mut().expect("the process is running");
+        let status = wait_for(limit, || {
+            child.try_wait().expect("the child's status is readable")
+        });
         let status = status.unwrap_or_else(|| {
             panic!(
-                "{} did not end in {limit:?}:\n{}",
+                "{} did not exit in {limit:?}:\n{}",
                 self.plan.name,
                 self.log.tail()
             )
@@ -222,7 +228,10 @@ impl Server {
     /// Returns true if the process is running or suspended.
     pub fn is_running(&mut self) -> bool {
         match &mut self.child {
-            Some(child) => child.try_wait().expect("our own process").is_none(),
+            Some(child) => child
+                .try_wait()
+                .expect("the child's status is readable")
+                .is_none(),
             None => false,
         }
     }
@@ -254,7 +263,7 @@ impl Server {
 
     /// Returns the process id.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
+        self.child.as_ref().expect("the process is running").id()
     }
 
     /// Reads the remaining output, so that it is not attributed to the next run.
@@ -298,7 +307,7 @@ pub fn command(arguments: &[String]) -> Command {
 pub fn command_with_prefix(prefix: &[String], arguments: &[String]) -> Command {
     let binary = env!("CARGO_BIN_EXE_fated").to_owned();
     let mut words = prefix.iter().chain([&binary]).chain(arguments);
-    let mut command = Command::new(words.next().expect("the binary at least"));
+    let mut command = Command::new(words.next().expect("the command is not empty"));
     command.args(words).env_clear().env("RUST_BACKTRACE", "1");
     command
         .stdin(Stdio::null())

@@ -33,8 +33,8 @@ impl Tool {
             .spawn()
             .expect("the binary was built with this test");
         let lines = LogLines::default();
-        let errors = lines.collect(child.stderr.take().expect("it is piped"));
-        let output = lines.collect(child.stdout.take().expect("it is piped"));
+        let errors = lines.collect(child.stderr.take().expect("the stream is piped"));
+        let output = lines.collect(child.stdout.take().expect("the stream is piped"));
         Self {
             name: arguments.join(" "),
             child,
@@ -58,7 +58,10 @@ impl Tool {
 
     /// Returns true if it has not exited yet.
     pub fn is_running(&mut self) -> bool {
-        self.child.try_wait().expect("our own process").is_none()
+        self.child
+            .try_wait()
+            .expect("the child's status is readable")
+            .is_none()
     }
 
     /// Sends SIGTERM and waits until it exits.
@@ -72,10 +75,12 @@ impl Tool {
     /// Waits until it exits.
     pub fn wait_exit(&mut self) -> ExitStatus {
         let status = wait_for(EXIT_TIMEOUT, || {
-            self.child.try_wait().expect("our own process")
+            self.child
+                .try_wait()
+                .expect("the child's status is readable")
         });
         let status =
-            status.unwrap_or_else(|| panic!("{} does not end:\n{}", self.name, self.lines.tail()));
+            status.unwrap_or_else(|| panic!("{} did not exit:\n{}", self.name, self.lines.tail()));
         for reader in self.readers.drain(..) {
             reader.join().expect("reading lines does not panic");
         }

@@ -49,14 +49,14 @@ fn compress(message: &impl Message) -> Bytes {
 fn decompress<M: Message + Default>(mut body: &[u8]) -> Vec<M> {
     let mut messages = Vec::new();
     while let Some((prefix, rest)) = body.split_first_chunk::<5>() {
-        assert_eq!(prefix[0], 1, "it is compressed");
+        assert_eq!(prefix[0], 1, "the message is compressed");
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]);
         let (message, rest) = rest.split_at(length as usize);
         body = rest;
         let mut plain = Vec::new();
         GzDecoder::new(message)
             .read_to_end(&mut plain)
-            .expect("it is gzip");
+            .expect("the message is valid gzip");
         messages.push(M::decode(&plain[..]).expect("a message"));
     }
     messages
@@ -64,7 +64,7 @@ fn decompress<M: Message + Default>(mut body: &[u8]) -> Vec<M> {
 
 async fn call_gzip(connection: &mut Connection, path: &str, body: Bytes) -> RawResponse {
     let request = connection.grpc(path, GZIP, body);
-    let response = connection.send(request).await.expect("an answer");
+    let response = connection.send(request).await.expect("a response");
     let (code, text) = response.grpc();
     if code == Code::Ok {
         assert_eq!(response.headers["grpc-encoding"], "gzip", "{path}");
@@ -181,9 +181,12 @@ async fn watches_support_compression() {
         .body(body)
         .expect("plain parts");
     let started_at = Frame::data(compress(&create));
-    messages.send(Ok(started_at)).await.expect("it is open");
+    messages
+        .send(Ok(started_at))
+        .await
+        .expect("the stream is open");
     let work = async {
-        let response = sender.send_request(request).await.expect("an answer");
+        let response = sender.send_request(request).await.expect("a response");
         assert_eq!(response.headers()["grpc-encoding"], "gzip");
         let mut body = response.into_body();
         let mut next = async || {
@@ -276,7 +279,7 @@ async fn invalid_compression_is_rejected() {
     ] {
         let headers = [("grpc-encoding", encoding.as_bytes())];
         let request = connection.grpc("/etcdserverpb.KV/Put", &headers, framed(flag, &message));
-        let response = connection.send(request).await.expect("an answer");
+        let response = connection.send(request).await.expect("a response");
         assert_eq!(response.grpc(), (code, reported));
         if code == Code::Unimplemented && !server.is_external() {
             assert_eq!(response.headers["grpc-accept-encoding"], "identity,gzip");

@@ -30,7 +30,7 @@ fn files_max() -> usize {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit).expect("up to the hard limit anybody may go");
+    setrlimit(Resource::Nofile, limit).expect("the soft limit can be raised to the hard limit");
     limit.current.map_or(usize::MAX, |files| {
         usize::try_from(files).expect("a number")
     })
@@ -88,7 +88,7 @@ fn repeat(address: &str, begin: &[u8], again: &[u8]) {
     }
     while socket.write_all(again).is_ok() {
         sent += again.len();
-        assert!(sent < BYTES_MAX, "the server takes headers without end");
+        assert!(sent < BYTES_MAX, "the server accepts unbounded headers");
     }
 }
 
@@ -165,7 +165,10 @@ async fn calls_that_are_taken_back_at_once() {
     let growth = server.memory_bytes().saturating_sub(before);
     stop.store(true, Ordering::Relaxed);
     for handle in crowd {
-        assert!(handle.join().expect("no panic") > 0, "nobody was sent away");
+        assert!(
+            handle.join().expect("no panic") > 0,
+            "no connection was closed"
+        );
     }
     assert!(growth < 128 * MIB, "{} MiB more", growth / MIB);
     server.assert_healthy("rapid resets").await;

@@ -324,7 +324,7 @@ async fn missing_leases_are_not_errors() {
             .lease
             .lease_time_to_live(request)
             .await
-            .expect("an answer");
+            .expect("a response");
         let left = left.into_inner();
         assert_eq!((left.id, left.ttl, left.granted_ttl), (id, -1, 0));
         assert!(left.keys.is_empty());
@@ -340,7 +340,7 @@ async fn missing_leases_are_not_errors() {
         let response = stream
             .message()
             .await
-            .expect("an answer")
+            .expect("a response")
             .expect("one per request");
         assert_eq!((response.id, response.ttl), (id, 0));
     }

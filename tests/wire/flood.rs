@@ -184,7 +184,7 @@ async fn idle_connections_do_not_exhaust_files() {
     // Some are accepted, and the others wait in the listen queue.
     for _ in 0..200 {
         let socket = tokio::net::TcpStream::connect(server.address()).await;
-        idle.push(socket.expect("the system takes it"));
+        idle.push(socket.expect("the kernel accepts the connection"));
     }
     // Enough data for several log segments and commits of the store.
     write(&mut client, "flood/files", 300, 100_000).await;

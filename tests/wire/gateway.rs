@@ -25,7 +25,7 @@ async fn send(address: &str, request: Request<Body>) -> Response<Incoming> {
     let (mut sender, connection) = handshake.expect("a connection");
     tokio::spawn(connection);
     let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await;
-    response.expect("in time").expect("an answer")
+    response.expect("in time").expect("a response")
 }
 
 pub(super) fn request(method: Method, path: &str, body: &str) -> Request<Body> {
@@ -44,7 +44,11 @@ pub(super) async fn fetch(
     request: Request<Body>,
 ) -> (StatusCode, HeaderMap, String) {
     let (parts, body) = send(address, request).await.into_parts();
-    let body = body.collect().await.expect("a whole answer").to_bytes();
+    let body = body
+        .collect()
+        .await
+        .expect("a complete response")
+        .to_bytes();
     let text = String::from_utf8(body.to_vec()).expect("text");
     (parts.status, parts.headers, text)
 }
@@ -312,7 +316,7 @@ async fn a_watch_accepts_further_requests() {
     *query.body_mut() = StreamBody::new(ReceiverStream::new(pieces)).boxed();
     let create = |key: &str| Bytes::from(format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
     let send_data = async |data: Bytes| sender.send(Ok(Frame::data(data))).await;
-    send_data(create("dw==")).await.expect("it is open");
+    send_data(create("dw==")).await.expect("the stream is open");
     let mut lines = Lines::new(send(&address, query).await);
     assert_eq!(
         lines.next().await.expect("a line")["result"]["created"],
@@ -330,7 +334,7 @@ async fn a_watch_accepts_further_requests() {
     // Messages may be split at any byte.
     let second = create("eA==");
     for piece in [second.slice(..9), second.slice(9..)] {
-        send_data(piece).await.expect("it is open");
+        send_data(piece).await.expect("the stream is open");
     }
     let created = lines.next().await.expect("a line");
     assert_eq!(created["result"]["watch_id"], "1", "{created}");
@@ -437,7 +441,7 @@ async fn http2_works_too() {
     let uri = format!("{}/v3/kv/range", server.endpoint);
     let body = Full::new(Bytes::from_static(br#"{"key":"YQ=="}"#));
     let request = Request::post(uri).body(body).expect("plain parts");
-    let response = sender.send_request(request).await.expect("an answer");
+    let response = sender.send_request(request).await.expect("a response");
     assert_eq!(response.status(), StatusCode::OK);
     assert_eq!(response.headers()["content-type"], "application/json");
 }

@@ -171,7 +171,7 @@ async fn a_second_message_of_a_unary_call_does_no_harm() {
     let mut body = framed(0, &range("k")).to_vec();
     body.extend_from_slice(&framed(0, &range("k")));
     let request = connection.grpc(RANGE, &[], body.into());
-    let response = connection.send(request).await.expect("an answer");
+    let response = connection.send(request).await.expect("a response");
     assert!(response.messages() <= 1, "{response:?}");
     server.assert_healthy("two messages").await;
 }
@@ -277,7 +277,7 @@ async fn odd_metadata_is_refused_or_ignored() {
         }
         let body = framed(0, &range("k"));
         let request = connection.grpc(RANGE, &[(name, value)], body);
-        let (code, text) = connection.send(request).await.expect("an answer").grpc();
+        let (code, text) = connection.send(request).await.expect("a response").grpc();
         assert_eq!(code, expected, "{name} {value:?}: {text}");
         if expected == Code::InvalidArgument {
             assert_eq!(text, "etcdserver: invalid client api version");
@@ -289,7 +289,7 @@ async fn odd_metadata_is_refused_or_ignored() {
     // The client version is checked before the request.
     let odd: &[(&str, &[u8])] = &[("client-api-version", b"\xff")];
     let request = connection.grpc(RANGE, odd, framed(0, &range("")));
-    let (_, text) = connection.send(request).await.expect("an answer").grpc();
+    let (_, text) = connection.send(request).await.expect("a response").grpc();
     assert_eq!(text, "etcdserver: invalid client api version");
     server.assert_healthy("odd metadata").await;
 }
@@ -326,7 +326,7 @@ async fn deadlines_end_calls() {
     for timeout in ["", "n", "-1S", "1.5S", "1x", "123456789S", "\u{fc}"] {
         let header: &[(&str, &[u8])] = &[("grpc-timeout", timeout.as_bytes())];
         let request = connection.grpc(RANGE, header, framed(0, &range("k")));
-        let response = connection.send(request).await.expect("an answer");
+        let response = connection.send(request).await.expect("a response");
         assert!(
             response.http.is_success() || response.http.is_client_error(),
             "{response:?}"

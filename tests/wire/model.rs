@@ -147,7 +147,7 @@ fn strip_header_ids(mut reply: Reply) -> Reply {
         Reply::Txn(reply) => &mut reply.header,
         Reply::Compact(reply) => &mut reply.header,
     };
-    let full = header.as_mut().expect("every answer has a header");
+    let full = header.as_mut().expect("every response has a header");
     assert!(
         full.cluster_id != 0 && full.member_id != 0 && full.raft_term != 0,
         "{full:?}"

@@ -198,7 +198,7 @@ async fn a_sort_target_without_an_order_sorts_behind_the_limit() {
         ..Default::default()
     };
     let deleted = client.kv.delete_range(earlier).await;
-    deleted.expect("a server asked before starts afresh");
+    deleted.expect("keys of earlier runs are deleted");
     // Later keys are written less often, so the order by version is the reverse of the key order.
     for at in 0..40 {
         for _ in at..40 {
@@ -342,7 +342,11 @@ async fn odd_watches_are_answered_in_order() {
             created,
             canceled,
             ..
-        } = responses.message().await.expect("an answer").expect("more");
+        } = responses
+            .message()
+            .await
+            .expect("a response")
+            .expect("more");
         reported.push((watch_id, created, canceled));
     }
     let expected = [

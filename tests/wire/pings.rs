@@ -38,7 +38,7 @@ async fn who_pings_too_often_is_sent_away() {
         };
         tokio::time::timeout(TIMEOUT, answered)
             .await
-            .expect("an answer");
+            .expect("a response");
     }
     socket.write_all(PING).await.unwrap();
     let rest = socket.read_to_end(&mut received);

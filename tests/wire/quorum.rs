@@ -94,7 +94,7 @@ async fn errors_without_leader_or_quorum_are_exact() {
         .maintenance
         .move_leader(MoveLeaderRequest { target_id: 12345 })
         .await;
-    let refused = code_and_text(&refused.expect_err("nobody by that id"));
+    let refused = code_and_text(&refused.expect_err("no member has this id"));
     assert_eq!(refused.1, "etcdserver: bad leader transferee");
     let response = client.kv.range(with_leader(range(false))).await;
     response.expect("there is a leader");
@@ -114,7 +114,7 @@ async fn errors_without_leader_or_quorum_are_exact() {
     }
     let ended = tokio::time::timeout(DETECTION_TIMEOUT, require_leader.message()).await;
     let ended = ended
-        .expect("the watch is told in time")
+        .expect("the watch is notified in time")
         .expect_err("and ends");
     let no_leader = (Code::Unavailable, "etcdserver: no leader".to_owned());
     assert_eq!(code_and_text(&ended), no_leader);
@@ -122,7 +122,7 @@ async fn errors_without_leader_or_quorum_are_exact() {
     let ended = ended.expect("keep-alives end as watches do");
     assert_eq!(code_and_text(&ended.expect_err("no leader")), no_leader);
     let ended = tokio::time::timeout(DETECTION_TIMEOUT, observing.message()).await;
-    let ended = ended.expect("an observer is told too");
+    let ended = ended.expect("an observer is notified too");
     assert_eq!(code_and_text(&ended.expect_err("no leader")), no_leader);
 
     let refused = client.kv.range(with_leader(range(true))).await;
@@ -140,7 +140,7 @@ async fn errors_without_leader_or_quorum_are_exact() {
         .kv
         .range(range(true))
         .await
-        .expect("a local read needs nobody");
+        .expect("a serializable read needs no quorum");
     let local = MemberListRequest {
         linearizable: false,
     };
@@ -148,7 +148,7 @@ async fn errors_without_leader_or_quorum_are_exact() {
         .cluster
         .member_list(local)
         .await
-        .expect("a local list needs nobody");
+        .expect("a local list needs no quorum");
     let status = client
         .maintenance
         .status(StatusRequest {})

@@ -65,7 +65,7 @@ impl Connection {
             })
         };
         let reply = tokio::time::timeout(TIMEOUT, work).await;
-        reply.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        reply.unwrap_or_else(|_| Err("no response before the timeout".to_owned()))
     }
 
     /// Creates a gRPC request with this framed body and additional headers.
@@ -85,7 +85,7 @@ impl Connection {
     /// Makes a call with one message of these bytes. Returns the gRPC status.
     pub async fn call(&mut self, path: &str, message: &[u8]) -> (Code, String) {
         let request = self.grpc(path, &[], framed(0, message));
-        self.send(request).await.expect("an answer").grpc()
+        self.send(request).await.expect("a response").grpc()
     }
 }
 

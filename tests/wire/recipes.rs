@@ -29,7 +29,7 @@ async fn lease(client: &Client) -> i64 {
 async fn revoke(client: &Client, id: i64) {
     let request = LeaseRevokeRequest { id };
     let revoked = client.lease.clone().lease_revoke(request).await;
-    revoked.expect("it was there");
+    revoked.expect("the lease exists");
 }
 
 async fn lock(client: &Client, name: &str, lease: i64) -> Result<LockResponse, Status> {
@@ -96,7 +96,7 @@ async fn wait_for_keys(client: &Client, name: &str, count: usize) -> Vec<Bytes> 
 
 async fn join_in_time<T>(waiting: JoinHandle<T>) -> T {
     let ended = tokio::time::timeout(TIMEOUT, waiting).await;
-    ended.expect("its turn has come").expect("no panic")
+    ended.expect("the wait ends in time").expect("no panic")
 }
 
 /// Goal: a released lock goes to the client that has waited longest, and a lease holds a lock only
@@ -110,7 +110,9 @@ async fn locks_are_granted_in_request_order() {
         lease(&client).await,
         lease(&client).await,
     ];
-    let first = lock(&client, "order", leases[0]).await.expect("it is free");
+    let first = lock(&client, "order", leases[0])
+        .await
+        .expect("the lock is free");
     assert_eq!(first.key, format!("order/{:x}", leases[0]));
     let again = lock(&client, "order", leases[0]).await;
     assert_eq!(again.expect("its own").key, first.key);
@@ -128,7 +130,7 @@ async fn locks_are_granted_in_request_order() {
     let second = join_in_time(second).await.expect("its turn");
     assert_eq!(second.key, format!("order/{:x}", leases[1]));
     assert_eq!(keys(&client, "order").await[0], second.key);
-    assert!(!third.is_finished(), "two hold the lock");
+    assert!(!third.is_finished(), "two clients hold the lock");
     // A revoked lease releases its lock.
     revoke(&client, leases[1]).await;
     let third = join_in_time(third).await.expect("its turn");
@@ -143,12 +145,12 @@ async fn locks_are_granted_in_request_order() {
 async fn a_lock_without_a_lease_ends_by_itself() {
     let server = Server::start().await;
     let client = server.connect().await;
-    let acquired = lock(&client, "own", 0).await.expect("it is free");
+    let acquired = lock(&client, "own", 0).await.expect("the lock is free");
     let hex = std::str::from_utf8(&acquired.key[4..]).expect("hex");
     let id = i64::from_str_radix(hex, 16).expect("hex");
     let request = LeaseTimeToLiveRequest { id, keys: true };
     let reported = client.lease.clone().lease_time_to_live(request).await;
-    let reported = reported.expect("an answer").into_inner();
+    let reported = reported.expect("a response").into_inner();
     assert_eq!(reported.granted_ttl, 60);
     assert!(reported.ttl > 0 && reported.ttl <= 60, "{reported:?}");
     assert_eq!(reported.keys, [acquired.key]);
@@ -161,9 +163,13 @@ async fn a_cancelled_wait_leaves_no_key() {
     let server = Server::start().await;
     let client = server.connect().await;
     let (holder, waiter) = (lease(&client).await, lease(&client).await);
-    let acquired = lock(&client, "gone", holder).await.expect("it is free");
+    let acquired = lock(&client, "gone", holder)
+        .await
+        .expect("the lock is free");
     let elected = campaign(&client, "gone-too", holder, "a");
-    join_in_time(elected).await.expect("the only one");
+    join_in_time(elected)
+        .await
+        .expect("the only candidate is elected");
 
     let other = server.connect().await;
     let waiting = tokio::spawn(async move { lock(&other, "gone", waiter).await });
@@ -184,7 +190,7 @@ async fn a_cancelled_wait_leaves_no_key() {
         let leases = async || {
             let request = LeaseLeasesRequest {};
             let response = client.lease.clone().lease_leases(request).await;
-            response.expect("an answer").into_inner().leases.len()
+            response.expect("a response").into_inner().leases.len()
         };
         let before = leases().await;
         let other = server.connect().await;
@@ -256,7 +262,7 @@ async fn one_candidate_leads_until_it_resigns() {
     let observing = tokio::spawn(async move { watching.observe(observed).await });
     let first = join_in_time(campaign(&client, "post", one, "a"))
         .await
-        .expect("the only one");
+        .expect("the only candidate is elected");
     let leader = first.leader.clone().expect("a key");
     assert_eq!(leader.key, format!("post/{one:x}"));
     assert_eq!((leader.name.as_ref(), leader.lease), (&b"post"[..], one));

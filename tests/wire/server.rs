@@ -182,7 +182,11 @@ impl Server {
 
     /// Returns the private memory of the process in bytes: heap and stacks, without mapped files.
     pub fn memory_bytes(&self) -> u64 {
-        let id = self.child.as_ref().expect("our own process").id();
+        let id = self
+            .child
+            .as_ref()
+            .expect("the child's status is readable")
+            .id();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("a process");
         let line = status
             .lines()
@@ -211,7 +215,7 @@ impl Server {
         match tokio::time::timeout(HEALTHY_TIMEOUT, work).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => panic!("not healthy after {after}: {error}\n{}", self.log_tail()),
-            Err(_) => panic!("no answer after {after}\n{}", self.log_tail()),
+            Err(_) => panic!("no response after {after}\n{}", self.log_tail()),
         }
         self.assert_alive(after);
     }
@@ -219,7 +223,7 @@ impl Server {
     fn assert_alive(&mut self, after: &str) {
         let tail = self.log_tail();
         let Some(child) = &mut self.child else { return };
-        let ended = child.try_wait().expect("our own process");
+        let ended = child.try_wait().expect("the child's status is readable");
         assert!(ended.is_none(), "{ended:?} after {after}\n{tail}");
         assert!(!tail.contains("panicked"), "a panic after {after}\n{tail}");
     }

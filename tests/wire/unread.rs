@@ -122,7 +122,7 @@ async fn clients_that_read_late_get_every_response() {
     let mut socket = connect(&server).await;
     for at in 0..RANGES {
         let call = call(at * 2 + 1, "/etcdserverpb.KV/Range", &range("large"));
-        write(&mut socket, &call).await.expect("it is open");
+        write(&mut socket, &call).await.expect("the stream is open");
     }
     for at in 0..PUTS {
         let put = PutRequest {
@@ -132,7 +132,7 @@ async fn clients_that_read_late_get_every_response() {
         };
         let stream = (RANGES + at) * 2 + 1;
         let call = call(stream, "/etcdserverpb.KV/Put", &put.encode_to_vec());
-        write(&mut socket, &call).await.expect("it is open");
+        write(&mut socket, &call).await.expect("the stream is open");
     }
     let (mut ended, mut bytes) = (0, 0);
     while ended < RANGES + PUTS {
@@ -170,7 +170,7 @@ async fn who_never_reads_is_sent_away() {
             while let Some(frame) = next(&mut socket).await {
                 last = Some(frame);
             }
-            let (kind, _, payload) = last.expect("a last word");
+            let (kind, _, payload) = last.expect("a final frame");
             let reported = String::from_utf8_lossy(&payload[8..]).into_owned();
             assert_eq!(kind, GOAWAY);
             assert_eq!(reported, "too many calls while their answers are not read");
@@ -185,7 +185,7 @@ async fn send_requests_without_reading(mut socket: TcpStream) -> TcpStream {
         if at == FIRST_CALLS {
             // Waits until the server has detected that the client does not read.
             let first = tokio::time::timeout(TIMEOUT, socket.readable()).await;
-            first.expect("an answer").expect("it is open");
+            first.expect("a response").expect("the stream is open");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let call = call(at * 2 + 1, "/etcdserverpb.KV/Range", &range("large"));
@@ -206,7 +206,7 @@ async fn headers_may_be_long() {
         let headers: &[(&str, &[u8])] = &[("x-long", &token)];
         let body = framed(0, &range("a"));
         let request = connection.grpc("/etcdserverpb.KV/Range", headers, body);
-        let response = connection.send(request).await.expect("an answer");
+        let response = connection.send(request).await.expect("a response");
         assert_eq!(response.grpc(), (Code::Ok, String::new()), "{length} bytes");
     }
     server.assert_healthy("long headers").await;

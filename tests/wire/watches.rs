@@ -63,7 +63,7 @@ impl Stream {
         }
         match &mut self.responses {
             ResponseStream::Open(responses) => responses.message().await,
-            ResponseStream::Pending(_) => unreachable!("it was opened just now"),
+            ResponseStream::Pending(_) => unreachable!("the stream was opened above"),
         }
     }
 }

@@ -54,7 +54,7 @@ async fn next(socket: &mut Socket) -> Option<Value> {
 
 async fn send_json(socket: &mut Socket, request: Value) {
     let message = Message::text(request.to_string());
-    socket.send(message).await.expect("it is open");
+    socket.send(message).await.expect("the stream is open");
 }
 
 /// Goal: a watch is bidirectional: each client message is a request, and each server message a
@@ -64,7 +64,7 @@ async fn a_watch_goes_both_ways() {
     let server = Server::start_own().await;
     let (mut socket, _) = open(&server, "/v3/watch", None).await;
     send_json(&mut socket, json!({"create_request": {"key": "dw=="}})).await;
-    let created = next(&mut socket).await.expect("an answer");
+    let created = next(&mut socket).await.expect("a response");
     assert_eq!(created["result"]["created"], true);
     server.connect().await.put("w", "1").await.expect("a put");
     let seen = next(&mut socket).await.expect("an event");
@@ -72,15 +72,15 @@ async fn a_watch_goes_both_ways() {
     socket
         .send(Message::Ping("p".into()))
         .await
-        .expect("it is open");
+        .expect("the stream is open");
     let pong = tokio::time::timeout(TIMEOUT, socket.next())
         .await
         .expect("in time");
     assert!(matches!(pong, Some(Ok(Message::Pong(_)))), "{pong:?}");
     send_json(&mut socket, json!({"cancel_request": {}})).await;
-    let canceled = next(&mut socket).await.expect("an answer");
+    let canceled = next(&mut socket).await.expect("a response");
     assert_eq!(canceled["result"]["canceled"], true);
-    socket.close(None).await.expect("it is open");
+    socket.close(None).await.expect("the stream is open");
 }
 
 /// Goal: a unary call sends one response and closes the socket. A token in the subprotocol header
@@ -91,11 +91,11 @@ async fn a_unary_call_closes_the_socket() {
     let (mut socket, agreed) = open(&server, "/v3beta/kv/put", Some("Bearer, abc")).await;
     assert_eq!(agreed.as_deref(), Some("Bearer"));
     send_json(&mut socket, json!({"key": "YQ==", "value": "MQ=="})).await;
-    let put = next(&mut socket).await.expect("an answer");
+    let put = next(&mut socket).await.expect("a response");
     assert!(put["header"]["revision"].is_string(), "{put}");
     assert_eq!(next(&mut socket).await, None);
     let (mut socket, _) = open(&server, "/v3/kv/nothing", None).await;
-    let refused = next(&mut socket).await.expect("an answer");
+    let refused = next(&mut socket).await.expect("a response");
     assert_eq!(refused, json!({"code": 5, "message": "Not Found"}));
 }
 
@@ -123,11 +123,11 @@ async fn odd_upgrades_are_refused() {
     // A client that disconnects in the middle of a message.
     let (mut socket, _) = open(&server, "/v3/watch", None).await;
     send_json(&mut socket, json!({"create_request": {"key": "dw=="}})).await;
-    next(&mut socket).await.expect("an answer");
+    next(&mut socket).await.expect("a response");
     socket
         .send(Message::text("{\"create_request\":"))
         .await
-        .expect("it is open");
+        .expect("the stream is open");
     drop(socket);
     server.assert_healthy("a vanished socket").await;
 }
@@ -156,7 +156,7 @@ async fn tools_can_list_services_and_messages() {
     let mut responses = client
         .server_reflection_info(requests)
         .await
-        .expect("it is served")
+        .expect("the server accepts the connection")
         .into_inner();
     let first = responses
         .message()

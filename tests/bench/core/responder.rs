@@ -76,7 +76,7 @@ impl Responder {
     /// Creates the responder and the handle for its result.
     pub(super) fn new(plan: CorePlan, events: UnboundedSender<Event>) -> (Self, RunOutcome) {
         let longest = u64::try_from(LATENCY_MAX.as_micros()).expect("a minute");
-        let places = usize::try_from(plan.in_flight).expect("they fit in memory");
+        let places = usize::try_from(plan.in_flight).expect("the count fits in usize");
         let state = Arc::new(Mutex::new(ResponderState {
             plan,
             events,
@@ -95,7 +95,7 @@ impl Responder {
     }
 
     fn state(&self) -> MutexGuard<'_, ResponderState> {
-        self.state.lock().expect("no holder of the lock panics")
+        self.state.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -119,7 +119,7 @@ impl Answers for Responder {
 impl ResponderState {
     fn on_response(&mut self, call: CallId, result: Result<Response, ApiError>) {
         let slot = call.get() % self.plan.in_flight;
-        let slot = usize::try_from(slot).expect("a place in memory");
+        let slot = usize::try_from(slot).expect("the slot fits in usize");
         self.in_flight -= 1;
         match result {
             Ok(response) if !self.is_complete(&response) => self.fail(ApiError::KeyNotFound),
@@ -186,7 +186,7 @@ impl ResponderState {
         };
         self.sent += 1;
         self.in_flight += 1;
-        self.sent_at[usize::try_from(slot).expect("a place in memory")] = Instant::now();
+        self.sent_at[usize::try_from(slot).expect("the slot fits in usize")] = Instant::now();
         // Each slot has at most one call at a time, so call ids can be reused.
         let call = CallId::new(self.plan.in_flight + slot);
         self.send_event(Event::Call {
@@ -254,11 +254,14 @@ impl ResponderState {
 impl RunOutcome {
     /// Returns the measurements, or the error of the run.
     pub fn take(self) -> Result<CoreMeasurements, String> {
-        let state = self.0.lock().expect("no holder of the lock panics");
+        let state = self.0.lock().expect("the lock is not poisoned");
         if let Some(error) = state.failed {
-            return Err(format!("an answer failed: {}", error.text()));
+            return Err(format!("a request failed: {}", error.text()));
         }
-        let (elapsed, used) = state.measurements.clone().ok_or("it was not measured")?;
+        let (elapsed, used) = state
+            .measurements
+            .clone()
+            .ok_or("the run ended without measurements")?;
         Ok(CoreMeasurements {
             micros: state.micros.clone(),
             elapsed,

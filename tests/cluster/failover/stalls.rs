@@ -56,7 +56,10 @@ fn leases_survive_a_stalled_disk_of_the_leader() {
         std::thread::sleep(Duration::from_millis(300));
     }
     assert!(writes > 10, "{writes} writes succeeded");
-    assert!(!is_leader(&members[leader]), "it cannot write and leads");
+    assert!(
+        !is_leader(&members[leader]),
+        "the stalled member is still the leader"
+    );
     let back = wait_for(WAIT_TIMEOUT, || clients[leader].put("key", "back").ok());
     assert!(back.is_some(), "the member serves again");
 }

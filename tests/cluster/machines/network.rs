@@ -131,9 +131,13 @@ impl Machine {
         ]);
         command.stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("ip was there a moment ago");
-        let errors = self.log.collect(child.stderr.take().expect("it is piped"));
-        let output = self.log.collect(child.stdout.take().expect("it is piped"));
+        let mut child = command.spawn().expect("the ip command is installed");
+        let errors = self
+            .log
+            .collect(child.stderr.take().expect("the stream is piped"));
+        let output = self
+            .log
+            .collect(child.stdout.take().expect("the stream is piped"));
         self.readers = vec![errors, output];
         self.child = Some(child);
     }

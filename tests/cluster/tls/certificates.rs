@@ -59,7 +59,7 @@ impl Authority {
     pub fn new(name: &str) -> Self {
         let issuer = CertifiedIssuer::self_signed(params_of_ca(name), key());
         Self {
-            issuer: issuer.expect("it is signed"),
+            issuer: issuer.expect("signing succeeds"),
             chain_pem: String::new(),
         }
     }
@@ -67,7 +67,7 @@ impl Authority {
     /// Creates an intermediate CA signed by this one.
     pub fn intermediate(&self, name: &str) -> Self {
         let issuer = CertifiedIssuer::signed_by(params_of_ca(name), key(), &self.issuer);
-        let issuer = issuer.expect("it is signed");
+        let issuer = issuer.expect("signing succeeds");
         let chain_pem = format!("{}{}", issuer.pem(), self.chain_pem);
         Self { issuer, chain_pem }
     }
@@ -105,7 +105,9 @@ impl Authority {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         }
         let own = key();
-        let certificate = params.signed_by(&own, &self.issuer).expect("it is signed");
+        let certificate = params
+            .signed_by(&own, &self.issuer)
+            .expect("signing succeeds");
         let files = CertificateFiles {
             certificate: dir.join(format!("{name}.crt")),
             key: dir.join(format!("{name}.key")),
@@ -133,8 +135,11 @@ impl Authority {
             revoked_certs: revoked.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let list = params.signed_by(&self.issuer).expect("it is signed");
-        (list.pem().expect("it is text"), list.der().to_vec())
+        let list = params.signed_by(&self.issuer).expect("signing succeeds");
+        (
+            list.pem().expect("PEM encoding succeeds"),
+            list.der().to_vec(),
+        )
     }
 }
 
@@ -153,7 +158,7 @@ fn params_of_ca(name: &str) -> CertificateParams {
 /// Returns the time `days` from now as a duration since the epoch.
 fn in_days(days: i32) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.expect("it is past 1970");
+    let now = now.expect("the clock is after the epoch");
     match days {
         0.. => now + DAY * days.unsigned_abs(),
         _ => now - DAY * days.unsigned_abs(),

@@ -37,7 +37,7 @@ fn everything_is_served_behind_tls() {
         assert!(response.contains(part), "{path}: {response}");
     }
     let outsider = TlsClient::new(secure.port(), &Authority::new("another CA").pem());
-    assert!(!outsider.is_served(), "it has to look who answers");
+    assert!(!outsider.is_served(), "the client must verify the server");
 }
 
 /// Goal: with `--client-cert-auth` only clients with a currently valid certificate of a trusted CA

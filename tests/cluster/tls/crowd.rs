@@ -42,5 +42,5 @@ fn those_who_stop_half_way_hold_up_nobody() {
         // An alert, the end of the stream, or an error.
         Ok(_) | Err(_) => Some(()),
     });
-    ended.expect("the server ends what does not go on");
+    ended.expect("the server closes stalled connections");
 }

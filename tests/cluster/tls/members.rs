@@ -148,7 +148,7 @@ fn members_make_their_own_certificates() {
     assert_eq!(fs::read_to_string(&created).unwrap(), before);
     let client = visitor.client();
     let read = wait_for(WAIT_TIMEOUT, || client.get("a").ok().flatten());
-    assert_eq!(read.expect("it is in the cluster again"), "1");
+    assert_eq!(read.expect("the member has rejoined"), "1");
 }
 
 /// Goal: `--join` works with TLS and client certificates at both client and peer URLs.
@@ -190,7 +190,7 @@ fn a_member_joins_by_tls() {
         let members = client.members().ok()?.members;
         (members.len() == 2 && members.iter().all(|member| !member.is_learner)).then_some(())
     });
-    votes.expect("it has become a voter");
+    votes.expect("the learner was promoted");
     client.put("a", "1").unwrap();
 }
 

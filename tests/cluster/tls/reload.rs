@@ -52,17 +52,17 @@ fn changed_certificate_files_are_reloaded() {
     assert!(!next.is_served());
     fs::write(secure.path("ca.crt"), other.pem()).unwrap();
     let changed = Instant::now();
-    wait_for(WAIT_TIMEOUT, || next.is_served().then_some(())).expect("the new CA counts");
+    wait_for(WAIT_TIMEOUT, || next.is_served().then_some(())).expect("the new CA is trusted");
     assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
-    assert!(!visitor.is_served(), "the old CA does not count any more");
+    assert!(!visitor.is_served(), "the old CA is no longer trusted");
 
     client.put("a", "1").unwrap();
     watch
         .next(WAIT_TIMEOUT)
         .unwrap()
-        .expect("the connection stands");
+        .expect("the connection stays open");
     let again = secure.server.log().find(log_position, "stays in force");
-    assert_eq!(again, None, "it is told once");
+    assert_eq!(again, None, "the message is logged once");
 }
 
 /// Goal: a client with a revoked certificate is disconnected within ten seconds, also on existing
@@ -109,5 +109,5 @@ fn revoked_clients_are_out_at_once() {
     open_watch
         .next(WAIT_TIMEOUT)
         .unwrap()
-        .expect("the watch stands");
+        .expect("the watch stays open");
 }

@@ -67,7 +67,7 @@ pub fn log_in(client: &Client, name: &str) -> Result<String, Status> {
 /// Returns a request with this token.
 pub fn with_token<T>(request: T, token: &str) -> Request<T> {
     let mut request = Request::new(request);
-    let token = token.parse().expect("tokens are letters");
+    let token = token.parse().expect("tokens are ASCII");
     request.metadata_mut().insert("token", token);
     request
 }
@@ -94,7 +94,7 @@ fn certificates_name_users() {
     assert_eq!(
         code(ann.members()),
         Code::Ok,
-        "everybody may look who is there"
+        "every user may list the members"
     );
     let lock = |name: &'static str| {
         let request = LockRequest {

@@ -50,12 +50,13 @@ impl TlsClient {
         let config = match own {
             None => builder.with_no_client_auth(),
             Some(files) => {
-                let chain = CertificateDer::pem_file_iter(&files.certificate).expect("it is there");
+                let chain = CertificateDer::pem_file_iter(&files.certificate)
+                    .expect("the file is readable");
                 let chain = chain.collect::<Result<Vec<_>, _>>().expect("PEM");
                 let key = PrivateKeyDer::from_pem_file(&files.key).expect("a key");
                 builder
                     .with_client_auth_cert(chain, key)
-                    .expect("they belong together")
+                    .expect("the key matches the certificate")
             }
         };
         Self { config, port }
@@ -124,8 +125,11 @@ impl TlsClient {
 
     /// Returns the certificate of the server.
     pub fn server_certificate(&self) -> Vec<u8> {
-        let stream = self.connect().expect("it is served");
-        let chain = stream.conn.peer_certificates().expect("there is one");
+        let stream = self.connect().expect("the server accepts the connection");
+        let chain = stream
+            .conn
+            .peer_certificates()
+            .expect("the server sent a certificate");
         chain[0].to_vec()
     }
 }

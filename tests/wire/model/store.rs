@@ -206,7 +206,7 @@ impl Model {
     }
 
     fn keys(&self) -> &Keys {
-        self.history.last().expect("there is always a present")
+        self.history.last().expect("the history is never empty")
     }
 
     fn at(&self, revision: i64) -> &Keys {
@@ -315,7 +315,7 @@ impl Model {
             match op
                 .request
                 .as_ref()
-                .expect("every generated operation is one")
+                .expect("every generated operation has a request")
             {
                 Op::RequestRange(range) if range.revision == 0 => {}
                 Op::RequestRange(range) if range.revision > self.current() => {
@@ -392,7 +392,7 @@ impl PendingWrite {
             let result = match op
                 .request
                 .as_ref()
-                .expect("every generated operation is one")
+                .expect("every generated operation has a request")
             {
                 Op::RequestRange(range) => {
                     let history = range.revision > 0 && range.revision < self.revision;

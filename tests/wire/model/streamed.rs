@@ -22,7 +22,7 @@ async fn fill(client: &mut Client) {
         ..Default::default()
     };
     let deleted = client.kv.delete_range(earlier).await;
-    deleted.expect("a server asked before starts afresh");
+    deleted.expect("keys of earlier runs are deleted");
     for at in 0..RECORDS {
         let value = format!("{:03}", RECORDS - at).repeat(4000);
         let put = client.put(&format!("stream/{at:03}"), &value).await;
@@ -56,7 +56,7 @@ async fn merged(
         assert!(whole.header.is_none(), "only the last chunk has a header");
         let chunk = chunk.range_response.expect("a range");
         let bytes = chunk.encode_to_vec();
-        whole.merge(&bytes[..]).expect("it was encoded just now");
+        whole.merge(&bytes[..]).expect("an encoded chunk decodes");
         chunks += 1;
         if let Some(between) = between.take() {
             between().await;
@@ -123,7 +123,7 @@ async fn a_sorted_stream_is_the_sorted_range() {
         assert!(expected.kvs.is_sorted_by_key(|kv| kv.value.clone()));
         let (whole, chunks) = merged(&mut client, &by_value, async || {}).await;
         assert!(whole == expected, "limit {limit}");
-        assert!(chunks > 1, "it is streamed");
+        assert!(chunks > 1, "the response has several chunks");
     }
 }
 
