@@ -120,7 +120,7 @@ mod tests {
 
     /// Parses messages that the real encoder wrote.
     #[test]
-    fn an_answer_is_read_as_it_was_written() {
+    fn a_watch_response_is_parsed() {
         let event = |number: u64| mvccpb::Event {
             kv: Some(mvccpb::KeyValue {
                 key: "k".into(),

@@ -167,12 +167,12 @@ fn render_bar(bar: &Bar, scale: &Scale, y: f64) -> String {
     let ratios = &bar.verdict.ratios;
     let (low, high) = (scale.x(ratios[0]), scale.x(ratios[ratios.len() - 1]));
     let bound = scale.x(bar.bound);
-    let (top, low) = (y - 9.0, y + 9.0);
+    let (top, lower_edge) = (y - 9.0, y + 9.0);
     format!(
         "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\" fill=\"#222\">{}</text>\
          <rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"12\" fill=\"{colour}\"/>\
          <path d=\"M{low:.1} {y:.1} H{high:.1}\" stroke=\"#111\" stroke-width=\"1.5\"/>\
-         <path d=\"M{bound:.1} {top:.1} V{low:.1}\" stroke=\"#b00020\" stroke-width=\"2\"/>\
+         <path d=\"M{bound:.1} {top:.1} V{lower_edge:.1}\" stroke=\"#b00020\" stroke-width=\"2\"/>\
          <text x=\"{:.1}\" y=\"{:.1}\" fill=\"#222\">{:.2}×</text>",
         LABELS - 10.0,
         y + 4.0,

@@ -28,7 +28,7 @@ fn fated() -> PathBuf {
         built.expect("cargo is installed").success(),
         "fated is built"
     );
-    let this = std::env::current_exe().expect("the process is running");
+    let this = std::env::current_exe().expect("the test binary has a path");
     let deps = this.parent().expect("a test is in a directory");
     deps.parent()
         .expect("the directory has a parent")
@@ -70,7 +70,7 @@ async fn every_load_works() {
     let directory = std::env::temp_dir();
     let cluster = Cluster::start(&fated(), &directory, 1, &[])
         .await
-        .expect("it starts");
+        .expect("the server starts");
     for workload in Workload::value_variants() {
         let done = workload::run(*workload, &spec(), &cluster.endpoints(), &cluster).await;
         let measurements = done.unwrap_or_else(|error| panic!("{workload:?}: {error}"));
@@ -155,7 +155,7 @@ async fn beside_reports_a_missing_server() {
 #[tokio::test]
 async fn failures_are_counted() {
     let listen = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listen.local_addr().expect("it listens");
+    let address = listen.local_addr().expect("the port is open");
     drop(listen);
     let endpoint = format!("http://{address}");
     assert!(
@@ -169,12 +169,12 @@ async fn failures_are_counted() {
     let endpoints = [endpoint];
     let done = workload::run(Workload::Put, &spec(), &endpoints, &())
         .await
-        .expect("it serves");
+        .expect("the server responds");
     assert_eq!(measurement(&done, "errors"), Some(0.0));
     // The null server stores nothing, so a range of many records returns too few bytes.
     let done = workload::run(Workload::RangeMany, &spec(), &endpoints, &()).await;
     assert!(
-        measurement(&done.expect("it serves"), "errors") > Some(0.0),
+        measurement(&done.expect("the server responds"), "errors") > Some(0.0),
         "responses are validated"
     );
 }

@@ -77,8 +77,8 @@ fn start_errors_have_a_cause_and_a_remedy() {
 
 /// Goal: full, inode-less and read-only file systems are reported with different remedies.
 #[test]
-fn file_systems_that_take_nothing_are_told_apart() {
-    let test = "file_systems_that_take_nothing_are_told_apart";
+fn unwritable_file_systems_have_distinct_errors() {
+    let test = "unwritable_file_systems_have_distinct_errors";
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     for (name, options, remedy) in [
@@ -153,7 +153,8 @@ fn a_full_disk_costs_no_acknowledged_write() {
         fs::remove_file(&ballast).unwrap();
         server.start();
         let client = server.client();
-        let kept = wait_for(WAIT_TIMEOUT, || client.prefix("k", false).ok()).expect("it serves");
+        let kept =
+            wait_for(WAIT_TIMEOUT, || client.prefix("k", false).ok()).expect("the server responds");
         // The failed write may have been applied.
         let count = usize::try_from(kept.count).unwrap();
         assert!(
@@ -169,8 +170,8 @@ fn a_full_disk_costs_no_acknowledged_write() {
 /// snapshot of another member. The defragmentation fails without consequences, and the snapshot is
 /// installed after space is freed.
 #[test]
-fn copies_without_room_are_told() {
-    let test = "copies_without_room_are_told";
+fn lack_of_space_for_a_copy_is_reported() {
+    let test = "lack_of_space_for_a_copy_is_reported";
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     let disk = home.path().join("disk");

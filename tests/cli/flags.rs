@@ -116,7 +116,7 @@ fn every_flag_of_etcd_is_known() {
             let help = Command::new(etcd)
                 .arg("--help")
                 .output()
-                .expect("the process is running");
+                .expect("etcd starts");
             let flags = flags(&text(&help.stdout)).into_iter().map(|flag| flag.0);
             let accepted =
                 flags.filter(|name| !["discovery", "discovery-proxy"].contains(&&**name));

@@ -18,7 +18,7 @@ use crate::support::{
 
 const NAME: &str = "cluster::addresses::members_are_reached_at_the_address_that_answers";
 /// Shell command that checks the required features of the system.
-const FEATURE_PROBE: &str = "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6 && ip link set lo up && \
+const PROBE: &str = "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6 && ip link set lo up && \
     ip link add void type veth peer name nowhere && ip addr add 2001:db8::1/64 dev void nodad && \
     mount --bind /etc/hostname /etc/hosts";
 /// Packets to this address are dropped.
@@ -30,7 +30,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// from the address that they advertise.
 #[test]
 fn members_are_reached_at_the_address_that_answers() {
-    namespaces::run(NAME, FEATURE_PROBE, 1, || {
+    namespaces::run(NAME, PROBE, 1, || {
         prepare();
         let home = tempfile::tempdir().unwrap();
         names_with_a_silent_address(home.path());

@@ -232,5 +232,5 @@ fn lease_and_stream_failpoints_end_the_process() {
     let client = members[0].client();
     let refused = client.defragment().unwrap_err();
     assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused}");
-    client.defragment().expect("it failed once");
+    client.defragment().expect("the failpoint fires only once");
 }

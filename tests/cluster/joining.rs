@@ -107,7 +107,8 @@ fn a_joining_member_serves_no_empty_store() {
     let mut joining = cluster.joining_member();
     joining.spawn();
     let joiner_client = joining.client();
-    let status = wait_for(WAIT_TIMEOUT, || joiner_client.status().ok()).expect("it serves");
+    let status =
+        wait_for(WAIT_TIMEOUT, || joiner_client.status().ok()).expect("the server responds");
     let reported = status.header.unwrap().revision;
     assert!(reported >= revision, "its status shows revision {reported}");
     let found = joiner_client.prefix("key/", true).unwrap().kvs.len();

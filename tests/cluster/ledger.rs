@@ -88,10 +88,10 @@ impl Ledger {
     }
 
     /// Checks the value of a linearizable read that started when the minimum was `floor`.
-    pub fn read(&self, counter: usize, floor: u64, value: u64, endpoint: &str) {
+    pub fn read(&self, counter: usize, floor: u64, value: u64, via: &str) {
         assert!(
             value >= floor,
-            "stale read through {endpoint}: counter {counter} was {floor} before, and {value} was read"
+            "stale read through {via}: counter {counter} was {floor} before, and {value} was read"
         );
         self.floors[counter].fetch_max(value, Ordering::SeqCst);
     }
@@ -164,16 +164,18 @@ impl LedgerState {
             let key = counter_key(number);
             let kv = kvs.iter().find(|kv| kv.key == key);
             let value = kv.map_or(0, |kv| parse(&kv.value));
-            let version = kv.map_or(0, |kv| u64::try_from(kv.version).expect("it counts"));
+            let version = kv.map_or(0, |kv| {
+                u64::try_from(kv.version).expect("the count fits in u64")
+            });
             assert_eq!(
                 version, value,
                 "{name}: {key:?} was changed without being incremented"
             );
-            let lower_bound = u64::try_from(counter.acknowledged.len()).expect("it counts");
-            let upper_bound = lower_bound + counter.unknown;
+            let min = u64::try_from(counter.acknowledged.len()).expect("the count fits in u64");
+            let max = min + counter.unknown;
             assert!(
-                (lower_bound..=upper_bound).contains(&value),
-                "{name}: {key:?} is {value} after {lower_bound} acknowledged increments and {} unknown",
+                (min..=max).contains(&value),
+                "{name}: {key:?} is {value} after {min} acknowledged increments and {} unknown",
                 counter.unknown
             );
             let last = counter.acknowledged.last().copied().unwrap_or(0);

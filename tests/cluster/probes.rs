@@ -17,7 +17,7 @@ const REJECTED: &str = "rejected connection on peer endpoint";
 fn port_probes_cause_no_warning() {
     let server = Server::single(&["--heartbeat-interval=10", "--election-timeout=100"]);
     let port = server.plan().peer_port;
-    let connect = || TcpStream::connect(("127.0.0.1", port)).expect("it listens");
+    let connect = || TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
     for _ in 0..5 {
         drop(connect());
     }
@@ -28,7 +28,7 @@ fn port_probes_cause_no_warning() {
     assert_eq!(silent.read(&mut [0]).expect("the connection was closed"), 0);
     let mut outsider = connect();
     let text = b"GET / HTTP/1.1\r\nHost: of another service\r\n\r\n";
-    outsider.write_all(text).expect("it listens");
+    outsider.write_all(text).expect("the port is open");
     server.wait_log(REJECTED, Duration::from_secs(10));
     let log = server.log();
     let first = log.find(0, REJECTED).expect("just seen");

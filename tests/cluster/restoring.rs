@@ -196,7 +196,7 @@ fn equal_backups_make_one_cluster() {
 
 /// Goal: a member that was started without the snapshot is detected.
 #[test]
-fn a_member_without_the_snapshot_is_found_out() {
+fn a_member_without_the_snapshot_is_detected() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("saved.db");
     let mut cluster = Cluster::builder(3).start();

@@ -14,7 +14,7 @@ use super::{
     ledger::{COUNTERS, WRITES},
     load::Load,
     reader::Reader,
-    watches::{ReceivedEvent, after, collect_until, take},
+    watches::{ReceivedEvent, collect_until, next_revision, take},
 };
 use crate::support::{Client, Cluster, Random};
 
@@ -107,7 +107,7 @@ fn watch_with_failover(
         loop {
             let client = Client::new(&urls[(first + moves) % urls.len()]);
             let client = client.with_timeout(Duration::from_secs(2));
-            if let Ok(mut watch) = client.watch_prefix(prefix, after(&seen)) {
+            if let Ok(mut watch) = client.watch_prefix(prefix, next_revision(&seen)) {
                 loop {
                     if seen
                         .last()

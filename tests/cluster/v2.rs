@@ -27,7 +27,9 @@ fn http_request(server: &Server, method: &str, path: &str, headers: &str, form: 
          content-type: application/x-www-form-urlencoded\r\ncontent-length: {}\r\n\r\n{form}",
         form.len()
     );
-    socket.write_all(request.as_bytes()).expect("it listens");
+    socket
+        .write_all(request.as_bytes())
+        .expect("the port is open");
     let mut response = String::new();
     let read = socket.read_to_string(&mut response);
     read.expect("a response before the timeout");
@@ -78,7 +80,7 @@ fn the_tree_is_replicated() {
             response.contains("201 Created").then_some(())
         });
         assert!(written.is_some(), "nobody leads");
-        waits.join().expect("it was told")
+        waits.join().expect("the waiting request returns")
     });
     assert_contains(
         &reported,

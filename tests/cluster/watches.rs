@@ -9,7 +9,7 @@ use super::{
     ledger::{COUNTERS, WRITES},
     load::Load,
 };
-use crate::support::{Client, Cluster, Random, Watch, cluster::Builder};
+use crate::support::{Client, Cluster, Random, Watch, cluster::ClusterBuilder};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const KILLS: usize = 4;
@@ -36,7 +36,7 @@ fn a_watch_resumes_at_a_member_that_is_behind() {
 
 /// Method: kills the watched member under load and resumes `step` members further. In the end,
 /// compares the events with those of uninterrupted watches over the whole history.
-fn resume(plan: Builder, step: usize) {
+fn resume(plan: ClusterBuilder, step: usize) {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
     let mut cluster = plan.start();

@@ -10,7 +10,7 @@ const REMOVED: &str = "the member has been permanently removed from the cluster"
 
 /// Returns the leader and the term according to this member.
 fn leader_and_term(client: &Client) -> (u64, u64) {
-    let status = client.status().expect("it serves");
+    let status = client.status().expect("the server responds");
     (status.leader, status.raft_term)
 }
 
@@ -56,7 +56,10 @@ fn a_removed_member_exits_after_a_restart() {
     assert_voters(&cluster, 3);
     let before = leader_and_term(&client);
     let is_leader = |at: &usize| {
-        let status = cluster.members[*at].client().status().expect("it serves");
+        let status = cluster.members[*at]
+            .client()
+            .status()
+            .expect("the server responds");
         status.header.expect("a header").member_id == before.0
     };
     let follower = (0..2)

@@ -265,7 +265,7 @@ fn alarm(world: &mut GeneratorState) -> ApiRequest {
         // does not.
         false => world.any_member().max(1),
     };
-    let api_request = |action: AlarmAction, alarm: i32| {
+    let alarm_request = |action: AlarmAction, alarm: i32| {
         ApiRequest::Alarm(AlarmRequest {
             action: action as i32,
             member_id,
@@ -274,7 +274,7 @@ fn alarm(world: &mut GeneratorState) -> ApiRequest {
     };
     // With two kinds of alarms, the older etcd applies the one that was raised last.
     if !world.alarm_resets.is_empty() || world.random.one_in(4) {
-        return execute(AlarmAction::Deactivate, world.number(3));
+        return alarm_request(AlarmAction::Deactivate, world.number(3));
     }
     let kind = match world.random.one_in(2) {
         true => AlarmType::Nospace as i32,
@@ -282,10 +282,10 @@ fn alarm(world: &mut GeneratorState) -> ApiRequest {
         false => world.random.choose(&[0, AlarmType::Corrupt as i32]),
     };
     world.alarm_resets = [AlarmType::Nospace as i32, AlarmType::Corrupt as i32, kind]
-        .map(|kind| execute(AlarmAction::Deactivate, kind))
+        .map(|kind| alarm_request(AlarmAction::Deactivate, kind))
         .into();
     world.alarm_reset_in = 1 + world.random.below(12);
-    execute(AlarmAction::Activate, kind)
+    alarm_request(AlarmAction::Activate, kind)
 }
 
 fn watch(world: &mut GeneratorState) -> ApiRequest {

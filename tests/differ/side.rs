@@ -378,14 +378,14 @@ async fn with_timeout<T>(
 ) -> Result<T, Status> {
     match tokio::time::timeout(limit, call).await {
         Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::aborted("no response before the timeout")),
+        Err(_) => Err(Status::aborted("no answer in time")),
     }
 }
 
 async fn with_call_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(response) => response,
-        Err(_) => Err(Status::aborted("no response before the timeout")),
+        Err(_) => Err(Status::aborted("no answer in time")),
     }
 }
 

@@ -33,7 +33,7 @@ pub struct KnownDifferences {
     pub progress_sent: usize,
 }
 
-/// Returns the first difference on a stream with `expected` requested watches, given the revisions of
+/// Returns the first difference on a stream with `expected` watches, given the revisions of
 /// earlier compactions.
 pub fn first_difference(
     reference: Reference,
@@ -169,7 +169,7 @@ fn progress(received: &StreamLog) -> Vec<String> {
         .responses
         .iter()
         .filter(|response| is_progress(response));
-    responses.map(words).collect()
+    responses.map(describe_response).collect()
 }
 
 fn is_progress(response: &WatchResponse) -> bool {

@@ -124,7 +124,10 @@ impl Cluster {
 
     /// Removes a member from the cluster and waits until its process exits.
     pub fn remove_member(&mut self, index: usize) {
-        let status = self.members[index].client().status().expect("it serves");
+        let status = self.members[index]
+            .client()
+            .status()
+            .expect("the server responds");
         let id = status.header.expect("a header").member_id;
         let mut leaving = self.members.remove(index);
         self.retry_on_members("remove", |client| client.member_remove(id));

@@ -159,10 +159,10 @@ async fn watches_support_compression() {
     let server = Server::start().await;
     let socket = TcpStream::connect(server.address())
         .await
-        .expect("it listens");
-    let started_at =
+        .expect("the port is open");
+    let first_frame =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(socket));
-    let (mut sender, connection) = started_at.await.expect("a connection");
+    let (mut sender, connection) = first_frame.await.expect("a connection");
     tokio::spawn(connection);
     let create = WatchCreateRequest {
         key: "watched".into(),
@@ -180,9 +180,9 @@ async fn watches_support_compression() {
         .header("grpc-encoding", "gzip")
         .body(body)
         .expect("plain parts");
-    let started_at = Frame::data(compress(&create));
+    let first_frame = Frame::data(compress(&create));
     messages
-        .send(Ok(started_at))
+        .send(Ok(first_frame))
         .await
         .expect("the stream is open");
     let work = async {

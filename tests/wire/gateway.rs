@@ -20,7 +20,7 @@ type Body = BoxBody<Bytes, std::convert::Infallible>;
 
 /// Sends a request on a new connection.
 async fn send(address: &str, request: Request<Body>) -> Response<Incoming> {
-    let socket = TcpStream::connect(address).await.expect("it listens");
+    let socket = TcpStream::connect(address).await.expect("the port is open");
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
     let (mut sender, connection) = handshake.expect("a connection");
     tokio::spawn(connection);
@@ -433,7 +433,7 @@ async fn http2_works_too() {
     let server = Server::start_own().await;
     let socket = TcpStream::connect(server.address())
         .await
-        .expect("it listens");
+        .expect("the port is open");
     let handshake =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(socket));
     let (mut sender, connection) = handshake.await.expect("a connection");
@@ -512,7 +512,7 @@ async fn http_can_have_a_port_of_its_own() {
     let dial = |url: String| {
         let endpoint = tonic::transport::Endpoint::from_shared(url).expect("an address");
         async move {
-            let channel = endpoint.connect().await.expect("it listens");
+            let channel = endpoint.connect().await.expect("the port is open");
             let mut client = fated::pb::etcdserverpb::kv_client::KvClient::new(channel);
             let request = fated::pb::etcdserverpb::RangeRequest {
                 key: "a".into(),

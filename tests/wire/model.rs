@@ -134,7 +134,9 @@ async fn execute(client: &mut Client, call: &Call) -> Result<Reply, GrpcError> {
             .await
             .map(|response| Reply::Compact(response.into_inner())),
     };
-    reply.map(bare).map_err(|status| code_and_text(&status))
+    reply
+        .map(strip_header_ids)
+        .map_err(|status| code_and_text(&status))
 }
 
 /// Clears the cluster id, member id and term of the outermost header, which the model does not

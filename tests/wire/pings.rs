@@ -18,7 +18,7 @@ const PONG: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0pingping";
 /// Goal: three pings are acknowledged. The fourth one within two hours without an open call closes
 /// the connection, with the reason in a GOAWAY frame.
 #[tokio::test]
-async fn who_pings_too_often_is_sent_away() {
+async fn too_many_pings_close_the_connection() {
     let server = Server::single(&[]);
     let endpoint = server.endpoint();
     let mut socket = TcpStream::connect(address_of(&endpoint)).await.unwrap();

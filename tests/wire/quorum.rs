@@ -198,7 +198,9 @@ async fn open_watch(client: &Client, require_leader: bool) -> Stream {
 fn status_line(server: &Server, path: &str) -> Option<String> {
     let mut socket = TcpStream::connect(server.address()).ok()?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-    socket.write_all(request.as_bytes()).expect("it listens");
+    socket
+        .write_all(request.as_bytes())
+        .expect("the port is open");
     let mut page = String::new();
     socket.read_to_string(&mut page).expect("a page");
     page.lines().next().map(str::to_owned)
@@ -224,7 +226,7 @@ fn a_member_is_alive_before_its_first_quorum() {
         ("/health", "503 Service Unavailable"),
         ("/readyz/serializable_read", "200 OK"),
     ] {
-        let line = status_line(&server, path).expect("it listens");
+        let line = status_line(&server, path).expect("the port is open");
         assert!(line.ends_with(status), "{path} answers {line}");
     }
     let took = started_at.elapsed();

@@ -289,12 +289,12 @@ async fn one_candidate_leads_until_it_resigns() {
     election
         .proclaim(proclaim(&leader, "b"))
         .await
-        .expect("it leads");
+        .expect("the candidate is the leader");
     assert_eq!(next().await, "b");
     // A leader that campaigns again only changes its value.
     let again = join_in_time(campaign(&client, "post", one, "c"))
         .await
-        .expect("it leads");
+        .expect("the candidate is the leader");
     assert_eq!(again.leader.as_ref().expect("a key").rev, leader.rev);
     assert_eq!(next().await, "c");
 
@@ -310,7 +310,10 @@ async fn one_candidate_leads_until_it_resigns() {
     let resign = ResignRequest {
         leader: Some(leader.clone()),
     };
-    election.resign(resign.clone()).await.expect("it leads");
+    election
+        .resign(resign.clone())
+        .await
+        .expect("the candidate is the leader");
     let second = join_in_time(waiting)
         .await
         .expect("its turn")

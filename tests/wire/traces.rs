@@ -192,7 +192,7 @@ async fn calls_that_clients_trace_reach_the_collector() {
 /// Goal: a collector that accepts connections and never responds does not delay clients or the
 /// shutdown, even with more traced calls than the queue holds.
 #[tokio::test]
-async fn a_silent_collector_holds_up_nobody() {
+async fn an_unresponsive_collector_blocks_no_call() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut server = Server::single(&[
         "--enable-distributed-tracing",

@@ -67,7 +67,7 @@ async fn connect(server: &Server) -> TcpStream {
     socket.set_recv_buffer_size(16 * 1024).expect("a size");
     socket.set_send_buffer_size(16 * 1024).expect("a size");
     let address = server.address().parse().expect("an address");
-    let mut socket = socket.connect(address).await.expect("it listens");
+    let mut socket = socket.connect(address).await.expect("the port is open");
     let window = [&[0, 4][..], &(1_u32 << 30).to_be_bytes()].concat();
     let begin = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
@@ -151,7 +151,7 @@ async fn clients_that_read_late_get_every_response() {
 /// each. Their connections are closed with the reason, and other clients are not affected. Method:
 /// requests values of which the total would exceed the memory of a machine.
 #[tokio::test]
-async fn who_never_reads_is_sent_away() {
+async fn clients_that_never_read_are_disconnected() {
     let mut server = Server::start_own().await;
     for bytes in [100_000, 1_400_000] {
         put_large(&server, bytes).await;

@@ -33,7 +33,7 @@ async fn open(server: &Server, path: &str, protocol: Option<&str>) -> (Socket, O
     }
     let socket = TcpStream::connect(server.address())
         .await
-        .expect("it listens");
+        .expect("the port is open");
     let (socket, response) = client_async(request, socket).await.expect("an upgrade");
     let agreed = response.headers().get("sec-websocket-protocol");
     (
@@ -114,7 +114,7 @@ async fn odd_upgrades_are_refused() {
             .insert("sec-websocket-version", version);
         let socket = TcpStream::connect(server.address())
             .await
-            .expect("it listens");
+            .expect("the port is open");
         match client_async(request, socket).await {
             Err(Error::Http(response)) => assert_eq!(response.status().as_u16(), code),
             other => panic!("{path}: {:?}", other.map(|_| ())),
@@ -141,7 +141,7 @@ async fn tools_can_list_services_and_messages() {
         .expect("an address")
         .connect()
         .await
-        .expect("it listens");
+        .expect("the port is open");
     let mut client = ServerReflectionClient::new(channel);
     let ask = |request| ServerReflectionRequest {
         host: String::new(),
@@ -156,7 +156,7 @@ async fn tools_can_list_services_and_messages() {
     let mut responses = client
         .server_reflection_info(requests)
         .await
-        .expect("the server accepts the connection")
+        .expect("reflection is served")
         .into_inner();
     let first = responses
         .message()

@@ -111,7 +111,7 @@ impl Answers for Responder {
     fn ready(&self) {
         let mut state = self.state();
         for slot in 0..state.plan.in_flight {
-            state.call(slot);
+            state.send_request(slot);
         }
     }
 }
@@ -119,7 +119,7 @@ impl Answers for Responder {
 impl ResponderState {
     fn on_response(&mut self, call: CallId, result: Result<Response, ApiError>) {
         let slot = call.get() % self.plan.in_flight;
-        let slot = usize::try_from(slot).expect("the slot fits in usize");
+        let index = usize::try_from(slot).expect("the slot fits in usize");
         self.in_flight -= 1;
         match result {
             Ok(response) if !self.is_complete(&response) => self.fail(ApiError::KeyNotFound),
@@ -128,7 +128,7 @@ impl ResponderState {
         }
         let now = Instant::now();
         if self.phase == RunPhase::Measuring {
-            let micros = (now - self.sent_at[slot]).as_micros();
+            let micros = (now - self.sent_at[index]).as_micros();
             let micros = u64::try_from(micros).unwrap_or(u64::MAX);
             self.micros.saturating_record(micros);
             self.maybe_end(now);
@@ -141,7 +141,7 @@ impl ResponderState {
             self.phase = RunPhase::Measuring;
             self.sent = 0;
             self.started_at = Some((Instant::now(), ResourceUsage::now()));
-            (0..self.plan.in_flight).for_each(|slot| self.call(slot));
+            (0..self.plan.in_flight).for_each(|slot| self.send_request(slot));
             return;
         }
         if self.phase == RunPhase::Ending {
@@ -150,7 +150,7 @@ impl ResponderState {
             }
             return;
         }
-        self.call(slot);
+        self.send_request(slot);
     }
 
     fn maybe_end(&mut self, now: Instant) {
@@ -167,7 +167,7 @@ impl ResponderState {
         self.phase = RunPhase::Ending;
     }
 
-    fn call(&mut self, slot: u64) {
+    fn send_request(&mut self, slot: u64) {
         let filling = self.phase == RunPhase::Filling;
         if filling && self.sent == self.plan.keys {
             return;
@@ -278,7 +278,7 @@ impl CoreMeasurements {
         let millis = |quantile| self.micros.value_at_quantile(quantile) as f64 / 1000.0;
         let allocations = self.used.allocations.map_or_else(
             || "null".to_owned(),
-            |count| format!("{:.2}", per(count as f64)),
+            |total| format!("{:.2}", per(total as f64)),
         );
         format!(
             concat!(

@@ -86,7 +86,7 @@ impl Network {
 
     /// Returns the member ids in the order of the machines.
     pub fn ids(&self) -> Vec<u64> {
-        let status = |machine: &Machine| machine.client().status().expect("it serves");
+        let status = |machine: &Machine| machine.client().status().expect("the server responds");
         let headers = self.machines.iter().map(|machine| status(machine).header);
         headers
             .map(|header| header.expect("a header").member_id)

@@ -24,9 +24,9 @@ fn exchange(port: u16, request: &[u8]) -> Vec<u8> {
 /// with only one of them, clients of the other kind get an error with the reason.
 #[test]
 fn one_port_serves_clients_with_tls_and_without() {
-    let mut secure = TlsMember::start(&[], |_, _| {});
-    let port = secure.port();
-    let visitor = TlsClient::new(port, &secure.authority.pem());
+    let mut tls_member = TlsMember::start(&[], |_, _| {});
+    let port = tls_member.port();
+    let tls_client = TlsClient::new(port, &tls_member.authority.pem());
     let text = "Client sent an HTTP request to an HTTPS server.";
     for request in [
         "GET /health HTTP/1.1\r\nHost: m\r\n\r\n",
@@ -37,29 +37,29 @@ fn one_port_serves_clients_with_tls_and_without() {
         assert!(reply.contains(text), "{request}: {reply}");
     }
     let reason = "first record does not look like a TLS handshake";
-    secure.server.wait_log(reason, WAIT_TIMEOUT);
+    tls_member.server.wait_log(reason, WAIT_TIMEOUT);
 
-    secure.server.terminate(WAIT_TIMEOUT);
+    tls_member.server.terminate(WAIT_TIMEOUT);
     let urls = format!("http://127.0.0.1:{port},https://127.0.0.1:{port}");
-    let flags = &mut secure.server.plan_mut().flags;
+    let flags = &mut tls_member.server.plan_mut().flags;
     flags.push(format!("--listen-client-urls={urls}"));
-    secure.server.start();
-    assert!(visitor.is_served());
-    let health = visitor.get("/health", "localhost").unwrap();
+    tls_member.server.start();
+    assert!(tls_client.is_served());
+    let health = tls_client.get("/health", "localhost").unwrap();
     assert!(health.starts_with("HTTP/1.1 200"), "{health}");
     let plain = Client::new(&format!("http://127.0.0.1:{port}"));
     plain.put("a", "1").unwrap();
-    assert_eq!(visitor.client().get("a").unwrap().unwrap(), "1");
+    assert_eq!(tls_client.client().get("a").unwrap().unwrap(), "1");
     let health = exchange(
         port,
         b"GET /health HTTP/1.1\r\nHost: m\r\nConnection: close\r\n\r\n",
     );
     assert!(health.starts_with(b"HTTP/1.1 200"), "{health:?}");
 
-    secure.server.terminate(WAIT_TIMEOUT);
-    let flags = &mut secure.server.plan_mut().flags;
+    tls_member.server.terminate(WAIT_TIMEOUT);
+    let flags = &mut tls_member.server.plan_mut().flags;
     flags.push(format!("--listen-client-urls=http://127.0.0.1:{port}"));
-    secure.server.start();
-    let refused = visitor.connect().unwrap_err().to_string();
+    tls_member.server.start();
+    let refused = tls_client.connect().unwrap_err().to_string();
     assert!(refused.contains("InvalidContentType"), "{refused}");
 }

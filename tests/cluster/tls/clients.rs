@@ -14,12 +14,12 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2 and with any host name.
 #[test]
 fn everything_is_served_behind_tls() {
-    let secure = TlsMember::start(&["--host-whitelist=known.example"], |_, _| {});
-    secure
+    let tls_member = TlsMember::start(&["--host-whitelist=known.example"], |_, _| {});
+    tls_member
         .server
         .wait_log("serving client traffic securely", WAIT_TIMEOUT);
-    let visitor = TlsClient::new(secure.port(), &secure.authority.pem());
-    let client = visitor.client();
+    let tls_client = TlsClient::new(tls_member.port(), &tls_member.authority.pem());
+    let client = tls_client.client();
     client.put("a", "1").unwrap();
     assert_eq!(client.get("a").unwrap().unwrap(), "1");
     let mut watch = client.watch_prefix("a", 0).unwrap();
@@ -32,11 +32,11 @@ fn everything_is_served_behind_tls() {
         ("/metrics", "etcd_server_has_leader 1"),
         ("/version", "etcdserver"),
     ] {
-        let response = visitor.get(path, "unknown.example").unwrap();
+        let response = tls_client.get(path, "unknown.example").unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
         assert!(response.contains(part), "{path}: {response}");
     }
-    let outsider = TlsClient::new(secure.port(), &Authority::new("another CA").pem());
+    let outsider = TlsClient::new(tls_member.port(), &Authority::new("another CA").pem());
     assert!(!outsider.is_served(), "the client must verify the server");
 }
 
@@ -50,23 +50,23 @@ fn only_valid_client_certificates_are_accepted() {
         "--trusted-ca-file={home}/trusted.crt",
         "--client-crl-file={home}/revoked.crl",
     ];
-    let secure = TlsMember::start(&flags, |authority, home| {
+    let tls_member = TlsMember::start(&flags, |authority, home| {
         let both = format!("{}{}", authority.pem(), other.pem());
         fs::write(home.join("trusted.crt"), both).unwrap();
         fs::write(home.join("revoked.crl"), authority.revoke(&[7, 8]).1).unwrap();
     });
-    let home = secure.home.path();
-    let trusted = secure.authority.pem();
-    let between = secure.authority.intermediate("between");
+    let home = tls_member.home.path();
+    let trusted = tls_member.authority.pem();
+    let between = tls_member.authority.intermediate("between");
     let outsider = Authority::new("a stranger");
     let options = CertificateOptions::default();
     let cases = [
-        ("good", &secure.authority, options, None),
+        ("good", &tls_member.authority, options, None),
         ("of the second CA", &other, options, None),
         ("by way of another CA", &between, options, None),
         (
             "made as a CA by accident",
-            &secure.authority,
+            &tls_member.authority,
             CertificateOptions {
                 is_ca: true,
                 ..options
@@ -75,7 +75,7 @@ fn only_valid_client_certificates_are_accepted() {
         ),
         (
             "without names",
-            &secure.authority,
+            &tls_member.authority,
             CertificateOptions {
                 hosts: &[],
                 ..options
@@ -90,7 +90,7 @@ fn only_valid_client_certificates_are_accepted() {
         ),
         (
             "run out",
-            &secure.authority,
+            &tls_member.authority,
             CertificateOptions {
                 days: (-9, -1),
                 ..options
@@ -99,7 +99,7 @@ fn only_valid_client_certificates_are_accepted() {
         ),
         (
             "of tomorrow",
-            &secure.authority,
+            &tls_member.authority,
             CertificateOptions {
                 days: (1, 9),
                 ..options
@@ -108,7 +108,7 @@ fn only_valid_client_certificates_are_accepted() {
         ),
         (
             "revoked",
-            &secure.authority,
+            &tls_member.authority,
             CertificateOptions {
                 serial: 7,
                 ..options
@@ -126,16 +126,16 @@ fn only_valid_client_certificates_are_accepted() {
                 ..options
             },
         );
-        let visitor = TlsClient::with_certificate(secure.port(), &trusted, Some(&own));
-        assert_eq!(visitor.is_served(), error.is_none(), "{name} by gRPC");
-        let response = visitor.get("/health", "localhost").unwrap_or_default();
+        let tls_client = TlsClient::with_certificate(tls_member.port(), &trusted, Some(&own));
+        assert_eq!(tls_client.is_served(), error.is_none(), "{name} by gRPC");
+        let response = tls_client.get("/health", "localhost").unwrap_or_default();
         assert_eq!(
             response.contains("\"true\""),
             error.is_none(),
             "{name}: {response}"
         );
         if let Some(reason) = error {
-            let line = secure
+            let line = tls_member
                 .server
                 .wait_log(&format!("\"common-name\":\"{name}\""), WAIT_TIMEOUT);
             assert!(
@@ -148,8 +148,8 @@ fn only_valid_client_certificates_are_accepted() {
             );
         }
     }
-    assert!(!TlsClient::new(secure.port(), &trusted).is_served());
-    secure
+    assert!(!TlsClient::new(tls_member.port(), &trusted).is_served());
+    tls_member
         .server
         .wait_log("client didn't provide a certificate", WAIT_TIMEOUT);
 }
@@ -165,7 +165,7 @@ fn clients_can_be_chosen_by_name() {
         ),
     ] {
         let flags = ["--trusted-ca-file={home}/ca.crt", flag];
-        let secure = TlsMember::start(&flags, |_, _| {});
+        let tls_member = TlsMember::start(&flags, |_, _| {});
         let is_served = names.map(|name| {
             let host = format!("{name}.example");
             let options = CertificateOptions {
@@ -173,10 +173,10 @@ fn clients_can_be_chosen_by_name() {
                 hosts: &[&host],
                 ..CertificateOptions::default()
             };
-            secure.tls_client(name, &options).is_served()
+            tls_member.tls_client(name, &options).is_served()
         });
         assert_eq!(is_served, [true, false], "{flag}");
-        secure
+        tls_member
             .server
             .wait_log("client certificate authentication failed", WAIT_TIMEOUT);
     }
@@ -187,10 +187,10 @@ fn clients_can_be_chosen_by_name() {
 fn metrics_are_served_by_tls() {
     let port = crate::support::ports::free_port();
     let url = format!("--listen-metrics-urls=https://127.0.0.1:{port}");
-    let secure = TlsMember::start(&[&url, "--trusted-ca-file={home}/ca.crt"], |_, _| {});
-    let trusted = secure.authority.pem();
-    let own = secure.authority.issue(
-        secure.home.path(),
+    let tls_member = TlsMember::start(&[&url, "--trusted-ca-file={home}/ca.crt"], |_, _| {});
+    let trusted = tls_member.authority.pem();
+    let own = tls_member.authority.issue(
+        tls_member.home.path(),
         "scraper",
         &CertificateOptions::default(),
     );

@@ -20,9 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// server closes them.
 #[test]
 fn those_who_stop_half_way_hold_up_nobody() {
-    let secure = TlsMember::start(&[], |_, _| {});
-    let visitor = TlsClient::new(secure.port(), &secure.authority.pem());
-    let open = || TcpStream::connect(("127.0.0.1", secure.port())).expect("it listens");
+    let tls_member = TlsMember::start(&[], |_, _| {});
+    let tls_client = TlsClient::new(tls_member.port(), &tls_member.authority.pem());
+    let open = || TcpStream::connect(("127.0.0.1", tls_member.port())).expect("the port is open");
     let mut crowd = Vec::new();
     for _ in 0..INCOMPLETE_CONNECTIONS {
         let mut stops = open();
@@ -31,7 +31,7 @@ fn those_who_stop_half_way_hold_up_nobody() {
     }
     for _ in 0..20 {
         let started_at = Instant::now();
-        let client = visitor.client();
+        let client = tls_client.client();
         client.put("a", "1").unwrap();
         assert!(started_at.elapsed() < TIMEOUT, "{:?}", started_at.elapsed());
     }

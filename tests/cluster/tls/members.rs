@@ -60,7 +60,7 @@ fn members_verify_each_other() {
     let authority = Authority::new("the CA of the members");
     let ca = home.path().join("peers.crt");
     fs::write(&ca, authority.pem()).unwrap();
-    let mut members = start_three(&home, by_tcp, |plan| {
+    let mut members = start_three(&home, tcp_peer_url, |plan| {
         let options = CertificateOptions {
             common_name: &plan.name,
             ..CertificateOptions::default()
@@ -102,9 +102,9 @@ fn members_verify_each_other() {
         ("nobody", None, "client didn't provide a certificate"),
     ] {
         let own = options.map(|options| authority.issue(home.path(), name, &options));
-        let visitor = TlsClient::with_certificate(port, &authority.pem(), own.as_ref());
+        let tls_client = TlsClient::with_certificate(port, &authority.pem(), own.as_ref());
         // With TLS 1.3 the client's handshake completes before the member checks its certificate.
-        drop(visitor.connect());
+        drop(tls_client.connect());
         let line = members[1].wait_log(reason, WAIT_TIMEOUT);
         assert!(
             line.contains("rejected connection on peer endpoint"),
@@ -126,7 +126,7 @@ fn members_verify_each_other() {
 fn members_make_their_own_certificates() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let mut members = start_three(&home, by_tcp, |plan| {
+    let mut members = start_three(&home, tcp_peer_url, |plan| {
         let url = format!("https://127.0.0.1:{}", plan.client_port);
         vec![
             "--peer-auto-tls".to_owned(),
@@ -142,11 +142,11 @@ fn members_make_their_own_certificates() {
         .join("client")
         .join("cert.pem");
     let before = fs::read_to_string(&created).unwrap();
-    let visitor = TlsClient::new(members[0].plan().client_port, &before);
-    visitor.client().put("a", "1").unwrap();
+    let tls_client = TlsClient::new(members[0].plan().client_port, &before);
+    tls_client.client().put("a", "1").unwrap();
     members[0].restart();
     assert_eq!(fs::read_to_string(&created).unwrap(), before);
-    let client = visitor.client();
+    let client = tls_client.client();
     let read = wait_for(WAIT_TIMEOUT, || client.get("a").ok().flatten());
     assert_eq!(read.expect("the member has rejoined"), "1");
 }
@@ -183,9 +183,9 @@ fn a_member_joins_by_tls() {
     let mut second = Server::new(second);
     second.start();
     let own = authority.issue(home.path(), "client", &CertificateOptions::default());
-    let visitor =
+    let tls_client =
         TlsClient::with_certificate(second.plan().client_port, &authority.pem(), Some(&own));
-    let client = visitor.client();
+    let client = tls_client.client();
     let votes = wait_for(WAIT_TIMEOUT, || {
         let members = client.members().ok()?.members;
         (members.len() == 2 && members.iter().all(|member| !member.is_learner)).then_some(())
@@ -219,8 +219,8 @@ fn unix_sockets_support_tls() {
     });
     members[0].client().put("a", "1").unwrap();
     assert_eq!(members[2].client().get("a").unwrap().unwrap(), "1");
-    let visitor = TlsClient::new(0, &authority.pem());
-    let response = visitor
+    let tls_client = TlsClient::new(0, &authority.pem());
+    let response = tls_client
         .get_over_unix_socket(&socket("clients-of-m1"), "/health")
         .unwrap();
     assert!(response.contains("\"health\":\"true\""), "{response}");
@@ -229,23 +229,26 @@ fn unix_sockets_support_tls() {
 /// Goal: bootstrap through a discovery service works if the service requires client certificates.
 #[test]
 fn the_discovery_service_supports_tls() {
-    let secure = TlsMember::start(&["--trusted-ca-file={home}/ca.crt"], |_, _| {});
-    let path = |name: &str| secure.path(name).display().to_string();
-    let own = secure
-        .authority
-        .issue(secure.home.path(), "finder", &CertificateOptions::default());
-    let visitor = TlsClient::with_certificate(secure.port(), &secure.authority.pem(), Some(&own));
-    let service = visitor.client();
+    let tls_member = TlsMember::start(&["--trusted-ca-file={home}/ca.crt"], |_, _| {});
+    let path = |name: &str| tls_member.path(name).display().to_string();
+    let own = tls_member.authority.issue(
+        tls_member.home.path(),
+        "finder",
+        &CertificateOptions::default(),
+    );
+    let tls_client =
+        TlsClient::with_certificate(tls_member.port(), &tls_member.authority.pem(), Some(&own));
+    let service = tls_client.client();
     service.put("/_etcd/registry/t/_config/size", "2").unwrap();
     let flags = [
-        format!("--discovery-endpoints=127.0.0.1:{}", secure.port()),
+        format!("--discovery-endpoints=127.0.0.1:{}", tls_member.port()),
         "--discovery-token=t".to_owned(),
         format!("--discovery-cacert={}", path("ca.crt")),
         format!("--discovery-cert={}", own.certificate.display()),
         format!("--discovery-key={}", own.key.display()),
     ];
     let members = ["a", "b"].map(|name| {
-        let mut plan = MemberPlan::new(name, secure.home.path(), &flags);
+        let mut plan = MemberPlan::new(name, tls_member.home.path(), &flags);
         plan.initial_cluster = String::new();
         let mut member = Server::new(plan);
         member.spawn();

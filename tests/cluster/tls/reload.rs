@@ -20,48 +20,53 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// file changes nothing and is logged once, and existing connections stay open.
 #[test]
 fn changed_certificate_files_are_reloaded() {
-    let secure = TlsMember::start(&["--trusted-ca-file={home}/ca.crt"], |_, _| {});
-    let visitor = secure.tls_client("client", &CertificateOptions::default());
-    let client = visitor.client();
+    let tls_member = TlsMember::start(&["--trusted-ca-file={home}/ca.crt"], |_, _| {});
+    let tls_client = tls_member.tls_client("client", &CertificateOptions::default());
+    let client = tls_client.client();
     let mut watch = client.watch_prefix("a", 0).unwrap();
-    let first = visitor.server_certificate();
+    let first = tls_client.server_certificate();
 
     let options = CertificateOptions {
         serial: 2000,
         ..CertificateOptions::default()
     };
-    secure
+    tls_member
         .authority
-        .issue(secure.home.path(), "server", &options);
+        .issue(tls_member.home.path(), "server", &options);
     let changed = Instant::now();
     let seen = wait_for(WAIT_TIMEOUT, || {
-        Some(visitor.server_certificate()).filter(|seen| *seen != first)
+        Some(tls_client.server_certificate()).filter(|seen| *seen != first)
     });
     let second = seen.expect("the new certificate is shown");
     assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
 
-    fs::write(secure.path("server.crt"), "rubbish").unwrap();
-    let line = secure.server.wait_log("stays in force", WAIT_TIMEOUT);
+    fs::write(tls_member.path("server.crt"), "rubbish").unwrap();
+    let line = tls_member.server.wait_log("stays in force", WAIT_TIMEOUT);
     assert!(line.contains("server.crt"), "{line}");
-    let log_position = secure.server.log().position();
-    assert_eq!(visitor.server_certificate(), second);
+    let log_position = tls_member.server.log().position();
+    assert_eq!(tls_client.server_certificate(), second);
 
     let other = Authority::new("the next CA");
-    let next = other.issue(secure.home.path(), "next", &CertificateOptions::default());
-    let next = TlsClient::with_certificate(secure.port(), &secure.authority.pem(), Some(&next));
+    let next = other.issue(
+        tls_member.home.path(),
+        "next",
+        &CertificateOptions::default(),
+    );
+    let next =
+        TlsClient::with_certificate(tls_member.port(), &tls_member.authority.pem(), Some(&next));
     assert!(!next.is_served());
-    fs::write(secure.path("ca.crt"), other.pem()).unwrap();
+    fs::write(tls_member.path("ca.crt"), other.pem()).unwrap();
     let changed = Instant::now();
     wait_for(WAIT_TIMEOUT, || next.is_served().then_some(())).expect("the new CA is trusted");
     assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
-    assert!(!visitor.is_served(), "the old CA is no longer trusted");
+    assert!(!tls_client.is_served(), "the old CA is no longer trusted");
 
     client.put("a", "1").unwrap();
     watch
         .next(WAIT_TIMEOUT)
         .unwrap()
         .expect("the connection stays open");
-    let again = secure.server.log().find(log_position, "stays in force");
+    let again = tls_member.server.log().find(log_position, "stays in force");
     assert_eq!(again, None, "the message is logged once");
 }
 
@@ -73,16 +78,16 @@ fn revoked_clients_are_out_at_once() {
         "--trusted-ca-file={home}/ca.crt",
         "--client-crl-file={home}/revoked.crl",
     ];
-    let secure = TlsMember::start(&flags, |authority, home| {
+    let tls_member = TlsMember::start(&flags, |authority, home| {
         fs::write(home.join("revoked.crl"), authority.revoke(&[]).0).unwrap();
     });
-    let visitor = |name, serial| {
+    let tls_client = |name, serial| {
         let options = CertificateOptions {
             common_name: name,
             serial,
             ..CertificateOptions::default()
         };
-        secure.tls_client(name, &options)
+        tls_member.tls_client(name, &options)
     };
     let (good, bad) = (tls_client("good", 1), tls_client("bad", 2));
     let (good, bad_again) = (good.client(), bad.clone());
@@ -91,7 +96,11 @@ fn revoked_clients_are_out_at_once() {
     let mut ends = bad.watch_prefix("a", 0).unwrap();
     let mut idle = bad_again.connect().unwrap();
 
-    fs::write(secure.path("revoked.crl"), secure.authority.revoke(&[2]).0).unwrap();
+    fs::write(
+        tls_member.path("revoked.crl"),
+        tls_member.authority.revoke(&[2]).0,
+    )
+    .unwrap();
     let changed = Instant::now();
     let ended = ends.next(WAIT_TIMEOUT).expect("the watch ends");
     assert!(ended.is_err(), "{ended:?}");
@@ -99,7 +108,7 @@ fn revoked_clients_are_out_at_once() {
     assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
     assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
     assert!(!bad_again.is_served());
-    let line = secure.server.wait_log(
+    let line = tls_member.server.wait_log(
         "closed a connection whose certificate was revoked",
         WAIT_TIMEOUT,
     );

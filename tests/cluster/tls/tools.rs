@@ -42,7 +42,7 @@ fn check(endpoint: &str, flags: &[String], expected: &str) {
 #[test]
 fn connection_errors_have_a_cause_and_a_remedy() {
     let other = Authority::new("another CA");
-    let secure = TlsMember::start(
+    let tls_member = TlsMember::start(
         &["--client-cert-auth", "--trusted-ca-file={home}/ca.crt"],
         |own, home| {
             fs::write(home.join("other.crt"), other.pem()).unwrap();
@@ -58,8 +58,8 @@ fn connection_errors_have_a_cause_and_a_remedy() {
             );
         },
     );
-    let home = secure.home.path().display().to_string();
-    let port = secure.port();
+    let home = tls_member.home.path().display().to_string();
+    let port = tls_member.port();
     let https = format!("https://127.0.0.1:{port}");
     let refused = "remote error: tls: ";
     let own = "refuses the certificate in --cert";
@@ -91,7 +91,7 @@ fn connection_errors_have_a_cause_and_a_remedy() {
         "didn't provide a certificate",
         "first record",
     ] {
-        let line = secure.server.wait_log(cause, WAIT_TIMEOUT);
+        let line = tls_member.server.wait_log(cause, WAIT_TIMEOUT);
         assert!(
             line.contains("rejected connection on client endpoint"),
             "{line}"

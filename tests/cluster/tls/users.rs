@@ -76,13 +76,13 @@ pub fn with_token<T>(request: T, token: &str) -> Request<T> {
 #[test]
 fn certificates_name_users() {
     let flags = ["--client-cert-auth", "--trusted-ca-file={home}/ca.crt"];
-    let secure = TlsMember::start(&flags, |_, _| {});
+    let tls_member = TlsMember::start(&flags, |_, _| {});
     let client_named = |name| {
         let options = CertificateOptions {
             common_name: name,
             ..CertificateOptions::default()
         };
-        secure.tls_client(name, &options).client()
+        tls_member.tls_client(name, &options).client()
     };
     let [root, ann, otto] = ["root", "ann", "otto"].map(client_named);
     otto.put("other", "0").unwrap();
@@ -114,8 +114,8 @@ fn certificates_name_users() {
 #[test]
 fn signed_tokens_name_users() {
     let token = "--auth-token=jwt,sign-method=ES384,priv-key={home}/server.key";
-    let secure = TlsMember::start(&[token], |_, _| {});
-    let client = TlsClient::new(secure.port(), &secure.authority.pem()).client();
+    let tls_member = TlsMember::start(&[token], |_, _| {});
+    let client = TlsClient::new(tls_member.port(), &tls_member.authority.pem()).client();
     enable_users(&client).unwrap();
     let log_in = |name: &str, password: &str| {
         let request = AuthenticateRequest {
