@@ -199,8 +199,8 @@ mod tests {
     fn table_and_code_contain_the_same_planted_bugs() {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut planted = BTreeSet::new();
-        for sources in [here.join("../src"), here.join("src")] {
-            collect(&sources, &mut planted);
+        for sources in ["../src", "src", "checker"] {
+            collect(&here.join(sources), &mut planted);
         }
         let table: BTreeSet<String> = all().map(|bug| bug.name.to_owned()).collect();
         assert_eq!(all().count(), table.len(), "a name stands twice");

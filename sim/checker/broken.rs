@@ -1,0 +1,145 @@
+//! Proves that every part of the checkers is needed. It runs them on histories with known
+//! violations, once intact and once with each [`Weakness`].
+//!
+//! A *trial* is a history with its expected verdict. The proof holds if the intact checkers return
+//! the expected verdict for every trial, and if each weakness of [`Weakness::ALL`] makes at least
+//! one trial fail. A weakness that fails no trial disables a check that no test covers.
+//!
+//! Invariants:
+//! - Every wrong history differs from a correct one by a single change, so it has no other
+//!   violation.
+//! - The trials are the same in every run.
+
+use crate::history::*;
+use crate::{Guarantee, Options, Weakness};
+
+pub mod generate;
+mod lease;
+mod order;
+pub(crate) mod recording;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+/// A wrong history: its name, its constructor, the guarantee it breaks, and the weaknesses that
+/// make the checkers miss it.
+type Case = (
+    &'static str,
+    fn() -> History,
+    Guarantee,
+    &'static [Weakness],
+);
+
+/// A history with its expected verdict.
+pub struct Trial {
+    /// Description of the violation.
+    pub name: String,
+    history: History,
+    /// Guarantee that the checkers must report as broken, or `None` for a correct history.
+    pub expected: Option<Guarantee>,
+    /// Weaknesses that are known to miss the violation.
+    pub needs: Vec<Weakness>,
+    options: Options,
+}
+
+impl Trial {
+    /// Checks the history with the given weaknesses. An empty slice means intact checkers.
+    pub fn check(&self, weak: &[Weakness]) -> crate::Report {
+        let options = Options {
+            weak: weak.iter().copied().collect(),
+            ..self.options.clone()
+        };
+        crate::check(&self.history, &options)
+    }
+
+    /// Returns true if checkers with the given weaknesses return the expected verdict.
+    pub fn is_right(&self, weak: &[Weakness]) -> bool {
+        let report = self.check(weak);
+        match self.expected {
+            Some(guarantee) => report.breaks(guarantee),
+            None => report.is_ok(),
+        }
+    }
+}
+
+/// Result of running all trials with one weakness.
+#[derive(Clone, Debug)]
+pub struct Row {
+    /// Weakness that was enabled.
+    pub weakness: Weakness,
+    /// Names of the trials with a wrong verdict.
+    pub missed: Vec<String>,
+}
+
+/// Result of running all trials with intact checkers and with each weakness.
+#[derive(Clone, Debug)]
+pub struct Proof {
+    /// Number of trials.
+    pub trials: usize,
+    /// Names of the trials on which the intact checkers are wrong. Empty if the checkers are
+    /// correct.
+    pub failed: Vec<String>,
+    /// Results for each weakness.
+    pub rows: Vec<Row>,
+}
+
+impl Proof {
+    /// Returns true if the intact checkers pass every trial and each weakness fails at least one.
+    pub fn holds(&self) -> bool {
+        self.failed.is_empty() && self.rows.iter().all(|row| !row.missed.is_empty())
+    }
+}
+
+/// Returns options that disable the plain search. For short histories it would find violations that
+/// a weakened guided search misses.
+fn guided_only() -> Options {
+    Options {
+        plain_ops_max: 0,
+        ..Options::default()
+    }
+}
+
+/// Returns all trials.
+pub fn trials() -> Vec<Trial> {
+    let cases = [
+        order::order_cases(),
+        order::log_cases(),
+        order::stale_cases(),
+        watch::watch_cases(),
+        lease::lease_cases(),
+        order::format_cases(),
+    ];
+    let told = cases.into_iter().flatten().map(|case| {
+        let (name, make, guarantee, needs) = case;
+        Trial {
+            name: name.into(),
+            history: make(),
+            expected: Some(guarantee),
+            needs: needs.to_vec(),
+            options: guided_only(),
+        }
+    });
+    let mut trials: Vec<Trial> = told.collect();
+    trials.extend(order::verdict_trials());
+    trials
+}
+
+/// Checks all trials with intact checkers and with each weakness.
+pub fn proof() -> Proof {
+    let trials = trials();
+    let checked_wrong = |weak: &[Weakness]| {
+        let wrong = trials.iter().filter(|trial| !trial.is_right(weak));
+        wrong.map(|trial| trial.name.clone()).collect()
+    };
+    Proof {
+        trials: trials.len(),
+        failed: checked_wrong(&[]),
+        rows: Weakness::ALL
+            .iter()
+            .map(|weakness| Row {
+                weakness: *weakness,
+                missed: checked_wrong(&[*weakness]),
+            })
+            .collect(),
+    }
+}

@@ -1,0 +1,150 @@
+//! Wrong histories of leases: expiry at the wrong time, and incorrect responses.
+
+use super::Case;
+use super::recording::*;
+use crate::history::*;
+use crate::{Guarantee, Weakness};
+
+pub(super) fn lease_cases() -> Vec<Case> {
+    use Guarantee::*;
+    fn keep_alive(id: i64) -> Request {
+        Request::LeaseKeepAlive(LeaseRequest { id })
+    }
+    fn set_ttl(op: &mut Operation, ttl: i64) {
+        let Outcome::Ok(response) = &mut op.outcome else {
+            panic!()
+        };
+        match &mut response.reply {
+            Reply::LeaseKeepAlive(reply) => reply.ttl = ttl,
+            Reply::LeaseTimeToLive(reply) => reply.granted_ttl = ttl,
+            other => panic!("no ttl: {other:?}"),
+        }
+    }
+    vec![
+        (
+            "a lease ends before its time, by the log",
+            || {
+                let mut recording = base();
+                recording.time += SECOND;
+                recording.expire(7);
+                recording.history
+            },
+            LeaseEarly,
+            &[Weakness::NoLeaseEarly],
+        ),
+        (
+            "a lease ends before its time, by what a client saw",
+            || {
+                let mut recording = base();
+                recording.time += SECOND;
+                recording.expire(7);
+                recording.tell(get("l"));
+                unseen(recording)
+            },
+            LeaseEarly,
+            &[Weakness::NoLeaseEarly],
+        ),
+        (
+            "a renewal is forgotten",
+            || {
+                let mut recording = base();
+                recording.time += 4 * SECOND;
+                recording.tell(keep_alive(7));
+                recording.time += 2 * SECOND;
+                recording.expire(7);
+                recording.history
+            },
+            LeaseEarly,
+            &[Weakness::NoLeaseEarly],
+        ),
+        (
+            "a lease stays after its time",
+            || {
+                let mut recording = base();
+                recording.time += 7 * SECOND;
+                recording.tell(get("l"));
+                recording.history
+            },
+            LeaseLate,
+            &[Weakness::NoLeaseLate],
+        ),
+        (
+            "a lease stays after its time, by what a client saw",
+            || {
+                let mut recording = base();
+                recording.time += 7 * SECOND;
+                recording.tell(put("c", "c8"));
+                recording.tell(get("l"));
+                unseen(recording)
+            },
+            LeaseLate,
+            &[Weakness::NoLeaseLate],
+        ),
+        (
+            "a dead lease is renewed",
+            || {
+                let mut recording = base();
+                recording.tell(Request::LeaseRevoke(LeaseRequest { id: 7 }));
+                let at = recording.tell(keep_alive(7));
+                set_ttl(&mut recording.history.ops[at], 5);
+                unseen(recording)
+            },
+            LeaseAnswer,
+            &[Weakness::NoLeaseAnswer],
+        ),
+        (
+            "a living lease is said to be gone",
+            || {
+                let mut recording = base();
+                let at = recording.tell(keep_alive(7));
+                set_ttl(&mut recording.history.ops[at], 0);
+                recording.tell(put("c", "c8"));
+                unseen(recording)
+            },
+            LeaseAnswer,
+            &[Weakness::NoLeaseAnswer],
+        ),
+        (
+            "an answer about a lease tells of another",
+            || {
+                let mut recording = base();
+                let at = recording.tell(keep_alive(7));
+                let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
+                    panic!()
+                };
+                response.reply = Reply::LeaseKeepAlive(LeaseReply { id: 8, ttl: 5 });
+                unseen(recording)
+            },
+            LeaseAnswer,
+            &[Weakness::NoLeaseAnswer],
+        ),
+        (
+            "a lease has a TTL that was not granted",
+            || {
+                let mut recording = base();
+                let at = recording.tell(Request::LeaseTimeToLive(LeaseTimeToLiveRequest {
+                    id: 7,
+                    keys: true,
+                }));
+                set_ttl(&mut recording.history.ops[at], 6);
+                unseen(recording)
+            },
+            LeaseAnswer,
+            &[Weakness::NoLeaseAnswer],
+        ),
+        (
+            "a lease is listed that was never granted",
+            || {
+                let mut recording = base();
+                let at = recording.tell(Request::LeaseLeases);
+                let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
+                    panic!()
+                };
+                response.reply = Reply::LeaseLeases(LeaseLeasesReply { leases: vec![7, 8] });
+                unseen(recording)
+            },
+            LeaseAnswer,
+            &[Weakness::NoLeaseAnswer],
+        ),
+    ]
+}

@@ -1,0 +1,268 @@
+//! Groups operations with unknown outcome that are interchangeable in the search.
+//!
+//! Two requests are equivalent if they are equal, or if they differ only in values that no client
+//! ever observed. Any order that contains one of them is also valid with the other, so the search
+//! tries only the first of each class. Otherwise, a hundred lost puts of one key would give a
+//! hundred explanations for one revision, and ten thousand for two.
+
+use std::collections::BTreeMap;
+
+use super::prepare::{Op, Prepared};
+use crate::history::*;
+
+/// Equivalence classes of the operations with unknown outcome.
+#[derive(Debug, Default)]
+pub struct Equivalence {
+    classes: BTreeMap<usize, usize>,
+}
+
+impl Equivalence {
+    /// Classifies all operations with unknown outcome.
+    pub fn new(prepared: &Prepared<'_>) -> Equivalence {
+        let unknown = || {
+            let ops = prepared.ops.iter().enumerate();
+            ops.filter(|(_, op)| op.source.ret.is_none())
+        };
+        if unknown().next().is_none() {
+            return Equivalence::default();
+        }
+        let values = Values::collect_observed_values(prepared, unknown().map(|(_, op)| op));
+        let mut known: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
+        let mut classes = BTreeMap::new();
+        for (place, op) in unknown() {
+            let next = known.len();
+            let class = *known
+                .entry(values.encode_without_unobserved_values(&op.request))
+                .or_insert(next);
+            classes.insert(place, class);
+        }
+        Equivalence { classes }
+    }
+
+    /// Returns the class of the operation at index `place`, whose outcome must be unknown.
+    pub fn class_of(&self, place: usize) -> usize {
+        self.classes[&place]
+    }
+}
+
+/// Values of writes with unknown outcome, and whether other operations depend on them.
+#[derive(Debug)]
+struct Values {
+    /// Values that operations with unknown outcome would write, by key, and whether each was
+    /// observed.
+    seen: BTreeMap<Text, BTreeMap<Text, bool>>,
+    /// Whether an operation depends on values in a way that is not analysed. Then no two values are
+    /// interchangeable.
+    all_matter: bool,
+}
+
+impl Values {
+    fn collect_observed_values<'p, 'h: 'p>(
+        prepared: &'p Prepared<'h>,
+        unknown: impl Iterator<Item = &'p Op<'h>>,
+    ) -> Values {
+        let mut values = Values {
+            seen: BTreeMap::new(),
+            all_matter: false,
+        };
+        for op in unknown {
+            values.expect(&op.source.request);
+        }
+        for op in &prepared.ops {
+            values.mark_compared_values(&op.source.request);
+            if let Outcome::Ok(response) = &op.source.outcome {
+                values.mark_reply_values(&response.reply);
+            }
+        }
+        for line in &prepared.history.watches {
+            if let WatchItem::Response(response) = &line.item {
+                for event in &response.events {
+                    values.mark_pair_value(&event.kv);
+                    event
+                        .prev_kv
+                        .iter()
+                        .for_each(|kv| values.mark_pair_value(kv));
+                }
+            }
+        }
+        values
+    }
+
+    fn expect(&mut self, request: &Request) {
+        match request {
+            Request::Put(put) => {
+                let values = self.seen.entry(put.key.clone()).or_default();
+                values.insert(put.value.clone(), false);
+            }
+            Request::Txn(txn) => {
+                let ops = txn.success.iter().chain(&txn.failure);
+                ops.for_each(|op| self.expect(op));
+            }
+            Request::Range(_)
+            | Request::DeleteRange(_)
+            | Request::Compact(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases => (),
+        }
+    }
+
+    /// Marks values that a comparison uses. Order comparisons and sorting by value can depend on
+    /// any value, so they set `all_matter`.
+    fn mark_compared_values(&mut self, request: &Request) {
+        match request {
+            Request::Range(range) => self.all_matter |= range.sort_target == SortTarget::Value,
+            Request::Txn(txn) => {
+                for compare in &txn.compare {
+                    self.mark_compare_value(compare);
+                }
+                let ops = txn.success.iter().chain(&txn.failure);
+                ops.for_each(|op| self.mark_compared_values(op));
+            }
+            Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Compact(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases => (),
+        }
+    }
+
+    fn mark_compare_value(&mut self, compare: &Compare) {
+        let CompareTarget::Value(value) = &compare.target else {
+            return;
+        };
+        let is_equality = match compare.result {
+            CompareResult::Equal | CompareResult::NotEqual => true,
+            CompareResult::Greater | CompareResult::Less => false,
+        };
+        if is_equality && compare.range_end.is_empty() {
+            self.look_at(&compare.key, value);
+        } else {
+            self.all_matter = true;
+        }
+    }
+
+    fn mark_reply_values(&mut self, reply: &Reply) {
+        match reply {
+            Reply::Range(reply) => reply.kvs.iter().for_each(|kv| self.mark_pair_value(kv)),
+            Reply::Put(reply) => reply.prev_kv.iter().for_each(|kv| self.mark_pair_value(kv)),
+            Reply::DeleteRange(reply) => {
+                reply
+                    .prev_kvs
+                    .iter()
+                    .for_each(|kv| self.mark_pair_value(kv));
+            }
+            Reply::Txn(reply) => reply
+                .responses
+                .iter()
+                .for_each(|it| self.mark_reply_values(it)),
+            Reply::Compact
+            | Reply::LeaseGrant(_)
+            | Reply::LeaseRevoke
+            | Reply::LeaseKeepAlive(_)
+            | Reply::LeaseTimeToLive(_)
+            | Reply::LeaseLeases(_) => (),
+        }
+    }
+
+    fn mark_pair_value(&mut self, kv: &KeyValue) {
+        self.look_at(&kv.key, &kv.value);
+    }
+
+    fn look_at(&mut self, key: &Text, value: &Text) {
+        let values = self.seen.get_mut(key);
+        if let Some(seen) = values.and_then(|values| values.get_mut(value)) {
+            *seen = true;
+        }
+    }
+
+    /// Returns an encoding of the request with unobserved values removed, and with a flag for each
+    /// put that says whether its value was kept.
+    fn encode_without_unobserved_values(&self, request: &Request) -> Vec<u8> {
+        let mut request = request.clone();
+        let mut places = Vec::new();
+        self.blank(&mut request, &mut places);
+        serde_json::to_vec(&(request, places)).expect("a request is plain data")
+    }
+
+    fn blank(&self, request: &mut Request, places: &mut Vec<bool>) {
+        match request {
+            Request::Put(put) => {
+                let seen = self
+                    .seen
+                    .get(&put.key)
+                    .and_then(|values| values.get(&put.value));
+                let matters = self.all_matter || put.ignore_value || seen != Some(&false);
+                places.push(matters);
+                if !matters {
+                    put.value = Text::default();
+                }
+            }
+            Request::Txn(txn) => {
+                for op in txn.success.iter_mut().chain(&mut txn.failure) {
+                    self.blank(op, places);
+                }
+            }
+            Request::Range(_)
+            | Request::DeleteRange(_)
+            | Request::Compact(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases => (),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Options;
+
+    /// Goal: puts that differ only in an unobserved value are equivalent, all others are not.
+    /// Method: by hand; the value "2" of key "k" is read, and "3" is used in a comparison.
+    #[test]
+    fn puts_of_unobserved_values_are_equivalent() {
+        let line = |id: u64, request: &str, outcome: &str| {
+            format!(
+                "{{\"op\":{{\"id\":{id},\"client\":{id},\"call\":{id},{outcome},\
+                 \"request\":{request}}}}}\n"
+            )
+        };
+        let unknown = "\"outcome\":\"unknown\"";
+        let put = |key: &str, value: &str| {
+            format!("{{\"put\":{{\"key\":\"{key}\",\"value\":\"{value}\"}}}}")
+        };
+        let read = "\"ret\":99,\"outcome\":{\"ok\":{\"header\":{\"revision\":2},\"reply\":{\
+                    \"range\":{\"kvs\":[{\"key\":\"k\",\"value\":\"2\"}],\"count\":1}}}}";
+        let compare = "{\"txn\":{\"compare\":[{\"key\":\"k\",\"result\":\"equal\",\
+                       \"target\":{\"value\":\"3\"}}]}}";
+        let mut file = String::new();
+        for (id, (key, value)) in [
+            ("k", "0"),
+            ("k", "1"),
+            ("k", "2"),
+            ("k", "3"),
+            ("j", "2"),
+            ("j", "4"),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            file += &line(id as u64, &put(key, value), unknown);
+        }
+        file += &line(6, "{\"range\":{\"key\":\"k\"}}", read);
+        file += &line(7, compare, unknown);
+        let history = History::read(file.as_bytes()).unwrap();
+        let prepared = Prepared::new(&history, &Options::default()).unwrap();
+        let equivalent = Equivalence::new(&prepared);
+        let classes: Vec<usize> = (0..6).map(|place| equivalent.class_of(place)).collect();
+        assert_eq!(classes, [0, 0, 1, 2, 3, 3]);
+    }
+}

@@ -1,0 +1,405 @@
+//! Collects evidence about revisions that no known operation claims.
+//!
+//! Each key-value pair in a response names the revision that wrote it, and a watch event shows what
+//! its revision changed. If an operation with unknown outcome wrote a unique value, any observation
+//! of this value reveals its revision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Timeline;
+use super::absent::{Absences, is_whole};
+use super::facts::Facts;
+use super::prepare::{Kind, Prepared};
+use crate::history::*;
+use crate::model::KeyRange;
+
+/// One change that a revision is known to have made.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Trace {
+    /// Changed key.
+    pub key: Text,
+    /// Whether the key was put or deleted.
+    pub kind: EventKind,
+    /// Written value, if it was observed.
+    pub value: Option<Text>,
+    /// Create revision and version of the pair, if they were observed.
+    pub creation: Option<(i64, i64)>,
+}
+
+/// All evidence of a history.
+#[derive(Debug, Default)]
+pub struct Evidence {
+    /// Index of the operation that produced each revision.
+    pub claims: BTreeMap<i64, usize>,
+    /// Revisions of operations with unknown outcome that were identified by the values they wrote.
+    pub found: BTreeMap<usize, i64>,
+    /// Operations with unknown outcome that had no effect.
+    pub absent: BTreeSet<usize>,
+    /// Leases revoked in the committed log, by the revision that this produced. `None` without a
+    /// log.
+    pub ends: Option<BTreeMap<i64, i64>>,
+    /// Known changes of unclaimed revisions.
+    pub traces: BTreeMap<i64, BTreeSet<Trace>>,
+    /// Constraints on the revisions between two observations of a key.
+    pub facts: Facts,
+    /// Constraints from keys that were absent.
+    pub absences: Absences,
+    /// Ranges of unclaimed revisions, as first and last revision, in ascending order.
+    holes: Vec<(i64, i64)>,
+    /// Revision at which the history begins.
+    first_revision: i64,
+    /// Highest revision that any operation or event mentions.
+    pub last_revision: i64,
+    /// Two contradictory operations, with the reason.
+    pub first_contradiction: Option<(usize, usize, String)>,
+}
+
+/// Sources of evidence to use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sources {
+    /// All responses and watch events.
+    All,
+    /// Only responses that have a place in the linearization. This separates a wrong watch event or
+    /// serializable read from a wrong order.
+    Answers,
+}
+
+impl Evidence {
+    /// Collects the evidence of a history.
+    pub fn gather(prepared: &Prepared<'_>, sources: Sources) -> Evidence {
+        let mut evidence = Evidence {
+            first_revision: prepared.history.meta.revision,
+            last_revision: prepared.history.meta.revision,
+            ..Evidence::default()
+        };
+        evidence.claim(prepared);
+        evidence.find_unclaimed_revisions();
+        for op in &prepared.ops {
+            let is_believed = sources == Sources::All || op.kind != Kind::Aside;
+            if let (Outcome::Ok(response), true) = (&op.source.outcome, is_believed) {
+                let moved = matches!(op.kind, Kind::Write(_) | Kind::Revoke(_));
+                let until = response.header.revision - i64::from(moved);
+                evidence.last_revision = evidence.last_revision.max(response.header.revision);
+                evidence.record_reply(&op.request, &response.reply, until);
+                evidence.record_absent_keys(&op.request, &response.reply, until);
+            }
+        }
+        if sources == Sources::All {
+            for line in &prepared.history.watches {
+                if let WatchItem::Response(response) = &line.item {
+                    response
+                        .events
+                        .iter()
+                        .for_each(|event| evidence.record_event(event));
+                }
+            }
+        }
+        evidence.assign_unique_writers(prepared);
+        evidence.facts.conclude(prepared, &evidence.claims);
+        evidence.absences.conclude(prepared, &evidence.claims);
+        evidence
+    }
+
+    fn find_unclaimed_revisions(&mut self) {
+        let mut next = self.first_revision + 1;
+        for revision in self.claims.keys() {
+            if *revision > next {
+                self.holes.push((next, *revision - 1));
+            }
+            next = next.max(*revision + 1);
+        }
+        self.holes.push((next, i64::MAX));
+    }
+
+    /// Returns true if at least one revision from `first` to `last` is unclaimed.
+    fn has_unclaimed_revision(&self, first: i64, last: i64) -> bool {
+        let at = self.holes.partition_point(|(_, end)| *end < first);
+        self.holes.get(at).is_some_and(|(start, _)| *start <= last)
+    }
+
+    fn claim(&mut self, prepared: &Prepared<'_>) {
+        for (place, op) in prepared.ops.iter().enumerate() {
+            let revision = op.kind.revision().unwrap_or(0);
+            self.last_revision = self.last_revision.max(revision);
+            let Kind::Write(revision) = op.kind else {
+                continue;
+            };
+            let Some(other) = self.claims.insert(revision, place) else {
+                continue;
+            };
+            let text = format!("both are the step to revision {revision}");
+            self.first_contradiction.get_or_insert((other, place, text));
+        }
+    }
+
+    /// Records the pairs of a reply, which were current up to revision `until`.
+    fn record_reply(&mut self, request: &Request, reply: &Reply, until: i64) {
+        match reply {
+            Reply::Range(reply) => {
+                let Request::Range(range) = request else {
+                    return;
+                };
+                let until = if range.revision > 0 {
+                    range.revision
+                } else {
+                    until
+                };
+                for kv in &reply.kvs {
+                    self.record_pair(kv, range.keys_only, until);
+                }
+            }
+            Reply::Put(reply) => {
+                if let Some(kv) = &reply.prev_kv {
+                    self.record_pair(kv, false, until);
+                }
+            }
+            Reply::DeleteRange(reply) => {
+                reply
+                    .prev_kvs
+                    .iter()
+                    .for_each(|kv| self.record_pair(kv, false, until));
+            }
+            Reply::Txn(reply) => {
+                let Request::Txn(txn) = request else { return };
+                let ops = if reply.succeeded {
+                    &txn.success
+                } else {
+                    &txn.failure
+                };
+                for (op, reply) in ops.iter().zip(&reply.responses) {
+                    self.record_reply(op, reply, until);
+                }
+            }
+            Reply::Compact
+            | Reply::LeaseGrant(_)
+            | Reply::LeaseRevoke
+            | Reply::LeaseKeepAlive(_)
+            | Reply::LeaseTimeToLive(_)
+            | Reply::LeaseLeases(_) => (),
+        }
+    }
+
+    /// Records the keys missing from a complete range read or from the result of a deletion. Reads
+    /// inside a transaction are ignored.
+    fn record_absent_keys(&mut self, request: &Request, reply: &Reply, until: i64) {
+        let (range, at, kvs) = match (request, reply) {
+            (Request::Range(range), Reply::Range(reply)) if is_whole(range, reply) => {
+                let at = if range.revision > 0 {
+                    range.revision
+                } else {
+                    until
+                };
+                (KeyRange::new(&range.key, &range.range_end), at, &reply.kvs)
+            }
+            (Request::DeleteRange(delete), Reply::DeleteRange(reply))
+                if delete.prev_kv && reply.prev_kvs.len() as i64 == reply.deleted =>
+            {
+                let range = KeyRange::new(&delete.key, &delete.range_end);
+                (range, until, &reply.prev_kvs)
+            }
+            (_, _) => return,
+        };
+        let before = self.holes.partition_point(|(first, _)| *first <= at);
+        if let Some((_, last)) = before.checked_sub(1).map(|index| self.holes[index]) {
+            self.absences.see(last.min(at), at, range, kvs);
+        }
+    }
+
+    fn record_event(&mut self, event: &WatchEvent) {
+        match event.kind {
+            EventKind::Put => self.record_pair(&event.kv, false, event.kv.mod_revision),
+            EventKind::Delete => {
+                self.see(
+                    event.kv.mod_revision,
+                    &event.kv.key,
+                    EventKind::Delete,
+                    None,
+                    None,
+                );
+            }
+        }
+        if let Some(before) = &event.prev_kv {
+            self.record_pair(before, false, event.kv.mod_revision - 1);
+        }
+    }
+
+    fn record_pair(&mut self, kv: &KeyValue, keys_only: bool, until: i64) {
+        let last = until.max(kv.mod_revision);
+        self.last_revision = self.last_revision.max(kv.mod_revision);
+        if !self.has_unclaimed_revision(kv.create_revision, last) {
+            return;
+        }
+        let value = if keys_only { None } else { Some(&kv.value) };
+        let creation = Some((kv.create_revision, kv.version));
+        self.see(kv.mod_revision, &kv.key, EventKind::Put, value, creation);
+        if kv.create_revision != kv.mod_revision {
+            let creation = Some((kv.create_revision, 1));
+            self.see(kv.create_revision, &kv.key, EventKind::Put, None, creation);
+        }
+        self.facts.see(kv, until);
+    }
+
+    fn see(
+        &mut self,
+        revision: i64,
+        key: &Text,
+        kind: EventKind,
+        value: Option<&Text>,
+        creation: Option<(i64, i64)>,
+    ) {
+        self.last_revision = self.last_revision.max(revision);
+        if revision <= self.first_revision || self.claims.contains_key(&revision) {
+            return;
+        }
+        let trace = Trace {
+            key: key.clone(),
+            kind,
+            value: value.cloned(),
+            creation,
+        };
+        self.traces.entry(revision).or_default().insert(trace);
+    }
+
+    /// Assigns a revision to each operation with unknown outcome that is the only possible writer
+    /// of an observed value.
+    fn assign_unique_writers(&mut self, prepared: &Prepared<'_>) {
+        let mut writers: BTreeMap<(Text, Text), Vec<usize>> = BTreeMap::new();
+        let mut keepers = BTreeSet::new();
+        for (place, op) in prepared.ops.iter().enumerate() {
+            if op.kind == Kind::MaybeWrite {
+                writes_of(&op.request, &mut |put| {
+                    if put.ignore_value {
+                        keepers.insert(put.key.clone());
+                        return;
+                    }
+                    let pair = (put.key.clone(), put.value.clone());
+                    let places = writers.entry(pair).or_default();
+                    if places.last() != Some(&place) {
+                        places.push(place);
+                    }
+                });
+            }
+        }
+        for (revision, traces) in &self.traces {
+            for trace in traces.iter().filter(|trace| !keepers.contains(&trace.key)) {
+                let Some(value) = &trace.value else { continue };
+                let pair = (trace.key.clone(), value.clone());
+                let Some([writer]) = writers.get(&pair).map(Vec::as_slice) else {
+                    continue;
+                };
+                let before = self.found.insert(*writer, *revision);
+                if before.is_some_and(|before| before != *revision) {
+                    let text = format!("took effect twice, last at revision {revision}");
+                    self.first_contradiction
+                        .get_or_insert((*writer, *writer, text));
+                }
+                let other = self.claims.insert(*revision, *writer);
+                if let Some(other) = other.filter(|other| other != writer) {
+                    let text = format!("both wrote what revision {revision} shows");
+                    self.first_contradiction
+                        .get_or_insert((other, *writer, text));
+                }
+            }
+        }
+    }
+
+    /// Takes the outcome of unknown operations from the committed log.
+    pub fn believe(&mut self, prepared: &Prepared<'_>, log: &Timeline) {
+        let mut before = prepared.history.meta.revision;
+        let mut effective = BTreeSet::new();
+        let mut ends = BTreeMap::new();
+        for entry in &log.entries {
+            let moved = entry.revision > before;
+            before = entry.revision;
+            if let (Request::LeaseRevoke(lease), true) = (&entry.request, moved) {
+                ends.insert(entry.revision, lease.id);
+            }
+            let Some(place) = entry.op else { continue };
+            effective.insert(place);
+            if moved && prepared.ops[place].kind == Kind::MaybeWrite {
+                self.found.insert(place, entry.revision);
+                self.claims.entry(entry.revision).or_insert(place);
+            }
+        }
+        self.ends = Some(ends);
+        for (place, op) in prepared.ops.iter().enumerate() {
+            let is_write = op.kind == Kind::MaybeWrite;
+            let is_beside = matches!(op.kind, Kind::MaybeGrant | Kind::MaybeCompact);
+            let is_over = is_write && !self.found.contains_key(&place);
+            if is_over || is_beside && !effective.contains(&place) {
+                self.absent.insert(place);
+            }
+        }
+    }
+
+    /// Returns true if the request may have produced an unclaimed revision, as far as this can be
+    /// decided without executing it.
+    pub fn allows_request(&self, revision: i64, request: &Request) -> bool {
+        let Request::Put(put) = request else {
+            return true;
+        };
+        let is_seen_elsewhere = |trace: &Trace| {
+            trace.key != put.key
+                || trace
+                    .value
+                    .as_ref()
+                    .is_some_and(|value| *value != put.value)
+        };
+        let mut traces = self.traces.get(&revision).into_iter().flatten();
+        let fits = put.ignore_value || !traces.any(is_seen_elsewhere);
+        fits && self.facts.allow_put(revision, &put.key)
+            && self.absences.allow_put(revision, &put.key)
+    }
+
+    /// Returns true if the expiry of a lease can have produced an unclaimed revision.
+    pub fn allows_end(&self, revision: i64, lease: i64) -> bool {
+        let ends = self.ends.as_ref();
+        ends.is_none_or(|ends| ends.get(&revision) == Some(&lease))
+    }
+
+    /// Returns true if the events of an operation match the evidence for the revision it produced.
+    pub fn allows(&self, revision: i64, events: &[WatchEvent]) -> bool {
+        let is_guess = !self.claims.contains_key(&revision);
+        if is_guess && !self.facts.allow(revision, events) {
+            return false;
+        }
+        let is_absent = |event: &WatchEvent| {
+            event.kind == EventKind::Put && !self.absences.allow_put(revision, &event.kv.key)
+        };
+        if is_guess && events.iter().any(is_absent) {
+            return false;
+        }
+        let Some(traces) = self.traces.get(&revision) else {
+            return true;
+        };
+        traces.iter().all(|trace| {
+            events.iter().any(|event| {
+                event.kv.key == trace.key
+                    && event.kind == trace.kind
+                    && (trace.value.as_ref()).is_none_or(|value| *value == event.kv.value)
+                    && (trace.creation).is_none_or(|creation| {
+                        creation == (event.kv.create_revision, event.kv.version)
+                    })
+            })
+        })
+    }
+}
+
+fn writes_of(request: &Request, see: &mut impl FnMut(&PutRequest)) {
+    match request {
+        Request::Put(put) => see(put),
+        Request::Txn(txn) => {
+            for op in txn.success.iter().chain(&txn.failure) {
+                writes_of(op, see);
+            }
+        }
+        Request::Range(_)
+        | Request::DeleteRange(_)
+        | Request::Compact(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases => (),
+    }
+}

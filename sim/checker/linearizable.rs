@@ -1,0 +1,531 @@
+//! Searches for a linearization: an order of the operations that explains every response. The
+//! search uses only what clients observed. It follows Wing and Gong, with Lowe's rule that an
+//! operation is placed only when this becomes necessary.
+//!
+//! The search processes calls and returns in the order of time, with a set of states that are
+//! possible so far. When an operation returns, each state that has not placed it is replaced by all
+//! states that result from placing other open operations and then this one. If no state remains, no
+//! order exists.
+//!
+//! Revisions limit the search. Each rule keeps at least one valid order:
+//! 1. A revision is one step. If an operation claims it, no other operation can be that step.
+//! 2. An unclaimed revision can be filled by an operation with unknown outcome, a revocation, or
+//!    the expiry of a lease, if this matches the evidence for the revision.
+//! 3. A known operation with a revision is placed before the next step, and one without effect as
+//!    soon as it fits. Grants are exempt, because an operation that failed for lack of the lease
+//!    may have to come first.
+//! 4. Optional steps (the expiry of a lease without keys, a grant with unknown outcome) are placed
+//!    only if the response of an open operation depends on them.
+//! 5. Of equivalent operations with unknown outcome, only the first is tried.
+//! 6. A state is dropped if another state is equal but has used fewer operations with unknown
+//!    outcome. Every continuation of the first is also possible from the other.
+//!
+//! One order is enough, so the search continues with a few states and sets the others aside. It
+//! returns to them only if the first ones lead to a dead end.
+//!
+//! The number of states remains small, but the tape stores every step, so memory grows with the
+//! length of the search.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use super::equivalence::Equivalence;
+use super::evidence::{Evidence, Sources};
+use super::prepare::{Kind, Moment, Prepared, events_by_time};
+use super::witness::Witness;
+use super::{Guarantee, Options, Timeline, TimelineEntry, Violation, Weakness};
+use crate::history::*;
+use crate::model::{Model, agree, agrees};
+
+mod advance;
+mod backtrack;
+mod explore;
+mod unresolved;
+
+use backtrack::Aside;
+use unresolved::UnresolvedOperations;
+
+/// One step of an order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Move {
+    /// Operation, by index.
+    Op(usize),
+    /// Expiry of a lease, by id.
+    Expire(i64),
+}
+
+/// Result of the search.
+#[derive(Debug)]
+pub struct Search {
+    /// Violation if no order exists or the search gave up.
+    pub violation: Option<Violation>,
+    /// Violation if an order explains all linearizable responses, but none also explains the
+    /// serializable reads and the watches.
+    pub doubt: Option<Violation>,
+    /// Whether the search needed the committed log to determine the outcome of unknown operations.
+    pub by_log: bool,
+    /// Order of the operations, if one was found.
+    pub timeline: Option<Timeline>,
+    /// Number of returns up to which an order was found.
+    pub prefix: usize,
+    /// Ids of the last operations in the longest order.
+    pub prefix_tail: Vec<u64>,
+    /// Number of steps taken.
+    pub steps: u64,
+}
+
+/// One possible state after the processed part of the history.
+#[derive(Clone, Debug)]
+struct State {
+    model: Model,
+    /// Open operations that the state has placed, in ascending order of index.
+    placed: Vec<usize>,
+    /// Tape index of the last step of its order.
+    tape: usize,
+    /// Number of steps since the last stored model of this order.
+    since: usize,
+}
+
+impl State {
+    fn print(&self) -> u64 {
+        state_fingerprint(&self.model, &self.placed)
+    }
+}
+
+fn state_fingerprint(model: &Model, placed: &[usize]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (model.fingerprint(), placed).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Orders of all states, as a tree with shared prefixes. Each entry refers to its predecessor.
+#[derive(Debug)]
+struct Tape(Vec<(usize, Move)>);
+
+/// Predecessor of the first step of every order.
+const TAPE_START: usize = usize::MAX;
+
+impl Tape {
+    fn push(&mut self, before: usize, step: Move) -> usize {
+        self.0.push((before, step));
+        self.0.len() - 1
+    }
+
+    /// Returns the index of the preceding entry.
+    fn before(&self, at: usize) -> usize {
+        self.0[at].0
+    }
+
+    /// Returns the steps of an order, newest first.
+    fn back_from(&self, last: usize) -> impl Iterator<Item = Move> + '_ {
+        let mut at = last;
+        std::iter::from_fn(move || {
+            let (before, step) = *self.0.get(at)?;
+            at = before;
+            Some(step)
+        })
+    }
+}
+
+/// Searches for an order that matches all evidence. If none exists, but the linearizable responses
+/// alone have one, the order is correct and the check of watches or serializable reads reports the
+/// violation.
+///
+/// If unknown outcomes leave too many orders, the search takes them from the committed log, if
+/// there is one. It still has to find the order itself.
+pub fn search(prepared: &Prepared<'_>, log: Option<&Timeline>, options: &Options) -> Search {
+    let Some(log) = log else {
+        return search_by(prepared, None, options);
+    };
+    let ops = prepared.ops.len() as u64;
+    let limited = Options {
+        steps_max: options.steps_max.min(STEPS_BEFORE_LOG + STEPS_PER_OP * ops),
+        ..options.clone()
+    };
+    let found = search_by(prepared, None, &limited);
+    match &found.violation {
+        Some(violation) if violation.guarantee == Guarantee::Undecided => Search {
+            by_log: true,
+            ..search_by(prepared, Some(log), options)
+        },
+        Some(_) | None => found,
+    }
+}
+
+/// Steps per operation before the search uses the committed log. A search without many wrong
+/// assumptions takes three to six.
+const STEPS_PER_OP: u64 = 15;
+const STEPS_BEFORE_LOG: u64 = 20_000;
+
+fn search_by(prepared: &Prepared<'_>, log: Option<&Timeline>, options: &Options) -> Search {
+    let all = search_with(prepared, Sources::All, log, options);
+    let is_refuted = |search: &Search| {
+        search
+            .violation
+            .as_ref()
+            .is_some_and(|v| v.guarantee == Guarantee::Linearizable)
+    };
+    if is_refuted(&all) {
+        let answers = search_with(prepared, Sources::Answers, log, options);
+        if answers.violation.is_none() {
+            return Search {
+                doubt: all.violation,
+                ..answers
+            };
+        }
+    }
+    all
+}
+
+fn search_with(
+    prepared: &Prepared<'_>,
+    sources: Sources,
+    log: Option<&Timeline>,
+    options: &Options,
+) -> Search {
+    let mut evidence = Evidence::gather(prepared, sources);
+    if let Some(log) = log {
+        evidence.believe(prepared, log);
+    }
+    let witness = match sources {
+        Sources::All => Witness::gather(prepared),
+        Sources::Answers => Witness::default(),
+    };
+    let mut searcher = Searcher {
+        witness,
+        prepared,
+        options,
+        open: Vec::new(),
+        maybes: UnresolvedOperations::default(),
+        equivalent: Equivalence::new(prepared),
+        states: vec![State {
+            model: Model::new(&prepared.history.meta),
+            placed: Vec::new(),
+            tape: TAPE_START,
+            since: 0,
+        }],
+        tape: Tape(Vec::new()),
+        steps: 0,
+        at: 0,
+        returned: 0,
+        aside: Aside::default(),
+        claimed: evidence.claims.keys().copied().collect(),
+        evidence,
+    };
+    let verdict = searcher.run();
+    searcher.conclude(verdict.err())
+}
+
+/// Reason why a search ends early.
+#[derive(Clone, Debug)]
+enum End {
+    /// This operation cannot be placed. `None` stands for a revision that cannot be explained.
+    Refuted(Option<usize>, String),
+    /// Too many steps or states.
+    GaveUp(String),
+}
+
+struct Searcher<'p, 'h> {
+    prepared: &'p Prepared<'h>,
+    options: &'p Options,
+    evidence: Evidence,
+    /// Claimed revisions, in ascending order.
+    claimed: Vec<i64>,
+    witness: Witness<'h>,
+    /// Operations that were called, have not returned, and have a place in every order. Operations
+    /// with unknown outcome are included only if their revision is known.
+    open: Vec<usize>,
+    /// Operations with unknown outcome that were called and may have taken effect.
+    maybes: UnresolvedOperations,
+    equivalent: Equivalence,
+    states: Vec<State>,
+    tape: Tape,
+    steps: u64,
+    /// Number of processed calls and returns.
+    at: usize,
+    returned: usize,
+    aside: Aside,
+}
+
+impl Searcher<'_, '_> {
+    fn run(&mut self) -> Result<(), End> {
+        if let Some((_, place, text)) = self.evidence.first_contradiction.clone() {
+            return Err(End::Refuted(Some(place), text));
+        }
+        let ops = self.prepared.ops.iter().enumerate();
+        let known = ops
+            .filter(|(place, op)| op.kind != Kind::Aside && !self.evidence.absent.contains(place));
+        let sources = known.map(|(place, op)| (place, op.source));
+        let events = events_by_time(sources, self.options);
+        loop {
+            match self.walk(&events) {
+                Err(End::Refuted(place, text)) => {
+                    if let Some(end) = self.backtrack(End::Refuted(place, text), &events) {
+                        return Err(end);
+                    }
+                }
+                outcome @ (Ok(()) | Err(End::GaveUp(_))) => return outcome,
+            }
+        }
+    }
+
+    /// Processes the rest of the history from the current states.
+    fn walk(&mut self, events: &[(Time, Moment, usize)]) -> Result<(), End> {
+        while let Some((_, moment, place)) = events.get(self.at).copied() {
+            self.at += 1;
+            match moment {
+                Moment::Call if self.is_unresolved(place) => {
+                    let kind = self.prepared.ops[place].kind;
+                    self.maybes
+                        .push(kind, self.equivalent.class_of(place), place);
+                }
+                Moment::Call => self.open.push(place),
+                Moment::Return => self.on_return(place)?,
+            }
+        }
+        self.finish()
+    }
+
+    fn is_unresolved(&self, place: usize) -> bool {
+        let known = self.prepared.ops[place].source.ret.is_some();
+        !known && !self.evidence.found.contains_key(&place)
+    }
+
+    fn on_return(&mut self, place: usize) -> Result<(), End> {
+        if self
+            .states
+            .iter()
+            .any(|state| !state.placed.contains(&place))
+        {
+            self.advance(Goal::Place(place), self.at - 1)?;
+        }
+        self.returned += 1;
+        self.close(place);
+        self.set_aside()?;
+        self.close_common();
+        Ok(())
+    }
+
+    /// Closes the operations with unknown outcome that every state has placed.
+    fn close_common(&mut self) {
+        let Some((first, rest)) = self.states.split_first() else {
+            return;
+        };
+        let unknown = |place: &usize| self.prepared.ops[*place].source.ret.is_none();
+        let everywhere = |place: &usize| rest.iter().all(|state| state.placed.contains(place));
+        let placed = first.placed.iter().copied();
+        let common: Vec<usize> = placed.filter(|p| unknown(p) && everywhere(p)).collect();
+        for place in common {
+            self.close(place);
+        }
+    }
+
+    fn close(&mut self, place: usize) {
+        self.open.retain(|open| *open != place);
+        if self.prepared.ops[place].source.ret.is_none() {
+            let class = self.equivalent.class_of(place);
+            self.maybes
+                .remove(self.prepared.ops[place].kind, class, place);
+        }
+        for state in &mut self.states {
+            state.placed.retain(|placed| *placed != place);
+        }
+    }
+
+    /// Extends the states until they explain the revisions that only watches observed.
+    fn finish(&mut self) -> Result<(), End> {
+        while let Some(lowest) = self.states.iter().map(|state| state.model.revision()).min() {
+            if lowest >= self.evidence.last_revision {
+                break;
+            }
+            self.advance(Goal::Revision(lowest + 1), self.at)?;
+            self.at += 1;
+            self.set_aside()?;
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, state: &mut State, step: Move) {
+        let answer = match step {
+            Move::Op(place) => {
+                state.placed.push(place);
+                state.model.step(&self.prepared.ops[place].request)
+            }
+            Move::Expire(lease) => state.model.step(&end_of(lease)),
+        };
+        assert!(
+            answer.is_ok() || matches!(step, Move::Op(_)),
+            "an end of a lease was tried before"
+        );
+        state.tape = self.tape.push(state.tape, step);
+        state.since += 1;
+    }
+
+    fn refute(&self, goal: Goal, why: Option<Why>) -> End {
+        let place = match goal {
+            Goal::Place(place) => Some(place),
+            Goal::Revision(_) => None,
+        };
+        if let Some(why) = why {
+            return End::Refuted(Some(why.place), why.text);
+        }
+        let state = self.states.last().expect("a search always has a state");
+        let revision = state.model.revision();
+        let wanted = match goal {
+            Goal::Place(place) => self.prepared.ops[place].kind.revision(),
+            Goal::Revision(revision) => Some(revision),
+        };
+        let text = match wanted {
+            Some(wanted) if wanted < revision => {
+                format!("answered at revision {wanted}, but {revision} was already there")
+            }
+            Some(wanted) if wanted > revision + 1 || place.is_none() => {
+                format!(
+                    "no operation explains revision {} (of {wanted})",
+                    revision + 1
+                )
+            }
+            Some(_) | None => {
+                let place = place.expect("a goal that is a revision was explained above");
+                let op = &self.prepared.ops[place];
+                let mut model = state.model.clone();
+                let answer = model.step(&op.request);
+                let verdict = agree(&model, &op.request, &answer, &op.source.outcome);
+                verdict
+                    .err()
+                    .unwrap_or("cannot be placed in any order".into())
+            }
+        };
+        End::Refuted(place, text)
+    }
+
+    fn conclude(self, end: Option<End>) -> Search {
+        let state = self.states.last();
+        let mut tape = state.map_or(TAPE_START, |state| state.tape);
+        let mut prefix = self.returned;
+        if let (Some(_), Some(farthest)) = (&end, &self.aside.farthest) {
+            (tape, prefix) = (farthest.tape, farthest.returned);
+        }
+        let tail = self.tape.back_from(tape).filter_map(|step| match step {
+            Move::Op(place) => Some(self.prepared.ops[place].source.id),
+            Move::Expire(_) => None,
+        });
+        let mut prefix_tail: Vec<u64> = tail.take(PREFIX_TAIL).collect();
+        prefix_tail.reverse();
+        let violation = match end {
+            None => None,
+            Some(End::GaveUp(_)) if self.options.is_weak(Weakness::GivingUpPasses) => None,
+            Some(end) => Some(self.violation(end)),
+        };
+        Search {
+            timeline: violation.is_none().then(|| self.timeline(tape)),
+            violation,
+            doubt: None,
+            by_log: false,
+            prefix,
+            prefix_tail,
+            steps: self.steps,
+        }
+    }
+
+    fn violation(&self, end: End) -> Violation {
+        let (guarantee, place, text) = match end {
+            End::Refuted(place, text) => (Guarantee::Linearizable, place, text),
+            End::GaveUp(text) => (Guarantee::Undecided, None, format!("gave up: {text}")),
+        };
+        if let Some(place) = place {
+            return super::prepare::broken(guarantee, &self.prepared.ops[place], text);
+        }
+        let last = self
+            .prepared
+            .ops
+            .iter()
+            .filter_map(|op| op.source.ret)
+            .max();
+        Violation {
+            guarantee,
+            ops: Vec::new(),
+            time: last.unwrap_or(0),
+            text,
+        }
+    }
+
+    /// Returns the writes with unknown outcome whose revision is not known.
+    fn unresolved(&self) -> Vec<usize> {
+        let ops = self.prepared.ops.iter().enumerate();
+        let maybes = ops
+            .filter(|(_, op)| op.kind == Kind::MaybeWrite)
+            .map(|(place, _)| place);
+        maybes
+            .filter(|place| !self.evidence.found.contains_key(place))
+            .collect()
+    }
+
+    /// Replays an order and keeps every revision.
+    fn timeline(&self, tape: usize) -> Timeline {
+        let mut steps: Vec<Move> = self.tape.back_from(tape).collect();
+        steps.reverse();
+        let mut model = Model::with_archive(&self.prepared.history.meta);
+        let mut entries = Vec::with_capacity(steps.len());
+        for step in steps {
+            let (op, request) = match step {
+                Move::Op(place) => {
+                    let op = &self.prepared.ops[place];
+                    if matches!(op.kind, Kind::Read(_)) {
+                        continue;
+                    }
+                    (Some(place), op.request.clone().into_owned())
+                }
+                Move::Expire(lease) => (None, end_of(lease)),
+            };
+            if model.step(&request).is_ok() {
+                entries.push(TimelineEntry {
+                    op,
+                    request,
+                    revision: model.revision(),
+                    time: None,
+                });
+            }
+        }
+        let archive = model.into_archive().expect("it was made with one");
+        Timeline {
+            entries,
+            archive,
+            unresolved: self.unresolved(),
+            is_log: false,
+        }
+    }
+}
+
+/// Maximum number of operations in [`Search::prefix_tail`].
+const PREFIX_TAIL: usize = 8;
+
+fn end_of(lease: i64) -> Request {
+    Request::LeaseRevoke(LeaseRequest { id: lease })
+}
+
+/// Next target of the search.
+#[derive(Clone, Copy, Debug)]
+enum Goal {
+    /// The operation is placed.
+    Place(usize),
+    /// The revision is reached.
+    Revision(i64),
+}
+
+impl Goal {
+    fn is_reached(self, state: &State) -> bool {
+        match self {
+            Goal::Place(place) => state.placed.contains(&place),
+            Goal::Revision(revision) => state.model.revision() >= revision,
+        }
+    }
+}
+
+/// Operation that blocked the search, with the highest revision reached.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Why {
+    revision: i64,
+    place: usize,
+    text: String,
+}

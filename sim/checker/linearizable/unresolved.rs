@@ -1,0 +1,77 @@
+//! Operations with unknown outcome that were called and may have taken effect, by kind and
+//! equivalence class. Within a class, they are in the order of their calls.
+
+use std::collections::BTreeMap;
+
+use crate::Kind;
+
+/// Operations with unknown outcome, by equivalence class.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UnresolvedOperations {
+    writes: BTreeMap<usize, Vec<usize>>,
+    grants: BTreeMap<usize, Vec<usize>>,
+    compactions: BTreeMap<usize, Vec<usize>>,
+}
+
+impl UnresolvedOperations {
+    fn of(&mut self, kind: Kind) -> Option<&mut BTreeMap<usize, Vec<usize>>> {
+        match kind {
+            Kind::MaybeWrite => Some(&mut self.writes),
+            Kind::MaybeGrant => Some(&mut self.grants),
+            Kind::MaybeCompact => Some(&mut self.compactions),
+            Kind::Aside
+            | Kind::Read(_)
+            | Kind::Write(_)
+            | Kind::Grant(_)
+            | Kind::Revoke(_)
+            | Kind::Compact => None,
+        }
+    }
+
+    /// Adds an operation that was called.
+    pub(super) fn push(&mut self, kind: Kind, class: usize, place: usize) {
+        let classes = self.of(kind).expect("only unknown operations are pushed");
+        classes.entry(class).or_default().push(place);
+    }
+
+    /// Removes an operation that has a place in every order.
+    pub(super) fn remove(&mut self, kind: Kind, class: usize, place: usize) {
+        let Some(classes) = self.of(kind) else { return };
+        let Some(equivalent) = classes.get_mut(&class) else {
+            return;
+        };
+        equivalent.retain(|other| *other != place);
+        if equivalent.is_empty() {
+            classes.remove(&class);
+        }
+    }
+
+    /// Returns the first write of each class that is not placed.
+    pub(super) fn writes<'a>(&'a self, placed: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
+        first_free(&self.writes, placed)
+    }
+
+    /// Returns the first grant of each class that is not placed.
+    pub(super) fn grants<'a>(&'a self, placed: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
+        first_free(&self.grants, placed)
+    }
+
+    /// Returns the first compaction of each class that is not placed.
+    pub(super) fn compactions<'a>(
+        &'a self,
+        placed: &'a [usize],
+    ) -> impl Iterator<Item = usize> + 'a {
+        first_free(&self.compactions, placed)
+    }
+}
+
+fn first_free<'a>(
+    classes: &'a BTreeMap<usize, Vec<usize>>,
+    placed: &'a [usize],
+) -> impl Iterator<Item = usize> + 'a {
+    let free = |place: &&usize| !placed.contains(place);
+    let firsts = classes
+        .values()
+        .map(move |equivalent| equivalent.iter().find(free));
+    firsts.flatten().copied()
+}

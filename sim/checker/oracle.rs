@@ -1,0 +1,381 @@
+//! Replays the committed log. Each response must match the model at its position, and the positions
+//! must respect the order of time.
+//!
+//! Entry `i` of the log has the odd position `2i + 1`. Operations that are not in the log have even
+//! positions, between the entries, at which their response is correct. Each operation gets the
+//! lowest possible position that is not before those of the operations that returned before its
+//! call. If this greedy choice fails, every order fails.
+
+use std::collections::BTreeMap;
+
+use super::prepare::{Kind, Moment, Op, Prepared, Timeline, TimelineEntry, broken, events_by_time};
+use super::{Guarantee, Options, Violation, Weakness};
+use crate::history::*;
+use crate::model::{Model, Refusal, agree};
+
+/// Result of a replay.
+#[derive(Debug)]
+pub struct Replay {
+    /// All violations.
+    pub violations: Vec<Violation>,
+    /// The committed log as an order.
+    pub timeline: Timeline,
+}
+
+/// Replays the committed log of the history.
+pub fn replay(prepared: &Prepared<'_>, options: &Options) -> Replay {
+    let mut replayer = Replayer {
+        prepared,
+        options,
+        model: Model::with_archive(&prepared.history.meta),
+        probe: Model::new(&prepared.history.meta),
+        at: BTreeMap::new(),
+        spots: BTreeMap::new(),
+        reads: BTreeMap::new(),
+        refusals: Vec::new(),
+        violations: Vec::new(),
+        entries: Vec::new(),
+    };
+    replayer.index();
+    replayer.walk();
+    replayer.order();
+    replayer.violations.sort_by_key(|violation| violation.time);
+    Replay {
+        timeline: Timeline {
+            entries: replayer.entries,
+            archive: replayer.model.into_archive().expect("it was made with one"),
+            unresolved: Vec::new(),
+            is_log: true,
+        },
+        violations: replayer.violations,
+    }
+}
+
+struct Replayer<'p, 'h> {
+    prepared: &'p Prepared<'h>,
+    options: &'p Options,
+    model: Model,
+    /// Copy of the model whose steps can be undone.
+    probe: Model,
+    /// Log entry of each operation.
+    at: BTreeMap<usize, usize>,
+    /// Even positions at which an operation outside the log is correct, as inclusive ranges.
+    spots: BTreeMap<usize, Vec<(usize, usize)>>,
+    /// Reads by the revision of their response.
+    reads: BTreeMap<i64, Vec<usize>>,
+    /// Refused operations outside the log: first and last slot between log entries that their times
+    /// allow, and the operation. Sorted by the first slot.
+    refusals: Vec<(usize, usize, usize)>,
+    violations: Vec<Violation>,
+    entries: Vec<TimelineEntry>,
+}
+
+impl<'p> Replayer<'p, '_> {
+    fn op(&self, place: usize) -> &'p Op<'p> {
+        &self.prepared.ops[place]
+    }
+
+    fn report(&mut self, guarantee: Guarantee, place: usize, text: String) {
+        self.violations
+            .push(broken(guarantee, self.op(place), text));
+    }
+
+    fn report_uncommitted(&mut self, place: usize, text: String) {
+        if !self.options.is_weak(Weakness::NoCommitted) {
+            self.report(Guarantee::Committed, place, text);
+        }
+    }
+
+    /// Finds the log entry of each operation, and classifies the operations without one.
+    fn index(&mut self) {
+        for (entry, commit) in self.prepared.history.commits.iter().enumerate() {
+            let Some(id) = commit.op else { continue };
+            let place = self.prepared.by_id[&id];
+            if let Some(first) = self.at.insert(place, entry) {
+                let first = self.prepared.history.commits[first].index;
+                let text = format!("is in the log twice, at {first} and {}", commit.index);
+                self.report_uncommitted(place, text);
+            }
+        }
+        let mut windows = None;
+        for (place, op) in self.prepared.ops.iter().enumerate() {
+            if self.at.contains_key(&place) {
+                continue;
+            }
+            match op.kind {
+                Kind::Read(Some(revision)) => self.reads.entry(revision).or_default().push(place),
+                Kind::Read(None) => {
+                    let windows = windows.get_or_insert_with(|| self.windows());
+                    let (first, last) = windows[&place];
+                    self.refusals.push((first, last, place));
+                }
+                Kind::Write(_) | Kind::Grant(_) | Kind::Revoke(_) | Kind::Compact => {
+                    let text = "was acknowledged, but is not in the log".into();
+                    self.report_uncommitted(place, text);
+                }
+                Kind::Aside | Kind::MaybeWrite | Kind::MaybeGrant | Kind::MaybeCompact => (),
+            }
+        }
+        self.refusals.sort_unstable();
+    }
+
+    /// Returns the slots between log entries that the times of each operation allow: after all
+    /// entries that had returned before its call, and before all entries that were called after its
+    /// return.
+    fn windows(&self) -> BTreeMap<usize, (usize, usize)> {
+        let ops = self.prepared.ops.iter().map(|op| op.source).enumerate();
+        let events = events_by_time(ops, self.options);
+        let mut windows = BTreeMap::new();
+        let mut first = 0;
+        for (_, moment, place) in &events {
+            match (moment, self.at.get(place)) {
+                (Moment::Return, Some(entry)) => first = first.max(entry + 1),
+                (Moment::Call, None) => {
+                    windows.insert(*place, (first, usize::MAX));
+                }
+                (Moment::Return, None) | (Moment::Call, Some(_)) => (),
+            }
+        }
+        let mut last = self.prepared.history.commits.len();
+        for (_, moment, place) in events.iter().rev() {
+            match (moment, self.at.get(place)) {
+                (Moment::Call, Some(entry)) => last = last.min(*entry),
+                (Moment::Return, None) => {
+                    let window = windows.get_mut(place).expect("called before it returned");
+                    window.1 = last;
+                }
+                (Moment::Call, None) | (Moment::Return, Some(_)) => (),
+            }
+        }
+        windows
+    }
+
+    /// Replays the log and tries the operations outside the log between its entries.
+    fn walk(&mut self) {
+        let mut active: Vec<(usize, usize)> = Vec::new();
+        let mut upcoming = std::mem::take(&mut self.refusals).into_iter().peekable();
+        let all: Vec<usize> = upcoming.clone().map(|(_, _, place)| place).collect();
+        let entries = self.prepared.history.commits.len();
+        for slot in 0..=entries {
+            self.try_reads(slot);
+            while let Some((_, last, place)) = upcoming.next_if(|(first, _, _)| *first <= slot) {
+                active.push((last, place));
+            }
+            active.retain(|(last, _)| *last >= slot);
+            for (_, place) in &active {
+                self.try_refusal(*place, slot);
+            }
+            if let Some(commit) = self.prepared.history.commits.get(slot) {
+                self.apply(commit);
+            }
+        }
+        for place in all {
+            if !self.spots.contains_key(&place) {
+                self.report(
+                    Guarantee::Linearizable,
+                    place,
+                    "failed for no reason".into(),
+                );
+                self.spots.insert(place, Vec::new());
+            }
+        }
+        for (revision, places) in std::mem::take(&mut self.reads) {
+            for place in places {
+                let text = format!("answered at revision {revision}, which never was");
+                self.report(Guarantee::Linearizable, place, text);
+            }
+        }
+    }
+
+    /// Checks the reads of the current revision and records the first position at which they are
+    /// correct.
+    fn try_reads(&mut self, slot: usize) {
+        let revision = self.model.revision();
+        for place in self.reads.remove(&revision).unwrap_or_default() {
+            if let Err(text) = self.ask(place) {
+                self.report(Guarantee::Linearizable, place, text);
+            }
+            self.spots.insert(place, vec![(2 * slot, usize::MAX)]);
+        }
+    }
+
+    fn try_refusal(&mut self, place: usize, slot: usize) {
+        if self.ask(place).is_err() {
+            return;
+        }
+        let spots = self.spots.entry(place).or_default();
+        match spots.last_mut() {
+            Some((_, last)) if *last + 2 == 2 * slot => *last = 2 * slot,
+            Some(_) | None => spots.push((2 * slot, 2 * slot)),
+        }
+    }
+
+    /// Compares the response of an operation with the model in its current state, which does not
+    /// change.
+    fn ask(&mut self, place: usize) -> Result<(), String> {
+        let op = self.op(place);
+        let outcome = super::weak::outcome_if_weak(self.options, &self.probe, op);
+        let outcome = outcome.as_ref().unwrap_or(&op.source.outcome);
+        if let Request::Range(_) = &*op.request {
+            // Only this model has the archive for old revisions. A range does not change it.
+            let answer = self.model.step(&op.request);
+            return agree(&self.model, &op.request, &answer, outcome);
+        }
+        let savepoint = self.probe.savepoint();
+        let answer = self.probe.step(&op.request);
+        let verdict = agree(&self.probe, &op.request, &answer, outcome);
+        self.probe.take_back(savepoint);
+        verdict
+    }
+
+    fn apply(&mut self, commit: &Commit) {
+        let answer = self.model.step(&commit.request);
+        let again = self.probe.step(&commit.request);
+        self.probe.keep();
+        assert_eq!(answer.is_ok(), again.is_ok(), "two models agree");
+        let place = commit.op.map(|id| self.prepared.by_id[&id]);
+        if answer.is_ok() {
+            self.entries.push(TimelineEntry {
+                op: place,
+                request: commit.request.clone(),
+                revision: self.model.revision(),
+                time: commit.time,
+            });
+        }
+        let Some(place) = place else { return };
+        let op = self.op(place);
+        if !is_same_request(&op.request, &commit.request, &self.prepared.history.meta) {
+            let text = format!("is another request in the log, at {}", commit.index);
+            self.report_uncommitted(place, text);
+            return;
+        }
+        match &op.source.outcome {
+            Outcome::Failed(failure) if Refusal::of(failure).is_none() => {
+                if answer.is_ok() {
+                    let text = format!("failed for certain ({}), but took effect", failure.text);
+                    self.report_uncommitted(place, text);
+                }
+            }
+            outcome @ (Outcome::Ok(_) | Outcome::Failed(_) | Outcome::Unknown) => {
+                let weak = super::weak::outcome_if_weak(self.options, &self.model, op);
+                let outcome = weak.as_ref().unwrap_or(outcome);
+                if let Err(text) = agree(&self.model, &op.request, &answer, outcome) {
+                    self.report(Guarantee::Linearizable, place, text);
+                }
+            }
+        }
+        self.check_times(place, commit);
+    }
+
+    fn check_times(&mut self, place: usize, commit: &Commit) {
+        let Some(time) = commit.time else { return };
+        let source = self.op(place).source;
+        if time < source.call {
+            self.report(
+                Guarantee::Linearizable,
+                place,
+                "was applied before it was asked".into(),
+            );
+        }
+        let is_ok = matches!(source.outcome, Outcome::Ok(_));
+        if is_ok && source.ret.is_some_and(|ret| ret < time) {
+            self.report_uncommitted(place, "was acknowledged before it was applied".into());
+        }
+    }
+
+    /// Processes calls and returns in the order of time and assigns each operation the lowest
+    /// position.
+    fn order(&mut self) {
+        self.close_reads();
+        let ops = self.prepared.ops.iter().map(|op| op.source).enumerate();
+        let placed = ops.filter(|(place, _)| {
+            self.at.contains_key(place) || self.spots.get(place).is_some_and(|s| !s.is_empty())
+        });
+        let events = events_by_time(placed, self.options);
+        let mut bounds = BTreeMap::new();
+        let mut highest = (0, None);
+        for (_, moment, place) in events {
+            match moment {
+                Moment::Call => {
+                    bounds.insert(place, highest);
+                }
+                Moment::Return => {
+                    let bound = bounds.remove(&place).expect("called before it returned");
+                    match self.earliest_position(place, bound.0) {
+                        Some(least) => highest = highest.max((least, Some(place))),
+                        None => self.report_order(place, bound.1),
+                    }
+                }
+            }
+        }
+    }
+
+    fn report_order(&mut self, place: usize, after: Option<usize>) {
+        let mut text = "took effect before what had ended when it was asked".to_string();
+        let after = after.map(|after| self.op(after).source.id);
+        if let Some(after) = after {
+            text.push_str(&format!(": operation {after}"));
+        }
+        self.report(Guarantee::Linearizable, place, text);
+        let violation = self.violations.last_mut().expect("just reported");
+        violation.ops.extend(after);
+    }
+
+    fn earliest_position(&self, place: usize, bound: usize) -> Option<usize> {
+        if let Some(entry) = self.at.get(&place) {
+            let at = 2 * entry + 1;
+            return (at >= bound).then_some(at);
+        }
+        let even = bound + bound % 2;
+        let spots = self.spots.get(&place)?;
+        let range = spots.iter().find(|(_, last)| *last >= even)?;
+        Some(range.0.max(even))
+    }
+
+    /// Sets the last position of each read. A read is correct until the revision changes, and a
+    /// read at an old revision until that revision is compacted.
+    fn close_reads(&mut self) {
+        let mut ends: BTreeMap<i64, usize> = BTreeMap::new();
+        let mut compactions: Vec<(i64, usize)> = Vec::new();
+        let mut probe = Model::new(&self.prepared.history.meta);
+        ends.insert(probe.revision(), 0);
+        for (entry, commit) in self.prepared.history.commits.iter().enumerate() {
+            let compacted = probe.compacted();
+            let _ = probe.step(&commit.request);
+            probe.keep();
+            ends.insert(probe.revision(), 2 * (entry + 1));
+            if probe.compacted() != compacted {
+                compactions.push((probe.compacted(), 2 * entry));
+            }
+        }
+        for (place, spots) in &mut self.spots {
+            let op = &self.prepared.ops[*place];
+            let Kind::Read(Some(revision)) = op.kind else {
+                continue;
+            };
+            let mut end = ends.get(&revision).copied().unwrap_or(0);
+            if let Request::Range(range) = &*op.request
+                && range.revision > 0
+            {
+                // The first compaction above the requested revision. Compactions ascend.
+                let at = compactions.partition_point(|(to, _)| *to <= range.revision);
+                end = compactions.get(at).map_or(end, |(_, last)| end.min(*last));
+            }
+            for (_, last) in spots.iter_mut() {
+                *last = end;
+            }
+        }
+    }
+}
+
+/// Returns true if the requests are equal, except for the parts that the cluster decides: a
+/// generated lease id and the minimum TTL.
+fn is_same_request(asked: &Request, logged: &Request, meta: &Meta) -> bool {
+    match (asked, logged) {
+        (Request::LeaseGrant(asked), Request::LeaseGrant(logged)) => {
+            let ttl = |grant: &LeaseGrantRequest| grant.ttl.max(meta.lease_ttl_min);
+            (asked.id == 0 || asked.id == logged.id) && ttl(asked) == ttl(logged)
+        }
+        (asked, logged) => asked == logged,
+    }
+}

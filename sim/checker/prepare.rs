@@ -1,0 +1,373 @@
+//! Classifies operations by their possible effect on the linearization, called the order below.
+//!
+//! An operation that changed the revision claims the revision in its response: no other operation
+//! can be the step to it. An operation with unknown outcome may fill an unclaimed revision. All
+//! other known operations must be placed while their revision is current.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Guarantee, Options, Violation, Weakness};
+use crate::history::*;
+use crate::model::{Archive, Model, Refusal, agree, leases_of, with_generated_lease};
+
+/// Possible effect of an operation on the order of all operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// No effect. The operation does not constrain the order, or is checked elsewhere.
+    Aside,
+    /// Known operation without effect, at this revision if the response has one.
+    Read(Option<i64>),
+    /// Known step to this revision.
+    Write(i64),
+    /// Known lease grant at this revision.
+    Grant(i64),
+    /// Known lease revocation. Either the step to this revision, or no step if the lease had no
+    /// keys.
+    Revoke(i64),
+    /// Known compaction.
+    Compact,
+    /// Write with unknown outcome.
+    MaybeWrite,
+    /// Lease grant with unknown outcome.
+    MaybeGrant,
+    /// Compaction with unknown outcome.
+    MaybeCompact,
+}
+
+impl Kind {
+    /// Returns the revision that the state must not pass before the operation is placed.
+    pub fn revision(self) -> Option<i64> {
+        match self {
+            Kind::Read(revision) => revision,
+            Kind::Write(revision) | Kind::Grant(revision) | Kind::Revoke(revision) => {
+                Some(revision)
+            }
+            Kind::Aside
+            | Kind::Compact
+            | Kind::MaybeWrite
+            | Kind::MaybeGrant
+            | Kind::MaybeCompact => None,
+        }
+    }
+}
+
+/// Classified operation.
+#[derive(Clone, Debug)]
+pub struct Op<'h> {
+    /// Operation as recorded in the history.
+    pub source: &'h Operation,
+    /// Request, with the lease id that the cluster generated.
+    pub request: Cow<'h, Request>,
+    /// Possible effect on the order.
+    pub kind: Kind,
+    /// Leases that the request refers to.
+    pub leases: BTreeSet<i64>,
+}
+
+/// History whose lines are consistent.
+#[derive(Debug)]
+pub struct Prepared<'h> {
+    /// Recorded history.
+    pub history: &'h History,
+    /// Operations, in the order of the file.
+    pub ops: Vec<Op<'h>>,
+    /// Index in `ops` of each operation id.
+    pub by_id: BTreeMap<u64, usize>,
+}
+
+/// One step of an order that explains a history.
+#[derive(Clone, Debug)]
+pub struct TimelineEntry {
+    /// Index of the operation. `None` for the expiry of a lease.
+    pub op: Option<usize>,
+    /// Executed request.
+    pub request: Request,
+    /// Revision after the step.
+    pub revision: i64,
+    /// Time at which the entry was applied, if the log has it.
+    pub time: Option<Time>,
+}
+
+/// Order that explains a history, with the resulting versions of all keys.
+#[derive(Clone, Debug)]
+pub struct Timeline {
+    /// All operations that change or may change the state, in order.
+    pub entries: Vec<TimelineEntry>,
+    /// All versions of all keys.
+    pub archive: Archive,
+    /// Writes with unknown outcome that may have taken effect elsewhere in the order, or not at
+    /// all.
+    pub unresolved: Vec<usize>,
+    /// Whether this is the order of the committed log. Otherwise it is one of several possible
+    /// orders, and leases without keys may expire anywhere in it.
+    pub is_log: bool,
+}
+
+impl<'h> Prepared<'h> {
+    /// Classifies the operations. Returns an error if the lines of the history contradict each
+    /// other.
+    pub fn new(history: &'h History, options: &Options) -> Result<Prepared<'h>, Violation> {
+        let mut by_id = BTreeMap::new();
+        for (place, op) in history.ops.iter().enumerate() {
+            if by_id.insert(op.id, place).is_some() {
+                return Err(wrong(op, "its id is used twice".into()));
+            }
+        }
+        check_processes(history)?;
+        check_commits(history, &by_id)?;
+        let mut ops = Vec::with_capacity(history.ops.len());
+        for source in &history.ops {
+            let chosen = with_generated_lease(&source.request, &source.outcome);
+            let request = chosen.map_or(Cow::Borrowed(&source.request), Cow::Owned);
+            let mut leases = BTreeSet::new();
+            leases_of(&request, &mut leases);
+            ops.push(Op {
+                source,
+                kind: kind_of(source, options)?,
+                request,
+                leases,
+            });
+        }
+        Ok(Prepared {
+            history,
+            ops,
+            by_id,
+        })
+    }
+
+    /// Returns a violation for each refusal that depends only on the request, but does not follow
+    /// from it.
+    pub fn unjustified_refusals(&self) -> Vec<Violation> {
+        let mut model = Model::new(&self.history.meta);
+        let mut violations = Vec::new();
+        for op in &self.ops {
+            let Outcome::Failed(failure) = &op.source.outcome else {
+                continue;
+            };
+            if !Refusal::of(failure).is_some_and(Refusal::depends_only_on_request) {
+                continue;
+            }
+            let savepoint = model.savepoint();
+            let answer = model.step(&op.request);
+            let verdict = agree(&model, &op.request, &answer, &op.source.outcome);
+            model.take_back(savepoint);
+            if let Err(text) = verdict {
+                violations.push(broken(Guarantee::Linearizable, op, text));
+            }
+        }
+        violations
+    }
+}
+
+/// Returns a violation that refers to one operation.
+pub fn broken(guarantee: Guarantee, op: &Op<'_>, text: String) -> Violation {
+    let Operation { id, request, .. } = op.source;
+    Violation {
+        guarantee,
+        ops: vec![*id],
+        time: op.source.ret.unwrap_or(op.source.call),
+        text: format!("{} {id} {text}", name_of(request)),
+    }
+}
+
+fn wrong(op: &Operation, text: String) -> Violation {
+    Violation {
+        guarantee: Guarantee::Format,
+        ops: vec![op.id],
+        time: op.call,
+        text: format!("operation {}: {text}", op.id),
+    }
+}
+
+/// Checks that the operations of a process do not overlap. A process may continue after an unknown
+/// outcome.
+fn check_processes(history: &History) -> Result<(), Violation> {
+    let mut order: Vec<&Operation> = history.ops.iter().collect();
+    order.sort_by_key(|op| (op.client, op.process, op.call));
+    for pair in order.windows(2) {
+        let [before, after] = pair else { continue };
+        let same = (before.client, before.process) == (after.client, after.process);
+        if same && before.ret.is_some_and(|ret| ret > after.call) {
+            let text = format!(
+                "called while operation {} of its process was open",
+                before.id
+            );
+            return Err(wrong(after, text));
+        }
+    }
+    Ok(())
+}
+
+fn check_commits(history: &History, by_id: &BTreeMap<u64, usize>) -> Result<(), Violation> {
+    let mut last: Option<&Commit> = None;
+    for commit in &history.commits {
+        let is_revoke = |commit: &Commit| matches!(commit.request, Request::LeaseRevoke(_));
+        let falls = |last: &Commit| match is_revoke(last) && is_revoke(commit) {
+            true => commit.index < last.index,
+            false => commit.index <= last.index,
+        };
+        let text = if last.is_some_and(falls) {
+            "the log does not rise"
+        } else if commit.op.is_some_and(|id| !by_id.contains_key(&id)) {
+            "carries an operation that is not in the history"
+        } else {
+            last = Some(commit);
+            continue;
+        };
+        return Err(Violation {
+            guarantee: Guarantee::Format,
+            ops: commit.op.into_iter().collect(),
+            time: commit.time.unwrap_or(0),
+            text: format!("log entry {}: {text}", commit.index),
+        });
+    }
+    Ok(())
+}
+
+fn kind_of(op: &Operation, options: &Options) -> Result<Kind, Violation> {
+    if is_serializable(&op.request) {
+        return Ok(Kind::Aside);
+    }
+    match &op.outcome {
+        Outcome::Unknown if options.is_weak(Weakness::UnknownNeverApplied) => Ok(Kind::Aside),
+        Outcome::Unknown => Ok(kind_of_unknown(&op.request)),
+        Outcome::Failed(_) if options.is_weak(Weakness::NoErrors) => Ok(Kind::Aside),
+        Outcome::Failed(failure) => match Refusal::of(failure) {
+            // Refusals that depend only on the request are checked without an order. Other errors
+            // do not constrain the order.
+            Some(refusal) if !refusal.depends_only_on_request() => Ok(Kind::Read(None)),
+            Some(_) | None => Ok(Kind::Aside),
+        },
+        Outcome::Ok(response) => match kind_of_known(op, response)? {
+            Kind::Read(_) if options.is_weak(Weakness::NoHeaders) => Ok(Kind::Read(None)),
+            kind => Ok(kind),
+        },
+    }
+}
+
+fn kind_of_unknown(request: &Request) -> Kind {
+    match request {
+        Request::Put(_) | Request::DeleteRange(_) => Kind::MaybeWrite,
+        Request::Txn(txn) if may_write(txn) => Kind::MaybeWrite,
+        Request::Compact(_) => Kind::MaybeCompact,
+        // No client received the id that the cluster generated.
+        Request::LeaseGrant(grant) if grant.id == 0 => Kind::Aside,
+        Request::LeaseGrant(_) => Kind::MaybeGrant,
+        // A lease may expire at any time, so a revocation with unknown outcome adds no possibility.
+        Request::LeaseRevoke(_) => Kind::Aside,
+        Request::Range(_)
+        | Request::Txn(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases => Kind::Aside,
+    }
+}
+
+fn kind_of_known(op: &Operation, response: &Response) -> Result<Kind, Violation> {
+    let revision = response.header.revision;
+    let kind = match &op.request {
+        Request::Compact(_) => return Ok(Kind::Compact),
+        // Members answer these requests from local state. The lease checks cover them.
+        Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases => {
+            return Ok(Kind::Aside);
+        }
+        Request::Range(_) => Kind::Read(Some(revision)),
+        Request::Put(_) => Kind::Write(revision),
+        Request::DeleteRange(_) | Request::Txn(_) if moves(&op.request, &response.reply) => {
+            Kind::Write(revision)
+        }
+        Request::DeleteRange(_) | Request::Txn(_) => Kind::Read(Some(revision)),
+        Request::LeaseGrant(_) => Kind::Grant(revision),
+        Request::LeaseRevoke(_) => Kind::Revoke(revision),
+    };
+    if revision < 1 {
+        return Err(wrong(
+            op,
+            "its answer lacks the revision of the header".into(),
+        ));
+    }
+    Ok(kind)
+}
+
+/// Returns true if the response may come from a stale state.
+pub fn is_serializable(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => range.serializable,
+        Request::Txn(txn) => {
+            let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+            ops.peek().is_some()
+                && ops.all(|op| matches!(op, Request::Range(range) if range.serializable))
+        }
+        Request::Put(_)
+        | Request::DeleteRange(_)
+        | Request::Compact(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases => false,
+    }
+}
+
+fn may_write(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match op {
+        Request::Put(_) | Request::DeleteRange(_) => true,
+        Request::Txn(inner) => may_write(inner),
+        Request::Range(_)
+        | Request::Compact(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases => false,
+    })
+}
+
+/// Returns true if the response shows that something was written.
+fn moves(request: &Request, reply: &Reply) -> bool {
+    match (request, reply) {
+        (Request::Put(_), _) => true,
+        (_, Reply::DeleteRange(delete)) => delete.deleted > 0,
+        (Request::Txn(txn), Reply::Txn(reply)) => {
+            let ops = if reply.succeeded {
+                &txn.success
+            } else {
+                &txn.failure
+            };
+            ops.iter()
+                .zip(&reply.responses)
+                .any(|(op, reply)| moves(op, reply))
+        }
+        (_, _) => false,
+    }
+}
+
+/// Returns calls and returns in the order of time. At equal times, calls come first, so that the
+/// operations overlap.
+pub fn events_by_time<'p>(
+    ops: impl Iterator<Item = (usize, &'p Operation)>,
+    options: &Options,
+) -> Vec<(Time, Moment, usize)> {
+    let mut events = Vec::new();
+    for (place, op) in ops {
+        let call = if options.is_weak(Weakness::NoRealTime) {
+            0
+        } else {
+            op.call
+        };
+        events.push((call, Moment::Call, place));
+        events.extend(op.ret.map(|ret| (ret, Moment::Return, place)));
+    }
+    events.sort_unstable();
+    events
+}
+
+/// Start or end of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Moment {
+    /// Start of the operation.
+    Call,
+    /// End of the operation.
+    Return,
+}

@@ -1,0 +1,117 @@
+//! Checks serializable reads and reads at an explicit revision. They must show exactly the state of
+//! one revision, which must exist at the time of the response.
+
+use super::prepare::{Op, Prepared, broken, is_serializable};
+use super::times::Times;
+use super::{Guarantee, Options, Timeline, Violation, Weakness};
+use crate::history::*;
+use crate::model::{Model, Refusal, agree, reply_matches_revision};
+
+/// Compares each of these reads with the archive.
+pub fn check(prepared: &Prepared<'_>, timeline: &Timeline, options: &Options) -> Vec<Violation> {
+    if options.is_weak(Weakness::NoSerializable) {
+        return Vec::new();
+    }
+    let times = Times::new(prepared, timeline);
+    let mut violations = Vec::new();
+    for op in &prepared.ops {
+        let verdict = match &op.source.outcome {
+            Outcome::Ok(response) => check_answer(op, response, timeline, &times, prepared),
+            Outcome::Failed(failure) => check_failure(op, failure, &times),
+            Outcome::Unknown => Ok(()),
+        };
+        if let Err(text) = verdict {
+            violations.push(broken(Guarantee::Serializable, op, text));
+        }
+    }
+    violations
+}
+
+fn check_answer(
+    op: &Op<'_>,
+    response: &Response,
+    timeline: &Timeline,
+    times: &Times,
+    prepared: &Prepared<'_>,
+) -> Result<(), String> {
+    let revision = response.header.revision;
+    let ret = op.source.ret.expect("an answer has a time");
+    if is_serializable(&op.request) {
+        let (first, last) = (timeline.archive.first(), timeline.archive.last());
+        if !(first..=last).contains(&revision) {
+            return Err(format!("answered at revision {revision}, which never was"));
+        }
+        if times.born(revision) > ret {
+            return Err(format!(
+                "answered at revision {revision}, which was yet to come"
+            ));
+        }
+        if let Request::Txn(_) = &*op.request {
+            let mut model = Model::at(&timeline.archive, revision, &prepared.history.meta);
+            let answer = model.step(&op.request);
+            agree(&model, &op.request, &answer, &op.source.outcome)?;
+        }
+    }
+    check_ranges(&op.request, &response.reply, revision, timeline)
+}
+
+/// Checks each range in the response whose content depends only on one known revision.
+fn check_ranges(
+    request: &Request,
+    reply: &Reply,
+    revision: i64,
+    timeline: &Timeline,
+) -> Result<(), String> {
+    match (request, reply) {
+        (Request::Range(range), Reply::Range(observed)) => {
+            let at = if range.revision > 0 {
+                range.revision
+            } else {
+                revision
+            };
+            let is_decided_here = range.revision > 0 || range.serializable;
+            if !is_decided_here || at < timeline.archive.first() {
+                return Ok(());
+            }
+            if at > revision {
+                return Err(format!("answered for revision {at} at revision {revision}"));
+            }
+            if reply_matches_revision(&timeline.archive, range, at, observed) {
+                return Ok(());
+            }
+            Err(format!("does not show the state at revision {at}"))
+        }
+        (Request::Txn(txn), Reply::Txn(reply)) => {
+            let ops = if reply.succeeded {
+                &txn.success
+            } else {
+                &txn.failure
+            };
+            for (op, reply) in ops.iter().zip(&reply.responses) {
+                // The archive does not contain intermediate states of the transaction. The search
+                // for an order checks these ranges.
+                if matches!(op, Request::Range(range) if range.revision <= 0) {
+                    continue;
+                }
+                check_ranges(op, reply, revision, timeline)?;
+            }
+            Ok(())
+        }
+        (_, _) => Ok(()),
+    }
+}
+
+fn check_failure(op: &Op<'_>, failure: &Failure, times: &Times) -> Result<(), String> {
+    let Request::Range(range) = &*op.request else {
+        return Ok(());
+    };
+    let ret = op.source.ret.expect("a failure has a time");
+    let claims_compaction = Refusal::of(failure) == Some(Refusal::Compacted);
+    if range.serializable && claims_compaction && !times.may_be_compacted(range.revision, ret) {
+        return Err(format!(
+            "says that revision {} is compacted",
+            range.revision
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! Goal: the checkers accept correct histories. Method: the model executes random overlapping
+//! requests, some with lost responses. The tests in `broken` show that wrong histories are
+//! rejected.
+
+use proptest::prelude::*;
+
+use super::*;
+
+use crate::broken::generate::{Shape, history};
+use crate::broken::recording::{Recording, SECOND, attach, get};
+
+fn patient() -> Options {
+    Options {
+        plain_ops_max: 60,
+        ..Options::default()
+    }
+}
+
+fn assert_right(shape: &Shape) {
+    let history = history(shape);
+    let report = check(&history, &patient());
+    assert!(report.is_ok(), "{shape:?}\n{report}");
+    assert_eq!(report.ops, history.ops.len());
+}
+
+fn shape() -> impl Strategy<Value = Shape> {
+    let flags = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
+    let sizes = (1usize..300, 1usize..12, 0u64..15, 1u64..8, 0usize..5);
+    (any::<u64>(), sizes, flags).prop_map(|(seed, sizes, flags)| {
+        let (ops, clients, unknown, keys, watches) = sizes;
+        let (unique, leases, compactions, commits) = flags;
+        // Without the log, the search has to find the outcome of every lost response. If about a
+        // quarter of all outcomes are unknown, it may give up, which counts as a failure. These
+        // histories have at most a sixth. The percentage applies twice, to requests and to
+        // responses.
+        let unknown = if commits { unknown } else { unknown % 10 };
+        Shape {
+            seed,
+            ops,
+            clients,
+            unknown,
+            keys,
+            unique,
+            leases,
+            compactions,
+            watches,
+            commits,
+        }
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn correct_histories_pass(shape in shape()) {
+        assert_right(&shape);
+    }
+}
+
+/// Returns a history in which leases expire unobserved, followed by a write whose revision reveals
+/// how many did. With `is_read`, the last operations read the key of each lease.
+fn unobserved_expiries(leases: i64, ended: impl Fn(i64) -> bool, is_read: bool) -> History {
+    let mut recording = Recording::new();
+    for id in 1..=leases {
+        recording.tell(Request::LeaseGrant(LeaseGrantRequest { id, ttl: 2 }));
+        recording.tell(attach(&format!("k{id}"), "v", id));
+    }
+    recording.time += 60 * SECOND;
+    // The leases expire in descending order of id, so a search in ascending order does not find the
+    // right order by chance.
+    for id in (1..=leases).rev().filter(|id| ended(*id)) {
+        recording.expire(id);
+    }
+    recording.tell(attach("after", "v", 0));
+    for id in (1..=leases).filter(|_| is_read) {
+        recording.tell(get(&format!("k{id}")));
+    }
+    recording.history.commits.clear();
+    recording.history
+}
+
+/// Goal: the search finishes quickly even if much happened unobserved, because any order of it is
+/// valid. Method: up to forty leases expire, with and without later reads that show which.
+#[test]
+fn unobserved_expiries_are_searched_quickly() {
+    for history in [
+        unobserved_expiries(30, |_| true, false),
+        unobserved_expiries(40, |id| id % 2 == 0, false),
+        unobserved_expiries(30, |_| true, true),
+    ] {
+        let options = Options {
+            steps_max: 20_000,
+            plain_ops_max: 0,
+            ..Options::default()
+        };
+        let report = check(&history, &options);
+        assert!(report.is_ok(), "{report}");
+    }
+}

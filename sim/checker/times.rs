@@ -1,0 +1,104 @@
+//! Bounds on the time at which each revision was created, and the latest time at which it was first
+//! observed.
+
+use std::collections::BTreeMap;
+
+use super::{Prepared, Timeline};
+use crate::history::*;
+
+/// Bounds on the creation times of revisions.
+#[derive(Debug)]
+pub struct Times {
+    /// Earliest possible creation time of each revision.
+    born: BTreeMap<i64, Time>,
+    /// Time at which each revision or a higher one had been observed. Times ascend with the
+    /// revisions.
+    seen: BTreeMap<i64, Time>,
+    /// Compactions: the revision and the earliest possible time.
+    pub compactions: Vec<(i64, Time)>,
+}
+
+impl Times {
+    /// Computes the bounds from an order and from all responses.
+    pub fn new(prepared: &Prepared<'_>, timeline: &Timeline) -> Times {
+        let mut born = BTreeMap::new();
+        let mut compactions = Vec::new();
+        let mut last = prepared.history.meta.revision;
+        for entry in &timeline.entries {
+            let call = entry.op.map(|place| prepared.ops[place].source.call);
+            let earliest = entry.time.or(call).unwrap_or(0);
+            if entry.revision > last {
+                born.insert(entry.revision, earliest);
+                last = entry.revision;
+            }
+            if let Request::Compact(compact) = &entry.request {
+                compactions.push((compact.revision, earliest));
+            }
+        }
+        // A compaction with unknown outcome may have been executed even if the order does not
+        // contain it.
+        for op in prepared.ops.iter().filter(|op| op.source.ret.is_none()) {
+            if let Request::Compact(compact) = &*op.request {
+                compactions.push((compact.revision, op.source.call));
+            }
+        }
+        Times {
+            born,
+            seen: seen(prepared),
+            compactions,
+        }
+    }
+
+    /// Returns the earliest possible creation time of a revision.
+    pub fn born(&self, revision: i64) -> Time {
+        self.born.get(&revision).copied().unwrap_or(0)
+    }
+
+    /// Returns the highest revision that can have existed at `time`, or `first` if none is known.
+    pub fn last_at(&self, time: Time, first: i64) -> i64 {
+        let mut born = self.born.iter().rev();
+        born.find(|(_, at)| **at <= time)
+            .map_or(first, |(revision, _)| *revision)
+    }
+
+    /// Returns the time at which this revision or a higher one had been observed.
+    pub fn seen(&self, revision: i64) -> Option<Time> {
+        self.seen.range(revision..).next().map(|(_, time)| *time)
+    }
+
+    /// Returns true if a compaction above this revision can have been executed at `time`.
+    pub fn may_be_compacted(&self, revision: i64, time: Time) -> bool {
+        self.compactions
+            .iter()
+            .any(|(to, at)| *to > revision && *at <= time)
+    }
+}
+
+/// Returns, in ascending order of revisions, the time at which each one or a higher one had been
+/// observed.
+pub fn seen(prepared: &Prepared<'_>) -> BTreeMap<i64, Time> {
+    let mut all: Vec<(i64, Time)> = Vec::new();
+    for op in &prepared.ops {
+        if let (Outcome::Ok(response), Some(ret)) = (&op.source.outcome, op.source.ret) {
+            all.push((response.header.revision, ret));
+        }
+    }
+    for line in &prepared.history.watches {
+        if let WatchItem::Response(response) = &line.item {
+            let events = response.events.iter();
+            all.extend(events.map(|event| (event.kv.mod_revision, line.time)));
+        }
+    }
+    // From the highest revision down, keep each time that is earlier than those of all higher
+    // revisions.
+    all.sort_unstable_by_key(|(revision, time)| (std::cmp::Reverse(*revision), *time));
+    let mut seen = BTreeMap::new();
+    let mut earliest = Time::MAX;
+    for (revision, time) in all {
+        if time < earliest {
+            earliest = time;
+            seen.insert(revision, time);
+        }
+    }
+    seen
+}
