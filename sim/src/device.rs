@@ -1,5 +1,3 @@
 //! Simulated devices of a member: its clock, the disk of its log, and its backend.
 
-pub mod clock;
-pub mod disk;
-pub mod store;
+pub use fated_sim_engine::{clock, disk, store};

@@ -1,5 +1,8 @@
 //! Simulates a fated cluster under injected faults and checks its behaviour.
 //!
+//! This package contains the scenarios, workloads and planted bugs. Devices, the event queue and
+//! traces come from [`fated_sim_engine`], and histories are checked by [`fated_checker`].
+//!
 //! Each module depends only on earlier ones; `tests/tidy/tables.rs` lists the permitted
 //! dependencies. Only `world` and `run` need a simulation build. The other modules have unit tests
 //! of their own.

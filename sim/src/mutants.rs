@@ -199,7 +199,7 @@ mod tests {
     fn table_and_code_contain_the_same_planted_bugs() {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut planted = BTreeSet::new();
-        for sources in ["../src", "src", "checker"] {
+        for sources in ["../src", "src", "checker", "engine"] {
             collect(&here.join(sources), &mut planted);
         }
         let table: BTreeSet<String> = all().map(|bug| bug.name.to_owned()).collect();

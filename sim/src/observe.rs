@@ -3,7 +3,6 @@
 
 pub mod relevant;
 pub mod roster;
-pub mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +18,7 @@ use fated_core::{
     watch,
 };
 use fated_proto::fated::command::{Command, command};
+pub use fated_sim_engine::trace;
 use prost::Message as _;
 
 use self::roster::Roster;

@@ -4,7 +4,6 @@
 //! draws from a separate random stream, so that an additional draw in one part does not change the
 //! others.
 
-pub mod draw;
 pub mod faults;
 pub mod membership;
 pub mod overload;
@@ -17,6 +16,7 @@ pub mod stalls;
 pub mod watching;
 
 use fated_core::kernel::{Entropy, limits};
+pub use fated_sim_engine::draw;
 use serde::{Deserialize, Serialize};
 
 use self::{

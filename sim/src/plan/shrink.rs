@@ -21,7 +21,7 @@
 use crate::plan::Plan;
 
 mod cuts;
-mod easier;
+mod simplify;
 #[cfg(test)]
 mod tests;
 

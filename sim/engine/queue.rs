@@ -1,0 +1,91 @@
+//! Queue of future events, ordered by time and then by insertion.
+//!
+//! Items are large, and every step of the simulation reorders the queue. The heap therefore holds
+//! only small keys, and items stay at a fixed index until they are taken.
+
+use std::{cmp::Reverse, collections::BinaryHeap};
+
+/// Priority queue of items by time.
+#[derive(Debug)]
+pub struct Queue<T> {
+    /// Time, insertion number and index in `items`.
+    order: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    items: Vec<Option<T>>,
+    free: Vec<usize>,
+    entered: u64,
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
+        Self {
+            order: BinaryHeap::new(),
+            items: Vec::new(),
+            free: Vec::new(),
+            entered: 0,
+        }
+    }
+}
+
+impl<T> Queue<T> {
+    /// Inserts an item that is due at `when`.
+    pub fn enter(&mut self, when: u64, item: T) {
+        self.entered += 1;
+        let place = match self.free.pop() {
+            Some(place) => {
+                self.items[place] = Some(item);
+                place
+            }
+            None => {
+                self.items.push(Some(item));
+                self.items.len() - 1
+            }
+        };
+        self.order.push(Reverse((when, self.entered, place)));
+    }
+
+    /// Returns the time of the next item.
+    pub fn next_time(&self) -> Option<u64> {
+        self.order.peek().map(|Reverse((when, _, _))| *when)
+    }
+
+    /// Removes and returns the next item with its time.
+    pub fn take_next(&mut self) -> Option<(u64, T)> {
+        let Reverse((when, _, place)) = self.order.pop()?;
+        let item = self.items[place].take();
+        self.free.push(place);
+        Some((when, item.expect("each key stands for one item")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Goal: items come out in the order of a map keyed by time and insertion number.
+        #[test]
+        fn items_are_ordered_by_time_and_insertion(
+            steps in prop::collection::vec(prop::option::of(0..9_u64), 0..99),
+        ) {
+            let (mut queue, mut map) = (Queue::default(), BTreeMap::new());
+            for (number, step) in steps.into_iter().enumerate() {
+                match step {
+                    Some(when) => {
+                        queue.enter(when, number);
+                        map.insert((when, number), number);
+                    }
+                    None => {
+                        let next = map.pop_first().map(|((when, _), item)| (when, item));
+                        prop_assert_eq!(queue.take_next(), next);
+                    }
+                }
+                let next = map.first_key_value().map(|((when, _), _)| *when);
+                prop_assert_eq!(queue.next_time(), next);
+            }
+        }
+    }
+}
