@@ -187,7 +187,7 @@ impl Values {
         let mut request = request.clone();
         let mut places = Vec::new();
         self.blank(&mut request, &mut places);
-        serde_json::to_vec(&(request, places)).expect("a request is plain data")
+        serde_json::to_vec(&(request, places)).expect("requests are serializable")
     }
 
     fn blank(&self, request: &mut Request, places: &mut Vec<bool>) {

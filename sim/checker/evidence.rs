@@ -127,7 +127,7 @@ impl Evidence {
             let Some(other) = self.claims.insert(revision, place) else {
                 continue;
             };
-            let text = format!("both are the step to revision {revision}");
+            let text = format!("both produced revision {revision}");
             self.first_contradiction.get_or_insert((other, place, text));
         }
     }
@@ -295,7 +295,7 @@ impl Evidence {
                 }
                 let other = self.claims.insert(*revision, *writer);
                 if let Some(other) = other.filter(|other| other != writer) {
-                    let text = format!("both wrote what revision {revision} shows");
+                    let text = format!("both wrote the value of revision {revision}");
                     self.first_contradiction
                         .get_or_insert((other, *writer, text));
                 }

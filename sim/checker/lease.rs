@@ -471,7 +471,7 @@ impl<'p> Checker<'p, '_> {
             let Reply::LeaseLeases(reply) = &response.reply else {
                 continue;
             };
-            let ret = op.source.ret.expect("an answer has a time");
+            let ret = op.source.ret.expect("a response has a return time");
             // A member may lag behind and list leases that have ended, but not leases that are not
             // granted yet.
             if self.asked.may_have_generated_lease(ret) {
@@ -509,7 +509,7 @@ impl<'p> Checker<'p, '_> {
                 (_, _) => continue,
             };
             if asked != told {
-                let text = format!("was asked about lease {asked} and tells of {told}");
+                let text = format!("requested lease {asked}, but returned lease {told}");
                 self.report(Guarantee::LeaseAnswer, op, text);
             }
         }
@@ -546,7 +546,10 @@ impl<'p> Checker<'p, '_> {
     }
 
     fn check_claim(&self, op: &Op<'_>, id: i64, claim: &Claim<'_>) -> Result<(), String> {
-        let (call, ret) = (op.source.call, op.source.ret.expect("an answer has a time"));
+        let (call, ret) = (
+            op.source.call,
+            op.source.ret.expect("a response has a return time"),
+        );
         let incarnations = self.incarnations.get(&id).map_or(&[][..], Vec::as_slice);
         match claim {
             Claim::Gone => {
@@ -556,7 +559,7 @@ impl<'p> Checker<'p, '_> {
                         && ret <= incarnation.end.0
                 };
                 if incarnations.iter().any(alive) {
-                    return Err(format!("says that lease {id} is gone, but it exists"));
+                    return Err(format!("reports lease {id} as missing, but it exists"));
                 }
                 Ok(())
             }
@@ -567,11 +570,13 @@ impl<'p> Checker<'p, '_> {
                     .filter(|incarnation| call <= incarnation.end.1 || !incarnation.is_certain)
                     .peekable();
                 if possible.peek().is_none() {
-                    return Err(format!("says that lease {id} exists, but it does not"));
+                    return Err(format!("reports lease {id}, which does not exist"));
                 }
                 let ttls: Vec<i64> = possible.map(|incarnation| incarnation.ttl).collect();
                 if !ttls.contains(granted) {
-                    return Err(format!("says that lease {id} has {granted} s of {ttls:?}"));
+                    return Err(format!(
+                        "reports TTL {granted} s for lease {id}, expected {ttls:?}"
+                    ));
                 }
                 let mut sorted = keys.to_vec();
                 sorted.dedup();
@@ -642,7 +647,7 @@ impl<'p> Checker<'p, '_> {
                     let until = self.earliest_expiry_from(from, seconds);
                     if gone < until {
                         let text =
-                            format!("promised lease {id} until {until}, but it was gone at {gone}");
+                            format!("lease {id} was valid until {until}, but expired by {gone}");
                         self.report_later(Guarantee::LeaseEarly, op, gone, text);
                     }
                 }
@@ -674,7 +679,7 @@ impl<'p> Checker<'p, '_> {
                     incarnation.end.0
                 };
                 if due < alive {
-                    let text = format!("lease {id} was due at {due}, but there at {alive}");
+                    let text = format!("lease {id} was due at {due}, but existed at {alive}");
                     self.report_later(Guarantee::LeaseLate, grant, alive, text);
                 }
             }

@@ -355,7 +355,7 @@ impl Searcher<'_, '_> {
         };
         assert!(
             answer.is_ok() || matches!(step, Move::Op(_)),
-            "an end of a lease was tried before"
+            "the search has validated this expiry"
         );
         state.tape = self.tape.push(state.tape, step);
         state.since += 1;
@@ -377,7 +377,7 @@ impl Searcher<'_, '_> {
         };
         let text = match wanted {
             Some(wanted) if wanted < revision => {
-                format!("answered at revision {wanted}, but {revision} was already there")
+                format!("returned revision {wanted}, but {revision} already existed")
             }
             Some(wanted) if wanted > revision + 1 || place.is_none() => {
                 format!(
@@ -386,7 +386,7 @@ impl Searcher<'_, '_> {
                 )
             }
             Some(_) | None => {
-                let place = place.expect("a goal that is a revision was explained above");
+                let place = place.expect("revision goals are handled above");
                 let op = &self.prepared.ops[place];
                 let mut model = state.model.clone();
                 let answer = model.step(&op.request);
@@ -487,7 +487,7 @@ impl Searcher<'_, '_> {
                 });
             }
         }
-        let archive = model.into_archive().expect("it was made with one");
+        let archive = model.into_archive().expect("the model has an archive");
         Timeline {
             entries,
             archive,

@@ -288,13 +288,17 @@ impl Model {
 
     /// Undoes all changes since the savepoint.
     pub fn take_back(&mut self, savepoint: usize) {
-        assert!(self.archive.is_none(), "an archive forgets nothing");
+        assert!(self.archive.is_none(), "archived steps cannot be undone");
         assert!(
             savepoint <= self.undo.len(),
-            "a savepoint is used before older ones"
+            "savepoints are rolled back newest first"
         );
         while self.undo.len() > savepoint {
-            match self.undo.pop().expect("longer than the savepoint") {
+            match self
+                .undo
+                .pop()
+                .expect("the undo log extends past the savepoint")
+            {
                 Undo::Key(key, before) => {
                     self.replace_key(key, before);
                 }

@@ -43,7 +43,10 @@ pub fn replay(prepared: &Prepared<'_>, options: &Options) -> Replay {
     Replay {
         timeline: Timeline {
             entries: replayer.entries,
-            archive: replayer.model.into_archive().expect("it was made with one"),
+            archive: replayer
+                .model
+                .into_archive()
+                .expect("the model has an archive"),
             unresolved: Vec::new(),
             is_log: true,
         },
@@ -181,7 +184,7 @@ impl<'p> Replayer<'p, '_> {
         }
         for (revision, places) in std::mem::take(&mut self.reads) {
             for place in places {
-                let text = format!("answered at revision {revision}, which never was");
+                let text = format!("returned revision {revision}, which never existed");
                 self.report(Guarantee::Linearizable, place, text);
             }
         }
@@ -245,14 +248,14 @@ impl<'p> Replayer<'p, '_> {
         let Some(place) = place else { return };
         let op = self.op(place);
         if !is_same_request(&op.request, &commit.request, &self.prepared.history.meta) {
-            let text = format!("is another request in the log, at {}", commit.index);
+            let text = format!("differs from the request in the log at {}", commit.index);
             self.report_uncommitted(place, text);
             return;
         }
         match &op.source.outcome {
             Outcome::Failed(failure) if Refusal::of(failure).is_none() => {
                 if answer.is_ok() {
-                    let text = format!("failed for certain ({}), but took effect", failure.text);
+                    let text = format!("was rejected ({}), but took effect", failure.text);
                     self.report_uncommitted(place, text);
                 }
             }
@@ -274,7 +277,7 @@ impl<'p> Replayer<'p, '_> {
             self.report(
                 Guarantee::Linearizable,
                 place,
-                "was applied before it was asked".into(),
+                "was applied before it was called".into(),
             );
         }
         let is_ok = matches!(source.outcome, Outcome::Ok(_));
@@ -311,7 +314,7 @@ impl<'p> Replayer<'p, '_> {
     }
 
     fn report_order(&mut self, place: usize, after: Option<usize>) {
-        let mut text = "took effect before what had ended when it was asked".to_string();
+        let mut text = "took effect before an operation that preceded it".to_string();
         let after = after.map(|after| self.op(after).source.id);
         if let Some(after) = after {
             text.push_str(&format!(": operation {after}"));

@@ -52,7 +52,7 @@ pub fn search(prepared: &Prepared<'_>, options: &Options) -> (Verdict, Option<Vi
         Some(true) => (Verdict::Ordered, None),
         Some(false) => {
             let at = search.farthest.map_or(0, |(_, at)| at);
-            let text = "has no place in any order".into();
+            let text = "cannot be placed in any order".into();
             let violation = broken(Guarantee::Linearizable, search.ops[at], text);
             (Verdict::Refuted, Some(violation))
         }
@@ -94,7 +94,10 @@ impl Search<'_, '_> {
             self.farthest = Some((known, first));
         }
         // An operation that was called after the first return cannot come first.
-        let due = self.ops[first].source.ret.expect("known ones come first");
+        let due = self.ops[first]
+            .source
+            .ret
+            .expect("known operations come first");
         for index in 0..self.left.len() {
             let op = self.ops[self.left[index]];
             if op.source.call > due {
@@ -123,7 +126,7 @@ impl Search<'_, '_> {
         for id in leases {
             let savepoint = self.model.savepoint();
             let answer = self.model.step(&Request::LeaseRevoke(LeaseRequest { id }));
-            assert!(answer.is_ok(), "the lease is there");
+            assert!(answer.is_ok(), "the lease exists");
             let found = self.place_all();
             if found != Some(false) {
                 return found;

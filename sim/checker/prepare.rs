@@ -208,9 +208,9 @@ fn check_commits(history: &History, by_id: &BTreeMap<u64, usize>) -> Result<(), 
             false => commit.index <= last.index,
         };
         let text = if last.is_some_and(falls) {
-            "the log does not rise"
+            "the log is out of order"
         } else if commit.op.is_some_and(|id| !by_id.contains_key(&id)) {
-            "carries an operation that is not in the history"
+            "refers to an operation that is not in the history"
         } else {
             last = Some(commit);
             continue;
@@ -282,10 +282,7 @@ fn kind_of_known(op: &Operation, response: &Response) -> Result<Kind, Violation>
         Request::LeaseRevoke(_) => Kind::Revoke(revision),
     };
     if revision < 1 {
-        return Err(wrong(
-            op,
-            "its answer lacks the revision of the header".into(),
-        ));
+        return Err(wrong(op, "its response has no header revision".into()));
     }
     Ok(kind)
 }

@@ -35,15 +35,15 @@ fn check_answer(
     prepared: &Prepared<'_>,
 ) -> Result<(), String> {
     let revision = response.header.revision;
-    let ret = op.source.ret.expect("an answer has a time");
+    let ret = op.source.ret.expect("a response has a return time");
     if is_serializable(&op.request) {
         let (first, last) = (timeline.archive.first(), timeline.archive.last());
         if !(first..=last).contains(&revision) {
-            return Err(format!("answered at revision {revision}, which never was"));
+            return Err(format!("returned revision {revision}, which never existed"));
         }
         if times.born(revision) > ret {
             return Err(format!(
-                "answered at revision {revision}, which was yet to come"
+                "returned revision {revision}, which did not exist yet"
             ));
         }
         if let Request::Txn(_) = &*op.request {
@@ -74,7 +74,7 @@ fn check_ranges(
                 return Ok(());
             }
             if at > revision {
-                return Err(format!("answered for revision {at} at revision {revision}"));
+                return Err(format!("read revision {at} at revision {revision}"));
             }
             if reply_matches_revision(&timeline.archive, range, at, observed) {
                 return Ok(());
@@ -108,10 +108,7 @@ fn check_failure(op: &Op<'_>, failure: &Failure, times: &Times) -> Result<(), St
     let ret = op.source.ret.expect("a failure has a time");
     let claims_compaction = Refusal::of(failure) == Some(Refusal::Compacted);
     if range.serializable && claims_compaction && !times.may_be_compacted(range.revision, ret) {
-        return Err(format!(
-            "says that revision {} is compacted",
-            range.revision
-        ));
+        return Err(format!("reports revision {} as compacted", range.revision));
     }
     Ok(())
 }

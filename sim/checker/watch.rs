@@ -67,7 +67,7 @@ fn is_guarantee_checked(guarantee: Guarantee, options: &Options) -> bool {
         | Guarantee::Serializable
         | Guarantee::LeaseEarly
         | Guarantee::LeaseLate
-        | Guarantee::LeaseAnswer => unreachable!("no matter of watches"),
+        | Guarantee::LeaseAnswer => unreachable!("not a watch guarantee"),
     };
     !options.is_weak(weakness)
 }
@@ -118,7 +118,10 @@ impl<'h> Stream<'h> {
 
     fn on_watch_record(&mut self, item: &'h WatchItem, log: Option<&Log<'_>>) {
         if std::mem::replace(&mut self.is_closed, matches!(item, WatchItem::Closed)) {
-            self.report(Guarantee::WatchLifetime, "spoke after it was closed".into());
+            self.report(
+                Guarantee::WatchLifetime,
+                "response after the stream was closed".into(),
+            );
         }
         match item {
             WatchItem::Created(created) => self.on_created(created, log),
@@ -130,7 +133,7 @@ impl<'h> Stream<'h> {
             }
             WatchItem::Response(response) => {
                 if !self.watches.contains_key(&response.watch_id) {
-                    let text = format!("watch {} spoke but is not there", response.watch_id);
+                    let text = format!("response for unknown watch {}", response.watch_id);
                     self.report(Guarantee::WatchLifetime, text);
                 } else if response.events.is_empty() {
                     self.on_progress(response.watch_id, response.revision, log);
@@ -178,7 +181,7 @@ impl<'h> Stream<'h> {
         };
         let id = created.watch_id;
         if self.watches.insert(id, watch).is_some() || self.compacted.contains(&id) {
-            let text = format!("watch {} was created while it was there", created.watch_id);
+            let text = format!("watch {} was created but already exists", created.watch_id);
             self.report(Guarantee::WatchLifetime, text);
         }
     }
@@ -200,7 +203,7 @@ impl<'h> Stream<'h> {
         }
         if watch.in_fragment {
             wrong.push(format!(
-                "watch {id}: progress {revision} amid the pieces of a response"
+                "watch {id}: progress {revision} between fragments of a response"
             ));
         }
         watch.last_progress = watch.last_progress.max(revision);
@@ -223,7 +226,7 @@ impl<'h> Stream<'h> {
             return;
         }
         let Some(watch) = self.watches.remove(&canceled.watch_id) else {
-            let text = format!("watch {} ended but is not there", canceled.watch_id);
+            let text = format!("unknown watch {} was cancelled", canceled.watch_id);
             return self.report(Guarantee::WatchLifetime, text);
         };
         if to == 0 {
@@ -236,7 +239,7 @@ impl<'h> Stream<'h> {
             .max(watch.last_progress + 1);
         if next >= to {
             let text = format!(
-                "watch {}: ended by a compaction to {to}, but had got to {next}",
+                "watch {}: cancelled by a compaction to {to}, but had reached {next}",
                 canceled.watch_id
             );
             self.report(Guarantee::WatchCompacted, text);
@@ -247,7 +250,7 @@ impl<'h> Stream<'h> {
         });
         if !is_true {
             let text = format!(
-                "watch {}: ended by a compaction to {to}, which never was",
+                "watch {}: cancelled by a nonexistent compaction to {to}",
                 canceled.watch_id
             );
             self.report(Guarantee::WatchCompacted, text);
@@ -262,7 +265,7 @@ impl<'h> Stream<'h> {
         if !watch.is_fresh && !watch.in_fragment && first == watch.last_event {
             wrong.push((
                 Guarantee::WatchAtomic,
-                format!("revision {first} comes in two parts"),
+                format!("revision {first} is split across responses"),
             ));
         }
         for event in &response.events {
@@ -298,7 +301,7 @@ impl<'h> Watch<'h> {
     fn on_event(&mut self, event: &'h WatchEvent, wrong: &mut Vec<(Guarantee, String)>) {
         let (revision, key) = (event.kv.mod_revision, &event.kv.key);
         if !self.wants(event) {
-            let text = format!("{key:?} at {revision} was not asked for");
+            let text = format!("{key:?} at {revision} does not match the watch");
             wrong.push((Guarantee::WatchFilter, text));
         }
         if revision < self.last_event {
@@ -317,7 +320,7 @@ impl<'h> Watch<'h> {
             self.keys.clear();
         }
         if !self.keys.insert(key) {
-            let text = format!("{key:?} at {revision} came twice");
+            let text = format!("{key:?} at {revision} was delivered twice");
             wrong.push((Guarantee::WatchUnique, text));
         }
         self.last_event = self.last_event.max(revision);
@@ -359,7 +362,7 @@ impl<'h> Watch<'h> {
             return wrong.push((Guarantee::WatchReliable, text));
         };
         if time < log.times.born(revision) {
-            let text = format!("revision {revision} came before it was asked for");
+            let text = format!("revision {revision} arrived before its write was called");
             wrong.push((Guarantee::WatchReliable, text));
         }
         let same_grant = |kv: &KeyValue| KeyValue {
@@ -399,7 +402,7 @@ impl<'h> Watch<'h> {
             return;
         }
         let text = format!(
-            "{:?} at {revision}: before it {:?}",
+            "{:?} at {revision}: wrong prev_kv {:?}",
             event.kv.key, event.prev_kv
         );
         wrong.push((Guarantee::WatchPrevKv, text));

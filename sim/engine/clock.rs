@@ -38,7 +38,7 @@ impl Clock {
         let passed = i128::from(now.saturating_sub(self.began));
         let drift = passed * i128::from(self.rate_ppm) / MILLION;
         let local = i128::from(self.local) + passed + drift;
-        u64::try_from(local).expect("rates stay far above minus one")
+        u64::try_from(local).expect("the clock rate is positive")
     }
 
     /// Resets the monotonic time to zero at a boot.

@@ -364,7 +364,7 @@ fn missing(name: &str) -> DiskError {
 }
 
 fn index(number: u64) -> usize {
-    usize::try_from(number).expect("an index fits")
+    usize::try_from(number).expect("the index fits in usize")
 }
 
 #[cfg(test)]

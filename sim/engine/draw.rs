@@ -5,7 +5,10 @@ use fated_core::kernel::Entropy;
 /// Returns a number from `low` to `high`. Each doubling of `low` is equally likely, so small
 /// numbers are as likely as large ones. `low` must not be zero.
 pub fn log_uniform(low: u64, high: u64, entropy: &mut Entropy) -> u64 {
-    assert!(0 < low && low <= high, "an empty range was asked for");
+    assert!(
+        0 < low && low <= high,
+        "the range is empty or starts at zero"
+    );
     let octaves = u64::from((high / low).ilog2());
     let floor = low << entropy.below(octaves + 1);
     entropy.between(floor, (floor * 2 - 1).max(floor).min(high))
@@ -13,7 +16,7 @@ pub fn log_uniform(low: u64, high: u64, entropy: &mut Entropy) -> u64 {
 
 /// Returns the number or its negative.
 pub fn signed(number: u64, entropy: &mut Entropy) -> i64 {
-    let number = i64::try_from(number).expect("plans hold small numbers");
+    let number = i64::try_from(number).expect("the number fits in i64");
     if entropy.one_in(2) { number } else { -number }
 }
 
@@ -38,5 +41,5 @@ pub fn subset(count: usize, size: usize, entropy: &mut Entropy) -> Vec<usize> {
 
 /// Converts a small number to a `usize`.
 pub fn usize(number: u64) -> usize {
-    usize::try_from(number).expect("a size fits")
+    usize::try_from(number).expect("the number fits in usize")
 }

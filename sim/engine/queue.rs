@@ -53,7 +53,7 @@ impl<T> Queue<T> {
         let Reverse((when, _, place)) = self.order.pop()?;
         let item = self.items[place].take();
         self.free.push(place);
-        Some((when, item.expect("each key stands for one item")))
+        Some((when, item.expect("each key refers to an item")))
     }
 }
 

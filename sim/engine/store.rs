@@ -38,7 +38,7 @@ impl Home {
         };
         let number = RUNS.fetch_add(1, Ordering::Relaxed);
         let home = base.join(format!("fated-sim-{}-{number}", std::process::id()));
-        fs::create_dir_all(&home).expect("a temporary directory can be made");
+        fs::create_dir_all(&home).expect("cannot create a temporary directory");
         Self(home)
     }
 
@@ -68,7 +68,7 @@ struct LmdbBackend {
 impl LmdbBackend {
     fn open(home: PathBuf, incarnation: u64) -> Self {
         let lmdb = Lmdb::open(&home.join(incarnation.to_string()));
-        let lmdb = lmdb.expect("what memory can hold, LMDB can open");
+        let lmdb = lmdb.expect("cannot open the LMDB store");
         Self {
             lmdb,
             home,
@@ -79,8 +79,8 @@ impl LmdbBackend {
     fn after_crash(&self) -> Self {
         let incarnation = self.incarnation + 1;
         let copied = copy_tree(self.lmdb.dir(), &self.home.join(incarnation.to_string()));
-        copied.expect("a temporary directory can be copied");
-        fs::remove_dir_all(self.lmdb.dir()).expect("a temporary directory can be removed");
+        copied.expect("cannot copy the temporary directory");
+        fs::remove_dir_all(self.lmdb.dir()).expect("cannot remove the temporary directory");
         Self::open(self.home.clone(), incarnation)
     }
 }
@@ -202,7 +202,7 @@ impl Backend for Store {
             assert_eq!(
                 twin.lmdb.sealed()?,
                 sealed,
-                "LMDB has another sealed snapshot"
+                "memory and LMDB differ in the sealed snapshot"
             );
         }
         Ok(sealed)
@@ -258,7 +258,7 @@ impl ReadSnapshot for Snapshot {
             return Ok(memory);
         };
         let found = lmdb.find(bucket, key)?;
-        assert_eq!(found, memory, "LMDB shows another value than memory");
+        assert_eq!(found, memory, "memory and LMDB return different values");
         Ok(found)
     }
 
@@ -289,7 +289,7 @@ impl ReadSnapshot for Snapshot {
             assert_eq!(other, Some((key, value)), "LMDB reads another range");
             ControlFlow::Continue(())
         })?;
-        assert_eq!(seen.len(), 0, "LMDB reads more than memory holds");
+        assert_eq!(seen.len(), 0, "LMDB reads more records than memory");
         Ok(())
     }
 

@@ -326,7 +326,7 @@ fn encoded(digest: &mut Digest, message: &impl prost::Message) {
 
 fn debug(digest: &mut Digest, value: &impl std::fmt::Debug) {
     let mut text = String::new();
-    write!(text, "{value:?}").expect("a string takes everything");
+    write!(text, "{value:?}").expect("writing to a string cannot fail");
     digest.bytes(text.as_bytes());
 }
 
@@ -391,6 +391,6 @@ fn show_frame(bytes: &bytes::Bytes) -> String {
     match wire::decode(bytes.clone()) {
         Some(wire::Frame::Raft(message)) => format!("{message:?}"),
         Some(wire::Frame::Peer(message)) => format!("{message:?}"),
-        None => "that cannot be read".to_owned(),
+        None => "(undecodable)".to_owned(),
     }
 }

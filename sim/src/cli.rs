@@ -195,7 +195,7 @@ fn plan_of(seed: u64, with_recipes: bool) -> Plan {
 }
 
 fn plan_text(plan: &Plan) -> String {
-    serde_json::to_string_pretty(plan).expect("a plan is plain data")
+    serde_json::to_string_pretty(plan).expect("plans are serializable")
 }
 
 fn in_file(file: &std::path::Path, error: &impl std::fmt::Display) -> String {

@@ -158,7 +158,7 @@ impl Observer {
             && raft.durable() < *claimed
         {
             let message = format!(
-                "{member:x?} called {claimed:?} durable and comes back with {:?}",
+                "{member:x?} reported {claimed:?} as durable and restarts with {:?}",
                 raft.durable()
             );
             return Err(Violation::new("what was durable comes back", message));
@@ -169,7 +169,7 @@ impl Observer {
             || (raft.term() == promised && (voted.is_none() || raft.vote() == voted));
         if !kept {
             let message = format!(
-                "{member:x?} voted for {voted:x?} in term {promised:?} and comes back in term {:?} \
+                "{member:x?} voted for {voted:x?} in term {promised:?} and restarts in term {:?} \
                  with a vote for {:x?}",
                 raft.term(),
                 raft.vote()
@@ -252,7 +252,7 @@ impl Observer {
             }
         }
         if node.is_corrupt() {
-            let message = format!("{member:x?} believes that its own state is wrong");
+            let message = format!("{member:x?} reports its own state as corrupt");
             return Err(Violation::new("no false alarm about corruption", message));
         }
         let (term, commit) = (raft.term(), raft.committed());

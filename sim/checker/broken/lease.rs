@@ -22,7 +22,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
     }
     vec![
         (
-            "a lease ends before its time, by the log",
+            "the log shows that a lease expires early",
             || {
                 let mut recording = base();
                 recording.time += SECOND;
@@ -33,7 +33,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseEarly],
         ),
         (
-            "a lease ends before its time, by what a client saw",
+            "a client observes that a lease expires early",
             || {
                 let mut recording = base();
                 recording.time += SECOND;
@@ -45,7 +45,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseEarly],
         ),
         (
-            "a renewal is forgotten",
+            "a renewal is lost",
             || {
                 let mut recording = base();
                 recording.time += 4 * SECOND;
@@ -58,7 +58,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseEarly],
         ),
         (
-            "a lease stays after its time",
+            "a lease expires late",
             || {
                 let mut recording = base();
                 recording.time += 7 * SECOND;
@@ -69,7 +69,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseLate],
         ),
         (
-            "a lease stays after its time, by what a client saw",
+            "a client observes that a lease expires late",
             || {
                 let mut recording = base();
                 recording.time += 7 * SECOND;
@@ -81,7 +81,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseLate],
         ),
         (
-            "a dead lease is renewed",
+            "an expired lease is renewed",
             || {
                 let mut recording = base();
                 recording.tell(Request::LeaseRevoke(LeaseRequest { id: 7 }));
@@ -93,7 +93,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseAnswer],
         ),
         (
-            "a living lease is said to be gone",
+            "an active lease is reported as expired",
             || {
                 let mut recording = base();
                 let at = recording.tell(keep_alive(7));
@@ -105,7 +105,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             &[Weakness::NoLeaseAnswer],
         ),
         (
-            "an answer about a lease tells of another",
+            "a lease response has the wrong id",
             || {
                 let mut recording = base();
                 let at = recording.tell(keep_alive(7));

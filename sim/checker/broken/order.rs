@@ -22,7 +22,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[Weakness::NoRealTime],
         ),
         (
-            "a read shows a value that nobody wrote",
+            "a read returns a value that was never written",
             || {
                 let mut history = unseen(base());
                 range_reply(&mut history.ops[3]).kvs[0].value = "other".into();
@@ -53,7 +53,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "a read names a revision that its state does not have",
+            "the revision of a read does not match its data",
             || {
                 let mut history = unseen(base());
                 *header(&mut history.ops[9]) = 6;
@@ -73,7 +73,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "two writes are the same step",
+            "two writes produce the same revision",
             || {
                 let mut history = unseen(base());
                 *header(&mut history.ops[1]) = 2;
@@ -83,7 +83,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "two conditional writes both win",
+            "two conflicting conditional writes succeed",
             || {
                 let mut recording = Recording::new();
                 recording.tell(put("a", "a2"));
@@ -110,7 +110,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "what failed for certain is read",
+            "a rejected write is read",
             || {
                 let mut history = unseen(base());
                 history.ops[6].outcome = failed("etcdserver: no leader");
@@ -148,7 +148,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[Weakness::NoRealTime],
         ),
         (
-            "a key is said to be missing that is there",
+            "an existing key is reported as missing",
             || {
                 let mut recording = base();
                 let at = recording.tell(Request::Put(PutRequest {
@@ -164,7 +164,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[Weakness::NoErrors],
         ),
         (
-            "a revision is said to be compacted that is not",
+            "an available revision is reported as compacted",
             || {
                 let mut history = unseen(base());
                 let Request::Range(range) = &mut history.ops[9].request else {
@@ -178,7 +178,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[Weakness::NoErrors],
         ),
         (
-            "a good request is refused for its form",
+            "a valid request is rejected as malformed",
             || {
                 let mut history = unseen(base());
                 history.ops[9].outcome = refused(Refusal::EmptyKey);
@@ -188,7 +188,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "a revision passes that nobody explains",
+            "no operation explains a revision",
             || {
                 let mut history = unseen(base());
                 history.ops.remove(6);
@@ -227,7 +227,7 @@ pub(super) fn log_cases() -> Vec<Case> {
             &[Weakness::NoCommitted],
         ),
         (
-            "what failed for certain is in the log",
+            "a rejected write is in the log",
             || {
                 let mut history = base().history;
                 history.ops[8].outcome = failed("etcdserver: no leader");
@@ -247,7 +247,7 @@ pub(super) fn log_cases() -> Vec<Case> {
             &[Weakness::NoCommitted],
         ),
         (
-            "the log holds another request",
+            "the log contains a different request",
             || {
                 let mut history = base().history;
                 history.commits[0].request = put("a", "other");
@@ -257,7 +257,7 @@ pub(super) fn log_cases() -> Vec<Case> {
             &[Weakness::NoCommitted],
         ),
         (
-            "the log orders two writes against time",
+            "the log order contradicts real time",
             || {
                 let mut recording = Recording::new();
                 recording.tell(put("a", "1"));
@@ -277,7 +277,7 @@ pub(super) fn log_cases() -> Vec<Case> {
             &[Weakness::NoRealTime],
         ),
         (
-            "a lease is said to be missing that the log has",
+            "a lease in the log is reported as missing",
             || {
                 let mut recording = base();
                 let at = recording.tell(attach("m", "m8", 7));
@@ -310,7 +310,7 @@ pub(super) fn stale_cases() -> Vec<Case> {
     }
     vec![
         (
-            "a stale read shows what was never there",
+            "a stale read returns a state that never existed",
             || {
                 with_read(
                     |range| range.serializable = true,
@@ -339,7 +339,7 @@ pub(super) fn stale_cases() -> Vec<Case> {
             &[Weakness::NoSerializable],
         ),
         (
-            "a read at an old revision shows the present",
+            "a read at an old revision returns current data",
             || {
                 with_read(
                     |_| (),
@@ -370,7 +370,7 @@ pub(super) fn format_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "a thread does two things at a time",
+            "operations of one process overlap",
             || {
                 let mut history = unseen(base());
                 history.ops[1].call = history.ops[0].call + 1;
@@ -380,7 +380,7 @@ pub(super) fn format_cases() -> Vec<Case> {
             &[],
         ),
         (
-            "a log that goes back",
+            "the log is out of order",
             || {
                 let mut history = base().history;
                 history.commits[1].index = 1;
@@ -401,14 +401,14 @@ pub(super) fn verdict_trials() -> Vec<Trial> {
     lose(&mut unanswered.ops[6]);
     vec![
         Trial {
-            name: "a right history in which the answer to a write got lost".into(),
+            name: "a correct history with a lost write response".into(),
             history: unanswered,
             expected: None,
             needs: vec![Weakness::UnknownNeverApplied],
             options: guided_only(),
         },
         Trial {
-            name: "a history that the search has no time for".into(),
+            name: "a history that exceeds the step limit".into(),
             history: unseen(base()),
             expected: Some(Guarantee::Undecided),
             needs: vec![Weakness::GivingUpPasses],

@@ -9,7 +9,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
     use Guarantee::*;
     vec![
         (
-            "an event that was not asked for",
+            "an event that does not match the watch",
             || {
                 let mut history = unseen(watched());
                 let WatchItem::Created(created) = &mut history.watches[0].item else {
@@ -34,7 +34,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoOrder],
         ),
         (
-            "an event twice",
+            "a duplicate event",
             || {
                 let mut history = unseen(watched());
                 let event = response(&mut history, 2).events[0].clone();
@@ -72,7 +72,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoBookmark],
         ),
         (
-            "progress that goes back",
+            "decreasing progress",
             || {
                 let mut history = unseen(watched());
                 let mut progress = history.watches.last().unwrap().clone();
@@ -130,7 +130,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoReliable],
         ),
         (
-            "an event that never was",
+            "an event that never occurred",
             || {
                 let mut history = unseen(watched());
                 response(&mut history, 2).events[0].kv.value = "other".into();
@@ -162,7 +162,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoReliable],
         ),
         (
-            "a wrong pair before",
+            "a wrong prev_kv",
             || {
                 let mut history = unseen(watched());
                 let before = &mut response(&mut history, 3).events[0].prev_kv;
@@ -173,7 +173,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoPrevKv],
         ),
         (
-            "no pair before, and nothing compacted",
+            "prev_kv is missing without a compaction",
             || {
                 let mut history = unseen(watched());
                 response(&mut history, 3).events[0].prev_kv = None;
@@ -183,7 +183,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoPrevKv],
         ),
         (
-            "a change told as a creation",
+            "a modification reported as a creation",
             || {
                 let mut history = unseen(watched());
                 let kv = &mut response(&mut history, 3).events[0].kv;
@@ -219,7 +219,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoLifetime],
         ),
         (
-            "an end by a compaction that never was",
+            "cancellation by a nonexistent compaction",
             || {
                 let mut history = unseen(watched());
                 history.watches.truncate(2);
@@ -236,7 +236,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
             &[Weakness::NoCompacted],
         ),
         (
-            "an end by a compaction of what was delivered",
+            "cancellation by a compaction of delivered events",
             || {
                 let mut recording = watched();
                 recording.tell(Request::Compact(CompactRequest {

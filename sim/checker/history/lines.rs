@@ -117,7 +117,7 @@ pub fn validate(record: &Record) -> Result<(), String> {
             Err(format!("format version {} is unknown", meta.version))
         }
         Record::Meta(meta) if !(1..=REVISION_MAX).contains(&meta.revision) => Err(format!(
-            "a cluster begins at a revision from 1 to {REVISION_MAX}"
+            "the initial revision must be between 1 and {REVISION_MAX}"
         )),
         Record::Meta(_) => Ok(()),
         Record::Op(op) => validate_operation(op),
@@ -137,7 +137,7 @@ fn validate_operation(op: &Operation) -> Result<(), String> {
         let reply = name_of_reply(&response.reply);
         if reply != name_of(&op.request) {
             return Err(format!(
-                "a {reply} cannot answer a {}",
+                "a {reply} reply does not match a {} request",
                 name_of(&op.request)
             ));
         }
@@ -168,7 +168,7 @@ fn validate_txn(request: &Request, depth: usize) -> Result<(), String> {
             | Request::LeaseKeepAlive(_)
             | Request::LeaseTimeToLive(_)
             | Request::LeaseLeases => {
-                return Err(format!("a txn cannot hold a {}", name_of(op)));
+                return Err(format!("a txn cannot contain a {}", name_of(op)));
             }
         }
     }

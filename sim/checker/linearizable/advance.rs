@@ -100,7 +100,7 @@ impl Searcher<'_, '_> {
         self.set_aside_for_retry(&mut states, &cut_short, at, bounds.longer());
         if ways.found.iter().all(|found| found.paths.is_empty()) {
             if !cut_short.is_empty() {
-                return Err(End::Refuted(None, "no way was found yet".into()));
+                return Err(End::Refuted(None, "no path was found yet".into()));
             }
             let why = ways.found.iter_mut().filter_map(|found| found.why.take());
             let why = why.max();
@@ -152,7 +152,7 @@ impl Searcher<'_, '_> {
             } else {
                 state.clone()
             };
-            let mut after = taken.expect("taken with the last path only");
+            let mut after = taken.expect("only the last path takes the state");
             for step in path {
                 self.take(&mut after, step);
             }

@@ -79,7 +79,7 @@ impl Searcher<'_, '_> {
         self.states
             .retain(|state| aside.been.insert((at, state.print())));
         if self.states.is_empty() {
-            return Err(End::Refuted(None, "nothing new to try".into()));
+            return Err(End::Refuted(None, "all states were visited".into()));
         }
         if self.states.len() <= KEPT {
             return Ok(());
@@ -151,12 +151,12 @@ impl Searcher<'_, '_> {
         }
         let Some(mut heap) = self.aside.take() else {
             if self.aside.has_discarded_states {
-                return Some(End::GaveUp("there were more ways than can be tried".into()));
+                return Some(End::GaveUp("too many paths to search".into()));
             }
             let farthest = self.aside.farthest.as_ref();
             return Some(
                 farthest
-                    .expect("a search dies first of a dead end")
+                    .expect("backtracking follows a dead end")
                     .end
                     .clone(),
             );
@@ -219,7 +219,7 @@ impl Searcher<'_, '_> {
             };
             assert!(
                 answer.is_ok() || matches!(step, Move::Op(_)),
-                "it was walked before"
+                "the step succeeded before"
             );
         }
         model.keep();

@@ -84,9 +84,9 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         assert_eq!(
             self.state.model.savepoint(),
             savepoint,
-            "every step was taken back"
+            "every step was undone"
         );
-        assert!(self.path.is_empty(), "every step was taken back");
+        assert!(self.path.is_empty(), "every step was undone");
         outcome
     }
 
@@ -190,7 +190,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             if let (true, Some(due)) = (is_late, due) {
                 self.note(
                     place,
-                    format!("names revision {due}, but {current} came before it"),
+                    format!("returned revision {due} after revision {current}"),
                 );
                 return Ok(false);
             }
@@ -220,7 +220,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         if !agrees(&self.state.model, &op.request, &answer, outcome) {
             if self.is_new_mismatch(place) {
                 let verdict = agree(&self.state.model, &op.request, &answer, outcome);
-                let text = verdict.expect_err("they do not agree");
+                let text = verdict.expect_err("outcome and model differ");
                 self.state.model.take_back(savepoint);
                 self.note(place, text);
             }

@@ -30,7 +30,7 @@ impl Archive {
     }
 
     pub(super) fn push(&mut self, revision: i64, events: Vec<WatchEvent>) {
-        assert_eq!(revision, self.last() + 1, "revisions come one by one");
+        assert_eq!(revision, self.last() + 1, "revisions are consecutive");
         for event in &events {
             let after = match event.kind {
                 EventKind::Put => Some(event.kv.clone()),

@@ -46,13 +46,13 @@ pub fn agree(
         return Ok(());
     }
     Err(match (answer, outcome) {
-        (_, Outcome::Unknown) => unreachable!("every answer agrees with one that is not known"),
+        (_, Outcome::Unknown) => unreachable!("an unknown outcome matches every response"),
         (Ok(answer), Outcome::Ok(response)) => {
             let (right, observed) = (answer.revision, response.header.revision);
             if headers_agree(request, right, observed) {
                 differ(&response.reply, &answer.reply)
             } else {
-                format!("answered at revision {observed}, but {right} is right")
+                format!("returned revision {observed}, expected {right}")
             }
         }
         (Err(refusal), Outcome::Ok(response)) => differ(&response.reply, refusal),
@@ -83,7 +83,7 @@ pub fn with_generated_lease(request: &Request, outcome: &Outcome) -> Option<Requ
 
 fn differ(observed: &impl std::fmt::Debug, model: &impl std::fmt::Debug) -> String {
     format!(
-        "answered {}, but {} is right",
+        "returned {}, expected {}",
         shorten(observed),
         shorten(model)
     )

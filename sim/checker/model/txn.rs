@@ -166,7 +166,7 @@ impl Model {
                 | Request::LeaseRevoke(_)
                 | Request::LeaseKeepAlive(_)
                 | Request::LeaseTimeToLive(_)
-                | Request::LeaseLeases => unreachable!("a reader refuses such a txn"),
+                | Request::LeaseLeases => unreachable!("validation rejects such a txn"),
             });
         }
         TxnReply {

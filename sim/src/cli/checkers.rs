@@ -103,12 +103,12 @@ pub fn broken(json: bool) -> Outcome {
         return Ok(proof.holds());
     }
     println!(
-        "{} trials, {} checked as is due by the intact checkers",
+        "{} trials, {} with the expected verdict from the intact checkers",
         proof.trials,
         proof.trials - proof.failed.len()
     );
     for name in &proof.failed {
-        println!("  JUDGED WRONG: {name}");
+        println!("  WRONG VERDICT: {name}");
     }
     println!(
         "{:<22} {:>6}  {:<10} for example",

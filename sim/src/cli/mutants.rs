@@ -96,7 +96,7 @@ pub fn mutants(options: &Mutants, json: bool) -> Outcome {
     let bugs = options.chosen()?;
     if options.plan {
         let [bug] = bugs[..] else {
-            return Err("a plan has one bug: name it".to_owned());
+            return Err("--plan requires exactly one bug; pass its name".to_owned());
         };
         println!("{}", plan_text(&bug.plan(options.place.from)));
         return Ok(true);
@@ -161,7 +161,7 @@ impl Mutants {
         for table in &self.table {
             if !mutants::TABLES.iter().any(|(name, _)| name == table) {
                 let names: Vec<&str> = mutants::TABLES.iter().map(|(name, _)| *name).collect();
-                return Err(format!("no table is named {table:?}; there are {names:?}"));
+                return Err(format!("unknown table {table:?}; use one of {names:?}"));
             }
         }
         let asked = |name: &str| self.table.is_empty() || self.table.iter().any(|it| it == name);
@@ -169,7 +169,7 @@ impl Mutants {
         let mut bugs: Vec<&Planted> = tables.flat_map(|(_, table)| table.iter()).collect();
         for name in &self.names {
             if !bugs.iter().any(|bug| bug.name.contains(name.as_str())) {
-                return Err(format!("no planted bug is named like {name:?}"));
+                return Err(format!("no planted bug matches {name:?}"));
             }
         }
         let whole = |name: &String| mutants::all().any(|bug| bug.name == name);
@@ -186,7 +186,7 @@ impl Mutants {
             let mut entropy = Entropy::from_seed(self.place.from).fork("sample of mutants");
             while bugs.len() > count.max(1) {
                 let away = entropy.below(bugs.len() as u64);
-                bugs.remove(usize::try_from(away).expect("a short list"));
+                bugs.remove(usize::try_from(away).expect("the index fits in usize"));
             }
         }
         Ok(bugs)
@@ -290,17 +290,17 @@ pub(super) fn spread<J: Sync, T: Send>(
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let number = next.lock().expect("no holder panics").next();
+                    let number = next.lock().expect("the lock is not poisoned").next();
                     let Some(number) = number else { return };
                     let result = work(&jobs[number]);
                     done.lock()
-                        .expect("no holder panics")
+                        .expect("the lock is not poisoned")
                         .push((number, result));
                 }
             });
         }
     });
-    let mut done = done.into_inner().expect("no holder panics");
+    let mut done = done.into_inner().expect("the lock is not poisoned");
     done.sort_by_key(|(number, _)| *number);
     done.into_iter().map(|(_, result)| result).collect()
 }
@@ -402,10 +402,10 @@ impl Row {
 
 fn document(rows: &[Row], batches: u64) -> String {
     let seeds = match batches {
-        1 => "how many it took until the named check fired".to_owned(),
+        1 => "the number of seeds until the expected check failed".to_owned(),
         _ => format!(
-            "the median of {batches} batches until the named check fired, with the least and the \
-             most"
+            "the median of {batches} batches until the expected check failed, with minimum and \
+             maximum"
         ),
     };
     let mut text = format!(
@@ -447,8 +447,8 @@ fn document(rows: &[Row], batches: u64) -> String {
 
 fn named(checks: &[Check]) -> String {
     let named = checks.iter().map(|check| match check {
-        Check::Holds(guarantee) => format!("nothing, named: {guarantee}"),
-        Check::Asserts(text) => format!("nothing, named: assertion \"{text}\""),
+        Check::Holds(guarantee) => format!("nothing, expected: {guarantee}"),
+        Check::Asserts(text) => format!("nothing, expected: assertion \"{text}\""),
     });
     named.collect::<Vec<_>>().join("; ")
 }
@@ -470,7 +470,7 @@ impl Progress {
     }
 
     fn step(&self, name: &str, batch: &Batch) {
-        let mut done = self.done.lock().expect("no holder panics");
+        let mut done = self.done.lock().expect("the lock is not poisoned");
         *done += 1;
         let verdict = match &batch.caught {
             Some((seeds, check)) => format!("caught in {seeds} by {check}"),

@@ -41,7 +41,7 @@ impl Place {
                         }
                         let seed = self.from.wrapping_add(number);
                         let result = work(seed);
-                        (take.lock().expect("no taker panics"))(seed, result);
+                        (take.lock().expect("the lock is not poisoned"))(seed, result);
                     }
                 });
             }

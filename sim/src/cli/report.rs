@@ -164,7 +164,7 @@ pub fn line(report: &Report) -> String {
 pub fn table(counters: &Counters) -> String {
     let mut text = String::new();
     for (name, count) in counters.iter() {
-        writeln!(text, "{count:>12}  {name}").expect("a string takes everything");
+        writeln!(text, "{count:>12}  {name}").expect("writing to a string cannot fail");
     }
     text
 }
@@ -178,7 +178,7 @@ pub fn required(all: &[Required], counters: &Counters, seeds: u64) -> String {
         let count = counters.get(name);
         let each = count as f64 / seeds.max(1) as f64;
         writeln!(text, "{count:>12} {each:>10.3} {least:>8}  {name}{meaning}")
-            .expect("a string takes everything");
+            .expect("writing to a string cannot fail");
     };
     for it in all {
         line(it.name, &it.least.to_string(), &format!(": {}", it.meaning));
@@ -195,7 +195,7 @@ pub fn required(all: &[Required], counters: &Counters, seeds: u64) -> String {
             "MISSING: {}: {count} times, not {}",
             it.name, it.least
         )
-        .expect("a string takes everything");
+        .expect("writing to a string cannot fail");
     }
     text
 }
@@ -217,7 +217,7 @@ pub fn failure(plan: &Plan, report: &Report, command: &str) -> String {
     text += &format!("broken: {}\n  {}\n", violation.guarantee, violation.message);
     if again.hash != report.hash {
         text += &format!(
-            "and it was another run the second time: {:016x}, then {:016x}\n",
+            "the second run differed: {:016x}, then {:016x}\n",
             report.hash, again.hash
         );
     }

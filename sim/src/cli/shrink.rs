@@ -116,7 +116,7 @@ pub fn shrink(cut: &Cut, json: bool) -> Outcome {
             line["shrunk"] = Value::Null;
             println!("{line}");
         }
-        eprintln!("nothing breaks, so there is nothing to keep while cutting");
+        eprintln!("the plan violates no guarantee; pass a failing plan");
         return Ok(false);
     };
     fs::write(&out, plan_text(&done.small)).map_err(|error| in_file(&out, &error))?;
@@ -161,7 +161,7 @@ fn message(done: &Done) -> String {
     }
     match steps.count() {
         0 => (),
-        more => text += &format!("and {more} steps more\n"),
+        more => text += &format!("and {more} more steps\n"),
     }
     text += &format!("broken: {}\n", done.broken.what);
     text += &format!("commit: {}\n", report::commit());
@@ -179,7 +179,7 @@ fn message(done: &Done) -> String {
         done.runs,
         done.took.as_secs_f64(),
         match done.unfinished {
-            true => "; a limit ended it, and more may go",
+            true => "; stopped at a limit, raise --runs or --seconds to shrink further",
             false => "",
         },
     );

@@ -93,7 +93,8 @@ pub fn small(
         println!("{line}");
     } else {
         println!(
-            "{} planted bugs cut down to at most {} faults and {} operations, {failed} not, {:.0} s",
+            "{} planted bugs shrunk to at most {} faults and {} operations, {failed} failed, \
+             {:.0} s",
             rows.len(),
             bounds.faults_max,
             bounds.operations_max,
@@ -108,7 +109,7 @@ impl Row {
         let mut row = Self {
             bug,
             done: None,
-            wrong: Some(format!("it does not show in {} seeds", bug.seeds_max)),
+            wrong: Some(format!("not detected in {} seeds", bug.seeds_max)),
             tally: Tally::default(),
         };
         let mut plans_left = PLANS_MAX;
@@ -118,7 +119,7 @@ impl Row {
                 continue;
             }
             let done = shrink_plan(bug.plan(seed), limits, 1, &mut Progress::quiet());
-            let done = done.expect("a plan that breaks breaks again");
+            let done = done.expect("failures are reproducible");
             row.wrong = wrong(bug, bounds, &done);
             row.done = Some((seed, done));
             plans_left -= 1;
@@ -185,14 +186,14 @@ impl Row {
 fn wrong(bug: &Planted, bounds: &Bounds, done: &Done) -> Option<String> {
     let after = done.after;
     if !done.breaks_still() {
-        return Some("what is left does not break as the whole did".to_owned());
+        return Some("the shrunk plan does not reproduce the failure".to_owned());
     }
     if after.faults > bounds.faults_max || after.operations > bounds.operations_max {
-        return Some("more is left than should be".to_owned());
+        return Some("the shrunk plan exceeds the size limits".to_owned());
     }
     if after.faults < bug.faults_min {
         let needs = bug.faults_min;
-        return Some(format!("it is said to need {needs} faults"));
+        return Some(format!("expected at least {needs} faults"));
     }
     if bug.faults_min < 2 {
         return None;
@@ -209,7 +210,7 @@ fn wrong(bug: &Planted, bounds: &Bounds, done: &Done) -> Option<String> {
         let fault = less.faults.remove(at);
         if let Some(broken) = seeds(less).find(breaks) {
             let (seed, kind) = (broken.seed, fault.kind);
-            return Some(format!("it breaks without {kind:?}, under seed {seed}"));
+            return Some(format!("also fails without {kind:?}, with seed {seed}"));
         }
     }
     None

@@ -124,7 +124,7 @@ fn parse_hashes(text: &str) -> Result<BTreeMap<u64, u64>, String> {
     };
     let lines = text.lines().filter(|text| !text.is_empty());
     lines
-        .map(|text| line(text).ok_or_else(|| format!("not a seed and its hash: {text}")))
+        .map(|text| line(text).ok_or_else(|| format!("expected a seed and its hash: {text}")))
         .collect()
 }
 

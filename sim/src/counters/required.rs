@@ -45,12 +45,12 @@ const LIMITS: &[Line] = &[
     ),
     (
         "overload: a vital call found a full member",
-        "a call that keeps something alive came where all others are refused",
+        "a vital call arrived while other calls were rejected",
         200,
     ),
     (
         "overload: nothing else was wrong",
-        "a run in which nothing broke, and only the load was high",
+        "a run with high load and no faults",
         40,
     ),
 ];
@@ -59,22 +59,22 @@ const RAFT: &[Line] = &[
     ("raft: leader elected", "a member became leader", 1000),
     (
         "raft: leader stepped down",
-        "a living leader became follower",
+        "a running leader became follower",
         100,
     ),
     (
         "raft: leader lost with proposals in flight",
-        "a leader ended with entries that were not committed",
+        "a leader stopped with uncommitted entries",
         100,
     ),
     (
         "raft: leader stepped down for want of a quorum",
-        "CheckQuorum: a leader that heard no majority gave up",
+        "CheckQuorum: a leader lost contact with the majority",
         10,
     ),
     (
         "raft: pre-vote refused",
-        "a member would not vote for a candidate",
+        "a member rejected a pre-vote",
         100,
     ),
     (
@@ -94,22 +94,22 @@ const RAFT: &[Line] = &[
     ),
     (
         "raft: committed before the own disk",
-        "a majority without the leader had it durable first",
+        "an entry was durable on a quorum before the leader",
         10,
     ),
     (
         "raft: leadership handed over",
-        "a leader told its successor to campaign",
+        "a leader requested its transferee to campaign",
         10,
     ),
     (
         "read: barrier started again",
-        "a read index was asked for again under a new id",
+        "a read index request was resent with a new id",
         10,
     ),
     (
         "read: served after a change of leader",
-        "a linearizable read was asked for under one leader and answered under another",
+        "the leader changed during a linearizable read",
         10,
     ),
 ];
@@ -120,7 +120,7 @@ const SNAPSHOTS: &[Line] = &[
         "a member fell behind the log of its leader",
         100,
     ),
-    ("snapshot: sent", "and was told so by the receiver", 10),
+    ("snapshot: sent", "the receiver confirmed the snapshot", 10),
     (
         "snapshot: installed",
         "a snapshot replaced the state of a member",
@@ -128,17 +128,17 @@ const SNAPSHOTS: &[Line] = &[
     ),
     (
         "snapshot: thrown away",
-        "a snapshot came too late, or another one came",
+        "a snapshot was outdated or superseded",
         5,
     ),
     (
         "snapshot: receiving ended by a crash",
-        "the receiver died with half a snapshot",
+        "the receiver crashed during the transfer",
         5,
     ),
     (
         "snapshot: sending ended by a crash",
-        "the sender died meanwhile",
+        "the sender crashed during the transfer",
         5,
     ),
 ];
@@ -146,12 +146,12 @@ const SNAPSHOTS: &[Line] = &[
 const DISKS: &[Line] = &[
     (
         "defragmentation: part done",
-        "a store was rewritten in part, and others had their turn",
+        "a defragmentation yielded to other operations",
         1000,
     ),
     (
         "defragmentation: ended",
-        "a store was rewritten to its end",
+        "a store was rewritten completely",
         1000,
     ),
     (
@@ -166,7 +166,7 @@ const DISKS: &[Line] = &[
     ),
     (
         "power cut: later sector kept, earlier one lost",
-        "what was written back did not follow the order of writing",
+        "sectors were persisted out of order",
         10,
     ),
     (
@@ -186,7 +186,7 @@ const DISKS: &[Line] = &[
     ),
     (
         "boot: damaged log refused",
-        "a checksum or a place did not match, and the member said so",
+        "a member reported a wrong checksum or position",
         5,
     ),
     (
@@ -197,12 +197,12 @@ const DISKS: &[Line] = &[
     ("disk: no space for a segment", "the log could not grow", 5),
     (
         "disk: misdirected read",
-        "a sector from another place of the log",
+        "a read returned the wrong sector of the log",
         1,
     ),
     (
         "disk: misdirected write",
-        "a write of the log at another place",
+        "a log write went to the wrong sector",
         1,
     ),
     ("disk: operation slowed down", "a step of a slow disk", 100),
@@ -228,26 +228,26 @@ const DISKS: &[Line] = &[
 const MEMBERS: &[Line] = &[
     ("fault: process killed", "the page cache stayed", 1000),
     ("fault: power cut", "the page cache was lost", 1000),
-    ("fault: power cut of all members", "at one moment", 100),
-    ("fault: pause", "a living process stood still", 100),
+    ("fault: power cut of all members", "all members lost power simultaneously", 100),
+    ("fault: pause", "a running process was suspended", 100),
     (
         "fault: pause longer than an election timeout",
-        "and others must have gone on",
+        "long enough for the others to elect a leader",
         10,
     ),
     (
         "fault: asked to stop",
-        "a member was told to stop in good order",
+        "a graceful shutdown was requested",
         100,
     ),
     (
         "fault: leadership moved",
-        "a leader was asked to hand over",
+        "a leadership transfer was requested",
         100,
     ),
-    ("fault: clock jump", "of a living member", 10),
-    ("fault: clock rate", "of a living member", 10),
-    ("fault: civil time to and fro", "a strobe of civil time", 10),
+    ("fault: clock jump", "on a running member", 10),
+    ("fault: clock rate", "on a running member", 10),
+    ("fault: civil time to and fro", "the wall clock jumped back and forth", 10),
     (
         "crash: inside a log write",
         "the running step may or may not have been done",
@@ -266,18 +266,18 @@ const NETWORK: &[Line] = &[
     ),
     (
         "blocked: one pair",
-        "frames between two members that lost each other",
+        "frames between two disconnected members",
         100,
     ),
     ("blocked: split", "frames between two halves", 100),
     (
         "blocked: ring",
-        "frames where each sees its neighbours only",
+        "frames blocked by a ring partition",
         100,
     ),
     (
         "blocked: bridge",
-        "frames where a single member sees both halves",
+        "frames blocked by a bridge partition",
         100,
     ),
     (
@@ -302,45 +302,45 @@ const NETWORK: &[Line] = &[
     ),
     (
         "network: held frame delivered late",
-        "behind a partition that held it",
+        "delivered after a partition healed",
         100,
     ),
-    ("network: frame lost", "without a trace", 1000),
+    ("network: frame lost", "dropped silently", 1000),
     (
         "network: frame delivered twice",
-        "the second one arrived",
+        "the duplicate arrived",
         1000,
     ),
     (
         "network: frame overtaken",
-        "it arrived behind a later one",
+        "a frame arrived after a later one",
         1000,
     ),
     (
         "network: frame slowed down",
-        "on a link with little space",
+        "on a link with low capacity",
         100,
     ),
     (
         "network: frame dropped by a full queue",
-        "on a link with little space",
+        "on a link with low capacity",
         1,
     ),
-    ("network: link reset", "both ends were told", 100),
+    ("network: link reset", "both ends were notified", 100),
     (
         "network: link reset within a snapshot",
-        "between two pieces of it",
+        "between two snapshot chunks",
         1,
     ),
     ("network: damaged frame refused", "one bit was wrong", 100),
     (
         "network: frame cut short refused",
-        "the link ended within it",
+        "the link closed within a frame",
         10,
     ),
     (
         "network: oversized frame refused",
-        "its header claimed too much",
+        "the length in the header exceeded the limit",
         10,
     ),
     (
@@ -360,7 +360,7 @@ const NETWORK: &[Line] = &[
     ),
     (
         "network: old frame delivered once more",
-        "the members had to bear it",
+        "a stale frame was replayed",
         100,
     ),
     (
@@ -373,30 +373,30 @@ const NETWORK: &[Line] = &[
 const STATE: &[Line] = &[
     (
         "work: lease granted when the one before had just ended",
-        "a name was granted again while its end was under way",
+        "a lease id was granted again during its revocation",
         50,
     ),
-    ("work: downgrade begun", "an operator was told so", 50),
+    ("work: downgrade begun", "an operator received the confirmation", 50),
     (
         "work: downgrade refused",
-        "one was under way, or had come to its end",
+        "a downgrade was in progress or complete",
         10,
     ),
-    ("work: downgrade taken back", "an operator was told so", 50),
+    ("work: downgrade taken back", "an operator received the confirmation", 50),
     (
         "version: a downgrade came to its end",
-        "at the end of a run all members stood below their own version",
+        "a run ended with all members at the lower version",
         20,
     ),
     (
         "version: raised again behind a downgrade",
-        "it was taken back, and all members stood at their own version",
+        "a cancelled downgrade restored the version of all members",
         20,
     ),
     ("compaction: finished", "its last slice was committed", 1000),
     (
         "compaction: interrupted by the end of a run",
-        "it had to be taken up again",
+        "the compaction had to resume",
         10,
     ),
     ("watch: events", "events that watchers read", 1000),
@@ -417,7 +417,7 @@ const STATE: &[Line] = &[
     ),
     (
         "watch: ended by a compaction",
-        "a watcher needed what was compacted",
+        "a watcher needed compacted revisions",
         100,
     ),
     ("watch: progress told", "a notification without events", 100),
@@ -426,61 +426,61 @@ const STATE: &[Line] = &[
         "its comparisons held",
         100,
     ),
-    ("client: txn took its second branch", "they did not", 100),
+    ("client: txn took its second branch", "a comparison failed", 100),
     (
         "client: unknown outcome was applied",
-        "a write that nobody answered is in the log",
+        "a write without a response is in the log",
         100,
     ),
-    ("client: unknown outcome was not applied", "it is not", 100),
+    ("client: unknown outcome was not applied", "a write without a response is not in the log", 100),
     (
         "client: answered by the next member",
-        "after the one before had not answered",
+        "after the previous member did not respond",
         100,
     ),
     (
         "work: txn took its first branch of two",
-        "a txn with work in both branches",
+        "a txn with two branches ran its success branch",
         100,
     ),
     (
         "work: txn took its second branch of two",
-        "the same, the other way",
+        "a txn with two branches ran its failure branch",
         100,
     ),
     (
         "work: lease ended by the leader that granted it",
-        "nobody renewed it",
+        "a lease was not renewed",
         100,
     ),
     (
         "work: lease ended by a later leader",
-        "it outlived the leader that granted it, and ended",
+        "a lease expired after a leader change",
         100,
     ),
     (
         "work: leases checkpointed",
-        "a leader wrote down what is left of them",
+        "a leader recorded the remaining TTLs",
         10,
     ),
-    ("client: request lost", "on its way", 100),
-    ("client: answer lost", "on its way", 100),
+    ("client: request lost", "dropped in transit", 100),
+    ("client: answer lost", "dropped in transit", 100),
 ];
 
 const CHECKS: &[Line] = &[
     (
         "check: a store compared with the log",
-        "all records, leases and alarms of a member, with what its log makes of them",
+        "the records, leases and alarms of a member match a replay of its log",
         10_000,
     ),
     (
         "check: hash worked out from the log",
-        "HashKV, beside the members",
+        "HashKV was computed independently of the members",
         1000,
     ),
     (
         "check: backup compared with the log",
-        "a snapshot that a client read whole",
+        "a client downloaded a complete snapshot",
         100,
     ),
     ("run: came to its end", "all phases of a run", 900),
@@ -491,7 +491,7 @@ const CHECKS: &[Line] = &[
     ),
     (
         "check: order found from what clients saw alone",
-        "the search over answers alone came to an end",
+        "the search succeeded without the committed log",
         500,
     ),
     (
@@ -504,12 +504,12 @@ const CHECKS: &[Line] = &[
 const CHANGES: &[Line] = &[
     (
         "members: one without space is to leave",
-        "the alarm stood for a member that was to be removed",
+        "a member to be removed had an active alarm",
         1,
     ),
     (
         "members: leader struck amid a change",
-        "a leader died or handed over with a change in its log that was not committed",
+        "a leader crashed or transferred leadership with an uncommitted membership change",
         100,
     ),
     (
@@ -518,37 +518,37 @@ const CHANGES: &[Line] = &[
         400,
     ),
     ("members: voter added", "a member joined with a vote", 150),
-    ("members: learner promoted", "a learner came to vote", 300),
+    ("members: learner promoted", "a learner became a voter", 300),
     ("members: removed", "a member left the cluster", 400),
     (
         "members: run ended with a change in the log, not committed",
-        "a member died with a change that nobody may know",
+        "a member crashed with an uncommitted change",
         100,
     ),
     (
         "members: run ended with a change committed, not applied",
-        "a member died between knowing of a change and acting on it",
+        "a member crashed between committing and applying a change",
         1,
     ),
     (
         "crash at: change of members applied",
-        "a member died before its backend had the change",
+        "a member crashed before its backend stored the change",
         100,
     ),
-    ("members: moved", "a member got another address", 200),
+    ("members: moved", "a member changed its address", 200),
     (
         "members: removed member stopped",
-        "one that was removed ended by itself",
+        "a removed member stopped itself",
         400,
     ),
     (
         "members: removed member started again",
-        "with the disk it had",
+        "with its old disk",
         50,
     ),
     (
         "members: machine lost for good",
-        "a disk was lost and another member took its place",
+        "a member with a lost disk was replaced",
         40,
     ),
     (
@@ -563,7 +563,7 @@ const CHANGES: &[Line] = &[
     ),
     (
         "members: joined with one flag and came to vote",
-        "a learner asked for its vote by itself and got it",
+        "a learner requested and received its promotion",
         150,
     ),
     (
@@ -573,17 +573,17 @@ const CHANGES: &[Line] = &[
     ),
     (
         "members: last write to be kept",
-        "it was acknowledged in the last moment and durable where it counts",
+        "a write acknowledged just before the loss was durable on the survivor",
         100,
     ),
     (
         "members: forced a new cluster, and died before it served",
-        "a member died while it forced a new cluster",
+        "a member crashed while forcing a new cluster",
         10,
     ),
     (
         "members: forced a new cluster, and died when it served",
-        "a member died right behind it",
+        "a member crashed right after forcing a new cluster",
         10,
     ),
     (
@@ -621,7 +621,7 @@ pub fn all() -> Vec<Required> {
     }));
     all.extend(Point::ALL.iter().map(|point| Required {
         name: point.counter(),
-        meaning: "a member died at exactly this point",
+        meaning: "a member crashed at exactly this point",
         least: 1,
     }));
     all

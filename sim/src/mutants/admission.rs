@@ -20,7 +20,7 @@ pub const TABLE: &[Planted] = &[
     planted(
         "cancelled-call-keeps-its-room",
         "overload",
-        "A call whose client has gone takes room until its time is over.",
+        "A cancelled call keeps its admission slot until it times out.",
         &[GIVEN_BACK],
     ),
     biased(
@@ -45,7 +45,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "refused-though-there-is-room",
             "overload",
-            "Half of the room is never given to anybody.",
+            "Half of the admission capacity is never used.",
             &[LIMITS],
         ),
         crowds,

@@ -35,15 +35,15 @@ pub const TABLE: &[Planted] = &[
     // Not reached by any run.
     planted(
         "progress-of-the-store",
-        "a request for progress in the step of an apply",
-        "Progress is told up to what is applied, and not up to what was sent.",
+        "progress request during apply",
+        "Progress reports the applied revision instead of the last one sent.",
         &[BOOKMARK],
     ),
     biased(
         planted(
             "alarm-outlives-its-member",
-            "a member leaves that had no space",
-            "Nobody clears the alarm of a member that is gone.",
+            "removal of a full member",
+            "The alarm of a removed member is never cleared.",
             &[CONVERGE, SERVES],
         ),
         remove_full_members,
@@ -52,30 +52,30 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "later-leader-settles-nothing",
-            "an election amid a change of the members",
-            "Who did not lead when a member was removed does not settle it later.",
+            "election during a membership change",
+            "A new leader does not clean up after a member that was removed earlier.",
             &[EQUAL],
         ),
         faults_during_removal,
     ),
     rare(planted(
         "first-write-of-a-round-unsynced",
-        "two writes of the log on their way",
-        "Of several writes that leave together only the last is synced.",
+        "concurrent log writes",
+        "Only the last of several writes issued together is synced.",
         &[DURABLE, COMES_BACK, PROMISE],
     )),
     // Reached, but not checked.
     planted(
         "removal-of-a-committed-record-forgotten",
         "records that a compaction leaves",
-        "A compaction removes only what the backend does not have yet.",
+        "A compaction removes only records that are not yet in the backend.",
         &[STORED],
     ),
     biased(
         planted(
             "start-counts-the-log-anew",
-            "members that start again and again",
-            "The log of a member that is started often is never cut.",
+            "frequent restarts",
+            "The log of a member that restarts often is never truncated.",
             &[STORE_KEEPS_UP_WITH_APPLIED],
         ),
         frequent_restarts,
@@ -83,8 +83,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "space-on-its-way-not-counted",
-            "writes let in although space is short",
-            "What is on its way to the backend takes no space.",
+            "writes admitted despite low space",
+            "Writes not yet in the backend do not count against the quota.",
             &[LET_IN],
         ),
         long_batches,
@@ -92,14 +92,14 @@ pub const TABLE: &[Planted] = &[
     planted(
         "header-of-the-term-before",
         "member and term in headers",
-        "An answer names the term before.",
+        "A response header has the previous term.",
         &[HEADER],
     ),
     biased(
         planted(
             "moved-peer-looked-for-where-it-was",
-            "whether a member is dialled where it listens",
-            "A peer that got another address is dialled at the old one.",
+            "stale peer addresses",
+            "A peer whose address changed is dialled at the old one.",
             &[PEERS_DIALLED_AT_CURRENT_URL],
         ),
         domains::movers,
@@ -107,8 +107,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "stream-header-of-its-end",
-            "the revision of a list in chunks",
-            "The header of a RangeStream tells a revision later than its records.",
+            "revision of a streamed range",
+            "The header of a RangeStream has a later revision than its records.",
             &[Holds("Linearizable"), Holds("Serializable")],
         ),
         domains::streamed_ranges_during_writes,
@@ -116,8 +116,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "stream-claims-more",
-            "what chunks say of the whole list",
-            "A chunk before the last says that there is more.",
+            "metadata of a streamed range",
+            "A chunk before the last sets `more`.",
             &[Holds("the chunks of a list say no more than its last one")],
         ),
         domains::streamed_ranges_during_writes,
@@ -125,7 +125,7 @@ pub const TABLE: &[Planted] = &[
     // Checked against the same wrong rule.
     planted(
         "shortest-lease-rounded-down",
-        "a checker that asks the members for the rule",
+        "a checker that shares a rule with the members",
         "The shortest lease is a second shorter than one and a half election timeouts.",
         &[Holds("a lease is as long as it was asked for and may be")],
     ),
@@ -133,7 +133,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "record-between-chunks-lost",
-            "a limit out of reach",
+            "a limit that tests do not reach",
             "The first record of every further chunk of a snapshot is left out.",
             &[
                 GETS_ON,

@@ -53,7 +53,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "journal-releases-early",
             "acknowledging before the sync, etcd 14370",
-            "The log lets replies go when it has written and not yet synced.",
+            "The log releases replies after the write and before the sync.",
             &[DURABLE, COMES_BACK, PROMISE],
         ),
         biases::crashes,
@@ -70,8 +70,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "segment-name-unsynced",
-            "syncs that are missing, etcd 6368",
-            "The directory is not synced after a segment got its name.",
+            "missing syncs, etcd 6368",
+            "The directory is not synced after a segment is renamed.",
             &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
         ),
         biases::crashes,
@@ -80,7 +80,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "segments-removed-early",
             "indexes off by one",
-            "Segments of the log go before the backend holds their entries.",
+            "Log segments are removed before the backend contains their entries.",
             &[NO_HALT, DURABLE],
         ),
         biases::lazy_backend,
@@ -89,7 +89,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "mark-before-commit",
             "indexes off by one, etcd changelog 11888",
-            "The log is marked and cut before the backend has committed.",
+            "The log is marked and truncated before the backend has committed.",
             &[NO_HALT, DURABLE],
         ),
         biases::lazy_backend_of_large_entries,
@@ -97,8 +97,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "applied-before-durable",
-            "thought up for this table",
-            "Entries are applied that are committed elsewhere and not durable here.",
+            "synthetic",
+            "Committed entries are applied before they are durable locally.",
             &[
                 Asserts("self.applying <= self.durable"),
                 NO_HALT,
@@ -110,7 +110,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "applied-index-apart",
-            "state and index apart, etcd 13766",
+            "non-atomic state and index, etcd 13766",
             "The applied index is committed before the last write of its entry.",
             &[ONE_STATE, EQUAL, Holds("Serializable"), LINEARIZABLE],
         ),
@@ -120,7 +120,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "damage-cut-as-torn",
             "torn tail or corruption",
-            "A damaged write is cut from the log as if it had never been whole.",
+            "A corrupt write is truncated from the log as if it were torn.",
             &[COMES_BACK, REFUSED, PROMISE, COMPLETE],
         ),
         biases::rot,
@@ -129,7 +129,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "torn-write-accepted",
             "torn tail or corruption",
-            "A write of the log counts although its checksum is wrong.",
+            "A log write with a wrong checksum is accepted.",
             &[NO_HALT, DURABLE, ONE_STATE, MATCHING, SAFETY],
         ),
         biases::torn_writes,
@@ -138,7 +138,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "torn-tail-kept",
             "torn tail or corruption",
-            "The rest of a torn write is not zeroed when the log goes on.",
+            "The rest of a torn write is not zeroed before the log continues.",
             &[NO_HALT, DURABLE, COMES_BACK],
         ),
         biases::torn_writes,
@@ -147,7 +147,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "late-write-counts",
             "etcd raft: append ABA race",
-            "A write whose entries were overwritten meanwhile counts as theirs.",
+            "A completed write marks the entries that replaced its own as durable.",
             &[
                 DURABLE,
                 COMES_BACK,
@@ -161,8 +161,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "vote-before-sync",
-            "votes that do not last",
-            "A vote leaves before it is durable.",
+            "non-durable votes",
+            "A vote is sent before it is durable.",
             &[PROMISE, ONE_VOTE, ELECTION],
         ),
         biases::elections,
@@ -170,7 +170,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "hard-state-unwritten",
-            "votes that do not last",
+            "non-durable votes",
             "Term and vote are written only along with entries.",
             &[PROMISE, ONE_VOTE, ELECTION],
         ),
@@ -179,8 +179,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "two-votes-in-a-term",
-            "votes that do not last",
-            "A member votes for whoever asks, also twice in a term.",
+            "non-durable votes",
+            "A member votes for several candidates in one term.",
             &[
                 ONE_VOTE,
                 ELECTION,
@@ -193,8 +193,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "pre-vote-counts-as-vote",
-            "thought up for this table",
-            "A late answer to a pre-vote counts as a vote.",
+            "synthetic",
+            "A late pre-vote response counts as a vote.",
             &[VOTES, ELECTION],
         ),
         biases::elections_with_pre_vote,
@@ -211,8 +211,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "leader-never-steps-down",
-            "thought up for this table",
-            "A leader that hears nobody goes on leading.",
+            "synthetic",
+            "A leader without contact to a quorum does not step down.",
             &[SERVES],
         ),
         biases::transfer_to_member_without_inbound,
@@ -220,8 +220,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "transfer-never-given-up",
-            "thought up for this table",
-            "A transfer of leadership to a dead member blocks proposals for ever.",
+            "synthetic",
+            "A leadership transfer to an unreachable member blocks proposals forever.",
             &[SERVES, EQUAL],
         ),
         biases::transfer_to_unreachable_member,
@@ -256,7 +256,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "truncate-on-overlap",
             "stale messages",
-            "An append that overlaps cuts the log, also where nothing conflicts.",
+            "An overlapping append truncates the log even without a conflict.",
             &[ON_QUORUM, COMPLETE, DURABLE],
         ),
         biases::repeated_frames,
@@ -264,7 +264,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "heartbeat-commit-unbounded",
-            "thought up for this table",
+            "synthetic",
             "A heartbeat commits entries at a follower that were never compared.",
             &[SAFETY, CUT],
         ),
@@ -272,20 +272,20 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "reply-counts-all-sent",
-        "thought up for this table",
+        "synthetic",
         "A reply to one append acknowledges all that were sent.",
         &[ON_QUORUM],
     ),
     planted(
         "probe-never-goes-back",
-        "thought up for this table",
-        "A leader does not go back in its log when a follower refuses an append.",
+        "synthetic",
+        "A leader does not lower the next index when a follower rejects an append.",
         &[EQUAL, SERVES],
     ),
     biased(
         planted(
             "forward-taken-twice",
-            "thought up for this table",
+            "synthetic",
             "A forwarded proposal that the network repeats is appended twice.",
             &[LINEARIZABLE, COMMITTED],
         ),
@@ -294,8 +294,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "frame-checksum-unchecked",
-            "thought up for this table",
-            "A damaged message between members is taken for what it says.",
+            "synthetic",
+            "A corrupt peer message is accepted.",
             &[Holds("a link takes only whole frames")],
         ),
         biases::damaged_frames,
@@ -305,7 +305,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "read-without-quorum",
             "reads without a quorum",
-            "A leader answers reads without asking whether it still leads.",
+            "A leader releases reads without confirmation from a quorum.",
             &[LINEARIZABLE],
         ),
         biases::deposed_leaders,
@@ -314,7 +314,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "read-before-own-commit",
             "reads of a new leader, etcd 7331",
-            "A new leader answers reads before it knows what is committed.",
+            "A new leader serves reads before it commits an entry of its term.",
             &[LINEARIZABLE],
         ),
         biases::leaders_that_cannot_send,
@@ -323,7 +323,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "read-joins-running-round",
             "confirmations of other reads, etcd 20418",
-            "A read is confirmed by answers that are older than the read.",
+            "A read is confirmed by responses that are older than the read.",
             &[LINEARIZABLE],
         ),
         biases::delayed_responses_to_leaders,
@@ -332,7 +332,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "follower-reads-own-commit",
             "reads without a quorum",
-            "A follower answers reads from what it knows committed, without its leader.",
+            "A follower serves reads at its own commit index without contacting the leader.",
             &[LINEARIZABLE],
         ),
         biases::deposed_leaders,
@@ -342,7 +342,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "image-index-off-by-one",
             "indexes off by one",
-            "A snapshot says that it holds one entry more than it does.",
+            "The index of a snapshot is one higher than its last entry.",
             &[
                 Asserts("the snapshot is not what its sender said it was"),
                 NO_HALT,
@@ -363,7 +363,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "image-installed-before-mark",
             "indexes off by one, etcd changelog 11888",
-            "A snapshot becomes the state before the log is marked with it.",
+            "A snapshot is installed before the log records it.",
             &[NO_HALT],
         ),
         biases::snapshots,
@@ -371,9 +371,9 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "acknowledged-images-forgotten",
-            "a review of the code",
-            "A sender keeps nothing of a snapshot whose chunks were all acknowledged, and hears \
-             nothing from a receiver that dies before it installs it.",
+            "code review",
+            "A sender stops tracking a fully acknowledged snapshot, and misses a crash of the \
+             receiver before the installation.",
             &[GETS_ON],
         ),
         biases::crashes_before_snapshot_install,

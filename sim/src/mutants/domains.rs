@@ -16,7 +16,7 @@ pub const TABLE: &[Planted] = &[
     rare(biased(
         planted(
             "read-answer-of-an-earlier-life",
-            "the code of raft",
+            "review of Raft",
             "A linearizable read right after a restart is served from before the last writes.",
             &[Holds("Linearizable")],
         ),
@@ -25,7 +25,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "failed-image-strands-the-peer",
-            "the code of raft",
+            "review of Raft",
             "A member whose snapshot transfer failed once never catches up.",
             &[Holds("a snapshot on its way gets on")],
         ),
@@ -34,7 +34,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "joint-outlives-its-leader",
-            "the code of raft",
+            "review of Raft",
             "A new leader never leaves a joint configuration, so member changes are refused.",
             &[Holds("healed members become equal")],
         ),
@@ -43,8 +43,8 @@ pub const TABLE: &[Planted] = &[
     rare(biased(
         planted(
             "member-of-a-later-term-stays-alone",
-            "the code of raft",
-            "A member that is in a later term than its leader never joins in again.",
+            "review of Raft",
+            "A member with a higher term than its leader never rejoins.",
             &[Holds("a healthy majority serves")],
         ),
         biases::transfers_with_lost_replies,
@@ -52,7 +52,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "transfer-before-the-log-is-there",
-            "the code of raft",
+            "review of Raft",
             "Leadership is handed to a member whose log is behind, so the transfer fails.",
             &[Holds("a healthy leader hands over to whom it is asked to")],
         ),
@@ -60,7 +60,7 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "half-of-the-voters-elects",
-        "the code of raft",
+        "review of Raft",
         "With an even number of voters two leaders can be elected in one term.",
         &[Holds("a leader has the votes of a quorum")],
     ),
@@ -68,27 +68,27 @@ pub const TABLE: &[Planted] = &[
         seeds_max: 300,
         ..planted(
             "vote-reply-commits-by-index",
-            "the code of raft",
+            "review of Raft",
             "A candidate with a diverged log applies entries that were never committed.",
             &[Holds("state-machine safety")],
         )
     },
     planted(
         "log-behind-an-image-refused",
-        "the code of the log",
+        "review of the log",
         "A member that restarts after a snapshot was installed refuses its own log.",
         &[Holds("a member halts only for a fault of its own disk")],
     ),
     planted(
         "vote-forgotten-by-a-restart",
-        "the code of the log",
+        "review of the log",
         "A member that restarts votes a second time in the same term.",
         &[Holds("a promise outlives a restart")],
     ),
     biased(
         planted(
             "lost-sector-taken-for-damage",
-            "the code of the log",
+            "review of the log",
             "A write torn in its middle by a crash keeps the member from starting.",
             &[Holds("a member halts only for a fault of its own disk")],
         ),
@@ -97,7 +97,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "terms-of-overwritten-entries-stay",
-            "the code of the log",
+            "review of the log",
             "A member whose entries were overwritten later stops at a mark or refuses its log.",
             &[Holds("a member halts only for a fault of its own disk")],
         ),
@@ -105,8 +105,8 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "record-that-just-fits-waits",
-        "the code of the log",
-        "A record that fills a segment exactly is never written, and nothing behind it.",
+        "review of the log",
+        "A record that fills a segment exactly blocks all further log writes.",
         &[
             Holds("a lease that is renewed stays while a majority works"),
             Holds("a session is answered in time while a majority works"),
@@ -116,20 +116,20 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "stopped-walk-goes-on-in-the-overlay",
-        "the code of the backend",
+        "review of the backend",
         "A watch that catches up during writes misses revisions.",
         &[Holds("WatchReliable")],
     ),
     planted(
         "removed-records-still-take-space",
-        "the code of the backend",
+        "review of the backend",
         "The space of removed records never becomes free.",
         &[Holds("what is stored is what the log says")],
     ),
     biased(
         planted(
             "defragmentation-frees-nothing",
-            "the code of the backend",
+            "review of the backend",
             "Defragment succeeds and gives no space back.",
             &[Holds("a defragmentation gives back what is free")],
         ),
@@ -138,7 +138,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "sealed-image-lost-by-a-crash",
-            "the code of the backend",
+            "review of the backend",
             "A crash before a snapshot is installed leaves a member that cannot start.",
             &[Holds("a member halts only for a fault of its own disk")],
         ),
@@ -147,7 +147,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "image-ends-a-bucket-with-its-chunk",
-            "the code of the backend",
+            "review of the backend",
             "A snapshot of more than one chunk lacks records.",
             &[Holds("a healthy majority serves")],
         ),
@@ -155,20 +155,20 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "saved-without-leases",
-        "the code of snapshots that are saved",
-        "A snapshot that is restored has lost its leases.",
+        "review of backups",
+        "A restored snapshot has no leases.",
         &[RESTORED],
     ),
     planted(
         "saved-without-the-compaction",
-        "the code of snapshots that are saved",
-        "A snapshot that is restored tells of a history that was compacted.",
+        "review of backups",
+        "A restored snapshot reports compacted history as available.",
         &[RESTORED],
     ),
     biased(
         planted(
             "count-includes-the-next-revision",
-            "the code of the store",
+            "review of the store",
             "The count of a large range at a past revision includes the revision after it.",
             &[Holds("Linearizable")],
         ),
@@ -176,77 +176,77 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "deleted-keys-never-freed",
-        "the code of the store",
+        "review of the store",
         "Compaction never frees the tombstones of deleted keys.",
         &[Holds("what is stored is what the log says")],
     ),
     planted(
         "restart-brings-an-old-lease-back",
-        "the code of the store",
-        "After a restart a key belongs to a lease it was taken from.",
+        "review of the store",
+        "After a restart a key is attached to its former lease.",
         &[Holds("one state after one index")],
     ),
     planted(
         "large-range-sees-later-writes",
-        "the code of the store",
+        "review of the store",
         "A large range shows writes made after its revision.",
         &[Holds("Linearizable")],
     ),
     planted(
         "hash-counts-what-compaction-removes",
-        "the code of the store",
+        "review of the store",
         "HashKV differs between members while a compaction runs.",
         &[Holds("HashKV is the hash of what the log says")],
     ),
     rare(planted(
         "same-compaction-accepted-twice",
-        "the code of the store",
+        "review of the store",
         "A repeated compaction to the same revision is not refused.",
         &[Holds("Committed")],
     )),
     planted(
         "watch-at-the-compact-revision-refused",
-        "the code of watches",
+        "review of watches",
         "A watch from exactly the compacted revision is cancelled.",
         &[Holds("WatchCompacted")],
     ),
     planted(
         "range-watch-misses-its-first-key",
-        "the code of watches",
+        "review of watches",
         "A watch on a range gets no live events of the range's first key.",
         &[Holds("WatchBookmarkable")],
     ),
     rare(planted(
         "last-fragment-promises-more",
-        "the code of watches",
-        "The last fragment of a watch response says that another follows.",
+        "review of watches",
+        "The last fragment of a watch response is marked as incomplete.",
         &[Holds("WatchBookmarkable")],
     )),
     biased(
         planted(
             "progress-request-drops-answers",
-            "the code of watches",
-            "A progress request on a blocked stream loses the answers that wait.",
+            "review of watches",
+            "A progress request on a blocked stream drops the queued responses.",
             &[Holds("every watch that is asked for is answered")],
         ),
         biases::blocked_streams,
     ),
     planted(
         "catch-up-includes-the-range-end",
-        "the code of watches",
+        "review of watches",
         "A watch that catches up gets events of the key at its range's end.",
         &[Holds("WatchFilter")],
     ),
     planted(
         "future-watch-hears-the-present",
-        "the code of watches",
+        "review of watches",
         "A watch from a future revision gets earlier events.",
         &[Holds("WatchResumable")],
     ),
     rare(biased(
         planted(
             "new-lease-ends-for-the-old-one",
-            "the code of leases",
+            "review of leases",
             "A lease granted under the id of an expired one is revoked in its place.",
             &[Holds("what is stored is what the log says")],
         ),
@@ -255,34 +255,34 @@ pub const TABLE: &[Planted] = &[
     rare(biased(
         planted(
             "lost-revoke-not-repeated",
-            "the code of leases",
-            "An expired lease whose revoke was lost stays.",
+            "review of leases",
+            "An expired lease is never removed if its revocation is lost.",
             &[Holds("a lease that nobody renews ends")],
         ),
         biases::lease_expiry_during_transfers,
     )),
     planted(
         "checkpoint-tells-what-has-gone",
-        "the code of leases",
-        "After a change of leader an idle lease ends early.",
+        "review of leases",
+        "After a leader change an idle lease expires early.",
         &[Holds("LeaseEarly")],
     ),
     planted(
         "keyless-lease-returns-with-a-restart",
-        "the code of leases",
-        "A lease that ended without keys is back after a restart.",
+        "review of leases",
+        "A revoked lease without keys reappears after a restart.",
         &[Holds("what is stored is what the log says")],
     ),
     planted(
         "renewals-add-up",
-        "the code of leases",
-        "A lease that was kept alive outlives its client many times over.",
+        "review of leases",
+        "A renewed lease expires many TTLs after its last renewal.",
         &[Holds("a lease that nobody renews ends")],
     ),
     biased(
         planted(
             "url-of-a-learner-counts-as-free",
-            "the code of the members",
+            "review of membership",
             "A member may take the peer URL of a learner, and then no member can restart.",
             &[Holds("a change of the members that cannot be is refused")],
         ),
@@ -291,7 +291,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "last-voter-may-leave-its-learners",
-            "the code of the members",
+            "review of membership",
             "The last voter can be removed when there are learners.",
             &[Holds("raft and stored members agree")],
         ),
@@ -299,14 +299,14 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "joint-returns-with-a-restart",
-        "the code of the members",
+        "review of membership",
         "A member that restarts is in a joint configuration that was left.",
         &[Holds("raft and stored members agree")],
     ),
     biased(
         planted(
             "one-learner-too-many",
-            "the code of the members",
+            "review of membership",
             "A learner can be added beyond the limit.",
             &[Holds("a change of the members that cannot be is refused")],
         ),
@@ -315,7 +315,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "own-url-taken-by-itself",
-            "the code of the members",
+            "review of membership",
             "A member update that keeps a URL is refused.",
             &[Holds(
                 "a change of the members that can be is not refused for its content",
@@ -325,20 +325,20 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "range-compare-needs-one-key",
-        "the code of apply",
+        "review of apply",
         "A compare over a range holds as soon as one key satisfies it.",
         &[Holds("what is stored is what the log says")],
     ),
     planted(
         "keys-only-sorts-empty-values",
-        "the code of apply",
+        "review of apply",
         "A keys-only range sorted by value is not sorted.",
         &[Holds("Linearizable")],
     ),
     planted(
         "highest-revision-left-out",
-        "the code of apply",
-        "A range with a highest revision leaves out keys of just that revision.",
+        "review of apply",
+        "A range with a maximum revision omits keys of exactly that revision.",
         &[
             Holds("no two hold a lock while their leases live"),
             Holds("Linearizable"),
@@ -347,26 +347,26 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "lease-lists-deleted-keys",
-        "the code of apply",
+        "review of apply",
         "A lease lists keys that a range deletion removed.",
         &[Holds("what is stored is what the log says")],
     ),
     planted(
         "nested-txn-follows-the-outer-compare",
-        "the code of apply",
+        "review of apply",
         "A nested transaction takes the branch that the outer compares chose.",
         &[Holds("what is stored is what the log says")],
     ),
     rare(planted(
         "one-alarm-cleared-clears-all",
-        "the code of apply",
+        "review of apply",
         "Clearing one member's alarm clears those of all.",
         &[Holds("what is stored is what the log says")],
     )),
     biased(
         planted(
             "else-branch-costs-nothing",
-            "the code of apply",
+            "review of apply",
             "Space quota and alarm do not stop puts in the else branch of a transaction.",
             &[Holds("what does not fit is refused")],
         ),
@@ -375,8 +375,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "slow-promotion-sent-again",
-            "the code of the node",
-            "A slow promotion is asked for twice and reported as failed.",
+            "review of the node",
+            "A slow promotion is requested twice and reported as failed.",
             &[Holds(
                 "a change of the members that can be is not refused for its content",
             )],
@@ -385,7 +385,7 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "physical-compaction-not-awaited",
-        "the code of the node",
+        "review of the node",
         "A physical compaction is answered before anything is removed.",
         &[Holds(
             "a compaction that is to be physical is done when it is answered",
@@ -393,15 +393,15 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "read-only-txn-answered-locally",
-        "the code of the node",
+        "review of the node",
         "A linearizable read-only transaction is answered from local state.",
         &[Holds("Linearizable")],
     ),
     biased(
         planted(
             "abandoned-backup-stays-pinned",
-            "the code of the node",
-            "Snapshots whose clients gave up are never released.",
+            "review of the node",
+            "Snapshots of cancelled downloads are never released.",
             &[Holds("a backup is refused only while others are made")],
         ),
         biases::impatient_backups,
@@ -409,7 +409,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "segments-removed-only-once",
-            "the code of the node",
+            "review of the node",
             "The log's old segments are removed once, and never again.",
             &[Holds("store and log keep up with what is applied")],
         ),
@@ -418,8 +418,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "compaction-runs-over-a-read",
-            "the code of the node",
-            "A compaction removes what a large range still reads.",
+            "review of the node",
+            "A compaction removes records that a large range still reads.",
             &[Holds("Linearizable")],
         ),
         biases::reads_over_compactions,
@@ -427,7 +427,7 @@ pub const TABLE: &[Planted] = &[
     rare(biased(
         planted(
             "compaction-in-an-image-stands-still",
-            "the code of the node",
+            "review of the node",
             "A compaction that was under way in an installed snapshot is not finished.",
             &[Holds("healed members become equal")],
         ),
@@ -436,7 +436,7 @@ pub const TABLE: &[Planted] = &[
     rare(biased(
         planted(
             "moved-member-dialled-at-its-old-place",
-            "the code of the node",
+            "review of the node",
             "A member that moved is dialled at its old address.",
             &[Holds("a peer is dialled where it listens")],
         ),
@@ -445,8 +445,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "backoff-grows-for-ever",
-            "the code of the node",
-            "After a long outage a member is connected only after as long again.",
+            "review of the node",
+            "Reconnecting after a long outage takes as long as the outage.",
             &[Holds("a member that is back serves soon")],
         ),
         biases::long_outages,
@@ -454,7 +454,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "lost-chunk-not-repeated",
-            "the code of the node",
+            "review of the node",
             "A lost chunk of a snapshot is never sent again.",
             &[Holds("a snapshot on its way gets on")],
         ),
@@ -462,15 +462,15 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "clock-compacts-the-newest-sample",
-        "the code of the node",
+        "review of the node",
         "Periodic compaction removes history that is to be kept.",
         &[Holds("history is kept as long as it was asked for")],
     ),
     biased(
         planted(
             "hashes-of-before-an-image-stay",
-            "the code of the node",
-            "After a snapshot was installed a healthy member takes itself for corrupt.",
+            "review of the node",
+            "A healthy member reports corruption after it installs a snapshot.",
             &[Holds("no false alarm about corruption")],
         ),
         raft::snapshots,
@@ -478,7 +478,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "learner-ready-by-what-was-sent",
-            "the code of the node",
+            "review of the node",
             "A learner that is behind may be promoted.",
             &[Holds("a learner votes only when it has most of the log")],
         ),
@@ -487,7 +487,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "late-confirmation-ignored",
-            "the code of the node",
+            "review of the node",
             "A member that is far from its leader never answers a linearizable read.",
             &[Holds("a new cluster comes to serve")],
         ),
@@ -496,8 +496,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "second-move-silences-the-first",
-            "the code of the node",
-            "A second MoveLeader leaves the first without an answer.",
+            "review of the node",
+            "A second MoveLeader leaves the first without a response.",
             &[Holds("a healthy cluster answers")],
         ),
         biases::concurrent_transfers_without_faults,

@@ -28,7 +28,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "learner-counts",
-            "learners and removed members that count",
+            "non-voters in quorums",
             "A leader counts learners when it commits.",
             &[ON_QUORUM],
         ),
@@ -39,8 +39,8 @@ pub const TABLE: &[Planted] = &[
         ..biased(
             planted(
                 "joint-needs-one-half",
-                "configurations in force at different times",
-                "In a joint configuration only the new half is asked.",
+                "overlapping configurations",
+                "A joint configuration requires only a quorum of the new voters.",
                 &[ON_QUORUM],
             ),
             biases::joint_changes,
@@ -51,8 +51,8 @@ pub const TABLE: &[Planted] = &[
         ..biased(
             planted(
                 "second-change-let-in",
-                "configurations in force at different times",
-                "A second change of the members is let in while one is pending.",
+                "overlapping configurations",
+                "A second membership change is accepted while one is pending.",
                 &[ONE_CHANGE, ON_QUORUM, VOTES],
             ),
             biases::quick_changes,
@@ -61,8 +61,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "learner-flag-lost-by-a-restart",
-            "learners and removed members that count, etcd 19557",
-            "A member that restarts takes learners for voters.",
+            "non-voters in quorums, etcd 19557",
+            "A restarted member treats learners as voters.",
             &[
                 RAFT_AND_STORED_MEMBERS_AGREE,
                 ONE_MEMBER_SET_PER_INDEX,
@@ -76,8 +76,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "moved-learner-votes",
-            "learners and removed members that count, etcd 21694",
-            "A learner that gets another address is a voter from then on.",
+            "non-voters in quorums, etcd 21694",
+            "A learner becomes a voter when its address changes.",
             &[RAFT_AND_STORED_MEMBERS_AGREE, ONE_MEMBER_SET_PER_INDEX],
         ),
         biases::many_learners,
@@ -85,8 +85,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "joiner-takes-the-log",
-            "learners and removed members that count",
-            "A member that joins takes the log from its beginning, which lacks the initial members.",
+            "non-voters in quorums",
+            "A joining member replays the log from its start, which lacks the initial members.",
             &[
                 RAFT_AND_STORED_MEMBERS_AGREE,
                 ONE_MEMBER_SET_PER_INDEX,
@@ -99,8 +99,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "removed-member-heard",
-            "learners and removed members that count, etcd 20995",
-            "Members go on talking with one that was removed.",
+            "non-voters in quorums, etcd 20995",
+            "Members keep exchanging messages with a removed member.",
             &[EQUAL],
         ),
         biases::removals,
@@ -109,7 +109,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "forced-drops-the-tail",
             "etcd's --force-new-cluster",
-            "A member that forces a new cluster drops what it does not know as committed.",
+            "Forcing a new cluster drops entries after the local commit index.",
             &[KEPT, COMES_BACK],
         ),
         biases::lost_majorities,
@@ -118,7 +118,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "forced-serves-at-once",
             "etcd 20009",
-            "A member that forces a new cluster serves before its log says that the others are gone.",
+            "A forced new cluster serves before its log records the removal of the other members.",
             &[FORCED_CLUSTER_HAS_ONE_MEMBER],
         ),
         biases::lost_majorities,
@@ -127,7 +127,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "forced-keeps-learners",
             "etcd 20009",
-            "A member that forces a new cluster removes the voters and forgets the learners.",
+            "Forcing a new cluster removes the voters but not the learners.",
             &[
                 FORCED_CLUSTER_HAS_ONE_MEMBER,
                 Asserts("raft and the member set disagree"),
@@ -148,7 +148,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "promotion-asked-once",
             "--join",
-            "A learner that joined by itself asks for its vote once and never again.",
+            "A learner that joined by itself does not retry its promotion.",
             &[JOINED_MEMBER_VOTES],
         ),
         biases::members_that_join,

@@ -28,8 +28,8 @@ pub const TABLE: &[Planted] = &[
     of_two_faults(biased(
         planted(
             "failed-sync-ignored",
-            "syncs that are missing; a failed sync, then power cut",
-            "A failed operation of the log is taken as done.",
+            "missing syncs; a failed sync, then power cut",
+            "A failed log operation is treated as successful.",
             &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
         ),
         failed_syncs_and_power_cuts,
@@ -37,8 +37,8 @@ pub const TABLE: &[Planted] = &[
     of_two_faults(biased(
         planted(
             "boot-trusts-names",
-            "a seed that failed; a kill before the directory is synced, then power cut",
-            "A start takes a name that it finds for one that stays.",
+            "failing seed; a kill before the directory is synced, then power cut",
+            "Recovery assumes that existing file names are durable.",
             &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
         ),
         kills_after_rename_and_power_cuts,
@@ -47,7 +47,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "boot-trusts-the-cache",
             "acknowledging before the sync; a kill before a write is synced, then power cut",
-            "A start takes what it reads for durable.",
+            "Recovery assumes that the data it reads is durable.",
             &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
         ),
         kills_after_write_and_power_cuts,
@@ -56,7 +56,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "first-write-of-an-index-wins",
             "stale messages; a partition, then a kill",
-            "A start reads the entry that was written first at an index, and not the last one.",
+            "Recovery uses the first entry written at an index instead of the last.",
             &[COMES_BACK, SAFETY, NO_HALT],
         ),
         partitions_and_kills,

@@ -27,8 +27,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "gateway-never-looks-again",
-            "a member that is given up for good",
-            "A gateway leaves out for ever who did not answer once.",
+            "permanently excluded endpoints",
+            "A gateway never retries a member that failed once.",
             &[FINDS],
         ),
         gateway,
@@ -36,8 +36,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "proxy-forgets-its-own-writes",
-            "a cache that is never told",
-            "A serializable read shows what stood there before the write that came before it.",
+            "missing cache invalidation",
+            "A serializable read returns the value from before the preceding write.",
             &[OWN_WRITES],
         ),
         proxied,
@@ -54,8 +54,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "proxy-shows-events-twice",
-            "watches that join where another one stands",
-            "A watch that shares another's events is shown some that it has seen.",
+            "coalesced watches",
+            "A coalesced watch receives events twice.",
             &[UNIQUE, RESUMABLE],
         ),
         lost_members,
@@ -63,8 +63,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "proxy-resumes-a-watch-too-late",
-            "one revision too many",
-            "A watch that goes on at another member misses the next event.",
+            "revision off by one",
+            "A watch that resumes on another member misses the next event.",
             &[RELIABLE, RESUMABLE],
         ),
         lost_members,
@@ -73,7 +73,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "proxy-shows-a-part-as-the-whole",
             "fragments",
-            "A response that comes in parts counts as shown with the first of them.",
+            "A fragmented response counts as delivered after its first fragment.",
             &[RELIABLE, RESUMABLE, ATOMIC, UNIQUE],
         ),
         parts,
@@ -81,8 +81,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "proxy-counts-watches-only-once",
-            "watches that come while members are asked how far they are",
-            "A stream is said to be as far as the watches that it had when the question came.",
+            "watches created during a progress request",
+            "The progress of a stream ignores watches created after the request.",
             &[Holds("WatchBookmarkable")],
         ),
         swapped,
@@ -90,7 +90,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "proxy-cancels-a-watch-at-the-compacted-revision",
-            "watches of one source that stand at different revisions",
+            "coalesced watches at different revisions",
             "A compaction cancels a watch that has received everything before the compacted revision.",
             &[Holds("WatchCompacted")],
         ),

@@ -11,7 +11,7 @@ use crate::plan::{
     script::What,
 };
 
-const SOURCE: &str = "a recipe written from memory";
+const SOURCE: &str = "common mistakes in recipes";
 
 const fn mistake(
     name: &'static str,
@@ -26,55 +26,55 @@ const fn mistake(
 pub const TABLE: &[Planted] = &[
     mistake(
         "recipe-write-without-the-lock",
-        "Who holds a lock writes without a look at the lock.",
+        "A lock holder writes without checking that it still holds the lock.",
         &[Holds("fencing tokens only grow")],
         |plan| with_roles(plan, &[Role::Locker]),
     ),
     mistake(
         "recipe-renewal-taken-for-granted",
-        "A leader goes on although nobody has renewed its lease.",
+        "A leader continues although its lease was not renewed.",
         &[Holds("who works under a lease still has it")],
         |plan| with_roles(plan, &[Role::Candidate]),
     ),
     mistake(
         "recipe-watch-from-now",
-        "Who follows a configuration watches from now on, and not from behind what it has read.",
+        "A subscriber watches from the current revision instead of the one after its read.",
         &[Holds("who follows a configuration misses no version of it")],
         |plan| with_roles(plan, &[Role::Publisher, Role::Subscriber]),
     ),
     mistake(
         "recipe-table-keeps-the-dead",
-        "A load balancer learns of new instances only.",
+        "A load balancer tracks only new instances.",
         &[Holds("a table has exactly the instances that there are")],
         |plan| with_roles(plan, &[Role::Instance, Role::Balancer]),
     ),
     mistake(
         "recipe-list-from-any-member",
-        "Instances are looked for at a member that may be behind.",
+        "Instances are looked up on a member that may be stale.",
         &[Holds("who announces itself is found")],
         frequent_instance_lookups,
     ),
     mistake(
         "recipe-heartbeat-without-a-lease",
-        "A worker's reports stay when it is dead.",
+        "The reports of a worker remain after it crashes.",
         &[Holds("what was written under a lease is gone with it")],
         |plan| with_roles(plan, &[Role::Worker, Role::Overseer]),
     ),
     mistake(
         "recipe-item-taken-twice",
-        "A worker takes an item without asking whether another one has it.",
+        "A worker takes an item without checking whether it is claimed.",
         &[Holds("a recipe lets one at a time hold what it gives out")],
         |plan| with_roles(plan, &[Role::Producer, Role::Consumer]),
     ),
     mistake(
         "recipe-barrier-forgotten",
-        "A worker takes items although a barrier stands.",
+        "A worker takes items although a barrier is set.",
         &[Holds("a barrier holds items back")],
         |plan| with_roles(plan, &[Role::Producer, Role::Consumer, Role::Barrier]),
     ),
     mistake(
         "recipe-name-overwritten",
-        "Who wants its name in a key writes it without a comparison.",
+        "A process claims a key without a comparison.",
         &[Holds("of all who want their name in a key one gets it")],
         |plan| with_roles(plan, &[Role::Claimant]),
     ),

@@ -20,8 +20,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "lost-questions-wait-for-their-retry",
-            "two seeds that failed",
-            "What the leader was asked on a link that broke is asked again after half a second.",
+            "two failing seeds",
+            "Requests to the leader on a broken link are resent only after half a second.",
             &[ENDED],
         ),
         broken_links,
@@ -29,13 +29,13 @@ pub const TABLE: &[Planted] = &[
     planted(
         "repeated-question-takes-room-again",
         "limits for calls",
-        "A leader that is slow takes each repetition of a question for another call.",
+        "A slow leader counts each resent request as a new call.",
         &[Asserts("no question waits twice")],
     ),
     biased(
         planted(
             "votes-asked-for-once",
-            "a seed that failed",
+            "failing seed",
             "A candidate whose request was lost waits for its next campaign.",
             &[UNANSWERED],
         ),
@@ -44,8 +44,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "hopeless-campaigns-hold-up-others",
-            "a seed that failed",
-            "A campaign that cannot be won sets back the timer of the one member that can win.",
+            "failing seed",
+            "A campaign that cannot succeed resets the timer of the only electable member.",
             &[UNANSWERED],
         ),
         single_electable_member,
@@ -53,8 +53,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "change-decided-on-an-old-member-set",
-            "a seed that failed",
-            "A member that is behind decides on a change of the members by what it knows.",
+            "failing seed",
+            "A lagging member validates a membership change against stale state.",
             &[REFUSED],
         ),
         learners_added_during_stall,

@@ -26,7 +26,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "silent-links-kept",
             "a follower without power for a minute, 47 s until it served again",
-            "A link stands until the network says that it ended.",
+            "A silent link stays open until the network closes it.",
             &[
                 SERVES,
                 LOST_MACHINE_IS_DISCONNECTED,
@@ -38,8 +38,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "links-to-earlier-lives-kept",
-            "a machine that is back before anybody missed it",
-            "Who speaks on a link of its own is taken to be where ours leads.",
+            "a restart before the outage is detected",
+            "Traffic on an incoming link counts as proof that the outgoing link works.",
             &[SERVES],
         ),
         outages,
@@ -47,8 +47,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "lost-peers-count-as-healthy",
-            "member add 15 s after a loss, behind which two of four could write no more",
-            "Who was connected once counts as healthy when members change.",
+            "member add 15 s after an outage, which left two of four without a quorum",
+            "A peer that was connected once counts as healthy in membership changes.",
             &[LOST_MACHINE_IS_UNHEALTHY],
         ),
         outages,
@@ -65,8 +65,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "network-delay-counts-as-drift",
-            "thought up for this table",
-            "The time that an answer takes counts as a difference of clocks.",
+            "synthetic",
+            "Response latency is reported as clock skew.",
             &[CLOCKS],
         ),
         delayed_responses,

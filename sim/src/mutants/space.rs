@@ -34,7 +34,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "quota-decided-when-applied",
             "etcd's quota applier",
-            "Each member refuses an entry by what its own store takes.",
+            "Each member rejects entries based on the size of its own store.",
             &[ONE_STATE, NOSPACE_ONLY_WHEN_FULL],
         ),
         little_space,
@@ -43,7 +43,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "alarm-never-cleared",
             "etcd 16779",
-            "The alarm stands although there is space again.",
+            "The alarm stays active after space is freed.",
             &[SERVES],
         ),
         little_space,
@@ -51,8 +51,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "alarm-cleared-in-memory-only",
-            "thought up for this table",
-            "An alarm that was cleared stands again after a restart.",
+            "synthetic",
+            "A cleared alarm is active again after a restart.",
             &[ONE_STATE, NOSPACE_ONLY_WHEN_FULL, SERVES, EQUAL],
         ),
         little_space_and_restarts,

@@ -26,7 +26,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "stalled-leader-stays",
             "stalled disks",
-            "A leader whose log is not written goes on leading.",
+            "A leader with a stalled log keeps its leadership.",
             &[STAYED, ENDED, UNANSWERED],
         ),
         one_stall,
@@ -35,7 +35,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "leadership-to-a-stalled-disk",
             "stalled disks",
-            "A leader whose disk stands still hands over to a member whose disk does, too.",
+            "A leader with a stalled disk transfers leadership to another stalled member.",
             &[STAYED, UNANSWERED],
         ),
         two_stalls,
@@ -43,8 +43,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "nobody-votes-who-needs-an-image",
-            "a seed that failed",
-            "A leader whose disk stands still waits for a member to which it can give no snapshot.",
+            "failing seed",
+            "A leader with a stalled disk waits for a member that needs a snapshot from it.",
             &[STAYED, UNANSWERED],
         ),
         stall_during_snapshot_catch_up,
@@ -53,7 +53,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "stalled-member-campaigns",
             "stalled disks",
-            "A member asks for votes although its own cannot be written.",
+            "A member campaigns although it cannot persist its own vote.",
             &[CAMPAIGNED],
         ),
         stalls_and_kills,
@@ -62,7 +62,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "leases-end-during-a-stall",
             "stalled disks",
-            "A leader ends leases while it cannot know which were renewed.",
+            "A leader expires leases while it cannot process renewals.",
             &[ENDED],
         ),
         one_stall,
@@ -71,7 +71,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "lease-ends-beside-its-renewal",
             "stalled disks",
-            "A lease ends while a renewal that came in time waits for the log.",
+            "A lease expires while a timely renewal waits for the log.",
             &[ENDED],
         ),
         short_leader_stalls,
@@ -80,7 +80,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "deposed-leader-keeps-its-calls",
             "stalled disks",
-            "Renewals that wait at a leader are not asked again at the next one.",
+            "Renewals pending at a leader are not resent to the next leader.",
             &[ENDED, UNANSWERED],
         ),
         one_stall,
@@ -88,7 +88,7 @@ pub const TABLE: &[Planted] = &[
     planted(
         "newcomer-shows-its-empty-store",
         "clients before a member is ready",
-        "A member that joins answers from its empty store.",
+        "A joining member serves reads from its empty store.",
         &[OLDER],
     ),
 ];

@@ -37,56 +37,56 @@ pub const TABLE: &[Planted] = &[
     // Reads and application of entries.
     planted(
         "compare-at-propose",
-        "compares before their time",
+        "compares evaluated early",
         "The compares of a transaction are decided when it is proposed.",
         &[LINEARIZABLE],
     ),
     planted(
         "else-runs-then",
-        "thought up for this table",
+        "synthetic",
         "A transaction whose compares fail runs its first branch.",
         &[LINEARIZABLE],
     ),
     planted(
         "compare-of-nothing-holds",
-        "thought up for this table",
+        "synthetic",
         "Every compare holds for a key that does not exist.",
         &[LINEARIZABLE],
     ),
     planted(
         "failed-txn-keeps-its-start",
-        "applying that differs by member",
-        "An operation that fails leaves the earlier ones of its transaction done.",
+        "nondeterministic apply",
+        "A failed operation does not undo the earlier ones of its transaction.",
         &[LINEARIZABLE, COMMITTED],
     ),
     biased(
         planted(
             "answers-by-how-far-compaction-got",
-            "applying that differs by member, etcd 18667",
-            "What can be read depends on how far this member has got with a compaction.",
+            "nondeterministic apply, etcd 18667",
+            "The readable revisions depend on the local progress of a compaction.",
             &[LINEARIZABLE, ONE_STATE],
         ),
         biases::slow_compactions,
     ),
     planted(
         "compacted-revision-served",
-        "thought up for this table",
-        "A compacted revision is read all the same.",
+        "synthetic",
+        "A read at a compacted revision succeeds.",
         &[LINEARIZABLE, SERIALIZABLE],
     ),
     biased(
         planted(
             "future-revision-served",
-            "thought up for this table",
-            "A revision to come is read as if it were there.",
+            "synthetic",
+            "A read at a future revision succeeds.",
             &[LINEARIZABLE],
         ),
         biases::future_reads,
     ),
     planted(
         "count-of-now",
-        "thought up for this table",
-        "A count at an old revision counts the keys of now.",
+        "synthetic",
+        "A count at an old revision counts the current keys.",
         &[SERIALIZABLE, LINEARIZABLE],
     ),
     planted(
@@ -97,45 +97,45 @@ pub const TABLE: &[Planted] = &[
     ),
     planted(
         "count-of-what-is-returned",
-        "thought up for this table",
+        "synthetic",
         "The count of a range ends at the limit.",
         &[LINEARIZABLE, SERIALIZABLE],
     ),
     planted(
         "more-at-the-exact-limit",
-        "thought up for this table",
-        "A range that fits its limit exactly says that there is more.",
+        "synthetic",
+        "A range that fits its limit exactly sets `more`.",
         &[LINEARIZABLE, SERIALIZABLE],
     ),
     planted(
         "limit-before-sort",
-        "thought up for this table",
+        "synthetic",
         "The limit counts keys before they are sorted.",
         &[LINEARIZABLE, SERIALIZABLE],
     ),
     planted(
         "header-of-the-whole-batch",
-        "thought up for this table",
-        "An answer names the revision behind all that was applied with it.",
+        "synthetic",
+        "A response has the last revision of its apply batch.",
         &[LINEARIZABLE],
     ),
     planted(
         "delete-in-several-revisions",
-        "thought up for this table",
-        "Each key of a deleted range goes in a revision of its own.",
+        "synthetic",
+        "Each key of a range is deleted in a separate revision.",
         &[LINEARIZABLE],
     ),
     planted(
         "previous-pair-of-the-new-revision",
-        "thought up for this table",
-        "A put returns the pair that it wrote as the one before.",
+        "synthetic",
+        "A put returns the new pair as `prev_kv`.",
         &[LINEARIZABLE],
     ),
     biased(
         planted(
             "ignore-value-ignored",
-            "thought up for this table",
-            "A put that is to keep the value empties it.",
+            "synthetic",
+            "A put with `ignore_value` clears the value.",
             &[LINEARIZABLE],
         ),
         biases::unchanged_rewrites_of_leased_keys,
@@ -143,34 +143,34 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "ignore-lease-ignored",
-            "thought up for this table",
-            "A put that is to keep the lease takes it away.",
+            "synthetic",
+            "A put with `ignore_lease` detaches the lease.",
             &[LINEARIZABLE, LEASE_ANSWER],
         ),
         biases::unchanged_rewrites_of_leased_keys,
     ),
     planted(
         "version-goes-on-after-delete",
-        "thought up for this table",
-        "A key that is created again counts its versions on.",
+        "synthetic",
+        "A recreated key continues its old version count.",
         &[LINEARIZABLE, ONE_STATE],
     ),
     planted(
         "created-before-the-delete",
-        "thought up for this table",
-        "A key that is created again keeps its old creation.",
+        "synthetic",
+        "A recreated key keeps its old create revision.",
         &[LINEARIZABLE, ONE_STATE],
     ),
     planted(
         "read-before-applied",
-        "thought up for this table",
+        "synthetic",
         "A read does not wait until its index is applied.",
         &[LINEARIZABLE],
     ),
     biased(
         planted(
             "reads-before-the-replay-ends",
-            "thought up for this table",
+            "synthetic",
             "A member serves reads before it has replayed its log.",
             &[LINEARIZABLE],
         ),
@@ -179,8 +179,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "leader-reads-without-a-round",
-            "reads without a round",
-            "A leader serves reads without asking whether it still leads.",
+            "reads without a heartbeat round",
+            "A leader serves reads without confirming its leadership.",
             &[LINEARIZABLE],
         ),
         biases::deposed_leaders,
@@ -188,22 +188,22 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "reads-served-after-stepping-down",
-            "reads without a round",
-            "Reads that wait when a leader steps down are served from what it has.",
+            "reads without a heartbeat round",
+            "A leader that steps down serves pending reads from local state.",
             &[LINEARIZABLE],
         ),
         biases::deposed_leaders,
     ),
     planted(
         "proposal-offered-again",
-        "second wave, Jepsen 14890",
+        "synthetic, Jepsen 14890",
         "A write that was not answered is proposed again.",
         &[COMMITTED, LINEARIZABLE],
     ),
     planted(
         "request-ids-shared-by-members",
-        "thought up for this table",
-        "Members number their requests alike and do not ask whose an entry is.",
+        "synthetic",
+        "Members use the same request ids and ignore the proposer of an entry.",
         &[COMMITTED, LINEARIZABLE],
     ),
     biased(
@@ -234,7 +234,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "compaction-forgotten-by-a-crash",
             "compactions that a crash interrupts",
-            "A compaction is written down only when it is done.",
+            "A compaction is persisted only when it is complete.",
             &[ONE_STATE, SERIALIZABLE, LINEARIZABLE],
         ),
         biases::slow_compactions,
@@ -251,8 +251,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "defragmentation-forgets-the-image",
-            "a seed that failed, etcd 20271",
-            "A snapshot that waits for the end of a defragmentation waits for ever.",
+            "failing seed, etcd 20271",
+            "A snapshot that waits for a defragmentation never resumes.",
             &[SERVES, CONVERGE, EQUAL],
         ),
         biases::rewritten_snapshots,
@@ -261,7 +261,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "rewriting-forgets-commits",
             "defragmentation in parts",
-            "What is committed while the store is rewritten is not in the new file.",
+            "Commits during a defragmentation are missing from the new file.",
             &[Asserts("LMDB reads")],
         ),
         biases::rewritten,
@@ -271,7 +271,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "synced-after-an-empty-window",
             "watches that catch up",
-            "A watch that finds nothing in a part of the past counts as up to date.",
+            "A watch counts as synced after a batch of history without matching events.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::watched,
@@ -280,7 +280,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "catch-up-skips-its-first-revision",
             "watches that catch up",
-            "Reading the past begins one revision late.",
+            "Catch-up starts one revision late.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::watched,
@@ -289,7 +289,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "blocked-watch-loses-events",
             "etcd 17529",
-            "What a blocked stream cannot take is not read again.",
+            "Events that a blocked stream cannot accept are dropped.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::watched,
@@ -297,8 +297,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-splits-a-revision",
-            "revisions cut in two",
-            "A response holds one event, and says nothing of those that follow.",
+            "split revisions",
+            "A response contains one event and is not marked as a fragment.",
             &[ATOMIC, RELIABLE, RESUMABLE],
         ),
         biases::watched,
@@ -306,8 +306,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-loses-a-fragment",
-            "thought up for this table",
-            "Only the last piece of a large response is sent.",
+            "synthetic",
+            "Only the last fragment of a large response is sent.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::watched,
@@ -315,8 +315,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-misses-what-an-image-holds",
-            "watches over a snapshot",
-            "Watches do not read what came with a snapshot.",
+            "watches across snapshots",
+            "Watches miss the events that a snapshot contains.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::snapshots,
@@ -324,7 +324,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-starts-over-after-an-image",
-            "watches over a snapshot, etcd 15271",
+            "watches across snapshots, etcd 15271",
             "After a snapshot a watch begins again at its start.",
             &[ORDERED, UNIQUE, BOOKMARK, ATOMIC],
         ),
@@ -334,7 +334,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "progress-while-behind",
             "progress ahead of events, etcd 15220",
-            "Progress is told although older events are still to come.",
+            "Progress is reported while older events are pending.",
             &[BOOKMARK],
         ),
         biases::watched,
@@ -343,7 +343,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "progress-before-the-start",
             "progress ahead of events, etcd 20221",
-            "Progress is told for a watch that has not reached its start.",
+            "Progress is reported for a watch that has not reached its start.",
             &[BOOKMARK],
         ),
         biases::watched,
@@ -351,8 +351,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-from-now-takes-now-for-past",
-            "thought up for this table",
-            "A watch from the current revision begins behind it.",
+            "synthetic",
+            "A watch from the current revision starts after it.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::watched,
@@ -360,8 +360,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-resumes-one-early",
-            "second wave, etcd 17247",
-            "A watch that goes on repeats the revision before.",
+            "synthetic, etcd 17247",
+            "A resumed watch repeats the previous revision.",
             &[RESUMABLE],
         ),
         biases::watched,
@@ -369,8 +369,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "compacted-watch-not-told",
-            "thought up for this table",
-            "A watch that needs what is compacted goes on behind it.",
+            "synthetic",
+            "A watch skips compacted revisions instead of being cancelled.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::tombstones,
@@ -378,7 +378,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "cancelled-watch-goes-on",
-            "thought up for this table",
+            "synthetic",
             "A watch that is cancelled still gets events.",
             &[LIFETIME],
         ),
@@ -387,8 +387,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-filter-ignored",
-            "thought up for this table",
-            "A watch without puts gets puts.",
+            "synthetic",
+            "A watch that filters out puts receives them.",
             &[FILTER],
         ),
         biases::watched,
@@ -396,8 +396,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-gets-anothers-flavour",
-            "thought up for this table",
-            "Of watches with equal events all get the pair before, or none.",
+            "synthetic",
+            "Watches with equal events share one `prev_kv` setting.",
             &[PREV_KV],
         ),
         biases::duplicate_watches_per_stream,
@@ -405,8 +405,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "watch-shows-the-new-pair-as-old",
-            "thought up for this table",
-            "The pair before an event is the one after it.",
+            "synthetic",
+            "The `prev_kv` of an event is the new pair.",
             &[PREV_KV],
         ),
         biases::watched,
@@ -414,8 +414,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "stream-outlives-its-leader",
-            "thought up for this table",
-            "A stream that wants a leader goes on without one.",
+            "synthetic",
+            "A stream that requires a leader stays open without one.",
             &[LEADER],
         ),
         biases::isolated_single_members,
@@ -433,8 +433,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "promotion-takes-unknown-for-over",
-            "leases over a change of leaders",
-            "A new leader ends every lease that has no checkpoint.",
+            "leases across leader changes",
+            "A new leader expires every lease that has no checkpoint.",
             &[EARLY],
         ),
         biases::short_leases_during_transfers,
@@ -442,23 +442,23 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "promotion-starts-in-full",
-            "leases over a change of leaders, etcd 9888",
-            "A new leader gives every lease its whole time again.",
+            "leases across leader changes, etcd 9888",
+            "A new leader resets every lease to its full TTL.",
             &[LATE],
         ),
         biases::unrenewed_leases_during_transfers,
     ),
     planted(
         "checkpoints-without-their-gate",
-        "leases over a change of leaders",
-        "A leader records what is left of leases although it is not configured to.",
+        "leases across leader changes",
+        "A leader checkpoints leases although checkpoints are disabled.",
         &[CHECKPOINTS],
     ),
     biased(
         planted(
             "checkpoint-lost",
-            "leases over a change of leaders, etcd 13491",
-            "Checkpoints of leases are not written down.",
+            "leases across leader changes, etcd 13491",
+            "Lease checkpoints are not persisted.",
             &[LATE],
         ),
         biases::unrenewed_leases_during_transfers,
@@ -466,7 +466,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "renewal-leaves-the-checkpoint",
-            "leases over a change of leaders",
+            "leases across leader changes",
             "A renewal is answered although a checkpoint can still shorten it.",
             &[EARLY],
         ),
@@ -475,14 +475,14 @@ pub const TABLE: &[Planted] = &[
     planted(
         "deposed-leader-ends-leases",
         "clocks of deposed leaders, etcd 15247",
-        "A leader goes on ending leases after it was deposed.",
+        "A deposed leader keeps expiring leases.",
         &[EARLY],
     ),
     biased(
         planted(
             "keep-alive-of-a-gone-lease",
-            "renewals of leases that are over",
-            "A keep-alive of a lease that is gone is answered as if it existed.",
+            "renewals of expired leases",
+            "A keep-alive of a nonexistent lease succeeds.",
             &[LEASE_ANSWER],
         ),
         biases::short_leases,
@@ -490,8 +490,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "keep-alive-of-an-ended-lease",
-            "renewals of leases that are over, etcd 20616",
-            "A keep-alive is answered although the end of the lease is under way.",
+            "renewals of expired leases, etcd 20616",
+            "A keep-alive succeeds while the lease is being revoked.",
             &[EARLY, LEASE_ANSWER],
         ),
         biases::short_leases,
@@ -499,8 +499,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "follower-answers-keep-alive",
-            "renewals of leases that are over",
-            "Every member answers keep-alives, and the leader hears nothing.",
+            "renewals of expired leases",
+            "Members acknowledge keep-alives without forwarding them to the leader.",
             &[EARLY, LEASE_ANSWER],
         ),
         biases::short_leases,
@@ -508,7 +508,7 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "living-lease-granted-again",
-            "thought up for this table",
+            "synthetic",
             "An id that is in use is granted again.",
             &[LINEARIZABLE, LEASE_ANSWER, COMMITTED],
         ),
@@ -517,8 +517,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "forwards-numbered-from-one",
-            "a seed that failed",
-            "What a leader answers to an earlier run of a member answers another call of this one.",
+            "failing seed",
+            "A leader's response from before a member's restart completes an unrelated call.",
             &[LEASE_ANSWER],
         ),
         biases::quick_restarts,
@@ -526,23 +526,23 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "taken-lease-id-told",
-            "a seed that failed",
-            "Who leaves a lease's id open is told that the id which was chosen is taken.",
+            "failing seed",
+            "A grant without an id fails if the generated id is in use.",
             &[LINEARIZABLE],
         ),
         biases::clocks_set_back,
     ),
     planted(
         "overwritten-key-keeps-lease",
-        "thought up for this table",
+        "synthetic",
         "A key that is written without a lease keeps the one it had.",
         &[LINEARIZABLE, ONE_STATE],
     ),
     biased(
         planted(
             "revoke-leaves-a-key",
-            "thought up for this table",
-            "The end of a lease leaves a key of it.",
+            "synthetic",
+            "Revoking a lease leaves one of its keys.",
             &[LINEARIZABLE, NO_HALT],
         ),
         biases::short_leases,
@@ -550,8 +550,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "revoke-in-several-revisions",
-            "thought up for this table",
-            "Each key of a lease that ends goes in a revision of its own.",
+            "synthetic",
+            "Each key of a revoked lease is deleted in a separate revision.",
             &[LINEARIZABLE],
         ),
         biases::short_leases,
@@ -559,23 +559,23 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "revoke-without-events",
-            "thought up for this table",
-            "Watches are not told of keys that went with their lease.",
+            "synthetic",
+            "Watches miss the deletion of the keys of a revoked lease.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
         biases::unchanged_rewrites_of_leased_keys,
     ),
     planted(
         "leases-of-before-the-image",
-        "thought up for this table",
-        "A member that got a snapshot keeps the leases it had.",
+        "synthetic",
+        "A member keeps its old leases after it installs a snapshot.",
         &[ONE_STATE],
     ),
     // Cluster version.
     biased(
         planted(
             "downgrade-without-effect",
-            "thought up for this table",
+            "synthetic",
             "The leader does not lower the version of a cluster that is to be downgraded.",
             &[VERSION],
         ),
@@ -584,8 +584,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "version-stays-low",
-            "thought up for this table",
-            "The leader does not raise the version again once a downgrade is taken back.",
+            "synthetic",
+            "The leader does not raise the version after a downgrade is cancelled.",
             &[VERSION],
         ),
         biases::downgrades,

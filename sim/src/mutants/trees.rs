@@ -18,8 +18,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "v2-head-not-compared",
-            "a write that trusts what it has read",
-            "Two changes of the v2 tree that meet get one index, and one of them is lost.",
+            "unguarded read-modify-write",
+            "Two concurrent changes of the v2 tree get the same index, and one is lost.",
             &[TREE],
         ),
         trees,
@@ -28,7 +28,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "v2-ring-loses-one",
             "an off-by-one in a ring",
-            "The oldest event of the v2 API that must still be known is removed.",
+            "The v2 event history drops its oldest event too early.",
             &[TREE],
         ),
         trees,
@@ -36,8 +36,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "v2-hint-of-an-end-decides",
-            "a timer that outlives what it was set for",
-            "A node of the v2 tree ends when one ended that was there before it.",
+            "stale timers",
+            "A v2 node expires at the deadline of the node that it replaced.",
             &[TREE],
         ),
         trees,
@@ -45,8 +45,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "v2-refresh-keeps-the-old-end",
-            "a renewal that is answered and not written",
-            "A node of the v2 tree that was given more time ends when it was to end before.",
+            "a renewal that is acknowledged but not stored",
+            "A refreshed v2 node expires at its old deadline.",
             &[TREE],
         ),
         trees,
@@ -54,8 +54,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "v2-hidden-nodes-stay",
-            "a deletion that goes by what lists show",
-            "What is hidden in a directory of the v2 tree outlives it.",
+            "deletion based on a listing",
+            "Hidden v2 nodes remain after their directory is deleted.",
             &[TREE],
         ),
         trees,
@@ -64,7 +64,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "v2-refusal-of-an-old-state",
             "a check on a follower that lags behind",
-            "A change of the v2 tree is refused for what is no longer true.",
+            "A change of the v2 tree is rejected based on stale state.",
             &[TREE],
         ),
         trees,

@@ -33,7 +33,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "nested-txn-not-checked",
             "CVE-2026-33343",
-            "What a nested transaction does needs no permission.",
+            "Operations of a nested transaction need no permission.",
             &[PERMITTED],
         ),
         users,
@@ -42,7 +42,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "previous-pair-shown-to-writers",
             "etcd 3.6.11",
-            "Who may only write a key sees what stood there.",
+            "A user with only write permission receives the previous value.",
             &[PERMITTED],
         ),
         users,
@@ -50,8 +50,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "merged-permission-one-key-too-wide",
-            "a range whose end counts as inside",
-            "The first key behind a range may be touched as well.",
+            "inclusive range end",
+            "A permission also covers the first key after its range.",
             &[PERMITTED],
         ),
         users,
@@ -59,8 +59,8 @@ pub const TABLE: &[Planted] = &[
     biased(
         planted(
             "revoked-role-still-permits",
-            "a cache of permissions that is not made anew",
-            "A role that was taken away still permits what it did.",
+            "stale permission cache",
+            "A revoked role still grants its permissions.",
             &[PERMITTED],
         ),
         users,
@@ -69,7 +69,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "stale-token-still-works",
             "a signed token outlives a change of roles",
-            "A token that was signed before a change is as good as one behind it.",
+            "A token signed before a change of permissions remains valid.",
             &[PERMITTED],
         ),
         users,
@@ -78,7 +78,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "old-password-leaves-its-tokens",
             "a stolen password that was changed",
-            "Tokens that a password has brought outlive it.",
+            "Tokens remain valid after the password changes.",
             &[PERMITTED],
         ),
         users,
@@ -87,7 +87,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "login-with-the-password-of-before",
             "etcd 9475",
-            "A password that was changed while it was compared still brings a token.",
+            "A password that changes during its verification still yields a token.",
             &[PERMITTED],
         ),
         users,
@@ -96,7 +96,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "auth-off-after-a-restart",
             "a setting that is kept in memory only",
-            "After a restart nobody has to say who it is.",
+            "Authentication is disabled after a restart.",
             &[PERMITTED, ONE_STATE],
         ),
         users_and_restarts,
@@ -105,7 +105,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "writer-of-the-write-before",
             "a field that is set and never cleared",
-            "A revision of which nothing is kept names who wrote the one before.",
+            "A revision without a recorded writer reports the previous writer.",
             &[STORED, ONE_STATE],
         ),
         writers_recorded_by_some_members,
@@ -114,7 +114,7 @@ pub const TABLE: &[Planted] = &[
         planted(
             "hash-counts-who-wrote",
             "a hash over stored bytes",
-            "HashKV of revisions that say who wrote them is not etcd's.",
+            "HashKV differs from etcd's for revisions with a recorded writer.",
             &[HASH],
         ),
         writers_recorded_by_some_members,

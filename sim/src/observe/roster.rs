@@ -122,7 +122,7 @@ impl Roster {
         // change.
         if machine.conf_state() != *raft.conf_state() && !raft.is_forced() {
             let message = format!(
-                "{:x?} at {applied}: raft has {:?}, the stored members say {:?}",
+                "{:x?} at {applied}: raft has {:?}, the stored members are {:?}",
                 node.member(),
                 raft.conf_state(),
                 machine.conf_state()
@@ -199,7 +199,7 @@ impl Roster {
                 && change.id.index > last_before
             {
                 let message = format!(
-                    "{:x?} let {:?} in while {earlier:?} is not in force",
+                    "{:x?} accepted {:?} while {earlier:?} is pending",
                     node.member(),
                     change.id
                 );

@@ -469,8 +469,8 @@ fn pairs(shape: Shape, members: usize, entropy: &mut Entropy) -> Vec<(usize, usi
                 apart != 1 && apart != members - 1
             })
             .collect(),
-        Shape::Swizzle => unreachable!("a swizzle is drawn as a whole"),
-        Shape::Silence => unreachable!("silence is drawn by itself"),
+        Shape::Swizzle => unreachable!("swizzles are drawn separately"),
+        Shape::Silence => unreachable!("silent outages are drawn separately"),
         // Two halves that are connected only through one member.
         Shape::Bridge => {
             let side = |member: usize| (member + members - first) % members > members / 2;

@@ -164,7 +164,7 @@ impl<'t> Shrink<'t> {
         self.cut_clients();
         self.cut_kinds();
         self.cut_list("faults", |plan| &mut plan.faults);
-        self.cut_list("changes of members", |plan| &mut plan.membership.steps);
+        self.cut_list("membership changes", |plan| &mut plan.membership.steps);
         self.cut_list("watchers", |plan| &mut plan.watchers);
         self.cut_steps();
         self.cut_members();

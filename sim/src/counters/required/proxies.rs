@@ -6,27 +6,27 @@ use super::Line;
 pub const LINES: &[Line] = &[
     (
         "gateway: client connected",
-        "a client was connected with a member by a gateway",
+        "a gateway connected a client to a member",
         1000,
     ),
     (
         "gateway: went past a dead member",
-        "a gateway took another member for one that did not answer",
+        "a gateway skipped an unresponsive member",
         100,
     ),
     (
         "proxy: client answered",
-        "a client asked a proxy and was answered",
+        "a proxy responded to a client",
         50_000,
     ),
     (
         "proxy: watch at a member",
-        "a proxy had a member watch",
+        "a proxy opened a watch on a member",
         1000,
     ),
     (
         "proxy: watch taken up at another member",
-        "a watch that lost its member went on at another one",
+        "a watch resumed on another member",
         100,
     ),
 ];

@@ -17,7 +17,7 @@ const LINES: &[Line] = &[
     ),
     (
         "recipe: a late write was refused",
-        "a holder wrote after its time",
+        "a holder wrote after its lease expired",
         20,
     ),
     (
@@ -27,11 +27,11 @@ const LINES: &[Line] = &[
     ),
     (
         "recipe: process died",
-        "a process died wherever it was",
+        "a process crashed at a random point",
         1000,
     ),
-    ("recipe: watch opened", "a recipe watched", 5000),
-    ("recipe: did an item", "an item of a queue was done", 500),
+    ("recipe: watch opened", "a recipe opened a watch", 5000),
+    ("recipe: did an item", "a queue item was processed", 500),
     (
         "recipe: lifted a barrier",
         "a queue was held back for a while",
@@ -39,18 +39,18 @@ const LINES: &[Line] = &[
     ),
     (
         "recipe: heard of a configuration",
-        "a version reached who follows it",
+        "a subscriber received a new version",
         1000,
     ),
-    ("recipe: found a service", "somebody found an instance", 500),
+    ("recipe: found a service", "a client discovered an instance", 500),
     (
         "recipe: compared a table",
-        "a table was the list of its revision",
+        "a table matched the range at its revision",
         100,
     ),
     (
         "recipe: did a task",
-        "a worker came to the end of its task",
+        "a worker completed its task",
         200,
     ),
     (
@@ -60,17 +60,17 @@ const LINES: &[Line] = &[
     ),
     (
         "recipe: got its name into a key",
-        "one of several got a key",
+        "one of several processes claimed a key",
         1000,
     ),
     (
         "recipe: found another name in a key",
-        "the others saw whose it is",
+        "a process read the owner of a claimed key",
         500,
     ),
     (
         "recipe: compared what is left",
-        "nothing was left of who had gone",
+        "stopped processes left no keys",
         500,
     ),
 ];

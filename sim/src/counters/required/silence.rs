@@ -6,32 +6,32 @@ use super::Line;
 pub const LINES: &[Line] = &[
     (
         "blocked: silence",
-        "a frame was dropped by the network of a machine that is gone without a word",
+        "a frame was dropped during a silent outage of a machine",
         100,
     ),
     (
         "network: link fell silent for ever",
-        "a link carried nothing any more, and nobody was told",
+        "a link stopped delivering frames without closing",
         500,
     ),
     (
         "network: frame lost on a silent link",
-        "a member spoke on such a link",
+        "a member sent a frame on a silent link",
         500,
     ),
     (
         "presence: a member served again",
-        "a member that was away, or something that was in its way, answered a read in time",
+        "a member served a read in time after an outage",
         1000,
     ),
     (
         "presence: a machine that is gone was noticed",
-        "a member was asked, and did not count a machine that is gone as connected",
+        "a member reported a lost machine as disconnected",
         200,
     ),
     (
         "presence: another member refused while one is gone",
-        "a member would not let another in for want of healthy ones",
+        "adding a member was rejected because too few were healthy",
         50,
     ),
 ];

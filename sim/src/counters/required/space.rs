@@ -6,12 +6,12 @@ use super::Line;
 pub const LINES: &[Line] = &[
     (
         "space: a write was refused",
-        "a client was told that there is no space",
+        "a client received a no-space error",
         200,
     ),
     (
         "space: refused when applied",
-        "an entry came to nothing because the alarm stood",
+        "an entry was rejected because the alarm was active",
         100,
     ),
     (
@@ -26,12 +26,12 @@ pub const LINES: &[Line] = &[
     ),
     (
         "space: written again after it was short",
-        "all voters took a write at the end of a run with refusals",
+        "all voters accepted a write after earlier rejections",
         5,
     ),
     (
         "compaction: begun by the clock",
-        "a leader compacted by itself",
+        "a leader started an automatic compaction",
         200,
     ),
 ];

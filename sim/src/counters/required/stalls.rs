@@ -16,7 +16,7 @@ pub const LINES: &[Line] = &[
     ),
     (
         "newcomer: asked before it served, answered when it did",
-        "a member that had nothing yet was asked for what it has",
+        "a member received a request before it had any state",
         100,
     ),
 ];

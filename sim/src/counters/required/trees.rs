@@ -10,25 +10,25 @@ pub const LINES: &[Line] = &[
         "several changes of the v2 tree were made in one transaction",
         100,
     ),
-    ("work: v2 read", "somebody looked at the v2 tree", 1200),
+    ("work: v2 read", "a client read the v2 tree", 1200),
     (
         "work: v2 refusal",
-        "the v2 tree refused what was asked",
+        "the v2 tree rejected a request",
         5000,
     ),
     (
         "work: v2 wait found an event",
-        "somebody was told of an event of the v2 tree that had happened",
+        "a v2 wait returned a past event",
         400,
     ),
     (
         "work: v2 wait found nothing yet",
-        "nothing had happened that somebody waited for",
+        "a v2 wait found no matching event",
         300,
     ),
     (
         "work: v2 node ended",
-        "a node of the v2 tree was ended",
+        "a node of the v2 tree expired",
         150,
     ),
     (

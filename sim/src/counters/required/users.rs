@@ -16,17 +16,17 @@ pub const LINES: &[Line] = &[
     ),
     (
         "users: answered",
-        "somebody who might do something could, while others had to say who they are",
+        "an authorized request succeeded with authentication enabled",
         5000,
     ),
     (
         "users: refused for who asks",
-        "somebody who might not do something could not",
+        "an unauthorized request was rejected",
         200,
     ),
     (
         "check: who wrote a revision",
-        "a member said who wrote a revision",
+        "a member returned the writer of a revision",
         40,
     ),
 ];

@@ -330,7 +330,7 @@ pub fn transfer_to_member_without_inbound(plan: &mut Plan) {
     plan.faults_ms = 3_000;
     plan.deaf = true;
     let outside = (0..plan.cluster.members).find(|at| !plan.core.contains(at));
-    let outside = outside.expect("a majority is not all");
+    let outside = outside.expect("some member is outside the majority");
     plan.faults = (0..10)
         .map(|number| Fault {
             at_ms: 1_000 + 190 * number,
@@ -345,7 +345,7 @@ pub fn transfer_to_unreachable_member(plan: &mut Plan) {
     transfer_to_member_without_inbound(plan);
     plan.deaf = false;
     let outside = (0..plan.cluster.members).find(|at| !plan.core.contains(at));
-    let target = Target::Member(outside.expect("a majority is not all"));
+    let target = Target::Member(outside.expect("some member is outside the majority"));
     plan.faults.insert(
         0,
         Fault {

@@ -174,7 +174,7 @@ impl Mix {
     fn look(&self, entropy: &mut Entropy) -> LookStep {
         let from = entropy.below(self.keys);
         let sorts = !entropy.one_in(3);
-        let mut number = |of: u64| i32::try_from(entropy.below(of)).expect("a small number");
+        let mut number = |of: u64| i32::try_from(entropy.below(of)).expect("the number is in range");
         let (order, target) = (number(3), number(5));
         let limits = entropy.one_in(2);
         LookStep {
@@ -217,7 +217,7 @@ impl Mix {
             to: entropy
                 .one_in(4)
                 .then(|| key + 1 + entropy.below(self.keys)),
-            result: i32::try_from(entropy.below(4)).expect("a small number"),
+            result: i32::try_from(entropy.below(4)).expect("the number is in range"),
             of: match entropy.below(6) {
                 0 => Of::Version(entropy.below(4).cast_signed()),
                 1 => Of::Create(entropy.below(40).cast_signed()),
@@ -370,5 +370,5 @@ fn pick(weights: &[u64], entropy: &mut Entropy) -> usize {
         left = left.saturating_sub(*weight);
         here
     });
-    found.expect("the draw lies below the sum")
+    found.expect("the sample is less than the sum of weights")
 }

@@ -34,7 +34,7 @@ impl Shrink<'_> {
         {
             first.wait_us = 0;
         }
-        self.keep_first("a hasty beginning", vec![plan]);
+        self.keep_first("immediate first steps", vec![plan]);
     }
 
     /// Removes everything after the failure.
@@ -63,7 +63,7 @@ impl Shrink<'_> {
         more_at_once.membership.force_new_cluster = None;
         more_at_once.restore_majority = None;
         let candidates = vec![least, less, more_at_once, plan, more];
-        self.keep_first("what came later", candidates);
+        self.keep_first("later events", candidates);
     }
 
     /// Removes everything before a certain time and moves the rest forward.
@@ -72,7 +72,7 @@ impl Shrink<'_> {
         let last = last.min(self.plan.faults_ms);
         for eighths in [7, 6, 4, 2, 1] {
             let plan = later(&self.plan, last * eighths / 8);
-            if plan != self.plan && self.keep_first("what came before", vec![plan]).is_some() {
+            if plan != self.plan && self.keep_first("earlier events", vec![plan]).is_some() {
                 return;
             }
         }

@@ -82,7 +82,7 @@ impl Shrink<'_> {
                 let mut plan = self.plan.clone();
                 plan.faults[at].kind = kind;
                 if self
-                    .keep_first("a moment that must be hit", vec![plan])
+                    .keep_first("timed crashes", vec![plan])
                     .is_none()
                 {
                     continue;
