@@ -18,14 +18,14 @@ const READS_PER_REVISION_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct Absences {
     /// Complete range reads, by the last unclaimed revision before each read.
-    sights: BTreeMap<i64, Vec<Sight>>,
+    observations: BTreeMap<i64, Vec<RangeObservation>>,
     /// Ranges that known operations can have deleted, by revision.
-    deleters: BTreeMap<i64, Vec<KeyRange>>,
+    deleted_ranges: BTreeMap<i64, Vec<KeyRange>>,
 }
 
 /// All keys of a range at one revision.
 #[derive(Debug)]
-struct Sight {
+struct RangeObservation {
     range: KeyRange,
     at: i64,
     /// Keys present in the range, in ascending order.
@@ -36,24 +36,26 @@ impl Absences {
     /// Records a complete range read at revision `at`. `hole` is the last unclaimed revision up to
     /// `at`.
     pub fn see(&mut self, hole: i64, at: i64, range: KeyRange, kvs: &[KeyValue]) {
-        let sights = self.sights.entry(hole).or_default();
-        if sights.len() < READS_PER_REVISION_MAX {
+        let observations = self.observations.entry(hole).or_default();
+        if observations.len() < READS_PER_REVISION_MAX {
             let mut keys: Vec<Text> = kvs.iter().map(|kv| kv.key.clone()).collect();
             keys.sort_unstable();
-            sights.push(Sight { range, at, keys });
+            observations.push(RangeObservation { range, at, keys });
         }
     }
 
     /// Records the ranges that known operations can have deleted.
     pub fn conclude(&mut self, prepared: &Prepared<'_>, claims: &BTreeMap<i64, usize>) {
-        if self.sights.is_empty() {
+        if self.observations.is_empty() {
             return;
         }
-        for (revision, place) in claims {
-            let op = &prepared.ops[*place];
+        for (revision, op_index) in claims {
+            let op = &prepared.ops[*op_index];
             let mut ranges = Vec::new();
             match op.kind {
-                Kind::Write(_) | Kind::MaybeWrite => deletes_of(&op.request, &mut ranges),
+                Kind::Write(_) | Kind::MaybeWrite => {
+                    collect_deleted_ranges(&op.request, &mut ranges)
+                }
                 Kind::Aside
                 | Kind::Read(_)
                 | Kind::Grant(_)
@@ -65,28 +67,31 @@ impl Absences {
                 }
             }
             if !ranges.is_empty() {
-                self.deleters.insert(*revision, ranges);
+                self.deleted_ranges.insert(*revision, ranges);
             }
         }
     }
 
     /// Returns true if `key` can have been put at an unclaimed revision.
     pub fn allow_put(&self, revision: i64, key: &Text) -> bool {
-        let sights = self.sights.get(&revision).map_or(&[][..], Vec::as_slice);
-        let contradicts = |sight: &Sight| {
-            sight.range.has(key)
-                && sight.keys.binary_search(key).is_err()
-                && !self.can_be_deleted(key, revision, sight.at)
+        let observations = self
+            .observations
+            .get(&revision)
+            .map_or(&[][..], Vec::as_slice);
+        let contradicts = |observation: &RangeObservation| {
+            observation.range.has(key)
+                && observation.keys.binary_search(key).is_err()
+                && !self.can_be_deleted(key, revision, observation.at)
         };
-        !sights.iter().any(contradicts)
+        !observations.iter().any(contradicts)
     }
 
     fn can_be_deleted(&self, key: &Text, after: i64, until: i64) -> bool {
         if until <= after {
             return false;
         }
-        let mut deleters = self.deleters.range(after + 1..=until);
-        deleters.any(|(_, ranges)| ranges.iter().any(|range| range.has(key)))
+        let mut deleted_ranges = self.deleted_ranges.range(after + 1..=until);
+        deleted_ranges.any(|(_, ranges)| ranges.iter().any(|range| range.has(key)))
     }
 }
 
@@ -102,14 +107,14 @@ pub fn is_whole(range: &RangeRequest, reply: &RangeReply) -> bool {
     !is_filtered && !reply.more && reply.kvs.len() as i64 == reply.count
 }
 
-fn deletes_of(request: &Request, ranges: &mut Vec<KeyRange>) {
+fn collect_deleted_ranges(request: &Request, ranges: &mut Vec<KeyRange>) {
     match request {
         Request::DeleteRange(delete) => {
             ranges.push(KeyRange::new(&delete.key, &delete.range_end));
         }
         Request::Txn(txn) => {
             let ops = txn.success.iter().chain(&txn.failure);
-            ops.for_each(|op| deletes_of(op, ranges));
+            ops.for_each(|op| collect_deleted_ranges(op, ranges));
         }
         Request::Range(_)
         | Request::Put(_)
@@ -138,7 +143,7 @@ mod tests {
         let mut absences = Absences::default();
         absences.see(5, 9, KeyRange::new(&"a".into(), &"d".into()), &[kv]);
         absences
-            .deleters
+            .deleted_ranges
             .insert(7, vec![KeyRange::new(&"b".into(), &Text::default())]);
         assert!(absences.allow_put(5, &"a".into()));
         assert!(absences.allow_put(5, &"b".into()));

@@ -23,7 +23,7 @@ mod watch;
 
 /// A wrong history: its name, its constructor, the guarantee it breaks, and the weaknesses that
 /// make the checkers miss it.
-type Case = (
+type TrialCase = (
     &'static str,
     fn() -> History,
     Guarantee,
@@ -109,7 +109,7 @@ pub fn trials() -> Vec<Trial> {
         lease::lease_cases(),
         order::format_cases(),
     ];
-    let told = cases.into_iter().flatten().map(|case| {
+    let handwritten = cases.into_iter().flatten().map(|case| {
         let (name, make, guarantee, needs) = case;
         Trial {
             name: name.into(),
@@ -119,7 +119,7 @@ pub fn trials() -> Vec<Trial> {
             options: guided_only(),
         }
     });
-    let mut trials: Vec<Trial> = told.collect();
+    let mut trials: Vec<Trial> = handwritten.collect();
     trials.extend(order::verdict_trials());
     trials
 }
@@ -127,18 +127,18 @@ pub fn trials() -> Vec<Trial> {
 /// Checks all trials with intact checkers and with each weakness.
 pub fn proof() -> Proof {
     let trials = trials();
-    let checked_wrong = |weak: &[Weakness]| {
+    let failed_trials = |weak: &[Weakness]| {
         let wrong = trials.iter().filter(|trial| !trial.is_right(weak));
         wrong.map(|trial| trial.name.clone()).collect()
     };
     Proof {
         trials: trials.len(),
-        failed: checked_wrong(&[]),
+        failed: failed_trials(&[]),
         rows: Weakness::ALL
             .iter()
             .map(|weakness| Row {
                 weakness: *weakness,
-                missed: checked_wrong(&[*weakness]),
+                missed: failed_trials(&[*weakness]),
             })
             .collect(),
     }

@@ -26,44 +26,44 @@ impl Equivalence {
         if unknown().next().is_none() {
             return Equivalence::default();
         }
-        let values = Values::collect_observed_values(prepared, unknown().map(|(_, op)| op));
+        let values = WrittenValues::collect_observed_values(prepared, unknown().map(|(_, op)| op));
         let mut known: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
         let mut classes = BTreeMap::new();
-        for (place, op) in unknown() {
+        for (op_index, op) in unknown() {
             let next = known.len();
             let class = *known
                 .entry(values.encode_without_unobserved_values(&op.request))
                 .or_insert(next);
-            classes.insert(place, class);
+            classes.insert(op_index, class);
         }
         Equivalence { classes }
     }
 
-    /// Returns the class of the operation at index `place`, whose outcome must be unknown.
-    pub fn class_of(&self, place: usize) -> usize {
-        self.classes[&place]
+    /// Returns the class of the operation at index `op_index`, whose outcome must be unknown.
+    pub fn class_of(&self, op_index: usize) -> usize {
+        self.classes[&op_index]
     }
 }
 
 /// Values of writes with unknown outcome, and whether other operations depend on them.
 #[derive(Debug)]
-struct Values {
+struct WrittenValues {
     /// Values that operations with unknown outcome would write, by key, and whether each was
     /// observed.
-    seen: BTreeMap<Text, BTreeMap<Text, bool>>,
+    observed: BTreeMap<Text, BTreeMap<Text, bool>>,
     /// Whether an operation depends on values in a way that is not analysed. Then no two values are
     /// interchangeable.
-    all_matter: bool,
+    all_relevant: bool,
 }
 
-impl Values {
+impl WrittenValues {
     fn collect_observed_values<'p, 'h: 'p>(
         prepared: &'p Prepared<'h>,
         unknown: impl Iterator<Item = &'p Op<'h>>,
-    ) -> Values {
-        let mut values = Values {
-            seen: BTreeMap::new(),
-            all_matter: false,
+    ) -> WrittenValues {
+        let mut values = WrittenValues {
+            observed: BTreeMap::new(),
+            all_relevant: false,
         };
         for op in unknown {
             values.expect(&op.source.request);
@@ -91,7 +91,7 @@ impl Values {
     fn expect(&mut self, request: &Request) {
         match request {
             Request::Put(put) => {
-                let values = self.seen.entry(put.key.clone()).or_default();
+                let values = self.observed.entry(put.key.clone()).or_default();
                 values.insert(put.value.clone(), false);
             }
             Request::Txn(txn) => {
@@ -110,10 +110,10 @@ impl Values {
     }
 
     /// Marks values that a comparison uses. Order comparisons and sorting by value can depend on
-    /// any value, so they set `all_matter`.
+    /// any value, so they set `all_relevant`.
     fn mark_compared_values(&mut self, request: &Request) {
         match request {
-            Request::Range(range) => self.all_matter |= range.sort_target == SortTarget::Value,
+            Request::Range(range) => self.all_relevant |= range.sort_target == SortTarget::Value,
             Request::Txn(txn) => {
                 for compare in &txn.compare {
                     self.mark_compare_value(compare);
@@ -141,9 +141,9 @@ impl Values {
             CompareResult::Greater | CompareResult::Less => false,
         };
         if is_equality && compare.range_end.is_empty() {
-            self.look_at(&compare.key, value);
+            self.mark_observed(&compare.key, value);
         } else {
-            self.all_matter = true;
+            self.all_relevant = true;
         }
     }
 
@@ -160,7 +160,7 @@ impl Values {
             Reply::Txn(reply) => reply
                 .responses
                 .iter()
-                .for_each(|it| self.mark_reply_values(it)),
+                .for_each(|nested| self.mark_reply_values(nested)),
             Reply::Compact
             | Reply::LeaseGrant(_)
             | Reply::LeaseRevoke
@@ -171,13 +171,13 @@ impl Values {
     }
 
     fn mark_pair_value(&mut self, kv: &KeyValue) {
-        self.look_at(&kv.key, &kv.value);
+        self.mark_observed(&kv.key, &kv.value);
     }
 
-    fn look_at(&mut self, key: &Text, value: &Text) {
-        let values = self.seen.get_mut(key);
-        if let Some(seen) = values.and_then(|values| values.get_mut(value)) {
-            *seen = true;
+    fn mark_observed(&mut self, key: &Text, value: &Text) {
+        let values = self.observed.get_mut(key);
+        if let Some(observed) = values.and_then(|values| values.get_mut(value)) {
+            *observed = true;
         }
     }
 
@@ -185,27 +185,27 @@ impl Values {
     /// put that says whether its value was kept.
     fn encode_without_unobserved_values(&self, request: &Request) -> Vec<u8> {
         let mut request = request.clone();
-        let mut places = Vec::new();
-        self.blank(&mut request, &mut places);
-        serde_json::to_vec(&(request, places)).expect("requests are serializable")
+        let mut op_indexes = Vec::new();
+        self.clear_values(&mut request, &mut op_indexes);
+        serde_json::to_vec(&(request, op_indexes)).expect("requests are serializable")
     }
 
-    fn blank(&self, request: &mut Request, places: &mut Vec<bool>) {
+    fn clear_values(&self, request: &mut Request, op_indexes: &mut Vec<bool>) {
         match request {
             Request::Put(put) => {
-                let seen = self
-                    .seen
+                let observed = self
+                    .observed
                     .get(&put.key)
                     .and_then(|values| values.get(&put.value));
-                let matters = self.all_matter || put.ignore_value || seen != Some(&false);
-                places.push(matters);
-                if !matters {
+                let is_relevant = self.all_relevant || put.ignore_value || observed != Some(&false);
+                op_indexes.push(is_relevant);
+                if !is_relevant {
                     put.value = Text::default();
                 }
             }
             Request::Txn(txn) => {
                 for op in txn.success.iter_mut().chain(&mut txn.failure) {
-                    self.blank(op, places);
+                    self.clear_values(op, op_indexes);
                 }
             }
             Request::Range(_)
@@ -262,7 +262,9 @@ mod tests {
         let history = History::read(file.as_bytes()).unwrap();
         let prepared = Prepared::new(&history, &Options::default()).unwrap();
         let equivalent = Equivalence::new(&prepared);
-        let classes: Vec<usize> = (0..6).map(|place| equivalent.class_of(place)).collect();
+        let classes: Vec<usize> = (0..6)
+            .map(|op_index| equivalent.class_of(op_index))
+            .collect();
         assert_eq!(classes, [0, 0, 1, 2, 3, 3]);
     }
 }

@@ -75,8 +75,8 @@ impl Evidence {
         evidence.claim(prepared);
         evidence.find_unclaimed_revisions();
         for op in &prepared.ops {
-            let is_believed = sources == Sources::All || op.kind != Kind::Aside;
-            if let (Outcome::Ok(response), true) = (&op.source.outcome, is_believed) {
+            let is_trusted = sources == Sources::All || op.kind != Kind::Aside;
+            if let (Outcome::Ok(response), true) = (&op.source.outcome, is_trusted) {
                 let moved = matches!(op.kind, Kind::Write(_) | Kind::Revoke(_));
                 let until = response.header.revision - i64::from(moved);
                 evidence.last_revision = evidence.last_revision.max(response.header.revision);
@@ -118,17 +118,18 @@ impl Evidence {
     }
 
     fn claim(&mut self, prepared: &Prepared<'_>) {
-        for (place, op) in prepared.ops.iter().enumerate() {
+        for (op_index, op) in prepared.ops.iter().enumerate() {
             let revision = op.kind.revision().unwrap_or(0);
             self.last_revision = self.last_revision.max(revision);
             let Kind::Write(revision) = op.kind else {
                 continue;
             };
-            let Some(other) = self.claims.insert(revision, place) else {
+            let Some(other) = self.claims.insert(revision, op_index) else {
                 continue;
             };
             let text = format!("both produced revision {revision}");
-            self.first_contradiction.get_or_insert((other, place, text));
+            self.first_contradiction
+                .get_or_insert((other, op_index, text));
         }
     }
 
@@ -264,24 +265,27 @@ impl Evidence {
     /// of an observed value.
     fn assign_unique_writers(&mut self, prepared: &Prepared<'_>) {
         let mut writers: BTreeMap<(Text, Text), Vec<usize>> = BTreeMap::new();
-        let mut keepers = BTreeSet::new();
-        for (place, op) in prepared.ops.iter().enumerate() {
+        let mut ignore_value_keys = BTreeSet::new();
+        for (op_index, op) in prepared.ops.iter().enumerate() {
             if op.kind == Kind::MaybeWrite {
-                writes_of(&op.request, &mut |put| {
+                for_each_put(&op.request, &mut |put| {
                     if put.ignore_value {
-                        keepers.insert(put.key.clone());
+                        ignore_value_keys.insert(put.key.clone());
                         return;
                     }
                     let pair = (put.key.clone(), put.value.clone());
-                    let places = writers.entry(pair).or_default();
-                    if places.last() != Some(&place) {
-                        places.push(place);
+                    let op_indexes = writers.entry(pair).or_default();
+                    if op_indexes.last() != Some(&op_index) {
+                        op_indexes.push(op_index);
                     }
                 });
             }
         }
         for (revision, traces) in &self.traces {
-            for trace in traces.iter().filter(|trace| !keepers.contains(&trace.key)) {
+            for trace in traces
+                .iter()
+                .filter(|trace| !ignore_value_keys.contains(&trace.key))
+            {
                 let Some(value) = &trace.value else { continue };
                 let pair = (trace.key.clone(), value.clone());
                 let Some([writer]) = writers.get(&pair).map(Vec::as_slice) else {
@@ -314,20 +318,20 @@ impl Evidence {
             if let (Request::LeaseRevoke(lease), true) = (&entry.request, moved) {
                 ends.insert(entry.revision, lease.id);
             }
-            let Some(place) = entry.op else { continue };
-            effective.insert(place);
-            if moved && prepared.ops[place].kind == Kind::MaybeWrite {
-                self.found.insert(place, entry.revision);
-                self.claims.entry(entry.revision).or_insert(place);
+            let Some(op_index) = entry.op else { continue };
+            effective.insert(op_index);
+            if moved && prepared.ops[op_index].kind == Kind::MaybeWrite {
+                self.found.insert(op_index, entry.revision);
+                self.claims.entry(entry.revision).or_insert(op_index);
             }
         }
         self.ends = Some(ends);
-        for (place, op) in prepared.ops.iter().enumerate() {
+        for (op_index, op) in prepared.ops.iter().enumerate() {
             let is_write = op.kind == Kind::MaybeWrite;
-            let is_beside = matches!(op.kind, Kind::MaybeGrant | Kind::MaybeCompact);
-            let is_over = is_write && !self.found.contains_key(&place);
-            if is_over || is_beside && !effective.contains(&place) {
-                self.absent.insert(place);
+            let keeps_revision = matches!(op.kind, Kind::MaybeGrant | Kind::MaybeCompact);
+            let is_unapplied_write = is_write && !self.found.contains_key(&op_index);
+            if is_unapplied_write || keeps_revision && !effective.contains(&op_index) {
+                self.absent.insert(op_index);
             }
         }
     }
@@ -385,12 +389,12 @@ impl Evidence {
     }
 }
 
-fn writes_of(request: &Request, see: &mut impl FnMut(&PutRequest)) {
+fn for_each_put(request: &Request, see: &mut impl FnMut(&PutRequest)) {
     match request {
         Request::Put(put) => see(put),
         Request::Txn(txn) => {
             for op in txn.success.iter().chain(&txn.failure) {
-                writes_of(op, see);
+                for_each_put(op, see);
             }
         }
         Request::Range(_)

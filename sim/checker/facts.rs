@@ -15,25 +15,25 @@ use crate::history::*;
 /// Constraints on all keys.
 #[derive(Debug, Default)]
 pub struct Facts {
-    keys: BTreeMap<Text, Key>,
+    keys: BTreeMap<Text, KeyConstraints>,
 }
 
 /// Constraints on one key. Each span has a first and a last revision. After `conclude`, spans are
 /// in ascending order and do not overlap.
 #[derive(Debug, Default)]
-struct Key {
-    sights: BTreeSet<Sight>,
+struct KeyConstraints {
+    observations: BTreeSet<PairObservation>,
     /// Revisions of known puts.
     puts: BTreeSet<i64>,
     /// Spans in which no unclaimed revision put the key.
-    quiet: Vec<(i64, i64)>,
+    no_put_spans: Vec<(i64, i64)>,
     /// Spans in which the key was not deleted.
-    kept: Vec<(i64, i64)>,
+    no_delete_spans: Vec<(i64, i64)>,
 }
 
 /// Observed revisions and version of a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Sight {
+struct PairObservation {
     create: i64,
     modified: i64,
     version: i64,
@@ -43,19 +43,20 @@ impl Facts {
     /// Records that a pair existed and did not change up to revision `until`.
     pub fn see(&mut self, kv: &KeyValue, until: i64) {
         if !self.keys.contains_key(&kv.key) {
-            self.keys.insert(kv.key.clone(), Key::default());
+            self.keys.insert(kv.key.clone(), KeyConstraints::default());
         }
         let key = self.keys.get_mut(&kv.key).expect("just made");
-        key.sights.insert(Sight {
+        key.observations.insert(PairObservation {
             create: kv.create_revision,
             modified: kv.mod_revision,
             version: kv.version,
         });
         if until > kv.mod_revision {
-            key.quiet.push((kv.mod_revision + 1, until));
+            key.no_put_spans.push((kv.mod_revision + 1, until));
         }
         if kv.mod_revision > kv.create_revision {
-            key.kept.push((kv.create_revision + 1, kv.mod_revision));
+            key.no_delete_spans
+                .push((kv.create_revision + 1, kv.mod_revision));
         }
     }
 
@@ -64,8 +65,8 @@ impl Facts {
         if self.keys.is_empty() {
             return;
         }
-        for (revision, place) in claims {
-            let op = &prepared.ops[*place];
+        for (revision, op_index) in claims {
+            let op = &prepared.ops[*op_index];
             let keys = &mut self.keys;
             let mut put = |put: &PutRequest| {
                 if let Some(key) = keys.get_mut(&put.key) {
@@ -74,7 +75,7 @@ impl Facts {
             };
             match (op.kind, &op.source.outcome, &*op.request) {
                 (Kind::Write(_), Outcome::Ok(response), request) => {
-                    puts_of(request, &response.reply, &mut put);
+                    for_each_executed_put(request, &response.reply, &mut put);
                 }
                 // The operation was identified by a value that it wrote, so it took effect.
                 (Kind::MaybeWrite, _, Request::Put(request)) => put(request),
@@ -90,8 +91,11 @@ impl Facts {
     pub fn allow(&self, revision: i64, events: &[WatchEvent]) -> bool {
         events.iter().all(|event| {
             let key = &event.kv.key;
-            let kept = self.keys.get(key).map_or(&[][..], |key| &key.kept);
-            let is_kept = event.kind == EventKind::Delete && covers(kept, revision);
+            let no_delete_spans = self
+                .keys
+                .get(key)
+                .map_or(&[][..], |key| &key.no_delete_spans);
+            let is_kept = event.kind == EventKind::Delete && covers(no_delete_spans, revision);
             !is_kept && self.allow_put(revision, key)
         })
     }
@@ -101,33 +105,39 @@ impl Facts {
     /// Returns true if `key` can have been put at an unclaimed revision.
     pub fn allow_put(&self, revision: i64, key: &Text) -> bool {
         let key = self.keys.get(key);
-        key.is_none_or(|key| !covers(&key.quiet, revision))
+        key.is_none_or(|key| !covers(&key.no_put_spans, revision))
     }
 }
 
-impl Key {
+impl KeyConstraints {
     fn conclude(&mut self, claims: &BTreeMap<i64, usize>) {
-        let mut before: Option<Sight> = None;
-        for sight in std::mem::take(&mut self.sights) {
-            let creation = Sight {
-                modified: sight.create,
+        let mut before: Option<PairObservation> = None;
+        for observation in std::mem::take(&mut self.observations) {
+            let creation = PairObservation {
+                modified: observation.create,
                 version: 1,
-                ..sight
+                ..observation
             };
-            let from = before.filter(|before| before.create == sight.create);
+            let from = before.filter(|before| before.create == observation.create);
             let from = from.unwrap_or(creation);
-            before = Some(sight);
-            if sight.modified <= from.modified {
+            before = Some(observation);
+            if observation.modified <= from.modified {
                 continue;
             }
-            let known = self.puts.range(from.modified + 1..=sight.modified).count() as i64;
-            let own = i64::from(!claims.contains_key(&sight.modified));
-            if known + own == sight.version - from.version && sight.modified > from.modified + 1 {
-                self.quiet.push((from.modified + 1, sight.modified - 1));
+            let known = self
+                .puts
+                .range(from.modified + 1..=observation.modified)
+                .count() as i64;
+            let own = i64::from(!claims.contains_key(&observation.modified));
+            if known + own == observation.version - from.version
+                && observation.modified > from.modified + 1
+            {
+                self.no_put_spans
+                    .push((from.modified + 1, observation.modified - 1));
             }
         }
-        merge(&mut self.quiet);
-        merge(&mut self.kept);
+        merge(&mut self.no_put_spans);
+        merge(&mut self.no_delete_spans);
     }
 }
 
@@ -151,7 +161,7 @@ fn covers(spans: &[(i64, i64)], revision: i64) -> bool {
 }
 
 /// Calls `see` for each put that a completed request executed.
-fn puts_of(request: &Request, reply: &Reply, see: &mut impl FnMut(&PutRequest)) {
+fn for_each_executed_put(request: &Request, reply: &Reply, see: &mut impl FnMut(&PutRequest)) {
     match (request, reply) {
         (Request::Put(put), _) => see(put),
         (Request::Txn(txn), Reply::Txn(reply)) => {
@@ -161,7 +171,7 @@ fn puts_of(request: &Request, reply: &Reply, see: &mut impl FnMut(&PutRequest)) 
                 &txn.failure
             };
             for (op, reply) in ops.iter().zip(&reply.responses) {
-                puts_of(op, reply, see);
+                for_each_executed_put(op, reply, see);
             }
         }
         (_, _) => (),

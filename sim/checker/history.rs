@@ -247,7 +247,7 @@ impl History {
             match record? {
                 Record::Meta(meta) => {
                     if std::mem::replace(&mut meta_seen, true) {
-                        return Err(reader.refuse("a second meta line".into()));
+                        return Err(reader.error_at_line("a second meta line".into()));
                     }
                     history.meta = meta;
                 }

@@ -23,7 +23,7 @@
 //! One order is enough, so the search continues with a few states and sets the others aside. It
 //! returns to them only if the first ones lead to a dead end.
 //!
-//! The number of states remains small, but the tape stores every step, so memory grows with the
+//! The number of states remains small, but the tree stores every step, so memory grows with the
 //! length of the search.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,12 +42,12 @@ mod backtrack;
 mod explore;
 mod unresolved;
 
-use backtrack::Aside;
+use backtrack::Backtracker;
 use unresolved::UnresolvedOperations;
 
 /// One step of an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Move {
+enum OrderStep {
     /// Operation, by index.
     Op(usize),
     /// Expiry of a lease, by id.
@@ -76,18 +76,18 @@ pub struct Search {
 
 /// One possible state after the processed part of the history.
 #[derive(Clone, Debug)]
-struct State {
+struct SearchState {
     model: Model,
     /// Open operations that the state has placed, in ascending order of index.
     placed: Vec<usize>,
-    /// Tape index of the last step of its order.
-    tape: usize,
+    /// Tree index of the last step of its order.
+    tip: usize,
     /// Number of steps since the last stored model of this order.
-    since: usize,
+    steps_since_checkpoint: usize,
 }
 
-impl State {
-    fn print(&self) -> u64 {
+impl SearchState {
+    fn fingerprint(&self) -> u64 {
         state_fingerprint(&self.model, &self.placed)
     }
 }
@@ -100,24 +100,24 @@ fn state_fingerprint(model: &Model, placed: &[usize]) -> u64 {
 
 /// Orders of all states, as a tree with shared prefixes. Each entry refers to its predecessor.
 #[derive(Debug)]
-struct Tape(Vec<(usize, Move)>);
+struct OrderTree(Vec<(usize, OrderStep)>);
 
 /// Predecessor of the first step of every order.
-const TAPE_START: usize = usize::MAX;
+const ORDER_ROOT: usize = usize::MAX;
 
-impl Tape {
-    fn push(&mut self, before: usize, step: Move) -> usize {
+impl OrderTree {
+    fn push(&mut self, before: usize, step: OrderStep) -> usize {
         self.0.push((before, step));
         self.0.len() - 1
     }
 
     /// Returns the index of the preceding entry.
-    fn before(&self, at: usize) -> usize {
+    fn parent(&self, at: usize) -> usize {
         self.0[at].0
     }
 
     /// Returns the steps of an order, newest first.
-    fn back_from(&self, last: usize) -> impl Iterator<Item = Move> + '_ {
+    fn ancestors(&self, last: usize) -> impl Iterator<Item = OrderStep> + '_ {
         let mut at = last;
         std::iter::from_fn(move || {
             let (before, step) = *self.0.get(at)?;
@@ -196,19 +196,19 @@ fn search_with(
         prepared,
         options,
         open: Vec::new(),
-        maybes: UnresolvedOperations::default(),
+        unresolved_ops: UnresolvedOperations::default(),
         equivalent: Equivalence::new(prepared),
-        states: vec![State {
+        states: vec![SearchState {
             model: Model::new(&prepared.history.meta),
             placed: Vec::new(),
-            tape: TAPE_START,
-            since: 0,
+            tip: ORDER_ROOT,
+            steps_since_checkpoint: 0,
         }],
-        tape: Tape(Vec::new()),
+        orders: OrderTree(Vec::new()),
         steps: 0,
         at: 0,
         returned: 0,
-        aside: Aside::default(),
+        backtracker: Backtracker::default(),
         claimed: evidence.claims.keys().copied().collect(),
         evidence,
     };
@@ -218,11 +218,11 @@ fn search_with(
 
 /// Reason why a search ends early.
 #[derive(Clone, Debug)]
-enum End {
+enum SearchAbort {
     /// This operation cannot be placed. `None` stands for a revision that cannot be explained.
     Refuted(Option<usize>, String),
     /// Too many steps or states.
-    GaveUp(String),
+    LimitExceeded(String),
 }
 
 struct Searcher<'p, 'h> {
@@ -236,72 +236,74 @@ struct Searcher<'p, 'h> {
     /// with unknown outcome are included only if their revision is known.
     open: Vec<usize>,
     /// Operations with unknown outcome that were called and may have taken effect.
-    maybes: UnresolvedOperations,
+    unresolved_ops: UnresolvedOperations,
     equivalent: Equivalence,
-    states: Vec<State>,
-    tape: Tape,
+    states: Vec<SearchState>,
+    orders: OrderTree,
     steps: u64,
     /// Number of processed calls and returns.
     at: usize,
     returned: usize,
-    aside: Aside,
+    backtracker: Backtracker,
 }
 
 impl Searcher<'_, '_> {
-    fn run(&mut self) -> Result<(), End> {
-        if let Some((_, place, text)) = self.evidence.first_contradiction.clone() {
-            return Err(End::Refuted(Some(place), text));
+    fn run(&mut self) -> Result<(), SearchAbort> {
+        if let Some((_, op_index, text)) = self.evidence.first_contradiction.clone() {
+            return Err(SearchAbort::Refuted(Some(op_index), text));
         }
         let ops = self.prepared.ops.iter().enumerate();
-        let known = ops
-            .filter(|(place, op)| op.kind != Kind::Aside && !self.evidence.absent.contains(place));
-        let sources = known.map(|(place, op)| (place, op.source));
+        let known = ops.filter(|(op_index, op)| {
+            op.kind != Kind::Aside && !self.evidence.absent.contains(op_index)
+        });
+        let sources = known.map(|(op_index, op)| (op_index, op.source));
         let events = events_by_time(sources, self.options);
         loop {
             match self.walk(&events) {
-                Err(End::Refuted(place, text)) => {
-                    if let Some(end) = self.backtrack(End::Refuted(place, text), &events) {
+                Err(SearchAbort::Refuted(op_index, text)) => {
+                    if let Some(end) = self.backtrack(SearchAbort::Refuted(op_index, text), &events)
+                    {
                         return Err(end);
                     }
                 }
-                outcome @ (Ok(()) | Err(End::GaveUp(_))) => return outcome,
+                outcome @ (Ok(()) | Err(SearchAbort::LimitExceeded(_))) => return outcome,
             }
         }
     }
 
     /// Processes the rest of the history from the current states.
-    fn walk(&mut self, events: &[(Time, Moment, usize)]) -> Result<(), End> {
-        while let Some((_, moment, place)) = events.get(self.at).copied() {
+    fn walk(&mut self, events: &[(Time, Moment, usize)]) -> Result<(), SearchAbort> {
+        while let Some((_, moment, op_index)) = events.get(self.at).copied() {
             self.at += 1;
             match moment {
-                Moment::Call if self.is_unresolved(place) => {
-                    let kind = self.prepared.ops[place].kind;
-                    self.maybes
-                        .push(kind, self.equivalent.class_of(place), place);
+                Moment::Call if self.is_unresolved(op_index) => {
+                    let kind = self.prepared.ops[op_index].kind;
+                    self.unresolved_ops
+                        .push(kind, self.equivalent.class_of(op_index), op_index);
                 }
-                Moment::Call => self.open.push(place),
-                Moment::Return => self.on_return(place)?,
+                Moment::Call => self.open.push(op_index),
+                Moment::Return => self.on_return(op_index)?,
             }
         }
         self.finish()
     }
 
-    fn is_unresolved(&self, place: usize) -> bool {
-        let known = self.prepared.ops[place].source.ret.is_some();
-        !known && !self.evidence.found.contains_key(&place)
+    fn is_unresolved(&self, op_index: usize) -> bool {
+        let known = self.prepared.ops[op_index].source.ret.is_some();
+        !known && !self.evidence.found.contains_key(&op_index)
     }
 
-    fn on_return(&mut self, place: usize) -> Result<(), End> {
+    fn on_return(&mut self, op_index: usize) -> Result<(), SearchAbort> {
         if self
             .states
             .iter()
-            .any(|state| !state.placed.contains(&place))
+            .any(|state| !state.placed.contains(&op_index))
         {
-            self.advance(Goal::Place(place), self.at - 1)?;
+            self.advance(SearchGoal::Place(op_index), self.at - 1)?;
         }
         self.returned += 1;
-        self.close(place);
-        self.set_aside()?;
+        self.close(op_index);
+        self.defer_excess_states()?;
         self.close_common();
         Ok(())
     }
@@ -311,83 +313,86 @@ impl Searcher<'_, '_> {
         let Some((first, rest)) = self.states.split_first() else {
             return;
         };
-        let unknown = |place: &usize| self.prepared.ops[*place].source.ret.is_none();
-        let everywhere = |place: &usize| rest.iter().all(|state| state.placed.contains(place));
+        let unknown = |op_index: &usize| self.prepared.ops[*op_index].source.ret.is_none();
+        let is_placed_in_all =
+            |op_index: &usize| rest.iter().all(|state| state.placed.contains(op_index));
         let placed = first.placed.iter().copied();
-        let common: Vec<usize> = placed.filter(|p| unknown(p) && everywhere(p)).collect();
-        for place in common {
-            self.close(place);
+        let common: Vec<usize> = placed
+            .filter(|p| unknown(p) && is_placed_in_all(p))
+            .collect();
+        for op_index in common {
+            self.close(op_index);
         }
     }
 
-    fn close(&mut self, place: usize) {
-        self.open.retain(|open| *open != place);
-        if self.prepared.ops[place].source.ret.is_none() {
-            let class = self.equivalent.class_of(place);
-            self.maybes
-                .remove(self.prepared.ops[place].kind, class, place);
+    fn close(&mut self, op_index: usize) {
+        self.open.retain(|open| *open != op_index);
+        if self.prepared.ops[op_index].source.ret.is_none() {
+            let class = self.equivalent.class_of(op_index);
+            self.unresolved_ops
+                .remove(self.prepared.ops[op_index].kind, class, op_index);
         }
         for state in &mut self.states {
-            state.placed.retain(|placed| *placed != place);
+            state.placed.retain(|placed| *placed != op_index);
         }
     }
 
     /// Extends the states until they explain the revisions that only watches observed.
-    fn finish(&mut self) -> Result<(), End> {
+    fn finish(&mut self) -> Result<(), SearchAbort> {
         while let Some(lowest) = self.states.iter().map(|state| state.model.revision()).min() {
             if lowest >= self.evidence.last_revision {
                 break;
             }
-            self.advance(Goal::Revision(lowest + 1), self.at)?;
+            self.advance(SearchGoal::Revision(lowest + 1), self.at)?;
             self.at += 1;
-            self.set_aside()?;
+            self.defer_excess_states()?;
         }
         Ok(())
     }
 
-    fn take(&mut self, state: &mut State, step: Move) {
+    fn take(&mut self, state: &mut SearchState, step: OrderStep) {
         let answer = match step {
-            Move::Op(place) => {
-                state.placed.push(place);
-                state.model.step(&self.prepared.ops[place].request)
+            OrderStep::Op(op_index) => {
+                state.placed.push(op_index);
+                state.model.step(&self.prepared.ops[op_index].request)
             }
-            Move::Expire(lease) => state.model.step(&end_of(lease)),
+            OrderStep::Expire(lease) => state.model.step(&end_of(lease)),
         };
         assert!(
-            answer.is_ok() || matches!(step, Move::Op(_)),
+            answer.is_ok() || matches!(step, OrderStep::Op(_)),
             "the search has validated this expiry"
         );
-        state.tape = self.tape.push(state.tape, step);
-        state.since += 1;
+        state.tip = self.orders.push(state.tip, step);
+        state.steps_since_checkpoint += 1;
     }
 
-    fn refute(&self, goal: Goal, why: Option<Why>) -> End {
-        let place = match goal {
-            Goal::Place(place) => Some(place),
-            Goal::Revision(_) => None,
+    fn refute(&self, goal: SearchGoal, blocker: Option<Blocker>) -> SearchAbort {
+        let op_index = match goal {
+            SearchGoal::Place(op_index) => Some(op_index),
+            SearchGoal::Revision(_) => None,
         };
-        if let Some(why) = why {
-            return End::Refuted(Some(why.place), why.text);
+        if let Some(blocker) = blocker {
+            return SearchAbort::Refuted(Some(blocker.op_index), blocker.text);
         }
         let state = self.states.last().expect("a search always has a state");
         let revision = state.model.revision();
-        let wanted = match goal {
-            Goal::Place(place) => self.prepared.ops[place].kind.revision(),
-            Goal::Revision(revision) => Some(revision),
+        let target_revision = match goal {
+            SearchGoal::Place(op_index) => self.prepared.ops[op_index].kind.revision(),
+            SearchGoal::Revision(revision) => Some(revision),
         };
-        let text = match wanted {
-            Some(wanted) if wanted < revision => {
-                format!("returned revision {wanted}, but {revision} already existed")
+        let text = match target_revision {
+            Some(target_revision) if target_revision < revision => {
+                format!("returned revision {target_revision}, but {revision} already existed")
             }
-            Some(wanted) if wanted > revision + 1 || place.is_none() => {
+            Some(target_revision) if target_revision > revision + 1 || op_index.is_none() => {
                 format!(
-                    "no operation explains revision {} (of {wanted})",
+                    "no operation explains revision {} (of {target_revision})",
                     revision + 1
                 )
             }
             Some(_) | None => {
-                let place = place.expect("revision goals are handled above");
-                let op = &self.prepared.ops[place];
+                let op_index = op_index.expect("revision goals are handled above");
+                let op = &self.prepared.ops[op_index];
                 let mut model = state.model.clone();
                 let answer = model.step(&op.request);
                 let verdict = agree(&model, &op.request, &answer, &op.source.outcome);
@@ -396,29 +401,33 @@ impl Searcher<'_, '_> {
                     .unwrap_or("cannot be placed in any order".into())
             }
         };
-        End::Refuted(place, text)
+        SearchAbort::Refuted(op_index, text)
     }
 
-    fn conclude(self, end: Option<End>) -> Search {
+    fn conclude(self, end: Option<SearchAbort>) -> Search {
         let state = self.states.last();
-        let mut tape = state.map_or(TAPE_START, |state| state.tape);
+        let mut tip = state.map_or(ORDER_ROOT, |state| state.tip);
         let mut prefix = self.returned;
-        if let (Some(_), Some(farthest)) = (&end, &self.aside.farthest) {
-            (tape, prefix) = (farthest.tape, farthest.returned);
+        if let (Some(_), Some(deepest_dead_end)) = (&end, &self.backtracker.deepest_dead_end) {
+            (tip, prefix) = (deepest_dead_end.tip, deepest_dead_end.returned);
         }
-        let tail = self.tape.back_from(tape).filter_map(|step| match step {
-            Move::Op(place) => Some(self.prepared.ops[place].source.id),
-            Move::Expire(_) => None,
+        let tail = self.orders.ancestors(tip).filter_map(|step| match step {
+            OrderStep::Op(op_index) => Some(self.prepared.ops[op_index].source.id),
+            OrderStep::Expire(_) => None,
         });
         let mut prefix_tail: Vec<u64> = tail.take(PREFIX_TAIL).collect();
         prefix_tail.reverse();
         let violation = match end {
             None => None,
-            Some(End::GaveUp(_)) if self.options.is_weak(Weakness::GivingUpPasses) => None,
+            Some(SearchAbort::LimitExceeded(_))
+                if self.options.is_weak(Weakness::GivingUpPasses) =>
+            {
+                None
+            }
             Some(end) => Some(self.violation(end)),
         };
         Search {
-            timeline: violation.is_none().then(|| self.timeline(tape)),
+            timeline: violation.is_none().then(|| self.timeline(tip)),
             violation,
             doubt: None,
             by_log: false,
@@ -428,13 +437,15 @@ impl Searcher<'_, '_> {
         }
     }
 
-    fn violation(&self, end: End) -> Violation {
-        let (guarantee, place, text) = match end {
-            End::Refuted(place, text) => (Guarantee::Linearizable, place, text),
-            End::GaveUp(text) => (Guarantee::Undecided, None, format!("gave up: {text}")),
+    fn violation(&self, end: SearchAbort) -> Violation {
+        let (guarantee, op_index, text) = match end {
+            SearchAbort::Refuted(op_index, text) => (Guarantee::Linearizable, op_index, text),
+            SearchAbort::LimitExceeded(text) => {
+                (Guarantee::Undecided, None, format!("gave up: {text}"))
+            }
         };
-        if let Some(place) = place {
-            return super::prepare::broken(guarantee, &self.prepared.ops[place], text);
+        if let Some(op_index) = op_index {
+            return super::prepare::broken(guarantee, &self.prepared.ops[op_index], text);
         }
         let last = self
             .prepared
@@ -453,30 +464,30 @@ impl Searcher<'_, '_> {
     /// Returns the writes with unknown outcome whose revision is not known.
     fn unresolved(&self) -> Vec<usize> {
         let ops = self.prepared.ops.iter().enumerate();
-        let maybes = ops
+        let unresolved_ops = ops
             .filter(|(_, op)| op.kind == Kind::MaybeWrite)
-            .map(|(place, _)| place);
-        maybes
-            .filter(|place| !self.evidence.found.contains_key(place))
+            .map(|(op_index, _)| op_index);
+        unresolved_ops
+            .filter(|op_index| !self.evidence.found.contains_key(op_index))
             .collect()
     }
 
     /// Replays an order and keeps every revision.
-    fn timeline(&self, tape: usize) -> Timeline {
-        let mut steps: Vec<Move> = self.tape.back_from(tape).collect();
+    fn timeline(&self, tip: usize) -> Timeline {
+        let mut steps: Vec<OrderStep> = self.orders.ancestors(tip).collect();
         steps.reverse();
         let mut model = Model::with_archive(&self.prepared.history.meta);
         let mut entries = Vec::with_capacity(steps.len());
         for step in steps {
             let (op, request) = match step {
-                Move::Op(place) => {
-                    let op = &self.prepared.ops[place];
+                OrderStep::Op(op_index) => {
+                    let op = &self.prepared.ops[op_index];
                     if matches!(op.kind, Kind::Read(_)) {
                         continue;
                     }
-                    (Some(place), op.request.clone().into_owned())
+                    (Some(op_index), op.request.clone().into_owned())
                 }
-                Move::Expire(lease) => (None, end_of(lease)),
+                OrderStep::Expire(lease) => (None, end_of(lease)),
             };
             if model.step(&request).is_ok() {
                 entries.push(TimelineEntry {
@@ -506,26 +517,26 @@ fn end_of(lease: i64) -> Request {
 
 /// Next target of the search.
 #[derive(Clone, Copy, Debug)]
-enum Goal {
+enum SearchGoal {
     /// The operation is placed.
     Place(usize),
     /// The revision is reached.
     Revision(i64),
 }
 
-impl Goal {
-    fn is_reached(self, state: &State) -> bool {
+impl SearchGoal {
+    fn is_reached(self, state: &SearchState) -> bool {
         match self {
-            Goal::Place(place) => state.placed.contains(&place),
-            Goal::Revision(revision) => state.model.revision() >= revision,
+            SearchGoal::Place(op_index) => state.placed.contains(&op_index),
+            SearchGoal::Revision(revision) => state.model.revision() >= revision,
         }
     }
 }
 
 /// Operation that blocked the search, with the highest revision reached.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Why {
+struct Blocker {
     revision: i64,
-    place: usize,
+    op_index: usize,
     text: String,
 }

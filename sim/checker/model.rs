@@ -154,7 +154,7 @@ pub struct Answer {
 
 /// Previous value of a change.
 #[derive(Clone, Debug)]
-enum Undo {
+enum UndoRecord {
     Key(Text, Option<KeyValue>),
     Lease(i64, Option<i64>),
     Revisions(i64, i64),
@@ -173,7 +173,7 @@ pub struct Model {
     txn_ops_max: usize,
     /// XOR of the hashes of all pairs and leases.
     fingerprint: u64,
-    undo: Vec<Undo>,
+    undo: Vec<UndoRecord>,
     /// Events of the last step, in order.
     events: Vec<WatchEvent>,
     /// For each range of the last step that is sorted by a field other than the key: all pairs that
@@ -299,13 +299,13 @@ impl Model {
                 .pop()
                 .expect("the undo log extends past the savepoint")
             {
-                Undo::Key(key, before) => {
+                UndoRecord::Key(key, before) => {
                     self.replace_key(key, before);
                 }
-                Undo::Lease(id, before) => {
+                UndoRecord::Lease(id, before) => {
                     self.replace_lease(id, before);
                 }
-                Undo::Revisions(revision, compacted) => {
+                UndoRecord::Revisions(revision, compacted) => {
                     self.revision = revision;
                     self.compacted = compacted;
                 }
@@ -348,7 +348,7 @@ impl Model {
                 leases: self.leases.keys().copied().collect(),
             }),
         };
-        self.settle();
+        self.advance_revision();
         Ok(Answer {
             before: next - 1,
             revision: self.revision,
@@ -357,7 +357,7 @@ impl Model {
     }
 
     /// Increments the revision if the step changed a key.
-    fn settle(&mut self) {
+    fn advance_revision(&mut self) {
         if self.events.is_empty() {
             return;
         }
@@ -454,13 +454,13 @@ impl Model {
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest, revision: i64) -> DeleteRangeReply {
         let range = KeyRange::new(&delete.key, &delete.range_end);
-        let gone: Vec<KeyValue> = range.of(&self.kvs).map(|(_, kv)| kv.clone()).collect();
-        for kv in &gone {
+        let removed: Vec<KeyValue> = range.of(&self.kvs).map(|(_, kv)| kv.clone()).collect();
+        for kv in &removed {
             self.delete(kv, revision);
         }
         DeleteRangeReply {
-            deleted: gone.len() as i64,
-            prev_kvs: if delete.prev_kv { gone } else { Vec::new() },
+            deleted: removed.len() as i64,
+            prev_kvs: if delete.prev_kv { removed } else { Vec::new() },
         }
     }
 
@@ -545,21 +545,21 @@ impl Model {
     fn set_key(&mut self, key: &Text, after: Option<KeyValue>) {
         let before = self.replace_key(key.clone(), after);
         if self.archive.is_none() {
-            self.undo.push(Undo::Key(key.clone(), before));
+            self.undo.push(UndoRecord::Key(key.clone(), before));
         }
     }
 
     fn set_lease(&mut self, id: i64, after: Option<i64>) {
         let before = self.replace_lease(id, after);
         if self.archive.is_none() {
-            self.undo.push(Undo::Lease(id, before));
+            self.undo.push(UndoRecord::Lease(id, before));
         }
     }
 
     fn set_revisions(&mut self, revision: i64, compacted: i64) {
         if self.archive.is_none() {
             self.undo
-                .push(Undo::Revisions(self.revision, self.compacted));
+                .push(UndoRecord::Revisions(self.revision, self.compacted));
         }
         self.revision = revision;
         self.compacted = compacted;

@@ -30,7 +30,7 @@ pub fn replay(prepared: &Prepared<'_>, options: &Options) -> Replay {
         model: Model::with_archive(&prepared.history.meta),
         probe: Model::new(&prepared.history.meta),
         at: BTreeMap::new(),
-        spots: BTreeMap::new(),
+        valid_positions: BTreeMap::new(),
         reads: BTreeMap::new(),
         refusals: Vec::new(),
         violations: Vec::new(),
@@ -63,7 +63,7 @@ struct Replayer<'p, 'h> {
     /// Log entry of each operation.
     at: BTreeMap<usize, usize>,
     /// Even positions at which an operation outside the log is correct, as inclusive ranges.
-    spots: BTreeMap<usize, Vec<(usize, usize)>>,
+    valid_positions: BTreeMap<usize, Vec<(usize, usize)>>,
     /// Reads by the revision of their response.
     reads: BTreeMap<i64, Vec<usize>>,
     /// Refused operations outside the log: first and last slot between log entries that their times
@@ -74,18 +74,18 @@ struct Replayer<'p, 'h> {
 }
 
 impl<'p> Replayer<'p, '_> {
-    fn op(&self, place: usize) -> &'p Op<'p> {
-        &self.prepared.ops[place]
+    fn op(&self, op_index: usize) -> &'p Op<'p> {
+        &self.prepared.ops[op_index]
     }
 
-    fn report(&mut self, guarantee: Guarantee, place: usize, text: String) {
+    fn report(&mut self, guarantee: Guarantee, op_index: usize, text: String) {
         self.violations
-            .push(broken(guarantee, self.op(place), text));
+            .push(broken(guarantee, self.op(op_index), text));
     }
 
-    fn report_uncommitted(&mut self, place: usize, text: String) {
+    fn report_uncommitted(&mut self, op_index: usize, text: String) {
         if !self.options.is_weak(Weakness::NoCommitted) {
-            self.report(Guarantee::Committed, place, text);
+            self.report(Guarantee::Committed, op_index, text);
         }
     }
 
@@ -93,28 +93,30 @@ impl<'p> Replayer<'p, '_> {
     fn index(&mut self) {
         for (entry, commit) in self.prepared.history.commits.iter().enumerate() {
             let Some(id) = commit.op else { continue };
-            let place = self.prepared.by_id[&id];
-            if let Some(first) = self.at.insert(place, entry) {
+            let op_index = self.prepared.by_id[&id];
+            if let Some(first) = self.at.insert(op_index, entry) {
                 let first = self.prepared.history.commits[first].index;
                 let text = format!("is in the log twice, at {first} and {}", commit.index);
-                self.report_uncommitted(place, text);
+                self.report_uncommitted(op_index, text);
             }
         }
         let mut windows = None;
-        for (place, op) in self.prepared.ops.iter().enumerate() {
-            if self.at.contains_key(&place) {
+        for (op_index, op) in self.prepared.ops.iter().enumerate() {
+            if self.at.contains_key(&op_index) {
                 continue;
             }
             match op.kind {
-                Kind::Read(Some(revision)) => self.reads.entry(revision).or_default().push(place),
+                Kind::Read(Some(revision)) => {
+                    self.reads.entry(revision).or_default().push(op_index)
+                }
                 Kind::Read(None) => {
                     let windows = windows.get_or_insert_with(|| self.windows());
-                    let (first, last) = windows[&place];
-                    self.refusals.push((first, last, place));
+                    let (first, last) = windows[&op_index];
+                    self.refusals.push((first, last, op_index));
                 }
                 Kind::Write(_) | Kind::Grant(_) | Kind::Revoke(_) | Kind::Compact => {
                     let text = "was acknowledged, but is not in the log".into();
-                    self.report_uncommitted(place, text);
+                    self.report_uncommitted(op_index, text);
                 }
                 Kind::Aside | Kind::MaybeWrite | Kind::MaybeGrant | Kind::MaybeCompact => (),
             }
@@ -130,21 +132,23 @@ impl<'p> Replayer<'p, '_> {
         let events = events_by_time(ops, self.options);
         let mut windows = BTreeMap::new();
         let mut first = 0;
-        for (_, moment, place) in &events {
-            match (moment, self.at.get(place)) {
+        for (_, moment, op_index) in &events {
+            match (moment, self.at.get(op_index)) {
                 (Moment::Return, Some(entry)) => first = first.max(entry + 1),
                 (Moment::Call, None) => {
-                    windows.insert(*place, (first, usize::MAX));
+                    windows.insert(*op_index, (first, usize::MAX));
                 }
                 (Moment::Return, None) | (Moment::Call, Some(_)) => (),
             }
         }
         let mut last = self.prepared.history.commits.len();
-        for (_, moment, place) in events.iter().rev() {
-            match (moment, self.at.get(place)) {
+        for (_, moment, op_index) in events.iter().rev() {
+            match (moment, self.at.get(op_index)) {
                 (Moment::Call, Some(entry)) => last = last.min(*entry),
                 (Moment::Return, None) => {
-                    let window = windows.get_mut(place).expect("called before it returned");
+                    let window = windows
+                        .get_mut(op_index)
+                        .expect("called before it returned");
                     window.1 = last;
                 }
                 (Moment::Call, None) | (Moment::Return, Some(_)) => (),
@@ -157,35 +161,35 @@ impl<'p> Replayer<'p, '_> {
     fn walk(&mut self) {
         let mut active: Vec<(usize, usize)> = Vec::new();
         let mut upcoming = std::mem::take(&mut self.refusals).into_iter().peekable();
-        let all: Vec<usize> = upcoming.clone().map(|(_, _, place)| place).collect();
+        let all: Vec<usize> = upcoming.clone().map(|(_, _, op_index)| op_index).collect();
         let entries = self.prepared.history.commits.len();
         for slot in 0..=entries {
             self.try_reads(slot);
-            while let Some((_, last, place)) = upcoming.next_if(|(first, _, _)| *first <= slot) {
-                active.push((last, place));
+            while let Some((_, last, op_index)) = upcoming.next_if(|(first, _, _)| *first <= slot) {
+                active.push((last, op_index));
             }
             active.retain(|(last, _)| *last >= slot);
-            for (_, place) in &active {
-                self.try_refusal(*place, slot);
+            for (_, op_index) in &active {
+                self.try_refusal(*op_index, slot);
             }
             if let Some(commit) = self.prepared.history.commits.get(slot) {
                 self.apply(commit);
             }
         }
-        for place in all {
-            if !self.spots.contains_key(&place) {
+        for op_index in all {
+            if !self.valid_positions.contains_key(&op_index) {
                 self.report(
                     Guarantee::Linearizable,
-                    place,
+                    op_index,
                     "failed for no reason".into(),
                 );
-                self.spots.insert(place, Vec::new());
+                self.valid_positions.insert(op_index, Vec::new());
             }
         }
-        for (revision, places) in std::mem::take(&mut self.reads) {
-            for place in places {
+        for (revision, op_indexes) in std::mem::take(&mut self.reads) {
+            for op_index in op_indexes {
                 let text = format!("returned revision {revision}, which never existed");
-                self.report(Guarantee::Linearizable, place, text);
+                self.report(Guarantee::Linearizable, op_index, text);
             }
         }
     }
@@ -194,29 +198,30 @@ impl<'p> Replayer<'p, '_> {
     /// correct.
     fn try_reads(&mut self, slot: usize) {
         let revision = self.model.revision();
-        for place in self.reads.remove(&revision).unwrap_or_default() {
-            if let Err(text) = self.ask(place) {
-                self.report(Guarantee::Linearizable, place, text);
+        for op_index in self.reads.remove(&revision).unwrap_or_default() {
+            if let Err(text) = self.probe_operation(op_index) {
+                self.report(Guarantee::Linearizable, op_index, text);
             }
-            self.spots.insert(place, vec![(2 * slot, usize::MAX)]);
+            self.valid_positions
+                .insert(op_index, vec![(2 * slot, usize::MAX)]);
         }
     }
 
-    fn try_refusal(&mut self, place: usize, slot: usize) {
-        if self.ask(place).is_err() {
+    fn try_refusal(&mut self, op_index: usize, slot: usize) {
+        if self.probe_operation(op_index).is_err() {
             return;
         }
-        let spots = self.spots.entry(place).or_default();
-        match spots.last_mut() {
+        let valid_positions = self.valid_positions.entry(op_index).or_default();
+        match valid_positions.last_mut() {
             Some((_, last)) if *last + 2 == 2 * slot => *last = 2 * slot,
-            Some(_) | None => spots.push((2 * slot, 2 * slot)),
+            Some(_) | None => valid_positions.push((2 * slot, 2 * slot)),
         }
     }
 
     /// Compares the response of an operation with the model in its current state, which does not
     /// change.
-    fn ask(&mut self, place: usize) -> Result<(), String> {
-        let op = self.op(place);
+    fn probe_operation(&mut self, op_index: usize) -> Result<(), String> {
+        let op = self.op(op_index);
         let outcome = super::weak::outcome_if_weak(self.options, &self.probe, op);
         let outcome = outcome.as_ref().unwrap_or(&op.source.outcome);
         if let Request::Range(_) = &*op.request {
@@ -233,56 +238,56 @@ impl<'p> Replayer<'p, '_> {
 
     fn apply(&mut self, commit: &Commit) {
         let answer = self.model.step(&commit.request);
-        let again = self.probe.step(&commit.request);
+        let probe_result = self.probe.step(&commit.request);
         self.probe.keep();
-        assert_eq!(answer.is_ok(), again.is_ok(), "two models agree");
-        let place = commit.op.map(|id| self.prepared.by_id[&id]);
+        assert_eq!(answer.is_ok(), probe_result.is_ok(), "two models agree");
+        let op_index = commit.op.map(|id| self.prepared.by_id[&id]);
         if answer.is_ok() {
             self.entries.push(TimelineEntry {
-                op: place,
+                op: op_index,
                 request: commit.request.clone(),
                 revision: self.model.revision(),
                 time: commit.time,
             });
         }
-        let Some(place) = place else { return };
-        let op = self.op(place);
+        let Some(op_index) = op_index else { return };
+        let op = self.op(op_index);
         if !is_same_request(&op.request, &commit.request, &self.prepared.history.meta) {
             let text = format!("differs from the request in the log at {}", commit.index);
-            self.report_uncommitted(place, text);
+            self.report_uncommitted(op_index, text);
             return;
         }
         match &op.source.outcome {
             Outcome::Failed(failure) if Refusal::of(failure).is_none() => {
                 if answer.is_ok() {
                     let text = format!("was rejected ({}), but took effect", failure.text);
-                    self.report_uncommitted(place, text);
+                    self.report_uncommitted(op_index, text);
                 }
             }
             outcome @ (Outcome::Ok(_) | Outcome::Failed(_) | Outcome::Unknown) => {
                 let weak = super::weak::outcome_if_weak(self.options, &self.model, op);
                 let outcome = weak.as_ref().unwrap_or(outcome);
                 if let Err(text) = agree(&self.model, &op.request, &answer, outcome) {
-                    self.report(Guarantee::Linearizable, place, text);
+                    self.report(Guarantee::Linearizable, op_index, text);
                 }
             }
         }
-        self.check_times(place, commit);
+        self.check_times(op_index, commit);
     }
 
-    fn check_times(&mut self, place: usize, commit: &Commit) {
+    fn check_times(&mut self, op_index: usize, commit: &Commit) {
         let Some(time) = commit.time else { return };
-        let source = self.op(place).source;
+        let source = self.op(op_index).source;
         if time < source.call {
             self.report(
                 Guarantee::Linearizable,
-                place,
+                op_index,
                 "was applied before it was called".into(),
             );
         }
         let is_ok = matches!(source.outcome, Outcome::Ok(_));
         if is_ok && source.ret.is_some_and(|ret| ret < time) {
-            self.report_uncommitted(place, "was acknowledged before it was applied".into());
+            self.report_uncommitted(op_index, "was acknowledged before it was applied".into());
         }
     }
 
@@ -291,48 +296,54 @@ impl<'p> Replayer<'p, '_> {
     fn order(&mut self) {
         self.close_reads();
         let ops = self.prepared.ops.iter().map(|op| op.source).enumerate();
-        let placed = ops.filter(|(place, _)| {
-            self.at.contains_key(place) || self.spots.get(place).is_some_and(|s| !s.is_empty())
+        let placed = ops.filter(|(op_index, _)| {
+            self.at.contains_key(op_index)
+                || self
+                    .valid_positions
+                    .get(op_index)
+                    .is_some_and(|s| !s.is_empty())
         });
         let events = events_by_time(placed, self.options);
         let mut bounds = BTreeMap::new();
         let mut highest = (0, None);
-        for (_, moment, place) in events {
+        for (_, moment, op_index) in events {
             match moment {
                 Moment::Call => {
-                    bounds.insert(place, highest);
+                    bounds.insert(op_index, highest);
                 }
                 Moment::Return => {
-                    let bound = bounds.remove(&place).expect("called before it returned");
-                    match self.earliest_position(place, bound.0) {
-                        Some(least) => highest = highest.max((least, Some(place))),
-                        None => self.report_order(place, bound.1),
+                    let bound = bounds.remove(&op_index).expect("called before it returned");
+                    match self.earliest_position(op_index, bound.0) {
+                        Some(least) => highest = highest.max((least, Some(op_index))),
+                        None => self.report_order(op_index, bound.1),
                     }
                 }
             }
         }
     }
 
-    fn report_order(&mut self, place: usize, after: Option<usize>) {
+    fn report_order(&mut self, op_index: usize, after: Option<usize>) {
         let mut text = "took effect before an operation that preceded it".to_string();
         let after = after.map(|after| self.op(after).source.id);
         if let Some(after) = after {
             text.push_str(&format!(": operation {after}"));
         }
-        self.report(Guarantee::Linearizable, place, text);
+        self.report(Guarantee::Linearizable, op_index, text);
         let violation = self.violations.last_mut().expect("just reported");
         violation.ops.extend(after);
     }
 
-    fn earliest_position(&self, place: usize, bound: usize) -> Option<usize> {
-        if let Some(entry) = self.at.get(&place) {
+    fn earliest_position(&self, op_index: usize, bound: usize) -> Option<usize> {
+        if let Some(entry) = self.at.get(&op_index) {
             let at = 2 * entry + 1;
             return (at >= bound).then_some(at);
         }
-        let even = bound + bound % 2;
-        let spots = self.spots.get(&place)?;
-        let range = spots.iter().find(|(_, last)| *last >= even)?;
-        Some(range.0.max(even))
+        let even_bound = bound + bound % 2;
+        let valid_positions = self.valid_positions.get(&op_index)?;
+        let range = valid_positions
+            .iter()
+            .find(|(_, last)| *last >= even_bound)?;
+        Some(range.0.max(even_bound))
     }
 
     /// Sets the last position of each read. A read is correct until the revision changes, and a
@@ -351,8 +362,8 @@ impl<'p> Replayer<'p, '_> {
                 compactions.push((probe.compacted(), 2 * entry));
             }
         }
-        for (place, spots) in &mut self.spots {
-            let op = &self.prepared.ops[*place];
+        for (op_index, valid_positions) in &mut self.valid_positions {
+            let op = &self.prepared.ops[*op_index];
             let Kind::Read(Some(revision)) = op.kind else {
                 continue;
             };
@@ -364,7 +375,7 @@ impl<'p> Replayer<'p, '_> {
                 let at = compactions.partition_point(|(to, _)| *to <= range.revision);
                 end = compactions.get(at).map_or(end, |(_, last)| end.min(*last));
             }
-            for (_, last) in spots.iter_mut() {
+            for (_, last) in valid_positions.iter_mut() {
                 *last = end;
             }
         }
@@ -373,12 +384,12 @@ impl<'p> Replayer<'p, '_> {
 
 /// Returns true if the requests are equal, except for the parts that the cluster decides: a
 /// generated lease id and the minimum TTL.
-fn is_same_request(asked: &Request, logged: &Request, meta: &Meta) -> bool {
-    match (asked, logged) {
-        (Request::LeaseGrant(asked), Request::LeaseGrant(logged)) => {
+fn is_same_request(requested: &Request, logged: &Request, meta: &Meta) -> bool {
+    match (requested, logged) {
+        (Request::LeaseGrant(requested), Request::LeaseGrant(logged)) => {
             let ttl = |grant: &LeaseGrantRequest| grant.ttl.max(meta.lease_ttl_min);
-            (asked.id == 0 || asked.id == logged.id) && ttl(asked) == ttl(logged)
+            (requested.id == 0 || requested.id == logged.id) && ttl(requested) == ttl(logged)
         }
-        (asked, logged) => asked == logged,
+        (requested, logged) => requested == logged,
     }
 }

@@ -37,21 +37,21 @@ pub fn search(prepared: &Prepared<'_>, options: &Options) -> (Verdict, Option<Vi
         .iter()
         .filter(|op| op.kind != Kind::Aside)
         .collect();
-    let mut search = Search {
+    let mut search = PlainSearch {
         model: Model::new(&prepared.history.meta),
-        left: (0..ops.len()).collect(),
+        unplaced: (0..ops.len()).collect(),
         ops,
-        seen: BTreeSet::new(),
+        visited: BTreeSet::new(),
         steps_left: STEPS_MAX.min(options.steps_max),
-        farthest: None,
+        deepest_dead_end: None,
     };
     search
-        .left
+        .unplaced
         .sort_by_key(|at| search.ops[*at].source.ret.unwrap_or(Time::MAX));
     match search.place_all() {
         Some(true) => (Verdict::Ordered, None),
         Some(false) => {
-            let at = search.farthest.map_or(0, |(_, at)| at);
+            let at = search.deepest_dead_end.map_or(0, |(_, at)| at);
             let text = "cannot be placed in any order".into();
             let violation = broken(Guarantee::Linearizable, search.ops[at], text);
             (Verdict::Refuted, Some(violation))
@@ -60,24 +60,24 @@ pub fn search(prepared: &Prepared<'_>, options: &Options) -> (Verdict, Option<Vi
     }
 }
 
-struct Search<'p, 'h> {
+struct PlainSearch<'p, 'h> {
     ops: Vec<&'p Op<'h>>,
     model: Model,
     /// Operations that are not placed, in the order of their returns.
-    left: Vec<usize>,
-    seen: BTreeSet<u64>,
+    unplaced: Vec<usize>,
+    visited: BTreeSet<u64>,
     steps_left: u64,
     /// Lowest number of known operations left, with the operation that had to be placed next at
     /// that point.
-    farthest: Option<(usize, usize)>,
+    deepest_dead_end: Option<(usize, usize)>,
 }
 
-impl Search<'_, '_> {
+impl PlainSearch<'_, '_> {
     /// Returns true if all remaining known operations can be placed, or `None` if the search gave
     /// up.
     fn place_all(&mut self) -> Option<bool> {
         let known = self
-            .left
+            .unplaced
             .iter()
             .filter(|at| self.ops[**at].source.ret.is_some())
             .count();
@@ -85,21 +85,24 @@ impl Search<'_, '_> {
             return Some(true);
         }
         let mut hasher = DefaultHasher::new();
-        (self.model.fingerprint(), &self.left).hash(&mut hasher);
-        if !self.seen.insert(hasher.finish()) {
+        (self.model.fingerprint(), &self.unplaced).hash(&mut hasher);
+        if !self.visited.insert(hasher.finish()) {
             return Some(false);
         }
-        let first = self.left[0];
-        if self.farthest.is_none_or(|(fewest, _)| known < fewest) {
-            self.farthest = Some((known, first));
+        let first = self.unplaced[0];
+        if self
+            .deepest_dead_end
+            .is_none_or(|(fewest, _)| known < fewest)
+        {
+            self.deepest_dead_end = Some((known, first));
         }
         // An operation that was called after the first return cannot come first.
         let due = self.ops[first]
             .source
             .ret
             .expect("known operations come first");
-        for index in 0..self.left.len() {
-            let op = self.ops[self.left[index]];
+        for index in 0..self.unplaced.len() {
+            let op = self.ops[self.unplaced[index]];
             if op.source.call > due {
                 continue;
             }
@@ -107,9 +110,9 @@ impl Search<'_, '_> {
             let answer = self.model.step(&op.request);
             let refused = answer.is_err() && op.source.outcome == Outcome::Unknown;
             if !refused && agrees(&self.model, &op.request, &answer, &op.source.outcome) {
-                let at = self.left.remove(index);
+                let at = self.unplaced.remove(index);
                 let found = self.place_all();
-                self.left.insert(index, at);
+                self.unplaced.insert(index, at);
                 if found != Some(false) {
                     return found;
                 }
@@ -117,11 +120,11 @@ impl Search<'_, '_> {
             self.model.take_back(savepoint);
             self.steps_left = self.steps_left.checked_sub(1)?;
         }
-        self.end_leases()
+        self.try_expiries()
     }
 
     /// Tries the expiry of each lease, which is possible at any time.
-    fn end_leases(&mut self) -> Option<bool> {
+    fn try_expiries(&mut self) -> Option<bool> {
         let leases: Vec<i64> = self.model.leases().keys().copied().collect();
         for id in leases {
             let savepoint = self.model.savepoint();

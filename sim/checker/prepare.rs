@@ -109,9 +109,9 @@ impl<'h> Prepared<'h> {
     /// other.
     pub fn new(history: &'h History, options: &Options) -> Result<Prepared<'h>, Violation> {
         let mut by_id = BTreeMap::new();
-        for (place, op) in history.ops.iter().enumerate() {
-            if by_id.insert(op.id, place).is_some() {
-                return Err(wrong(op, "its id is used twice".into()));
+        for (op_index, op) in history.ops.iter().enumerate() {
+            if by_id.insert(op.id, op_index).is_some() {
+                return Err(format_violation(op, "its id is used twice".into()));
             }
         }
         check_processes(history)?;
@@ -171,7 +171,7 @@ pub fn broken(guarantee: Guarantee, op: &Op<'_>, text: String) -> Violation {
     }
 }
 
-fn wrong(op: &Operation, text: String) -> Violation {
+fn format_violation(op: &Operation, text: String) -> Violation {
     Violation {
         guarantee: Guarantee::Format,
         ops: vec![op.id],
@@ -193,7 +193,7 @@ fn check_processes(history: &History) -> Result<(), Violation> {
                 "called while operation {} of its process was open",
                 before.id
             );
-            return Err(wrong(after, text));
+            return Err(format_violation(after, text));
         }
     }
     Ok(())
@@ -203,11 +203,11 @@ fn check_commits(history: &History, by_id: &BTreeMap<u64, usize>) -> Result<(), 
     let mut last: Option<&Commit> = None;
     for commit in &history.commits {
         let is_revoke = |commit: &Commit| matches!(commit.request, Request::LeaseRevoke(_));
-        let falls = |last: &Commit| match is_revoke(last) && is_revoke(commit) {
+        let is_out_of_order = |last: &Commit| match is_revoke(last) && is_revoke(commit) {
             true => commit.index < last.index,
             false => commit.index <= last.index,
         };
-        let text = if last.is_some_and(falls) {
+        let text = if last.is_some_and(is_out_of_order) {
             "the log is out of order"
         } else if commit.op.is_some_and(|id| !by_id.contains_key(&id)) {
             "refers to an operation that is not in the history"
@@ -274,7 +274,7 @@ fn kind_of_known(op: &Operation, response: &Response) -> Result<Kind, Violation>
         }
         Request::Range(_) => Kind::Read(Some(revision)),
         Request::Put(_) => Kind::Write(revision),
-        Request::DeleteRange(_) | Request::Txn(_) if moves(&op.request, &response.reply) => {
+        Request::DeleteRange(_) | Request::Txn(_) if has_written(&op.request, &response.reply) => {
             Kind::Write(revision)
         }
         Request::DeleteRange(_) | Request::Txn(_) => Kind::Read(Some(revision)),
@@ -282,7 +282,10 @@ fn kind_of_known(op: &Operation, response: &Response) -> Result<Kind, Violation>
         Request::LeaseRevoke(_) => Kind::Revoke(revision),
     };
     if revision < 1 {
-        return Err(wrong(op, "its response has no header revision".into()));
+        return Err(format_violation(
+            op,
+            "its response has no header revision".into(),
+        ));
     }
     Ok(kind)
 }
@@ -322,7 +325,7 @@ fn may_write(txn: &TxnRequest) -> bool {
 }
 
 /// Returns true if the response shows that something was written.
-fn moves(request: &Request, reply: &Reply) -> bool {
+fn has_written(request: &Request, reply: &Reply) -> bool {
     match (request, reply) {
         (Request::Put(_), _) => true,
         (_, Reply::DeleteRange(delete)) => delete.deleted > 0,
@@ -334,7 +337,7 @@ fn moves(request: &Request, reply: &Reply) -> bool {
             };
             ops.iter()
                 .zip(&reply.responses)
-                .any(|(op, reply)| moves(op, reply))
+                .any(|(op, reply)| has_written(op, reply))
         }
         (_, _) => false,
     }
@@ -347,14 +350,14 @@ pub fn events_by_time<'p>(
     options: &Options,
 ) -> Vec<(Time, Moment, usize)> {
     let mut events = Vec::new();
-    for (place, op) in ops {
+    for (op_index, op) in ops {
         let call = if options.is_weak(Weakness::NoRealTime) {
             0
         } else {
             op.call
         };
-        events.push((call, Moment::Call, place));
-        events.extend(op.ret.map(|ret| (ret, Moment::Return, place)));
+        events.push((call, Moment::Call, op_index));
+        events.extend(op.ret.map(|ret| (ret, Moment::Return, op_index)));
     }
     events.sort_unstable();
     events

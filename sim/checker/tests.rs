@@ -63,8 +63,8 @@ proptest! {
 fn unobserved_expiries(leases: i64, ended: impl Fn(i64) -> bool, is_read: bool) -> History {
     let mut recording = Recording::new();
     for id in 1..=leases {
-        recording.tell(Request::LeaseGrant(LeaseGrantRequest { id, ttl: 2 }));
-        recording.tell(attach(&format!("k{id}"), "v", id));
+        recording.execute(Request::LeaseGrant(LeaseGrantRequest { id, ttl: 2 }));
+        recording.execute(attach(&format!("k{id}"), "v", id));
     }
     recording.time += 60 * SECOND;
     // The leases expire in descending order of id, so a search in ascending order does not find the
@@ -72,9 +72,9 @@ fn unobserved_expiries(leases: i64, ended: impl Fn(i64) -> bool, is_read: bool) 
     for id in (1..=leases).rev().filter(|id| ended(*id)) {
         recording.expire(id);
     }
-    recording.tell(attach("after", "v", 0));
+    recording.execute(attach("after", "v", 0));
     for id in (1..=leases).filter(|_| is_read) {
-        recording.tell(get(&format!("k{id}")));
+        recording.execute(get(&format!("k{id}")));
     }
     recording.history.commits.clear();
     recording.history

@@ -25,7 +25,7 @@ impl Times {
         let mut compactions = Vec::new();
         let mut last = prepared.history.meta.revision;
         for entry in &timeline.entries {
-            let call = entry.op.map(|place| prepared.ops[place].source.call);
+            let call = entry.op.map(|op_index| prepared.ops[op_index].source.call);
             let earliest = entry.time.or(call).unwrap_or(0);
             if entry.revision > last {
                 born.insert(entry.revision, earliest);

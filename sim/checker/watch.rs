@@ -22,19 +22,19 @@ pub fn check(
     timeline: Option<&Timeline>,
     options: &Options,
 ) -> Vec<Violation> {
-    let log = timeline.map(|timeline| Log {
+    let log = timeline.map(|timeline| ChangeLog {
         timeline,
         times: Times::new(prepared, timeline),
         first_compacted: prepared.history.meta.compact_revision,
     });
-    let mut streams: BTreeMap<(u64, u64), Stream<'_>> = BTreeMap::new();
+    let mut streams: BTreeMap<(u64, u64), StreamChecker<'_>> = BTreeMap::new();
     let mut violations = Vec::new();
     for line in &prepared.history.watches {
         let key = (line.client, line.stream);
         let stream = streams.entry(key).or_default();
         stream.time = line.time;
         stream.on_watch_record(&line.item, log.as_ref());
-        for (guarantee, text) in stream.broken.drain(..) {
+        for (guarantee, text) in stream.findings.drain(..) {
             if is_guarantee_checked(guarantee, options) {
                 violations.push(Violation {
                     guarantee,
@@ -73,7 +73,7 @@ fn is_guarantee_checked(guarantee: Guarantee, options: &Options) -> bool {
 }
 
 /// Log of changes, with bounds on their times.
-struct Log<'t> {
+struct ChangeLog<'t> {
     timeline: &'t Timeline,
     times: Times,
     /// Compacted revision at the beginning of the history.
@@ -82,17 +82,17 @@ struct Log<'t> {
 
 /// Watches of one stream.
 #[derive(Default)]
-struct Stream<'h> {
-    watches: BTreeMap<i64, Watch<'h>>,
+struct StreamChecker<'h> {
+    watches: BTreeMap<i64, WatchChecker<'h>>,
     /// Ids of watches that ended because of a compaction and were not canceled by the client.
     compacted: BTreeSet<i64>,
     is_closed: bool,
     time: Time,
-    broken: Vec<(Guarantee, String)>,
+    findings: Vec<(Guarantee, String)>,
 }
 
 /// One watch and its progress.
-struct Watch<'h> {
+struct WatchChecker<'h> {
     request: &'h WatchRequest,
     range: KeyRange,
     /// First revision that may be delivered.
@@ -111,12 +111,12 @@ struct Watch<'h> {
     is_fresh: bool,
 }
 
-impl<'h> Stream<'h> {
+impl<'h> StreamChecker<'h> {
     fn report(&mut self, guarantee: Guarantee, text: String) {
-        self.broken.push((guarantee, text));
+        self.findings.push((guarantee, text));
     }
 
-    fn on_watch_record(&mut self, item: &'h WatchItem, log: Option<&Log<'_>>) {
+    fn on_watch_record(&mut self, item: &'h WatchItem, log: Option<&ChangeLog<'_>>) {
         if std::mem::replace(&mut self.is_closed, matches!(item, WatchItem::Closed)) {
             self.report(
                 Guarantee::WatchLifetime,
@@ -146,7 +146,7 @@ impl<'h> Stream<'h> {
         }
     }
 
-    fn on_created(&mut self, created: &'h WatchCreated, log: Option<&Log<'_>>) {
+    fn on_created(&mut self, created: &'h WatchCreated, log: Option<&ChangeLog<'_>>) {
         if created.canceled || created.watch_id < 0 {
             return;
         }
@@ -167,7 +167,7 @@ impl<'h> Stream<'h> {
         } else {
             request.key.clone()
         };
-        let watch = Watch {
+        let watch = WatchChecker {
             request,
             range: KeyRange::new(&key, &request.range_end),
             start,
@@ -186,39 +186,39 @@ impl<'h> Stream<'h> {
         }
     }
 
-    fn on_progress(&mut self, id: i64, revision: i64, log: Option<&Log<'_>>) {
+    fn on_progress(&mut self, id: i64, revision: i64, log: Option<&ChangeLog<'_>>) {
         let watch = self.watches.get_mut(&id).expect("looked up by the caller");
-        let mut wrong = Vec::new();
+        let mut mismatches = Vec::new();
         if revision < watch.last_event || revision < watch.last_progress {
-            wrong.push(format!(
+            mismatches.push(format!(
                 "watch {id}: progress {revision} after event {} and progress {}",
                 watch.last_event, watch.last_progress
             ));
         }
         if revision < watch.start - 1 {
-            wrong.push(format!(
+            mismatches.push(format!(
                 "watch {id}: progress {revision} before the start at {}",
                 watch.start
             ));
         }
         if watch.in_fragment {
-            wrong.push(format!(
+            mismatches.push(format!(
                 "watch {id}: progress {revision} between fragments of a response"
             ));
         }
         watch.last_progress = watch.last_progress.max(revision);
         if let Some(log) = log {
             let missing = watch.missing_until(revision.saturating_add(1), log);
-            wrong.extend(missing.map(|missing| {
+            mismatches.extend(missing.map(|missing| {
                 format!("watch {id}: progress {revision} before the events of {missing}")
             }));
         }
-        for text in wrong {
+        for text in mismatches {
             self.report(Guarantee::WatchBookmarkable, text);
         }
     }
 
-    fn on_canceled(&mut self, canceled: &WatchCanceled, log: Option<&Log<'_>>) {
+    fn on_canceled(&mut self, canceled: &WatchCanceled, log: Option<&ChangeLog<'_>>) {
         let to = canceled.compact_revision;
         // As in etcd, a watch that ended because of a compaction keeps its id until the client
         // cancels it.
@@ -257,39 +257,39 @@ impl<'h> Stream<'h> {
         }
     }
 
-    fn on_events(&mut self, response: &'h WatchResponse, log: Option<&Log<'_>>) {
+    fn on_events(&mut self, response: &'h WatchResponse, log: Option<&ChangeLog<'_>>) {
         let id = response.watch_id;
         let watch = self.watches.get_mut(&id).expect("looked up by the caller");
-        let mut wrong = Vec::new();
+        let mut mismatches = Vec::new();
         let first = response.events[0].kv.mod_revision;
         if !watch.is_fresh && !watch.in_fragment && first == watch.last_event {
-            wrong.push((
+            mismatches.push((
                 Guarantee::WatchAtomic,
                 format!("revision {first} is split across responses"),
             ));
         }
         for event in &response.events {
             if let (Some(log), false) = (log, event.kv.mod_revision == watch.last_event) {
-                watch.close_revision(log, &mut wrong);
+                watch.close_revision(log, &mut mismatches);
             }
-            watch.on_event(event, &mut wrong);
+            watch.on_event(event, &mut mismatches);
             if let Some(log) = log {
-                watch.compare(event, self.time, log, &mut wrong);
+                watch.compare(event, self.time, log, &mut mismatches);
             }
             watch.is_fresh = false;
         }
         watch.in_fragment = response.fragment;
         if let (Some(log), false) = (log, response.fragment) {
-            watch.close_revision(log, &mut wrong);
+            watch.close_revision(log, &mut mismatches);
         }
-        for (guarantee, text) in wrong {
+        for (guarantee, text) in mismatches {
             self.report(guarantee, format!("watch {id}: {text}"));
         }
     }
 }
 
-impl<'h> Watch<'h> {
-    fn wants(&self, event: &WatchEvent) -> bool {
+impl<'h> WatchChecker<'h> {
+    fn matches_filter(&self, event: &WatchEvent) -> bool {
         let filtered = match event.kind {
             EventKind::Put => self.request.no_put,
             EventKind::Delete => self.request.no_delete,
@@ -298,30 +298,30 @@ impl<'h> Watch<'h> {
     }
 
     /// Checks one event on its own and against the previous events of the watch.
-    fn on_event(&mut self, event: &'h WatchEvent, wrong: &mut Vec<(Guarantee, String)>) {
+    fn on_event(&mut self, event: &'h WatchEvent, mismatches: &mut Vec<(Guarantee, String)>) {
         let (revision, key) = (event.kv.mod_revision, &event.kv.key);
-        if !self.wants(event) {
+        if !self.matches_filter(event) {
             let text = format!("{key:?} at {revision} does not match the watch");
-            wrong.push((Guarantee::WatchFilter, text));
+            mismatches.push((Guarantee::WatchFilter, text));
         }
         if revision < self.last_event {
             let text = format!("revision {revision} after {}", self.last_event);
-            wrong.push((Guarantee::WatchOrdered, text));
+            mismatches.push((Guarantee::WatchOrdered, text));
         }
         if revision <= self.last_progress {
             let text = format!("revision {revision} after progress {}", self.last_progress);
-            wrong.push((Guarantee::WatchBookmarkable, text));
+            mismatches.push((Guarantee::WatchBookmarkable, text));
         }
         if revision < self.start {
             let text = format!("revision {revision} before the start at {}", self.start);
-            wrong.push((Guarantee::WatchResumable, text));
+            mismatches.push((Guarantee::WatchResumable, text));
         }
         if revision != self.last_event {
             self.keys.clear();
         }
         if !self.keys.insert(key) {
             let text = format!("{key:?} at {revision} was delivered twice");
-            wrong.push((Guarantee::WatchUnique, text));
+            mismatches.push((Guarantee::WatchUnique, text));
         }
         self.last_event = self.last_event.max(revision);
     }
@@ -331,8 +331,8 @@ impl<'h> Watch<'h> {
         &mut self,
         event: &WatchEvent,
         time: Time,
-        log: &Log<'_>,
-        wrong: &mut Vec<(Guarantee, String)>,
+        log: &ChangeLog<'_>,
+        mismatches: &mut Vec<(Guarantee, String)>,
     ) {
         let (revision, key) = (event.kv.mod_revision, &event.kv.key);
         let archive = &log.timeline.archive;
@@ -348,7 +348,7 @@ impl<'h> Watch<'h> {
             } else {
                 Guarantee::WatchReliable
             };
-            wrong.push((
+            mismatches.push((
                 guarantee,
                 format!("revision {missing} is missing before {revision}"),
             ));
@@ -359,11 +359,11 @@ impl<'h> Watch<'h> {
             .find(|real| real.kv.key == *key)
         else {
             let text = format!("{key:?} did not change at {revision}");
-            return wrong.push((Guarantee::WatchReliable, text));
+            return mismatches.push((Guarantee::WatchReliable, text));
         };
         if time < log.times.born(revision) {
             let text = format!("revision {revision} arrived before its write was called");
-            wrong.push((Guarantee::WatchReliable, text));
+            mismatches.push((Guarantee::WatchReliable, text));
         }
         let same_grant = |kv: &KeyValue| KeyValue {
             create_revision: real.kv.create_revision,
@@ -372,12 +372,12 @@ impl<'h> Watch<'h> {
         };
         if (event.kind, same_grant(&event.kv)) != (real.kind, real.kv.clone()) {
             let text = format!("{:?} at {revision} is not {:?}", event.kv, real.kv);
-            wrong.push((Guarantee::WatchReliable, text));
+            mismatches.push((Guarantee::WatchReliable, text));
         } else if event.kv != real.kv {
             let text = format!("{key:?} at {revision}: wrong creation or version");
-            wrong.push((Guarantee::WatchPrevKv, text));
+            mismatches.push((Guarantee::WatchPrevKv, text));
         }
-        self.compare_before(event, real, time, log, wrong);
+        self.compare_before(event, real, time, log, mismatches);
     }
 
     fn compare_before(
@@ -385,8 +385,8 @@ impl<'h> Watch<'h> {
         event: &WatchEvent,
         real: &WatchEvent,
         time: Time,
-        log: &Log<'_>,
-        wrong: &mut Vec<(Guarantee, String)>,
+        log: &ChangeLog<'_>,
+        mismatches: &mut Vec<(Guarantee, String)>,
     ) {
         let revision = event.kv.mod_revision;
         let expected = if self.request.prev_kv {
@@ -405,12 +405,12 @@ impl<'h> Watch<'h> {
             "{:?} at {revision}: wrong prev_kv {:?}",
             event.kv.key, event.prev_kv
         );
-        wrong.push((Guarantee::WatchPrevKv, text));
+        mismatches.push((Guarantee::WatchPrevKv, text));
     }
 
     /// Returns the first revision before `until` with an event that should have been delivered but
     /// was not. Moves the cursor to `until`.
-    fn missing_until(&mut self, until: i64, log: &Log<'_>) -> Option<i64> {
+    fn missing_until(&mut self, until: i64, log: &ChangeLog<'_>) -> Option<i64> {
         let archive = &log.timeline.archive;
         let from = self.cursor.max(archive.first() + 1);
         let until = until.min(archive.last() + 1);
@@ -424,7 +424,7 @@ impl<'h> Watch<'h> {
                 && archive
                     .events_at(revision)
                     .iter()
-                    .any(|event| self.wants(event))
+                    .any(|event| self.matches_filter(event))
             {
                 missing = Some(revision);
             }
@@ -434,7 +434,7 @@ impl<'h> Watch<'h> {
     }
 
     /// Checks that a complete response contains all matching events of its last revision.
-    fn close_revision(&mut self, log: &Log<'_>, wrong: &mut Vec<(Guarantee, String)>) {
+    fn close_revision(&mut self, log: &ChangeLog<'_>, mismatches: &mut Vec<(Guarantee, String)>) {
         let revision = self.last_event;
         if revision == 0 {
             return;
@@ -442,10 +442,10 @@ impl<'h> Watch<'h> {
         let archive = &log.timeline.archive;
         let events = archive.events_at(revision).iter();
         let mut absent =
-            events.filter(|event| self.wants(event) && !self.keys.contains(&event.kv.key));
+            events.filter(|event| self.matches_filter(event) && !self.keys.contains(&event.kv.key));
         if let Some(absent) = absent.next() {
             let text = format!("{:?} at {revision} is missing", absent.kv.key);
-            wrong.push((Guarantee::WatchReliable, text));
+            mismatches.push((Guarantee::WatchReliable, text));
         }
         self.cursor = self.cursor.max(revision + 1);
     }

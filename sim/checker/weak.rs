@@ -20,8 +20,8 @@ pub fn outcome(options: &Options, model: &Model, op: &Op<'_>) -> Option<Outcome>
         && range.revision == 0
     {
         for kv in &mut reply.kvs {
-            if let Some(there) = model.kvs().get(&kv.key) {
-                *kv = there.clone();
+            if let Some(current) = model.kvs().get(&kv.key) {
+                *kv = current.clone();
             }
         }
     }

@@ -12,14 +12,15 @@ use crate::history::*;
 use crate::model::{KeyRange, Model, agrees};
 
 /// Number of revisions that share a list of watches.
-const BUCKET: i64 = 256;
+const REVISIONS_PER_BUCKET: i64 = 256;
 
 /// Observations of serializable reads and watches, by revision.
 #[derive(Debug, Default)]
 pub struct Witness<'h> {
-    sights: BTreeMap<i64, Vec<Sight>>,
-    spans: Vec<Span<'h>>,
-    /// Indexes in `spans` of the watches that cover each bucket, by revision divided by `BUCKET`.
+    observations: BTreeMap<i64, Vec<ReadObservation>>,
+    spans: Vec<WatchSpan<'h>>,
+    /// Indexes in `spans` of the watches that cover each bucket, by revision divided by
+    /// `REVISIONS_PER_BUCKET`.
     buckets: BTreeMap<i64, Vec<usize>>,
     /// Time at which each revision or a higher one had been observed.
     seen: BTreeMap<i64, Time>,
@@ -27,14 +28,14 @@ pub struct Witness<'h> {
 
 /// Response that shows the state at one revision.
 #[derive(Debug)]
-struct Sight {
+struct ReadObservation {
     request: Request,
     outcome: Outcome,
 }
 
 /// Part of the log that a watch covers.
 #[derive(Debug)]
-struct Span<'h> {
+struct WatchSpan<'h> {
     range: KeyRange,
     request: &'h WatchRequest,
     /// First and last revision covered.
@@ -77,16 +78,24 @@ impl<'h> Witness<'h> {
                         header: Header::default(),
                         reply: Reply::Range(reply.clone()),
                     };
-                    witness.sights.entry(at).or_default().push(Sight {
-                        request: Request::Range(now),
-                        outcome: Outcome::Ok(response),
-                    });
+                    witness
+                        .observations
+                        .entry(at)
+                        .or_default()
+                        .push(ReadObservation {
+                            request: Request::Range(now),
+                            outcome: Outcome::Ok(response),
+                        });
                 }
                 (request @ Request::Txn(_), _) if stale => {
-                    witness.sights.entry(revision).or_default().push(Sight {
-                        request: request.clone(),
-                        outcome: op.source.outcome.clone(),
-                    });
+                    witness
+                        .observations
+                        .entry(revision)
+                        .or_default()
+                        .push(ReadObservation {
+                            request: request.clone(),
+                            outcome: op.source.outcome.clone(),
+                        });
                 }
                 (_, _) => (),
             }
@@ -96,13 +105,13 @@ impl<'h> Witness<'h> {
     }
 
     fn gather_spans(&mut self, lines: &'h [WatchRecord]) {
-        let mut open: BTreeMap<(u64, u64, i64), Span<'h>> = BTreeMap::new();
+        let mut open: BTreeMap<(u64, u64, i64), WatchSpan<'h>> = BTreeMap::new();
         for line in lines {
             let key = |watch_id| (line.client, line.stream, watch_id);
             match &line.item {
                 WatchItem::Created(created) if created.canceled || created.watch_id < 0 => (),
                 WatchItem::Created(created) => {
-                    open.insert(key(created.watch_id), Span::new(created, line.time));
+                    open.insert(key(created.watch_id), WatchSpan::new(created, line.time));
                 }
                 WatchItem::Response(response) if response.watch_id == -1 => {
                     let all = (line.client, line.stream, i64::MIN)..=key(i64::MAX);
@@ -131,7 +140,8 @@ impl<'h> Witness<'h> {
             .retain(|span| span.first > 0 && span.last >= span.first);
         for (at, span) in self.spans.iter().enumerate() {
             // A history from outside may contain any revision, so the number of buckets is limited.
-            let buckets = (span.first / BUCKET..=span.last / BUCKET).take(1 << 20);
+            let buckets = (span.first / REVISIONS_PER_BUCKET..=span.last / REVISIONS_PER_BUCKET)
+                .take(1 << 20);
             for bucket in buckets {
                 self.buckets.entry(bucket).or_default().push(at);
             }
@@ -154,26 +164,31 @@ impl<'h> Witness<'h> {
         let revision = model.revision();
         let spans = self
             .buckets
-            .get(&(revision / BUCKET))
+            .get(&(revision / REVISIONS_PER_BUCKET))
             .map_or(&[][..], Vec::as_slice);
         let fits = |at: &usize| self.spans[*at].allows(revision, model.events(), call);
         if !spans.iter().all(fits) {
             return false;
         }
-        let sights = self.sights.get(&revision).map_or(&[][..], Vec::as_slice);
-        sights.iter().all(|sight| sight.fits(model))
+        let observations = self
+            .observations
+            .get(&revision)
+            .map_or(&[][..], Vec::as_slice);
+        observations
+            .iter()
+            .all(|observation| observation.fits(model))
     }
 }
 
-impl Sight {
+impl ReadObservation {
     fn fits(&self, model: &mut Model) -> bool {
         let answer = model.step(&self.request);
         agrees(model, &self.request, &answer, &self.outcome)
     }
 }
 
-impl<'h> Span<'h> {
-    fn new(created: &'h WatchCreated, time: Time) -> Span<'h> {
+impl<'h> WatchSpan<'h> {
+    fn new(created: &'h WatchCreated, time: Time) -> WatchSpan<'h> {
         let request = &created.request;
         let key = if request.key.is_empty() {
             Text::from("\0")
@@ -181,7 +196,7 @@ impl<'h> Span<'h> {
             request.key.clone()
         };
         let is_from_now = request.start_revision <= 0;
-        Span {
+        WatchSpan {
             range: KeyRange::new(&key, &request.range_end),
             request,
             first: if is_from_now {
@@ -208,16 +223,16 @@ impl<'h> Span<'h> {
                 .first()
                 .is_some_and(|first| first.kv.mod_revision != revision)
             {
-                self.settle();
+                self.flush_pending();
             }
             self.pending.push(event);
         }
         if !response.fragment {
-            self.settle();
+            self.flush_pending();
         }
     }
 
-    fn settle(&mut self) {
+    fn flush_pending(&mut self) {
         let Some(first) = self.pending.first() else {
             return;
         };
@@ -244,7 +259,7 @@ impl<'h> Span<'h> {
         {
             return true;
         }
-        let wanted = events.iter().filter(|event| {
+        let expected = events.iter().filter(|event| {
             let filtered = match event.kind {
                 EventKind::Put => self.request.no_put,
                 EventKind::Delete => self.request.no_delete,
@@ -252,10 +267,10 @@ impl<'h> Span<'h> {
             !filtered && self.range.has(&event.kv.key)
         });
         let seen = self.events.get(&revision).map_or(&[][..], Vec::as_slice);
-        let mut wanted: Vec<_> = wanted.map(|event| (event.kind, &event.kv)).collect();
+        let mut expected: Vec<_> = expected.map(|event| (event.kind, &event.kv)).collect();
         let mut seen: Vec<_> = seen.iter().map(|event| (event.kind, &event.kv)).collect();
-        wanted.sort_by_key(|(_, kv)| &kv.key);
+        expected.sort_by_key(|(_, kv)| &kv.key);
         seen.sort_by_key(|(_, kv)| &kv.key);
-        wanted == seen
+        expected == seen
     }
 }

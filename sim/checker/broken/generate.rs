@@ -34,9 +34,9 @@ impl HistoryRng {
         self.below(100) < share
     }
 
-    /// Returns a random element of `of`.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len() as u64) as usize]
+    /// Returns a random element of `choices`.
+    pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
+        &choices[self.below(choices.len() as u64) as usize]
     }
 }
 
@@ -82,31 +82,31 @@ impl Default for Shape {
     }
 }
 
-enum Client {
+enum ClientState {
     Idle,
-    Called(Operation),
-    Answered(Operation, Result<Answer, Refusal>),
+    Pending(Operation),
+    Executed(Operation, Result<Answer, Refusal>),
 }
 
-struct Watcher {
+struct GeneratedWatch {
     stream: u64,
     request: WatchRequest,
     range: KeyRange,
     cursor: i64,
 }
 
-struct World {
-    dice: HistoryRng,
+struct HistoryGenerator {
+    rng: HistoryRng,
     shape: Shape,
     model: Model,
     time: Time,
     next_id: u64,
     next_stream: u64,
     index: u64,
-    clients: Vec<Client>,
+    clients: Vec<ClientState>,
     /// Requests whose clients gave up, but that may still be executed.
-    ghosts: Vec<Operation>,
-    watchers: Vec<Watcher>,
+    abandoned_ops: Vec<Operation>,
+    watchers: Vec<GeneratedWatch>,
     /// Expiry time of each lease.
     deadlines: Vec<(i64, Time)>,
     history: History,
@@ -120,15 +120,15 @@ pub fn history(shape: &Shape) -> History {
         lease_late_max: Some(60 * SECOND),
         ..Meta::default()
     };
-    let mut world = World {
-        dice: HistoryRng::new(shape.seed),
+    let mut world = HistoryGenerator {
+        rng: HistoryRng::new(shape.seed),
         model: Model::with_archive(&meta),
         time: 1000,
         next_id: 0,
         next_stream: 0,
         index: 0,
-        clients: (0..shape.clients).map(|_| Client::Idle).collect(),
-        ghosts: Vec::new(),
+        clients: (0..shape.clients).map(|_| ClientState::Idle).collect(),
+        abandoned_ops: Vec::new(),
         watchers: Vec::new(),
         deadlines: Vec::new(),
         history: History {
@@ -143,8 +143,8 @@ pub fn history(shape: &Shape) -> History {
     // The outcome of a request that is pending when the history ends is unknown.
     for client in std::mem::take(&mut world.clients) {
         match client {
-            Client::Idle => (),
-            Client::Called(op) | Client::Answered(op, _) => world.give_up(op),
+            ClientState::Idle => (),
+            ClientState::Pending(op) | ClientState::Executed(op, _) => world.abandon(op),
         }
     }
     if !shape.commits {
@@ -153,45 +153,45 @@ pub fn history(shape: &Shape) -> History {
     world.history
 }
 
-impl World {
+impl HistoryGenerator {
     fn tick(&mut self) {
-        self.time += self.dice.below(40_000_000);
-        let at = self.dice.below(self.clients.len() as u64) as usize;
-        let client = std::mem::replace(&mut self.clients[at], Client::Idle);
+        self.time += self.rng.below(40_000_000);
+        let at = self.rng.below(self.clients.len() as u64) as usize;
+        let client = std::mem::replace(&mut self.clients[at], ClientState::Idle);
         self.clients[at] = match client {
-            Client::Idle => self.call(at),
-            Client::Called(op) if self.dice.percent(self.shape.unknown) => {
-                self.give_up(op.clone());
-                self.ghosts.push(op);
-                Client::Idle
+            ClientState::Idle => self.call(at),
+            ClientState::Pending(op) if self.rng.percent(self.shape.unknown) => {
+                self.abandon(op.clone());
+                self.abandoned_ops.push(op);
+                ClientState::Idle
             }
-            Client::Called(op) => {
+            ClientState::Pending(op) => {
                 let answer = self.apply(&op);
-                Client::Answered(op, answer)
+                ClientState::Executed(op, answer)
             }
-            Client::Answered(op, _) if self.dice.percent(self.shape.unknown) => {
-                self.give_up(op);
-                Client::Idle
+            ClientState::Executed(op, _) if self.rng.percent(self.shape.unknown) => {
+                self.abandon(op);
+                ClientState::Idle
             }
-            Client::Answered(op, answer) => {
-                self.answer(op, answer);
-                Client::Idle
+            ClientState::Executed(op, answer) => {
+                self.respond(op, answer);
+                ClientState::Idle
             }
         };
-        if !self.ghosts.is_empty() && self.dice.percent(10) {
-            let at = self.dice.below(self.ghosts.len() as u64) as usize;
-            let ghost = self.ghosts.remove(at);
-            if self.dice.percent(50) {
-                let _ = self.apply(&ghost);
+        if !self.abandoned_ops.is_empty() && self.rng.percent(10) {
+            let at = self.rng.below(self.abandoned_ops.len() as u64) as usize;
+            let abandoned_op = self.abandoned_ops.remove(at);
+            if self.rng.percent(50) {
+                let _ = self.apply(&abandoned_op);
             }
         }
         self.expire();
         self.watch();
     }
 
-    fn call(&mut self, client: usize) -> Client {
+    fn call(&mut self, client: usize) -> ClientState {
         self.next_id += 1;
-        Client::Called(Operation {
+        ClientState::Pending(Operation {
             id: self.next_id,
             client: client as u64,
             process: 0,
@@ -203,11 +203,11 @@ impl World {
         })
     }
 
-    fn give_up(&mut self, op: Operation) {
+    fn abandon(&mut self, op: Operation) {
         self.history.ops.push(op);
     }
 
-    fn answer(&mut self, mut op: Operation, answer: Result<Answer, Refusal>) {
+    fn respond(&mut self, mut op: Operation, answer: Result<Answer, Refusal>) {
         op.ret = Some(self.time);
         op.outcome = match answer {
             Ok(answer) => Outcome::Ok(Response {
@@ -227,7 +227,7 @@ impl World {
             && range.serializable
         {
             let archive = self.model.archive().unwrap();
-            let lag = self.dice.below(4) as i64;
+            let lag = self.rng.below(4) as i64;
             let revision = (archive.last() - lag).max(1);
             return Model::at(archive, revision, &self.history.meta).step(&op.request);
         }
@@ -274,7 +274,7 @@ impl World {
     }
 
     fn commit(&mut self, op: Option<u64>, request: Request) {
-        self.index += 1 + self.dice.below(2);
+        self.index += 1 + self.rng.below(2);
         self.history.commits.push(Commit {
             index: self.index,
             op,
@@ -299,7 +299,7 @@ impl World {
     fn expire(&mut self) {
         let due = self.deadlines.iter().position(|(_, at)| *at <= self.time);
         if let Some(at) = due
-            && self.dice.percent(30)
+            && self.rng.percent(30)
         {
             let (id, _) = self.deadlines.remove(at);
             let request = Request::LeaseRevoke(LeaseRequest { id });
@@ -309,13 +309,13 @@ impl World {
     }
 
     fn key(&mut self) -> Text {
-        let key = self.dice.below(self.shape.keys);
+        let key = self.rng.below(self.shape.keys);
         Text::from(format!("k{key}").as_str())
     }
 
     fn bounds(&mut self) -> (Text, Text) {
         let key = self.key();
-        let end = match self.dice.below(5) {
+        let end = match self.rng.below(5) {
             0 => Text::from("\0"),
             1 => Text::from("k3"),
             _ => Text::default(),
@@ -325,15 +325,15 @@ impl World {
 
     fn value(&mut self) -> Text {
         let number = if self.shape.unique {
-            self.dice.next_random()
+            self.rng.next_random()
         } else {
-            self.dice.below(3)
+            self.rng.below(3)
         };
         Text::from(format!("v{number}").as_str())
     }
 
     fn lease(&mut self) -> i64 {
-        1 + self.dice.below(3) as i64
+        1 + self.rng.below(3) as i64
     }
 
     fn range(&mut self) -> RangeRequest {
@@ -341,19 +341,19 @@ impl World {
         let mut range = RangeRequest {
             key,
             range_end,
-            serializable: self.dice.percent(15),
-            keys_only: self.dice.percent(10),
-            count_only: self.dice.percent(5),
+            serializable: self.rng.percent(15),
+            keys_only: self.rng.percent(10),
+            count_only: self.rng.percent(5),
             ..RangeRequest::default()
         };
-        if self.dice.percent(20) {
-            range.limit = 1 + self.dice.below(3) as i64;
-            range.sort_target = *self.dice.pick(&[SortTarget::Key, SortTarget::Version]);
+        if self.rng.percent(20) {
+            range.limit = 1 + self.rng.below(3) as i64;
+            range.sort_target = *self.rng.pick(&[SortTarget::Key, SortTarget::Version]);
         }
-        if !range.serializable && self.dice.percent(15) {
+        if !range.serializable && self.rng.percent(15) {
             let oldest = self.model.compacted().max(1) - 1;
             let span = (self.model.revision() + 2 - oldest) as u64;
-            range.revision = (oldest + self.dice.below(span) as i64).max(1);
+            range.revision = (oldest + self.rng.below(span) as i64).max(1);
         }
         range
     }
@@ -362,10 +362,10 @@ impl World {
         let mut put = PutRequest {
             key: self.key(),
             value: self.value(),
-            prev_kv: self.dice.percent(30),
+            prev_kv: self.rng.percent(30),
             ..PutRequest::default()
         };
-        if self.shape.leases && self.dice.percent(25) {
+        if self.shape.leases && self.rng.percent(25) {
             put.lease = self.lease();
         }
         put
@@ -376,22 +376,22 @@ impl World {
         DeleteRangeRequest {
             key,
             range_end,
-            prev_kv: self.dice.percent(50),
+            prev_kv: self.rng.percent(50),
         }
     }
 
     fn txn(&mut self, depth: u32) -> TxnRequest {
         let key = self.key();
-        let there = self.model.kvs().get(&key).map_or(0, |kv| kv.mod_revision);
+        let current_revision = self.model.kvs().get(&key).map_or(0, |kv| kv.mod_revision);
         let compare = Compare {
             key,
             range_end: Text::default(),
             result: CompareResult::Equal,
-            target: CompareTarget::Mod(there),
+            target: CompareTarget::Mod(current_revision),
         };
         let put = self.put();
         let mut success = vec![Request::Put(put), Request::Range(self.range())];
-        if depth == 0 && self.dice.percent(20) {
+        if depth == 0 && self.rng.percent(20) {
             success = vec![Request::Txn(self.txn(1)), Request::Range(self.range())];
         }
         let mut txn = TxnRequest {
@@ -399,7 +399,7 @@ impl World {
             success,
             failure: vec![Request::Range(self.range())],
         };
-        if self.dice.percent(20) {
+        if self.rng.percent(20) {
             txn.failure = vec![Request::DeleteRange(self.delete())];
         }
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -412,13 +412,13 @@ impl World {
 
     fn request(&mut self) -> Request {
         let lease = LeaseRequest { id: self.lease() };
-        match self.dice.below(if self.shape.leases { 100 } else { 75 }) {
+        match self.rng.below(if self.shape.leases { 100 } else { 75 }) {
             0..30 => Request::Range(self.range()),
             30..55 => Request::Put(self.put()),
             55..60 => Request::DeleteRange(self.delete()),
             60..73 => Request::Txn(self.txn(0)),
             73..75 if self.shape.compactions && self.model.revision() > 4 => {
-                let revision = self.model.revision() - self.dice.below(4) as i64;
+                let revision = self.model.revision() - self.rng.below(4) as i64;
                 Request::Compact(CompactRequest {
                     revision,
                     physical: false,
@@ -426,27 +426,27 @@ impl World {
             }
             73..75 => Request::Put(self.put()),
             75..84 => Request::LeaseGrant(LeaseGrantRequest {
-                ttl: 1 + self.dice.below(3) as i64,
-                id: if self.dice.percent(10) { 0 } else { lease.id },
+                ttl: 1 + self.rng.below(3) as i64,
+                id: if self.rng.percent(10) { 0 } else { lease.id },
             }),
             84..87 => Request::LeaseRevoke(lease),
             87..93 => Request::LeaseKeepAlive(lease),
             93..98 => Request::LeaseTimeToLive(LeaseTimeToLiveRequest {
                 id: lease.id,
-                keys: self.dice.percent(50),
+                keys: self.rng.percent(50),
             }),
             _ => Request::LeaseLeases,
         }
     }
 
     fn watch(&mut self) {
-        if self.watchers.len() < self.shape.watches && self.dice.percent(10) {
+        if self.watchers.len() < self.shape.watches && self.rng.percent(10) {
             self.create_watcher();
         }
-        if self.watchers.is_empty() || self.dice.percent(60) {
+        if self.watchers.is_empty() || self.rng.percent(60) {
             return;
         }
-        let at = self.dice.below(self.watchers.len() as u64) as usize;
+        let at = self.rng.below(self.watchers.len() as u64) as usize;
         let mut watcher = self.watchers.remove(at);
         if self.serve(&mut watcher) {
             self.watchers.push(watcher);
@@ -465,24 +465,24 @@ impl World {
 
     fn create_watcher(&mut self) {
         self.next_stream += 1;
-        let (key, range_end) = match self.dice.below(2) {
+        let (key, range_end) = match self.rng.below(2) {
             0 => (Text::default(), Text::from("\0")),
             _ => self.bounds(),
         };
         let revision = self.model.revision();
         let oldest = self.model.compacted().max(2);
-        let start_revision = match self.dice.below(3) {
+        let start_revision = match self.rng.below(3) {
             0 => 0,
             1 => oldest.min(revision + 1),
-            _ => revision + self.dice.below(3) as i64,
+            _ => revision + self.rng.below(3) as i64,
         };
         let request = WatchRequest {
             key: key.clone(),
             range_end: range_end.clone(),
             start_revision,
-            no_put: self.dice.percent(10),
-            no_delete: self.dice.percent(10),
-            prev_kv: self.dice.percent(50),
+            no_put: self.rng.percent(10),
+            no_delete: self.rng.percent(10),
+            prev_kv: self.rng.percent(50),
             progress_notify: true,
             fragment: true,
         };
@@ -499,7 +499,7 @@ impl World {
         } else {
             key
         };
-        self.watchers.push(Watcher {
+        self.watchers.push(GeneratedWatch {
             stream: self.next_stream,
             request,
             range: KeyRange::new(&first, &range_end),
@@ -512,7 +512,7 @@ impl World {
     }
 
     /// Delivers events or a progress notification, and returns false if the watch has ended.
-    fn serve(&mut self, watcher: &mut Watcher) -> bool {
+    fn serve(&mut self, watcher: &mut GeneratedWatch) -> bool {
         let revision = self.model.revision();
         if watcher.cursor < self.model.compacted() {
             let canceled = WatchCanceled {
@@ -524,7 +524,7 @@ impl World {
             self.record(watcher.stream, WatchItem::Canceled(canceled));
             return false;
         }
-        let until = (watcher.cursor + 1 + self.dice.below(5) as i64).min(revision + 1);
+        let until = (watcher.cursor + 1 + self.rng.below(5) as i64).min(revision + 1);
         let mut events = Vec::new();
         for at in watcher.cursor..until {
             let archive = self.model.archive().unwrap();
@@ -532,7 +532,7 @@ impl World {
                 archive
                     .events_at(at)
                     .iter()
-                    .filter(|e| wants(watcher, e))
+                    .filter(|e| matches_filter(watcher, e))
                     .cloned(),
             );
         }
@@ -545,13 +545,13 @@ impl World {
             self.send(watcher.stream, events);
         } else if is_synced && revision >= watcher.request.start_revision {
             let progress = WatchResponse {
-                watch_id: if self.dice.percent(50) { 0 } else { -1 },
+                watch_id: if self.rng.percent(50) { 0 } else { -1 },
                 revision,
                 ..WatchResponse::default()
             };
             self.record(watcher.stream, WatchItem::Response(progress));
         }
-        if self.dice.percent(3) {
+        if self.rng.percent(3) {
             self.record(watcher.stream, WatchItem::Closed);
             return false;
         }
@@ -559,7 +559,7 @@ impl World {
     }
 
     fn send(&mut self, stream: u64, events: Vec<WatchEvent>) {
-        let pieces = if self.dice.percent(20) {
+        let pieces = if self.rng.percent(20) {
             1
         } else {
             events.len()
@@ -577,7 +577,7 @@ impl World {
     }
 }
 
-fn wants(watcher: &Watcher, event: &WatchEvent) -> bool {
+fn matches_filter(watcher: &GeneratedWatch, event: &WatchEvent) -> bool {
     let filtered = match event.kind {
         EventKind::Put => watcher.request.no_put,
         EventKind::Delete => watcher.request.no_delete,

@@ -1,11 +1,11 @@
 //! Wrong histories of leases: expiry at the wrong time, and incorrect responses.
 
-use super::Case;
+use super::TrialCase;
 use super::recording::*;
 use crate::history::*;
 use crate::{Guarantee, Weakness};
 
-pub(super) fn lease_cases() -> Vec<Case> {
+pub(super) fn lease_cases() -> Vec<TrialCase> {
     use Guarantee::*;
     fn keep_alive(id: i64) -> Request {
         Request::LeaseKeepAlive(LeaseRequest { id })
@@ -38,8 +38,8 @@ pub(super) fn lease_cases() -> Vec<Case> {
                 let mut recording = base();
                 recording.time += SECOND;
                 recording.expire(7);
-                recording.tell(get("l"));
-                unseen(recording)
+                recording.execute(get("l"));
+                without_log(recording)
             },
             LeaseEarly,
             &[Weakness::NoLeaseEarly],
@@ -49,7 +49,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             || {
                 let mut recording = base();
                 recording.time += 4 * SECOND;
-                recording.tell(keep_alive(7));
+                recording.execute(keep_alive(7));
                 recording.time += 2 * SECOND;
                 recording.expire(7);
                 recording.history
@@ -62,7 +62,7 @@ pub(super) fn lease_cases() -> Vec<Case> {
             || {
                 let mut recording = base();
                 recording.time += 7 * SECOND;
-                recording.tell(get("l"));
+                recording.execute(get("l"));
                 recording.history
             },
             LeaseLate,
@@ -73,9 +73,9 @@ pub(super) fn lease_cases() -> Vec<Case> {
             || {
                 let mut recording = base();
                 recording.time += 7 * SECOND;
-                recording.tell(put("c", "c8"));
-                recording.tell(get("l"));
-                unseen(recording)
+                recording.execute(put("c", "c8"));
+                recording.execute(get("l"));
+                without_log(recording)
             },
             LeaseLate,
             &[Weakness::NoLeaseLate],
@@ -84,10 +84,10 @@ pub(super) fn lease_cases() -> Vec<Case> {
             "an expired lease is renewed",
             || {
                 let mut recording = base();
-                recording.tell(Request::LeaseRevoke(LeaseRequest { id: 7 }));
-                let at = recording.tell(keep_alive(7));
+                recording.execute(Request::LeaseRevoke(LeaseRequest { id: 7 }));
+                let at = recording.execute(keep_alive(7));
                 set_ttl(&mut recording.history.ops[at], 5);
-                unseen(recording)
+                without_log(recording)
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
@@ -96,10 +96,10 @@ pub(super) fn lease_cases() -> Vec<Case> {
             "an active lease is reported as expired",
             || {
                 let mut recording = base();
-                let at = recording.tell(keep_alive(7));
+                let at = recording.execute(keep_alive(7));
                 set_ttl(&mut recording.history.ops[at], 0);
-                recording.tell(put("c", "c8"));
-                unseen(recording)
+                recording.execute(put("c", "c8"));
+                without_log(recording)
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
@@ -108,12 +108,12 @@ pub(super) fn lease_cases() -> Vec<Case> {
             "a lease response has the wrong id",
             || {
                 let mut recording = base();
-                let at = recording.tell(keep_alive(7));
+                let at = recording.execute(keep_alive(7));
                 let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
                     panic!()
                 };
                 response.reply = Reply::LeaseKeepAlive(LeaseReply { id: 8, ttl: 5 });
-                unseen(recording)
+                without_log(recording)
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
@@ -122,12 +122,12 @@ pub(super) fn lease_cases() -> Vec<Case> {
             "a lease has a TTL that was not granted",
             || {
                 let mut recording = base();
-                let at = recording.tell(Request::LeaseTimeToLive(LeaseTimeToLiveRequest {
+                let at = recording.execute(Request::LeaseTimeToLive(LeaseTimeToLiveRequest {
                     id: 7,
                     keys: true,
                 }));
                 set_ttl(&mut recording.history.ops[at], 6);
-                unseen(recording)
+                without_log(recording)
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
@@ -136,12 +136,12 @@ pub(super) fn lease_cases() -> Vec<Case> {
             "a lease is listed that was never granted",
             || {
                 let mut recording = base();
-                let at = recording.tell(Request::LeaseLeases);
+                let at = recording.execute(Request::LeaseLeases);
                 let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
                     panic!()
                 };
                 response.reply = Reply::LeaseLeases(LeaseLeasesReply { leases: vec![7, 8] });
-                unseen(recording)
+                without_log(recording)
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],

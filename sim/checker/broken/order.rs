@@ -2,18 +2,18 @@
 //! format.
 
 use super::recording::*;
-use super::{Case, Trial, guided_only};
+use super::{Trial, TrialCase, guided_only};
 use crate::history::*;
 use crate::model::Refusal;
 use crate::{Guarantee, Options, Weakness};
 
-pub(super) fn order_cases() -> Vec<Case> {
+pub(super) fn order_cases() -> Vec<TrialCase> {
     use Guarantee::Linearizable;
     vec![
         (
             "a read misses a write that had returned",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 let old = history.ops[3].outcome.clone();
                 history.ops[5].outcome = old;
                 history
@@ -24,7 +24,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a read returns a value that was never written",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 range_reply(&mut history.ops[3]).kvs[0].value = "other".into();
                 history
             },
@@ -34,7 +34,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a read shows a wrong version",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 range_reply(&mut history.ops[3]).kvs[0].version += 1;
                 history
             },
@@ -44,7 +44,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a read shows a key that was deleted",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 let old = range_reply(&mut history.ops[3]).clone();
                 *range_reply(&mut history.ops[5]) = old;
                 history
@@ -55,7 +55,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "the revision of a read does not match its data",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 *header(&mut history.ops[9]) = 6;
                 history
             },
@@ -65,7 +65,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a count is wrong",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 range_reply(&mut history.ops[3]).count = 2;
                 history
             },
@@ -75,7 +75,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "two writes produce the same revision",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 *header(&mut history.ops[1]) = 2;
                 history
             },
@@ -86,7 +86,7 @@ pub(super) fn order_cases() -> Vec<Case> {
             "two conflicting conditional writes succeed",
             || {
                 let mut recording = Recording::new();
-                recording.tell(put("a", "a2"));
+                recording.execute(put("a", "a2"));
                 let compare = Compare {
                     key: "a".into(),
                     range_end: Text::default(),
@@ -94,15 +94,15 @@ pub(super) fn order_cases() -> Vec<Case> {
                     target: CompareTarget::Mod(2),
                 };
                 for value in ["x", "y"] {
-                    recording.tell(Request::Txn(TxnRequest {
+                    recording.execute(Request::Txn(TxnRequest {
                         compare: vec![compare.clone()],
                         success: vec![put("a", value)],
                         failure: vec![],
                     }));
                 }
-                let mut history = unseen(recording);
-                let mut won = history.ops[1].outcome.clone();
-                std::mem::swap(&mut won, &mut history.ops[2].outcome);
+                let mut history = without_log(recording);
+                let mut success_outcome = history.ops[1].outcome.clone();
+                std::mem::swap(&mut success_outcome, &mut history.ops[2].outcome);
                 *header(&mut history.ops[2]) = 4;
                 history
             },
@@ -112,7 +112,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a rejected write is read",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 history.ops[6].outcome = failed("etcdserver: no leader");
                 history
             },
@@ -124,11 +124,11 @@ pub(super) fn order_cases() -> Vec<Case> {
             || {
                 let mut recording = Recording::new();
                 for value in ["once", "other", "once"] {
-                    recording.tell(put("k", value));
-                    recording.tell(get("k"));
+                    recording.execute(put("k", value));
+                    recording.execute(get("k"));
                 }
-                let mut history = unseen(recording);
-                lose(&mut history.ops[0]);
+                let mut history = without_log(recording);
+                drop_response(&mut history.ops[0]);
                 history.ops.remove(4);
                 history
             },
@@ -138,8 +138,8 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a write is read before it is called",
             || {
-                let mut history = unseen(base());
-                lose(&mut history.ops[6]);
+                let mut history = without_log(base());
+                drop_response(&mut history.ops[6]);
                 history.ops[6].client = 2;
                 history.ops[6].call = history.ops[9].ret.unwrap() + 1;
                 history
@@ -151,12 +151,12 @@ pub(super) fn order_cases() -> Vec<Case> {
             "an existing key is reported as missing",
             || {
                 let mut recording = base();
-                let at = recording.tell(Request::Put(PutRequest {
+                let at = recording.execute(Request::Put(PutRequest {
                     key: "a".into(),
                     ignore_value: true,
                     ..PutRequest::default()
                 }));
-                let mut history = unseen(recording);
+                let mut history = without_log(recording);
                 history.ops[at].outcome = refused(Refusal::KeyNotFound);
                 history
             },
@@ -166,7 +166,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "an available revision is reported as compacted",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 let Request::Range(range) = &mut history.ops[9].request else {
                     panic!()
                 };
@@ -180,7 +180,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "a valid request is rejected as malformed",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 history.ops[9].outcome = refused(Refusal::EmptyKey);
                 history
             },
@@ -190,7 +190,7 @@ pub(super) fn order_cases() -> Vec<Case> {
         (
             "no operation explains a revision",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 history.ops.remove(6);
                 history
             },
@@ -200,7 +200,7 @@ pub(super) fn order_cases() -> Vec<Case> {
     ]
 }
 
-pub(super) fn log_cases() -> Vec<Case> {
+pub(super) fn log_cases() -> Vec<TrialCase> {
     use Guarantee::{Committed, Linearizable};
     vec![
         (
@@ -218,9 +218,9 @@ pub(super) fn log_cases() -> Vec<Case> {
             "a write is in the log twice",
             || {
                 let mut history = base().history;
-                let mut again = history.commits[0].clone();
-                again.index = 1000;
-                history.commits.push(again);
+                let mut duplicate = history.commits[0].clone();
+                duplicate.index = 1000;
+                history.commits.push(duplicate);
                 history
             },
             Committed,
@@ -260,12 +260,12 @@ pub(super) fn log_cases() -> Vec<Case> {
             "the log order contradicts real time",
             || {
                 let mut recording = Recording::new();
-                recording.tell(put("a", "1"));
-                recording.tell(put("b", "2"));
+                recording.execute(put("a", "1"));
+                recording.execute(put("b", "2"));
                 let mut history = recording.history;
                 for op in &mut history.ops {
-                    let turned = 5 - *header(op);
-                    *header(op) = turned;
+                    let swapped = 5 - *header(op);
+                    *header(op) = swapped;
                 }
                 history.commits.reverse();
                 for (at, commit) in history.commits.iter_mut().enumerate() {
@@ -280,7 +280,7 @@ pub(super) fn log_cases() -> Vec<Case> {
             "a lease in the log is reported as missing",
             || {
                 let mut recording = base();
-                let at = recording.tell(attach("m", "m8", 7));
+                let at = recording.execute(attach("m", "m8", 7));
                 let mut history = recording.history;
                 history.commits.pop();
                 history.ops[at].outcome = refused(Refusal::LeaseNotFound);
@@ -292,7 +292,7 @@ pub(super) fn log_cases() -> Vec<Case> {
     ]
 }
 
-pub(super) fn stale_cases() -> Vec<Case> {
+pub(super) fn stale_cases() -> Vec<TrialCase> {
     use Guarantee::Serializable;
     fn with_read(
         change: impl FnOnce(&mut RangeRequest),
@@ -304,9 +304,9 @@ pub(super) fn stale_cases() -> Vec<Case> {
             ..RangeRequest::default()
         };
         change(&mut range);
-        let at = recording.tell(Request::Range(range));
+        let at = recording.execute(Request::Range(range));
         wrong(&mut recording.history.ops[at]);
-        unseen(recording)
+        without_log(recording)
     }
     vec![
         (
@@ -357,12 +357,12 @@ pub(super) fn stale_cases() -> Vec<Case> {
     ]
 }
 
-pub(super) fn format_cases() -> Vec<Case> {
+pub(super) fn format_cases() -> Vec<TrialCase> {
     vec![
         (
             "an id is used twice",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 history.ops[1].id = 1;
                 history
             },
@@ -372,7 +372,7 @@ pub(super) fn format_cases() -> Vec<Case> {
         (
             "operations of one process overlap",
             || {
-                let mut history = unseen(base());
+                let mut history = without_log(base());
                 history.ops[1].call = history.ops[0].call + 1;
                 history
             },
@@ -396,9 +396,9 @@ pub(super) fn format_cases() -> Vec<Case> {
 /// that gives up must report [`Guarantee::Undecided`].
 pub(super) fn verdict_trials() -> Vec<Trial> {
     let mut recording = base();
-    recording.tell(get("b"));
-    let mut unanswered = unseen(recording);
-    lose(&mut unanswered.ops[6]);
+    recording.execute(get("b"));
+    let mut unanswered = without_log(recording);
+    drop_response(&mut unanswered.ops[6]);
     vec![
         Trial {
             name: "a correct history with a lost write response".into(),
@@ -409,7 +409,7 @@ pub(super) fn verdict_trials() -> Vec<Trial> {
         },
         Trial {
             name: "a history that exceeds the step limit".into(),
-            history: unseen(base()),
+            history: without_log(base()),
             expected: Some(Guarantee::Undecided),
             needs: vec![Weakness::GivingUpPasses],
             options: Options {

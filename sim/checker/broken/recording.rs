@@ -63,7 +63,7 @@ impl Recording {
     }
 
     /// Appends an operation after all others and returns its index.
-    pub(crate) fn tell(&mut self, request: Request) -> usize {
+    pub(crate) fn execute(&mut self, request: Request) -> usize {
         let id = self.history.ops.len() as u64 + 1;
         let (call, applied, ret) = (self.time, self.time + 50, self.time + 100);
         self.time += 200;
@@ -140,7 +140,7 @@ impl Recording {
         self.line(WatchItem::Created(created));
     }
 
-    pub(crate) fn deliver(&mut self, revision: i64, wanted: impl Fn(&Text) -> bool) {
+    pub(crate) fn deliver(&mut self, revision: i64, key_filter: impl Fn(&Text) -> bool) {
         let events = self.model.archive().unwrap().events_at(revision).to_vec();
         let response = WatchResponse {
             watch_id: 0,
@@ -148,7 +148,7 @@ impl Recording {
             fragment: false,
             events: events
                 .into_iter()
-                .filter(|event| wanted(&event.kv.key))
+                .filter(|event| key_filter(&event.kv.key))
                 .collect(),
         };
         if !response.events.is_empty() {
@@ -161,21 +161,21 @@ impl Recording {
 /// and b, 5 deletes a, 6 puts a, 7 puts l.
 pub(crate) fn base() -> Recording {
     let mut recording = Recording::new();
-    recording.tell(put("a", "a2"));
-    recording.tell(put("b", "b3"));
-    recording.tell(txn(vec![put("a", "a4"), put("b", "b4")]));
-    recording.tell(get("a"));
-    recording.tell(delete("a"));
-    recording.tell(get("a"));
-    recording.tell(put("a", "a6"));
-    recording.tell(Request::LeaseGrant(LeaseGrantRequest { ttl: 5, id: 7 }));
-    recording.tell(attach("l", "l7", 7));
-    recording.tell(get("a"));
+    recording.execute(put("a", "a2"));
+    recording.execute(put("b", "b3"));
+    recording.execute(txn(vec![put("a", "a4"), put("b", "b4")]));
+    recording.execute(get("a"));
+    recording.execute(delete("a"));
+    recording.execute(get("a"));
+    recording.execute(put("a", "a6"));
+    recording.execute(Request::LeaseGrant(LeaseGrantRequest { ttl: 5, id: 7 }));
+    recording.execute(attach("l", "l7", 7));
+    recording.execute(get("a"));
     recording
 }
 
 /// Returns the history of [`base`] with a watch on all keys that requests `prev_kv`.
-pub(crate) fn watched() -> Recording {
+pub(crate) fn with_watch() -> Recording {
     let mut recording = base();
     recording.watch(WatchRequest {
         key: "\0".into(),
@@ -230,13 +230,13 @@ pub(crate) fn refused(refusal: Refusal) -> Outcome {
     Outcome::Failed(refusal.failure())
 }
 
-pub(crate) fn lose(op: &mut Operation) {
+pub(crate) fn drop_response(op: &mut Operation) {
     op.ret = None;
     op.outcome = Outcome::Unknown;
 }
 
 /// Returns the history of a recording without its committed log.
-pub(crate) fn unseen(mut recording: Recording) -> History {
+pub(crate) fn without_log(mut recording: Recording) -> History {
     recording.history.commits.clear();
     recording.history
 }

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use super::recording::{base, watched};
+use super::recording::{base, with_watch};
 use super::*;
 use crate::plain;
 
 #[test]
 fn base_histories_pass_all_checks() {
-    for recording in [base(), watched()] {
+    for recording in [base(), with_watch()] {
         for commits in [true, false] {
             let mut history = recording.history.clone();
             if !commits {
@@ -99,12 +99,12 @@ fn lease_violations_have_the_time_of_expiry() {
     let at_its_end = [Guarantee::LeaseEarly, Guarantee::LeaseLate];
     let mut seen = 0;
     for trial in trials() {
-        let Some(guarantee) = trial.expected.filter(|it| at_its_end.contains(it)) else {
+        let Some(guarantee) = trial.expected.filter(|item| at_its_end.contains(item)) else {
             continue;
         };
         let report = trial.check(&[]);
         let mut named = report.violations.iter();
-        let named = named.find(|it| it.guarantee == guarantee).unwrap();
+        let named = named.find(|item| item.guarantee == guarantee).unwrap();
         let op = trial.history.ops.iter().find(|op| op.id == named.ops[0]);
         let answered = op.and_then(|op| op.ret).unwrap();
         assert!(named.time > answered, "{}: {named}", trial.name);

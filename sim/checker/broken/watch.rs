@@ -1,17 +1,17 @@
 //! Wrong histories of watches.
 
-use super::Case;
+use super::TrialCase;
 use super::recording::*;
 use crate::history::*;
 use crate::{Guarantee, Weakness};
 
-pub(super) fn watch_cases() -> Vec<Case> {
+pub(super) fn watch_cases() -> Vec<TrialCase> {
     use Guarantee::*;
     vec![
         (
             "an event that does not match the watch",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let WatchItem::Created(created) = &mut history.watches[0].item else {
                     panic!()
                 };
@@ -24,7 +24,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "events out of order",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let item = history.watches[2].item.clone();
                 history.watches[2].item = history.watches[4].item.clone();
                 history.watches[4].item = item;
@@ -36,7 +36,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "a duplicate event",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let event = response(&mut history, 2).events[0].clone();
                 response(&mut history, 2).events.push(event);
                 history
@@ -47,7 +47,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "a revision in two parts",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let second = response(&mut history, 3).events.split_off(1);
                 let mut line = history.watches[3].clone();
                 let WatchItem::Response(response) = &mut line.item else {
@@ -63,7 +63,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "progress before the events it covers",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let progress = history.watches.pop().unwrap();
                 history.watches.insert(5, progress);
                 history
@@ -74,7 +74,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "decreasing progress",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let mut progress = history.watches.last().unwrap().clone();
                 let WatchItem::Response(response) = &mut progress.item else {
                     panic!()
@@ -89,7 +89,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "the first event is missing",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 history.watches.remove(1);
                 history
             },
@@ -99,7 +99,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "an event from before the start",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let WatchItem::Created(created) = &mut history.watches[0].item else {
                     panic!()
                 };
@@ -112,7 +112,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "an event in the middle is missing",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 history.watches.remove(4);
                 history
             },
@@ -122,7 +122,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "half of a revision is missing",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 response(&mut history, 3).events.pop();
                 history
             },
@@ -132,7 +132,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "an event that never occurred",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 response(&mut history, 2).events[0].kv.value = "other".into();
                 history
             },
@@ -148,9 +148,9 @@ pub(super) fn watch_cases() -> Vec<Case> {
                     start_revision: 2,
                     ..WatchRequest::default()
                 });
-                recording.tell(put("a", "a2"));
+                recording.execute(put("a", "a2"));
                 recording.deliver(2, |_| true);
-                let mut history = unseen(recording);
+                let mut history = without_log(recording);
                 let created = history.watches[0].time;
                 history.watches[1].time = created;
                 for event in &mut response(&mut history, 1).events {
@@ -164,7 +164,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "a wrong prev_kv",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let before = &mut response(&mut history, 3).events[0].prev_kv;
                 before.as_mut().unwrap().value = "other".into();
                 history
@@ -175,7 +175,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "prev_kv is missing without a compaction",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 response(&mut history, 3).events[0].prev_kv = None;
                 history
             },
@@ -185,7 +185,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "a modification reported as a creation",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let kv = &mut response(&mut history, 3).events[0].kv;
                 (kv.create_revision, kv.version) = (4, 1);
                 history
@@ -196,7 +196,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "events after the end",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 let mut end = history.watches[3].clone();
                 end.item = WatchItem::Canceled(WatchCanceled {
                     watch_id: 0,
@@ -211,7 +211,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "events before the creation",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 history.watches.swap(0, 1);
                 history
             },
@@ -221,7 +221,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "cancellation by a nonexistent compaction",
             || {
-                let mut history = unseen(watched());
+                let mut history = without_log(with_watch());
                 history.watches.truncate(2);
                 let mut end = history.watches[1].clone();
                 end.item = WatchItem::Canceled(WatchCanceled {
@@ -238,8 +238,8 @@ pub(super) fn watch_cases() -> Vec<Case> {
         (
             "cancellation by a compaction of delivered events",
             || {
-                let mut recording = watched();
-                recording.tell(Request::Compact(CompactRequest {
+                let mut recording = with_watch();
+                recording.execute(Request::Compact(CompactRequest {
                     revision: 5,
                     physical: false,
                 }));
@@ -248,7 +248,7 @@ pub(super) fn watch_cases() -> Vec<Case> {
                     compact_revision: 5,
                     ..WatchCanceled::default()
                 }));
-                unseen(recording)
+                without_log(recording)
             },
             WatchCompacted,
             &[Weakness::NoCompacted],

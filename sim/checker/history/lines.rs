@@ -41,7 +41,7 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    pub(super) fn refuse(&self, text: String) -> ReadError {
+    pub(super) fn error_at_line(&self, text: String) -> ReadError {
         ReadError {
             line: self.line,
             text,
@@ -56,9 +56,9 @@ impl<R: BufRead> Reader<R> {
         let mut limited = io::Read::take(&mut self.input, LINE_BYTES_MAX as u64 + 1);
         let count = limited.read_until(b'\n', &mut self.buffer);
         match count {
-            Err(error) => Err(self.refuse(error.to_string())),
+            Err(error) => Err(self.error_at_line(error.to_string())),
             Ok(count) if count > LINE_BYTES_MAX => {
-                Err(self.refuse(format!("longer than {LINE_BYTES_MAX} bytes")))
+                Err(self.error_at_line(format!("longer than {LINE_BYTES_MAX} bytes")))
             }
             Ok(count) => Ok(count > 0),
         }
@@ -80,7 +80,7 @@ impl<R: BufRead> Iterator for Reader<R> {
         let parsed = serde_json::from_slice::<Record>(&self.buffer)
             .map_err(|error| error.to_string())
             .and_then(|record| validate(&record).map(|()| record));
-        Some(parsed.map_err(|text| self.refuse(text)))
+        Some(parsed.map_err(|text| self.error_at_line(text)))
     }
 }
 

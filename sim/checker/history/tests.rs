@@ -177,7 +177,7 @@ fn errors_contain_the_number_of_the_bad_line() {
         (good.replace("\"ret\":2", "\"ret\":0"), "returned before"),
         (
             good.replace("\"reply\":{\"put\":{}}", "\"reply\":\"compact\""),
-            "cannot answer",
+            "does not match",
         ),
         (good.replace("\"key\"", "\"kay\""), "unknown field"),
         (
@@ -191,7 +191,7 @@ fn errors_contain_the_number_of_the_bad_line() {
         (r#"{"meta":{"version":2}}"#.into(), "format version 2"),
         (
             r#"{"commit":{"index":1,"request":{"txn":{"success":["lease_leases"]}}}}"#.into(),
-            "cannot hold",
+            "cannot contain",
         ),
     ];
     assert_eq!(History::read(good.as_bytes()).unwrap().ops.len(), 1);

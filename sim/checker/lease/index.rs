@@ -10,7 +10,7 @@ use crate::prepare::Prepared;
 
 /// Renewals, revocations and grants by lease.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct LeaseRequestIndex {
     /// Call times of renewals by lease, in ascending order, each with the latest return time of all
     /// renewals up to it.
     renewals: BTreeMap<i64, Vec<(Time, Time)>>,
@@ -22,24 +22,24 @@ pub(super) struct Asked {
     pub(super) last: Time,
 }
 
-impl Asked {
-    pub(super) fn new(prepared: &Prepared<'_>) -> Asked {
-        let mut asked = Asked::default();
+impl LeaseRequestIndex {
+    pub(super) fn new(prepared: &Prepared<'_>) -> LeaseRequestIndex {
+        let mut requests = LeaseRequestIndex::default();
         for op in &prepared.ops {
             let (call, ret) = (op.source.call, op.source.ret);
-            asked.last = asked.last.max(ret.unwrap_or(call));
+            requests.last = requests.last.max(ret.unwrap_or(call));
             match &*op.request {
                 Request::LeaseKeepAlive(lease) => {
-                    let renewals = asked.renewals.entry(lease.id).or_default();
+                    let renewals = requests.renewals.entry(lease.id).or_default();
                     renewals.push((call, ret.unwrap_or(Time::MAX)));
                 }
                 Request::LeaseRevoke(lease) if ret.is_none() => {
-                    let first = asked.revoked_from.entry(lease.id).or_insert(call);
+                    let first = requests.revoked_from.entry(lease.id).or_insert(call);
                     *first = call.min(*first);
                 }
                 Request::LeaseGrant(grant) if grant.id == 0 && ret.is_none() => {
-                    asked.generated_from =
-                        Some(asked.generated_from.map_or(call, |at| at.min(call)));
+                    requests.generated_from =
+                        Some(requests.generated_from.map_or(call, |at| at.min(call)));
                 }
                 Request::LeaseRevoke(_)
                 | Request::LeaseGrant(_)
@@ -52,7 +52,7 @@ impl Asked {
                 | Request::LeaseLeases => (),
             }
         }
-        for renewals in asked.renewals.values_mut() {
+        for renewals in requests.renewals.values_mut() {
             renewals.sort_unstable();
             let mut open = 0;
             for (_, ret) in renewals {
@@ -61,8 +61,8 @@ impl Asked {
             }
         }
         let watches = prepared.history.watches.iter().map(|line| line.time);
-        asked.last = watches.fold(asked.last, Time::max);
-        asked
+        requests.last = watches.fold(requests.last, Time::max);
+        requests
     }
 
     /// Returns the latest return time of the renewals that were called up to `until`.
@@ -85,15 +85,15 @@ impl Asked {
 
 /// Finds the lifetimes of one lease id that may overlap a time range.
 #[derive(Debug, Default)]
-pub(super) struct Spans {
+pub(super) struct LifetimeIndex {
     /// Latest end of all lifetimes up to each index, in ascending order.
     ends: Vec<Time>,
     /// Earliest grant of all lifetimes from each index on, in ascending order.
     begins: Vec<Time>,
 }
 
-impl Spans {
-    pub(super) fn new(incarnations: &[Incarnation]) -> Spans {
+impl LifetimeIndex {
+    pub(super) fn new(incarnations: &[Incarnation]) -> LifetimeIndex {
         let mut latest = 0;
         let ends = incarnations.iter().map(|incarnation| {
             latest = latest.max(incarnation.end.1);
@@ -107,7 +107,7 @@ impl Spans {
         });
         let mut begins: Vec<Time> = begins.collect();
         begins.reverse();
-        Spans { ends, begins }
+        LifetimeIndex { ends, begins }
     }
 
     /// Returns the indexes of lifetimes that may overlap the time range. All others ended before it

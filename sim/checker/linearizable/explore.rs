@@ -1,9 +1,9 @@
-//! Searches for paths from one state to a goal, within the limits of [`Bounds`]. The state is
+//! Searches for paths from one state to a goal, within the limits of [`SearchLimits`]. The state is
 //! modified in place and restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::advance::Bounds;
+use super::advance::SearchLimits;
 use super::*;
 
 /// Search from one state.
@@ -13,43 +13,43 @@ pub(super) struct Explorer<'s, 'p, 'h> {
     evidence: &'s Evidence,
     witness: &'s Witness<'h>,
     open: &'s [usize],
-    maybes: &'s UnresolvedOperations,
-    state: &'s mut State,
-    goal: Goal,
-    bounds: Bounds,
+    unresolved_ops: &'s UnresolvedOperations,
+    state: &'s mut SearchState,
+    goal: SearchGoal,
+    bounds: SearchLimits,
     /// Revisions that known operations claim, in ascending order.
     claimed: &'s [i64],
-    path: Vec<Move>,
+    path: Vec<OrderStep>,
     /// Visited states, by hash, with the assumptions that were left at that time.
     seen: BTreeMap<u64, usize>,
     steps_left: u64,
     /// Number of assumptions left on this path. Each operation with unknown outcome and each lease
     /// expiry is one.
-    guesses_left: usize,
+    assumptions_left: usize,
     /// Number of steps taken.
     pub(super) steps: u64,
-    found: Found,
+    found: Exploration,
 }
 
 /// Result of the search from one state.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct Exploration {
     /// Paths to the goal.
-    pub(super) paths: Vec<Vec<Move>>,
+    pub(super) paths: Vec<Vec<OrderStep>>,
     /// Whether more assumptions may lead to more paths.
     pub(super) is_bounded: bool,
     /// Whether the search stopped before it found all paths.
-    pub(super) is_cut_short: bool,
+    pub(super) is_truncated: bool,
     /// Operation that blocked the search.
-    pub(super) why: Option<Why>,
+    pub(super) blocker: Option<Blocker>,
 }
 
 impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
     pub(super) fn new(
         searcher: &'s Searcher<'p, 'h>,
-        state: &'s mut State,
-        goal: Goal,
-        bounds: Bounds,
+        state: &'s mut SearchState,
+        goal: SearchGoal,
+        bounds: SearchLimits,
     ) -> Explorer<'s, 'p, 'h> {
         let mut explorer = Explorer {
             prepared: searcher.prepared,
@@ -57,7 +57,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             evidence: &searcher.evidence,
             witness: &searcher.witness,
             open: &searcher.open,
-            maybes: &searcher.maybes,
+            unresolved_ops: &searcher.unresolved_ops,
             state,
             goal,
             bounds,
@@ -65,22 +65,24 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             path: Vec::new(),
             seen: BTreeMap::new(),
             steps_left: searcher.options.steps_max.saturating_sub(searcher.steps),
-            guesses_left: 0,
+            assumptions_left: 0,
             steps: 0,
-            found: Found::default(),
+            found: Exploration::default(),
         };
-        explorer.guesses_left = explorer.guesses_needed().saturating_add(bounds.reach);
+        explorer.assumptions_left = explorer
+            .assumptions_needed()
+            .saturating_add(bounds.extra_assumptions);
         explorer
     }
 
-    pub(super) fn into_found(self) -> Found {
+    pub(super) fn into_found(self) -> Exploration {
         self.found
     }
 
     /// Runs the search. Returns an error if it exceeds the total number of steps.
-    pub(super) fn run(&mut self) -> Result<(), End> {
+    pub(super) fn run(&mut self) -> Result<(), SearchAbort> {
         let savepoint = self.state.model.savepoint();
-        let outcome = self.node();
+        let outcome = self.visit();
         assert_eq!(
             self.state.model.savepoint(),
             savepoint,
@@ -92,75 +94,75 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
 
     /// Returns the minimum number of assumptions needed to reach the goal: one for each unclaimed
     /// revision, minus the waiting revocations that can fill one.
-    fn guesses_needed(&self) -> usize {
+    fn assumptions_needed(&self) -> usize {
         let current = self.state.model.revision();
         let until = match self.goal {
-            Goal::Revision(revision) => revision,
-            Goal::Place(place) => self.op(place).kind.revision().unwrap_or(current),
+            SearchGoal::Revision(revision) => revision,
+            SearchGoal::Place(op_index) => self.op(op_index).kind.revision().unwrap_or(current),
         };
         if until <= current {
             return 0;
         }
         let up_to = |revision| self.claimed.partition_point(|claimed| *claimed <= revision);
         let claimed = up_to(until) - up_to(current);
-        let waiting = self.waiting();
-        let is_revocation = |place: &&usize| matches!(self.op(**place).kind, Kind::Revoke(_));
+        let waiting = self.unplaced_ops();
+        let is_revocation = |op_index: &&usize| matches!(self.op(**op_index).kind, Kind::Revoke(_));
         let revocations = waiting.iter().filter(is_revocation).count();
         let unclaimed = (until - current) as usize - claimed;
         unclaimed.saturating_sub(revocations)
     }
 
     /// Returns true if the search has reached its limit of steps or paths.
-    fn is_enough(&self) -> bool {
-        self.steps > self.bounds.effort || self.found.paths.len() >= self.bounds.ways
+    fn is_limit_reached(&self) -> bool {
+        self.steps > self.bounds.steps_max || self.found.paths.len() >= self.bounds.paths_max
     }
 
-    fn op(&self, place: usize) -> &'p super::super::prepare::Op<'h> {
-        &self.prepared.ops[place]
+    fn op(&self, op_index: usize) -> &'p super::super::prepare::Op<'h> {
+        &self.prepared.ops[op_index]
     }
 
     /// Returns the open operations that have a place in every order but are not placed yet.
-    fn waiting(&self) -> Vec<usize> {
+    fn unplaced_ops(&self) -> Vec<usize> {
         let placed = &self.state.placed;
         let open = self.open.iter().copied();
-        open.filter(|place| !placed.contains(place)).collect()
+        open.filter(|op_index| !placed.contains(op_index)).collect()
     }
 
     /// Visits one state. Places the operations that have no alternative, then tries every choice.
-    fn node(&mut self) -> Result<(), End> {
+    fn visit(&mut self) -> Result<(), SearchAbort> {
         let (savepoint, length) = (self.state.model.savepoint(), self.path.len());
-        let outcome = self.settle_and_choose();
+        let outcome = self.place_reads_and_branch();
         self.state.model.take_back(savepoint);
         while self.path.len() > length {
-            if let Some(Move::Op(_)) = self.path.pop() {
+            if let Some(OrderStep::Op(_)) = self.path.pop() {
                 self.state.placed.pop();
             }
         }
         outcome
     }
 
-    fn settle_and_choose(&mut self) -> Result<(), End> {
-        if self.is_enough() {
-            self.found.is_cut_short = true;
+    fn place_reads_and_branch(&mut self) -> Result<(), SearchAbort> {
+        if self.is_limit_reached() {
+            self.found.is_truncated = true;
             return Ok(());
         }
-        if !self.settle()? {
+        if !self.place_reads()? {
             return Ok(());
         }
         let mut placed = self.state.placed.clone();
         placed.sort_unstable();
-        let guesses_left = self.guesses_left;
-        let print = state_fingerprint(&self.state.model, &placed);
+        let assumptions_left = self.assumptions_left;
+        let fingerprint = state_fingerprint(&self.state.model, &placed);
         // A visit with more assumptions left can find more paths.
-        let been = self.seen.insert(print, guesses_left);
-        if been.is_some_and(|before| before >= guesses_left) {
+        let visited = self.seen.insert(fingerprint, assumptions_left);
+        if visited.is_some_and(|before| before >= assumptions_left) {
             return Ok(());
         }
         if self.goal.is_reached(self.state) {
             self.found.paths.push(self.path.clone());
             return Ok(());
         }
-        if self.guesses_needed() > guesses_left {
+        if self.assumptions_needed() > assumptions_left {
             self.found.is_bounded = true;
             return Ok(());
         }
@@ -171,9 +173,9 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
     /// Places the waiting reads that match the current state. Returns false if the state is
     /// impossible, because an operation that belongs to this revision or an earlier one does not
     /// match.
-    fn settle(&mut self) -> Result<bool, End> {
-        for place in self.waiting() {
-            let kind = self.op(place).kind;
+    fn place_reads(&mut self) -> Result<bool, SearchAbort> {
+        for op_index in self.unplaced_ops() {
+            let kind = self.op(op_index).kind;
             let current = self.state.model.revision();
             let due = kind.revision();
             let is_late = match kind {
@@ -188,14 +190,14 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
                 | Kind::MaybeCompact => due.is_some_and(|due| due < current),
             };
             if let (true, Some(due)) = (is_late, due) {
-                self.note(
-                    place,
+                self.record_blocker(
+                    op_index,
                     format!("returned revision {due} after revision {current}"),
                 );
                 return Ok(false);
             }
             let Kind::Read(at) = kind else { continue };
-            if at.is_none_or(|at| at == current) && !self.attempt(place)? && at.is_some() {
+            if at.is_none_or(|at| at == current) && !self.attempt(op_index)? && at.is_some() {
                 return Ok(false);
             }
         }
@@ -210,40 +212,40 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
 
     /// Executes an operation if its outcome matches the model. Otherwise restores the state and
     /// returns false.
-    fn attempt(&mut self, place: usize) -> Result<bool, End> {
+    fn attempt(&mut self, op_index: usize) -> Result<bool, SearchAbort> {
         self.count()?;
-        let op = self.op(place);
+        let op = self.op(op_index);
         let savepoint = self.state.model.savepoint();
         let answer = self.state.model.step(&op.request);
-        let weakened = self.weakened(place);
+        let weakened = self.weakened(op_index);
         let outcome = weakened.as_ref().unwrap_or(&op.source.outcome);
         if !agrees(&self.state.model, &op.request, &answer, outcome) {
-            if self.is_new_mismatch(place) {
+            if self.is_new_mismatch(op_index) {
                 let verdict = agree(&self.state.model, &op.request, &answer, outcome);
                 let text = verdict.expect_err("outcome and model differ");
                 self.state.model.take_back(savepoint);
-                self.note(place, text);
+                self.record_blocker(op_index, text);
             }
             self.state.model.take_back(savepoint);
             return Ok(false);
         }
-        self.path.push(Move::Op(place));
-        self.state.placed.push(place);
+        self.path.push(OrderStep::Op(op_index));
+        self.state.placed.push(op_index);
         Ok(true)
     }
 
     /// Returns the outcome that a weakened checker uses instead of the recorded one.
-    fn weakened(&mut self, place: usize) -> Option<Outcome> {
+    fn weakened(&mut self, op_index: usize) -> Option<Outcome> {
         if self.options.weak.is_empty() {
             return None;
         }
-        super::super::weak::outcome(self.options, &self.state.model, self.op(place))
+        super::super::weak::outcome(self.options, &self.state.model, self.op(op_index))
     }
 
-    fn count(&mut self) -> Result<(), End> {
+    fn count(&mut self) -> Result<(), SearchAbort> {
         self.steps += 1;
         if self.steps > self.steps_left {
-            return Err(End::GaveUp(format!(
+            return Err(SearchAbort::LimitExceeded(format!(
                 "more than {} steps",
                 self.options.steps_max
             )));
@@ -252,39 +254,39 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
     }
 
     /// Returns true if a mismatch of this operation is not recorded yet for the current revision.
-    fn is_new_mismatch(&self, place: usize) -> bool {
+    fn is_new_mismatch(&self, op_index: usize) -> bool {
         let revision = self.state.model.revision();
-        let known = self.found.why.as_ref();
-        known.is_none_or(|why| (why.revision, why.place) != (revision, place))
+        let known = self.found.blocker.as_ref();
+        known.is_none_or(|blocker| (blocker.revision, blocker.op_index) != (revision, op_index))
     }
 
-    fn note(&mut self, place: usize, text: String) {
+    fn record_blocker(&mut self, op_index: usize, text: String) {
         // An operation that fits any revision blocks only the search for its own place.
-        let is_goal = matches!(self.goal, Goal::Place(goal) if goal == place);
-        if !is_goal && self.op(place).kind.revision().is_none() {
+        let is_goal = matches!(self.goal, SearchGoal::Place(goal) if goal == op_index);
+        if !is_goal && self.op(op_index).kind.revision().is_none() {
             return;
         }
         let revision = self.state.model.revision();
         if self
             .found
-            .why
+            .blocker
             .as_ref()
-            .is_none_or(|why| why.revision <= revision)
+            .is_none_or(|blocker| blocker.revision <= revision)
         {
-            self.found.why = Some(Why {
+            self.found.blocker = Some(Blocker {
                 revision,
-                place,
+                op_index,
                 text,
             });
         }
     }
 
     /// Tries the steps that do not change the revision.
-    fn try_steps_at_revision(&mut self) -> Result<(), End> {
+    fn try_steps_at_revision(&mut self) -> Result<(), SearchAbort> {
         let current = self.state.model.revision();
-        let mut places = self.waiting();
-        places.retain(|place| {
-            let op = self.op(*place);
+        let mut op_indexes = self.unplaced_ops();
+        op_indexes.retain(|op_index| {
+            let op = self.op(*op_index);
             match op.kind {
                 Kind::Compact => true,
                 Kind::Grant(at) => at == current && self.lease_is_free(&op.leases),
@@ -298,13 +300,13 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             }
         });
         if self.is_compaction_required() {
-            places.extend(self.maybes.compactions(&self.state.placed));
+            op_indexes.extend(self.unresolved_ops.compactions(&self.state.placed));
         }
-        let mut grants: Vec<usize> = self.maybes.grants(&self.state.placed).collect();
-        grants.retain(|place| self.is_missing_lease_required(&self.op(*place).leases));
-        places.extend(grants);
-        for place in places {
-            self.branch(place, None)?;
+        let mut grants: Vec<usize> = self.unresolved_ops.grants(&self.state.placed).collect();
+        grants.retain(|op_index| self.is_missing_lease_required(&self.op(*op_index).leases));
+        op_indexes.extend(grants);
+        for op_index in op_indexes {
+            self.branch(op_index, None)?;
         }
         for lease in self.leases_that_may_expire() {
             if self.state.model.keys_of(lease).is_empty() {
@@ -315,12 +317,12 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
     }
 
     /// Tries the steps to the next revision.
-    fn try_steps_to_next_revision(&mut self) -> Result<(), End> {
+    fn try_steps_to_next_revision(&mut self) -> Result<(), SearchAbort> {
         let current = self.state.model.revision();
-        let waiting = self.waiting();
+        let waiting = self.unplaced_ops();
         // A grant at the current revision must be placed before the next revision.
-        let held = |place: &usize| self.op(*place).kind == Kind::Grant(current);
-        if waiting.iter().any(held) {
+        let is_current_grant = |op_index: &usize| self.op(*op_index).kind == Kind::Grant(current);
+        if waiting.iter().any(is_current_grant) {
             return Ok(());
         }
         let next = current + 1;
@@ -330,23 +332,23 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             }
             return Ok(());
         }
-        for place in waiting {
-            let op = self.op(place);
+        for op_index in waiting {
+            let op = self.op(op_index);
             let in_time = self
                 .witness
                 .is_called_before_observation(next, op.source.call);
             if in_time && op.kind == Kind::Revoke(next) && self.has_keys(&op.leases) {
-                self.branch(place, Some(next))?;
+                self.branch(op_index, Some(next))?;
             }
         }
-        let writes: Vec<usize> = self.maybes.writes(&self.state.placed).collect();
-        for place in writes {
-            let op = self.op(place);
+        let writes: Vec<usize> = self.unresolved_ops.writes(&self.state.placed).collect();
+        for op_index in writes {
+            let op = self.op(op_index);
             let in_time = self
                 .witness
                 .is_called_before_observation(next, op.source.call);
             if in_time && self.evidence.allows_request(next, &op.request) {
-                self.branch(place, Some(next))?;
+                self.branch(op_index, Some(next))?;
             }
         }
         let kvs = self.state.model.kvs().values();
@@ -361,43 +363,44 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
 
     /// Places an operation and continues from there if it produces exactly `revision`, or no new
     /// revision if `None`.
-    fn branch(&mut self, place: usize, revision: Option<i64>) -> Result<(), End> {
+    fn branch(&mut self, op_index: usize, revision: Option<i64>) -> Result<(), SearchAbort> {
         let (savepoint, before) = (self.state.model.savepoint(), self.state.model.revision());
-        let is_guess = self.op(place).source.ret.is_none() && !self.open.contains(&place);
-        if is_guess && self.guesses_left == 0 {
+        let is_assumption =
+            self.op(op_index).source.ret.is_none() && !self.open.contains(&op_index);
+        if is_assumption && self.assumptions_left == 0 {
             self.found.is_bounded = true;
             return Ok(());
         }
-        if !self.attempt(place)? {
+        if !self.attempt(op_index)? {
             return Ok(());
         }
-        self.guesses_left -= usize::from(is_guess);
-        let wanted = revision.unwrap_or(before);
-        let fits = self.state.model.revision() == wanted
+        self.assumptions_left -= usize::from(is_assumption);
+        let target_revision = revision.unwrap_or(before);
+        let fits = self.state.model.revision() == target_revision
             && (revision.is_none()
-                || self.matches_observations(wanted, Some(self.op(place).source.call)));
-        let outcome = if fits { self.node() } else { Ok(()) };
-        self.guesses_left += usize::from(is_guess);
+                || self.matches_observations(target_revision, Some(self.op(op_index).source.call)));
+        let outcome = if fits { self.visit() } else { Ok(()) };
+        self.assumptions_left += usize::from(is_assumption);
         self.state.model.take_back(savepoint);
         self.state.placed.pop();
         self.path.pop();
         outcome
     }
 
-    fn expire(&mut self, lease: i64, revision: Option<i64>) -> Result<(), End> {
-        if self.guesses_left == 0 {
+    fn expire(&mut self, lease: i64, revision: Option<i64>) -> Result<(), SearchAbort> {
+        if self.assumptions_left == 0 {
             self.found.is_bounded = true;
             return Ok(());
         }
-        self.guesses_left -= 1;
+        self.assumptions_left -= 1;
         self.count()?;
         let savepoint = self.state.model.savepoint();
         let answer = self.state.model.step(&end_of(lease));
         let fits = answer.is_ok() && revision.is_none_or(|at| self.matches_observations(at, None));
-        self.path.push(Move::Expire(lease));
-        let outcome = if fits { self.node() } else { Ok(()) };
+        self.path.push(OrderStep::Expire(lease));
+        let outcome = if fits { self.visit() } else { Ok(()) };
         self.path.pop();
-        self.guesses_left += 1;
+        self.assumptions_left += 1;
         self.state.model.take_back(savepoint);
         outcome
     }
@@ -421,18 +424,18 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             return false;
         }
         let next = self.state.model.revision() + 1;
-        let mut wishers = self.waiting();
+        let mut candidates = self.unplaced_ops();
         if !self.evidence.claims.contains_key(&next) {
-            wishers.extend(self.maybes.writes(&self.state.placed));
+            candidates.extend(self.unresolved_ops.writes(&self.state.placed));
         }
-        let names = |place: &usize| !self.op(*place).leases.is_disjoint(leases);
-        wishers.iter().any(names)
+        let names = |op_index: &usize| !self.op(*op_index).leases.is_disjoint(leases);
+        candidates.iter().any(names)
     }
 
     /// Returns true if a waiting operation failed because of a compaction.
     fn is_compaction_required(&self) -> bool {
-        self.waiting().iter().any(|place| {
-            let Outcome::Failed(failure) = &self.op(*place).source.outcome else {
+        self.unplaced_ops().iter().any(|op_index| {
+            let Outcome::Failed(failure) = &self.op(*op_index).source.outcome else {
                 return false;
             };
             crate::model::Refusal::of(failure) == Some(crate::model::Refusal::Compacted)
@@ -442,8 +445,8 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
     /// Returns the existing leases whose expiry may explain the outcome of a waiting operation.
     fn leases_that_may_expire(&self) -> BTreeSet<i64> {
         let mut leases = BTreeSet::new();
-        for place in self.waiting() {
-            let op = self.op(place);
+        for op_index in self.unplaced_ops() {
+            let op = self.op(op_index);
             let depends = match op.kind {
                 Kind::Grant(_) => true,
                 Kind::Read(_) => matches!(op.source.outcome, Outcome::Failed(_)),

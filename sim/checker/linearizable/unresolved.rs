@@ -14,7 +14,7 @@ pub(super) struct UnresolvedOperations {
 }
 
 impl UnresolvedOperations {
-    fn of(&mut self, kind: Kind) -> Option<&mut BTreeMap<usize, Vec<usize>>> {
+    fn classes_mut(&mut self, kind: Kind) -> Option<&mut BTreeMap<usize, Vec<usize>>> {
         match kind {
             Kind::MaybeWrite => Some(&mut self.writes),
             Kind::MaybeGrant => Some(&mut self.grants),
@@ -29,18 +29,22 @@ impl UnresolvedOperations {
     }
 
     /// Adds an operation that was called.
-    pub(super) fn push(&mut self, kind: Kind, class: usize, place: usize) {
-        let classes = self.of(kind).expect("only unknown operations are pushed");
-        classes.entry(class).or_default().push(place);
+    pub(super) fn push(&mut self, kind: Kind, class: usize, op_index: usize) {
+        let classes = self
+            .classes_mut(kind)
+            .expect("only unknown operations are pushed");
+        classes.entry(class).or_default().push(op_index);
     }
 
     /// Removes an operation that has a place in every order.
-    pub(super) fn remove(&mut self, kind: Kind, class: usize, place: usize) {
-        let Some(classes) = self.of(kind) else { return };
+    pub(super) fn remove(&mut self, kind: Kind, class: usize, op_index: usize) {
+        let Some(classes) = self.classes_mut(kind) else {
+            return;
+        };
         let Some(equivalent) = classes.get_mut(&class) else {
             return;
         };
-        equivalent.retain(|other| *other != place);
+        equivalent.retain(|other| *other != op_index);
         if equivalent.is_empty() {
             classes.remove(&class);
         }
@@ -48,12 +52,12 @@ impl UnresolvedOperations {
 
     /// Returns the first write of each class that is not placed.
     pub(super) fn writes<'a>(&'a self, placed: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
-        first_free(&self.writes, placed)
+        first_unplaced(&self.writes, placed)
     }
 
     /// Returns the first grant of each class that is not placed.
     pub(super) fn grants<'a>(&'a self, placed: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
-        first_free(&self.grants, placed)
+        first_unplaced(&self.grants, placed)
     }
 
     /// Returns the first compaction of each class that is not placed.
@@ -61,15 +65,15 @@ impl UnresolvedOperations {
         &'a self,
         placed: &'a [usize],
     ) -> impl Iterator<Item = usize> + 'a {
-        first_free(&self.compactions, placed)
+        first_unplaced(&self.compactions, placed)
     }
 }
 
-fn first_free<'a>(
+fn first_unplaced<'a>(
     classes: &'a BTreeMap<usize, Vec<usize>>,
     placed: &'a [usize],
 ) -> impl Iterator<Item = usize> + 'a {
-    let free = |place: &&usize| !placed.contains(place);
+    let free = |op_index: &&usize| !placed.contains(op_index);
     let firsts = classes
         .values()
         .map(move |equivalent| equivalent.iter().find(free));

@@ -48,16 +48,16 @@ pub fn agree(
     Err(match (answer, outcome) {
         (_, Outcome::Unknown) => unreachable!("an unknown outcome matches every response"),
         (Ok(answer), Outcome::Ok(response)) => {
-            let (right, observed) = (answer.revision, response.header.revision);
-            if headers_agree(request, right, observed) {
-                differ(&response.reply, &answer.reply)
+            let (expected, observed) = (answer.revision, response.header.revision);
+            if headers_agree(request, expected, observed) {
+                describe_mismatch(&response.reply, &answer.reply)
             } else {
-                format!("returned revision {observed}, expected {right}")
+                format!("returned revision {observed}, expected {expected}")
             }
         }
-        (Err(refusal), Outcome::Ok(response)) => differ(&response.reply, refusal),
-        (Err(refusal), Outcome::Failed(failure)) => differ(failure, refusal),
-        (Ok(answer), Outcome::Failed(failure)) => differ(failure, &answer.reply),
+        (Err(refusal), Outcome::Ok(response)) => describe_mismatch(&response.reply, refusal),
+        (Err(refusal), Outcome::Failed(failure)) => describe_mismatch(failure, refusal),
+        (Ok(answer), Outcome::Failed(failure)) => describe_mismatch(failure, &answer.reply),
     })
 }
 
@@ -81,7 +81,7 @@ pub fn with_generated_lease(request: &Request, outcome: &Outcome) -> Option<Requ
     })
 }
 
-fn differ(observed: &impl std::fmt::Debug, model: &impl std::fmt::Debug) -> String {
+fn describe_mismatch(observed: &impl std::fmt::Debug, model: &impl std::fmt::Debug) -> String {
     format!(
         "returned {}, expected {}",
         shorten(observed),

@@ -82,7 +82,7 @@ impl Model {
                 keys_only: false,
                 ..request.clone()
             };
-            let considered = considered(found.clone(), request);
+            let considered = scanned_pairs(found.clone(), request);
             self.sorted.push(answer_range(considered, &unlimited).kvs);
         }
         answer_range(found, request)
@@ -123,7 +123,7 @@ pub fn reply_matches_revision(
         keys_only: false,
         ..request.clone()
     };
-    let allowed = answer_range(considered(found.clone(), request), &unlimited).kvs;
+    let allowed = answer_range(scanned_pairs(found.clone(), request), &unlimited).kvs;
     let model = answer_range(found, request);
     (model.more, model.count) == (observed.more, observed.count)
         && pairs_agree(request, &model.kvs, &observed.kvs, &allowed)
@@ -138,8 +138,8 @@ pub(super) fn answer_range(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> Ra
             ..RangeReply::default()
         };
     }
-    kvs = considered(kvs, request);
-    kvs.retain(|kv| passes(kv, request));
+    kvs = scanned_pairs(kvs, request);
+    kvs.retain(|kv| matches_filters(kv, request));
     kvs.sort_by(|a, b| compare_by_sort_target(a, b, request));
     let mut more = false;
     if request.limit > 0 && kvs.len() as i64 > request.limit {
@@ -156,7 +156,7 @@ pub(super) fn answer_range(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> Ra
 
 /// Returns the pairs that etcd reads before it sorts. With a limit and without a sort order or
 /// filters, etcd reads at most one pair more than the limit, even if a sort target is set.
-fn considered(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> Vec<KeyValue> {
+fn scanned_pairs(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> Vec<KeyValue> {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -171,7 +171,7 @@ fn considered(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> Vec<KeyValue> {
     kvs
 }
 
-fn passes(kv: &KeyValue, request: &RangeRequest) -> bool {
+fn matches_filters(kv: &KeyValue, request: &RangeRequest) -> bool {
     let within = |revision: i64, min: i64, max: i64| {
         (min == 0 || revision >= min) && (max == 0 || revision <= max)
     };

@@ -130,11 +130,11 @@ proptest! {
             let mut kvs = before.2;
             for event in model.events() {
                 prop_assert_eq!(event.kv.mod_revision, model.revision);
-                let there = match event.kind {
+                let expected_pair = match event.kind {
                     EventKind::Put => kvs.insert(event.kv.key.clone(), event.kv.clone()),
                     EventKind::Delete => kvs.remove(&event.kv.key),
                 };
-                prop_assert_eq!(&there, &event.prev_kv);
+                prop_assert_eq!(&expected_pair, &event.prev_kv);
             }
             prop_assert_eq!(&kvs, &model.kvs);
         }

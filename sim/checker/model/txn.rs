@@ -9,8 +9,8 @@ use crate::history::*;
 /// Checks the conditions that depend only on the transaction.
 pub(super) fn check(model: &Model, txn: &TxnRequest) -> Result<(), Refusal> {
     check_lists(model, txn, model.txn_ops_max)?;
-    written(&txn.success)?;
-    written(&txn.failure)?;
+    collect_writes(&txn.success)?;
+    collect_writes(&txn.failure)?;
     Ok(())
 }
 
@@ -45,7 +45,7 @@ fn check_lists(model: &Model, txn: &TxnRequest, budget: usize) -> Result<(), Ref
 /// Returns the keys that a list puts and the ranges that it deletes. Returns an error if a key is
 /// put twice, or put and deleted. The two branches of a nested transaction may overlap, because
 /// only one of them is executed.
-fn written(ops: &[Request]) -> Result<(BTreeSet<Text>, Vec<KeyRange>), Refusal> {
+fn collect_writes(ops: &[Request]) -> Result<(BTreeSet<Text>, Vec<KeyRange>), Refusal> {
     let mut deletes = Vec::new();
     for op in ops {
         // Here etcd treats a `range_end` of one zero byte literally, as an empty range. It
@@ -59,8 +59,8 @@ fn written(ops: &[Request]) -> Result<(BTreeSet<Text>, Vec<KeyRange>), Refusal> 
     let mut puts = BTreeSet::new();
     for op in ops {
         let Request::Txn(inner) = op else { continue };
-        let (then_puts, then_deletes) = written(&inner.success)?;
-        let (else_puts, else_deletes) = written(&inner.failure)?;
+        let (then_puts, then_deletes) = collect_writes(&inner.success)?;
+        let (else_puts, else_deletes) = collect_writes(&inner.failure)?;
         for key in then_puts.union(&else_puts) {
             claim(key, &puts, &deletes)?;
         }
@@ -87,7 +87,7 @@ impl Model {
     /// checks the operations of the chosen branches and executes them.
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnReply, Refusal> {
         let mut branches = Vec::new();
-        self.choose(txn, &mut branches);
+        self.choose_branches(txn, &mut branches);
         self.check_branches(txn, &mut branches.iter().copied());
         self.first_refusal()?;
         let revision = self.revision + 1;
@@ -96,12 +96,12 @@ impl Model {
 
     /// Records the chosen branch of this transaction and of each nested one, in the order of
     /// execution.
-    fn choose(&self, txn: &TxnRequest, branches: &mut Vec<bool>) {
+    fn choose_branches(&self, txn: &TxnRequest, branches: &mut Vec<bool>) {
         let holds = txn.compare.iter().all(|compare| self.holds(compare));
         branches.push(holds);
         for op in branch(txn, holds) {
             if let Request::Txn(inner) = op {
-                self.choose(inner, branches);
+                self.choose_branches(inner, branches);
             }
         }
     }

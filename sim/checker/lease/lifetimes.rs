@@ -1,0 +1,348 @@
+//! Derives the lifetimes of each lease id, with bounds on their times, from an order of operations.
+
+use super::*;
+
+/// Returns the lifetimes of each lease id, in order.
+pub(super) fn incarnations(
+    prepared: &Prepared<'_>,
+    timeline: &Timeline,
+    times: &Times,
+) -> BTreeMap<i64, Vec<Incarnation>> {
+    let mut incarnations: BTreeMap<i64, Vec<Incarnation>> = BTreeMap::new();
+    let meta = &prepared.history.meta;
+    for (id, ttl) in &meta.leases {
+        incarnations.entry(*id).or_default().push(Incarnation {
+            ttl: *ttl,
+            grant: None,
+            begin: (0, 0),
+            end: (Time::MAX, Time::MAX),
+            is_expired: false,
+            is_certain: true,
+        });
+    }
+    let shown = observed_deletions(prepared);
+    let mut granted = Vec::new();
+    let mut before = meta.revision;
+    let mut latest_call = 0;
+    for entry in &timeline.entries {
+        let op = entry.op.map(|op_index| prepared.ops[op_index].source);
+        match &entry.request {
+            Request::LeaseGrant(grant) => {
+                granted.extend(entry.op);
+                let incarnation = begin(entry, grant, op, meta);
+                incarnations.entry(grant.id).or_default().push(incarnation);
+            }
+            Request::LeaseRevoke(revoke) => {
+                let incarnation = incarnations
+                    .get_mut(&revoke.id)
+                    .and_then(|incarnations| incarnations.last_mut());
+                if let Some(incarnation) = incarnation {
+                    let changed_revision = entry.revision > before;
+                    incarnation.end = end(
+                        entry,
+                        op,
+                        EntryContext {
+                            changed_revision,
+                            is_log: timeline.is_log,
+                            latest_call,
+                        },
+                        incarnation,
+                        times,
+                    );
+                    incarnation.is_expired = op.is_none();
+                }
+                let is_guess = op.is_none() && !timeline.is_log;
+                if is_guess && entry.revision > before && !shown.contains(&entry.revision) {
+                    let others =
+                        has_other_possible_writer(prepared, timeline, times.seen(entry.revision));
+                    mark_ambiguous_ends(&mut incarnations, &attached(timeline, before), others);
+                }
+            }
+            Request::Range(_)
+            | Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Txn(_)
+            | Request::Compact(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases => (),
+        }
+        before = entry.revision;
+        if timeline.is_log || op.is_none_or(|op| has_execution_revision(&entry.request, op)) {
+            latest_call = latest_call.max(entry.time.or(op.map(|op| op.call)).unwrap_or(0));
+        }
+    }
+    bound_open_leases(&mut incarnations, timeline, latest_call);
+    add_unplaced_grants(&mut incarnations, prepared, &granted);
+    mark_uncertain(&mut incarnations, prepared, timeline);
+    if !timeline.is_log {
+        mark_overlapping_revocations(&mut incarnations, prepared);
+    }
+    incarnations
+}
+
+/// Returns true if the response names the revision at which the operation was executed. The search
+/// may place other operations anywhere in the order, so their call times do not bound later
+/// entries.
+fn has_execution_revision(request: &Request, op: &Operation) -> bool {
+    let has_revision = match request {
+        Request::Range(_)
+        | Request::Put(_)
+        | Request::DeleteRange(_)
+        | Request::Txn(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_) => true,
+        Request::Compact(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases => false,
+    };
+    has_revision && matches!(op.outcome, Outcome::Ok(_))
+}
+
+/// Returns the leases that have keys attached at a revision.
+fn attached(timeline: &Timeline, revision: i64) -> BTreeSet<i64> {
+    let everything = KeyRange::new(&Text::from("\0"), &Text::from("\0"));
+    let kvs = timeline.archive.range_at(&everything, revision);
+    let leases = kvs.iter().map(|kv| kv.lease);
+    leases.filter(|lease| *lease != 0).collect()
+}
+
+/// Returns the revisions for which a watch delivered a deletion.
+fn observed_deletions(prepared: &Prepared<'_>) -> BTreeSet<i64> {
+    let lines = prepared.history.watches.iter();
+    let responses = lines.filter_map(|line| match &line.item {
+        WatchItem::Response(response) => Some(response),
+        WatchItem::Created(_) | WatchItem::Canceled(_) | WatchItem::Closed => None,
+    });
+    let events = responses.flat_map(|response| &response.events);
+    let deletions = events.filter(|event| event.kind == EventKind::Delete);
+    deletions.map(|event| event.kv.mod_revision).collect()
+}
+
+/// Returns true if an operation with unknown outcome can have produced a revision that was observed
+/// at time `seen`.
+fn has_other_possible_writer(
+    prepared: &Prepared<'_>,
+    timeline: &Timeline,
+    seen: Option<Time>,
+) -> bool {
+    let until = seen.unwrap_or(Time::MAX);
+    let mut unresolved = timeline.unresolved.iter();
+    unresolved.any(|op_index| prepared.ops[*op_index].source.call <= until)
+}
+
+/// Marks leases as uncertain if the search only assumed that the end of one of them produced a
+/// revision. Any lease with attached keys, or a write with unknown outcome, could have produced it.
+fn mark_ambiguous_ends(
+    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    rivals: &BTreeSet<i64>,
+    has_other_possible_writer: bool,
+) {
+    if rivals.len() < 2 && !has_other_possible_writer {
+        return;
+    }
+    for id in rivals {
+        if let Some(incarnation) = incarnations
+            .get_mut(id)
+            .and_then(|incarnations| incarnations.last_mut())
+        {
+            incarnation.is_certain = false;
+        }
+    }
+}
+
+/// Marks lifetimes as uncertain if a grant and a revocation of the same lease id overlap. The
+/// search may have assigned the revocation to the wrong lifetime.
+fn mark_overlapping_revocations(
+    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    prepared: &Prepared<'_>,
+) {
+    let mut grants: BTreeMap<i64, Vec<(Time, Time)>> = BTreeMap::new();
+    let mut ends: BTreeMap<i64, Vec<(Time, Time)>> = BTreeMap::new();
+    for op in &prepared.ops {
+        let when = (op.source.call, op.source.ret.unwrap_or(Time::MAX));
+        match &*op.request {
+            _ if matches!(op.source.outcome, Outcome::Failed(_)) => (),
+            Request::LeaseGrant(grant) => grants.entry(grant.id).or_default().push(when),
+            Request::LeaseRevoke(lease) => ends.entry(lease.id).or_default().push(when),
+            Request::Range(_)
+            | Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Txn(_)
+            | Request::Compact(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases => (),
+        }
+    }
+    let overlap = |one: (Time, Time), other: (Time, Time)| one.0 <= other.1 && other.0 <= one.1;
+    for (id, incarnations) in incarnations {
+        let (Some(grants), Some(ends)) = (grants.get(id), ends.get(id)) else {
+            continue;
+        };
+        for end in ends {
+            let others = grants.iter().filter(|grant| overlap(**grant, *end));
+            for grant in others {
+                let both = (grant.0.min(end.0), grant.1.max(end.1));
+                let touched = incarnations.iter_mut();
+                let touched = touched
+                    .filter(|incarnation| overlap((incarnation.begin.0, incarnation.end.1), both));
+                touched.for_each(|incarnation| incarnation.is_certain = false);
+            }
+        }
+    }
+}
+
+/// Marks lifetimes as uncertain if a write with unknown outcome modifies a key that was ever
+/// attached to the lease. The search may have confused this write with the end of the lease.
+fn mark_uncertain(
+    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    prepared: &Prepared<'_>,
+    timeline: &Timeline,
+) {
+    if timeline.unresolved.is_empty() {
+        return;
+    }
+    for (id, incarnations) in incarnations {
+        let keys = timeline.archive.keys_ever_attached(*id);
+        let uncertain = timeline.unresolved.iter().any(|op_index| {
+            let op = &prepared.ops[*op_index];
+            op.leases.contains(id) || keys.iter().any(|key| touches(&op.request, key))
+        });
+        if uncertain {
+            incarnations
+                .iter_mut()
+                .for_each(|incarnation| incarnation.is_certain = false);
+        }
+    }
+}
+
+fn touches(request: &Request, key: &Text) -> bool {
+    match request {
+        Request::Put(put) => put.key == *key,
+        Request::DeleteRange(delete) => KeyRange::new(&delete.key, &delete.range_end).has(key),
+        Request::Txn(txn) => {
+            let mut ops = txn.success.iter().chain(&txn.failure);
+            ops.any(|inner| touches(inner, key))
+        }
+        Request::Range(_)
+        | Request::Compact(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases => false,
+    }
+}
+
+fn begin(
+    entry: &TimelineEntry,
+    grant: &LeaseGrantRequest,
+    op: Option<&Operation>,
+    meta: &Meta,
+) -> Incarnation {
+    let earliest = entry.time.or(op.map(|op| op.call)).unwrap_or(0);
+    let latest = entry.time.or(op.and_then(|op| op.ret)).unwrap_or(Time::MAX);
+    Incarnation {
+        ttl: grant.ttl.max(meta.lease_ttl_min),
+        grant: entry.op,
+        begin: (earliest, latest),
+        end: (Time::MAX, Time::MAX),
+        is_expired: false,
+        is_certain: true,
+    }
+}
+
+/// Properties of a timeline entry that bound its time.
+struct EntryContext {
+    /// Whether the entry produced a revision.
+    changed_revision: bool,
+    /// Whether the timeline is the committed log.
+    is_log: bool,
+    /// Lower bound from the call times of earlier entries.
+    latest_call: Time,
+}
+
+/// Returns the earliest and latest possible time of the end of a lease.
+fn end(
+    entry: &TimelineEntry,
+    op: Option<&Operation>,
+    context: EntryContext,
+    incarnation: &Incarnation,
+    times: &Times,
+) -> (Time, Time) {
+    let EntryContext {
+        changed_revision,
+        is_log,
+        latest_call,
+    } = context;
+    if let Some(time) = entry.time {
+        return (time, time);
+    }
+    let mut latest = op.and_then(|op| op.ret).unwrap_or(Time::MAX);
+    if changed_revision {
+        latest = latest.min(times.seen(entry.revision).unwrap_or(Time::MAX));
+    }
+    // The search places the end of a lease without keys wherever it is needed, so earlier entries
+    // do not bound its time.
+    let is_in_order = changed_revision || is_log;
+    let mut earliest = if is_in_order {
+        latest_call
+    } else {
+        incarnation.begin.0
+    };
+    earliest = earliest.max(op.map_or(0, |op| op.call));
+    (earliest, latest)
+}
+
+/// Bounds the end of leases that are still active at the end of a searched order. Only a lease with
+/// attached keys is known to exist there. With a committed log, such a lease exists until the end
+/// of the log.
+fn bound_open_leases(
+    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    timeline: &Timeline,
+    latest_call: Time,
+) {
+    if timeline.is_log {
+        return;
+    }
+    let attached = attached(timeline, timeline.archive.last());
+    for (id, incarnations) in incarnations {
+        let Some(incarnation) = incarnations.last_mut() else {
+            continue;
+        };
+        if incarnation.end == (Time::MAX, Time::MAX) {
+            let lower = if attached.contains(id) {
+                latest_call
+            } else {
+                incarnation.begin.0
+            };
+            incarnation.end = (lower, Time::MAX);
+        }
+    }
+}
+
+/// Adds the grants with unknown outcome that the order does not contain. They may have been
+/// executed nevertheless.
+fn add_unplaced_grants(
+    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    prepared: &Prepared<'_>,
+    granted: &[usize],
+) {
+    for (op_index, op) in prepared.ops.iter().enumerate() {
+        let Request::LeaseGrant(grant) = &*op.request else {
+            continue;
+        };
+        if op.source.ret.is_none() && !granted.contains(&op_index) {
+            incarnations.entry(grant.id).or_default().push(Incarnation {
+                ttl: grant.ttl.max(prepared.history.meta.lease_ttl_min),
+                grant: Some(op_index),
+                begin: (op.source.call, Time::MAX),
+                end: (op.source.call, Time::MAX),
+                is_expired: false,
+                is_certain: false,
+            });
+        }
+    }
+}
