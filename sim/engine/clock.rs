@@ -107,10 +107,10 @@ mod tests {
             let start = entropy.below(1 << 40);
             clock.on_boot(start);
             clock.jump(start + 5, i64::try_from(entropy.below(1000)).unwrap());
-            let want = Instant::from_nanos(2000 + entropy.below(1 << 36));
-            let at = clock.virtual_at(want);
-            assert!(clock.now(at) >= want, "early at rate {rate}");
-            assert!(clock.now(at - 1000) < want, "late at rate {rate}");
+            let deadline = Instant::from_nanos(2000 + entropy.below(1 << 36));
+            let at = clock.virtual_at(deadline);
+            assert!(clock.now(at) >= deadline, "early at rate {rate}");
+            assert!(clock.now(at - 1000) < deadline, "late at rate {rate}");
         }
     }
 

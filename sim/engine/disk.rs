@@ -36,12 +36,12 @@ pub struct Disk {
 struct Inode {
     cache: Vec<u8>,
     durable: Vec<u8>,
-    pending: Vec<Pending>,
+    pending: Vec<UnsyncedWrite>,
 }
 
 /// Write that is not synced yet.
 #[derive(Clone, Debug)]
-struct Pending {
+struct UnsyncedWrite {
     offset: usize,
     bytes: Vec<u8>,
 }
@@ -49,7 +49,7 @@ struct Pending {
 #[derive(Clone, Debug)]
 enum NameChange {
     Set { name: String, inode: InodeId },
-    Gone { name: String },
+    Remove { name: String },
 }
 
 impl Disk {
@@ -73,7 +73,7 @@ impl Disk {
         }
         let inode = self.inode(name)?;
         overlay(&mut inode.cache, offset, bytes);
-        inode.pending.push(Pending {
+        inode.pending.push(UnsyncedWrite {
             offset,
             bytes: bytes.to_vec(),
         });
@@ -95,7 +95,12 @@ impl Disk {
     pub fn fail_sync(&mut self, name: &str, revert: bool, entropy: &mut Entropy) {
         if let Ok(inode) = self.inode(name) {
             for write in std::mem::take(&mut inode.pending) {
-                persist_random_part(&mut inode.durable, &write, Loss::draw(entropy), entropy);
+                persist_random_part(
+                    &mut inode.durable,
+                    &write,
+                    PowerLoss::draw(entropy),
+                    entropy,
+                );
             }
             if revert {
                 inode.cache = inode.durable.clone();
@@ -105,7 +110,7 @@ impl Disk {
 
     /// Renames a file. Replaces an existing one with the new name.
     pub fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
-        let inode = *self.names.get(from).ok_or_else(|| missing(from))?;
+        let inode = *self.names.get(from).ok_or_else(|| not_found(from))?;
         self.unlink(from)?;
         self.set_name(to, inode);
         Ok(())
@@ -113,9 +118,9 @@ impl Disk {
 
     /// Removes a name.
     pub fn unlink(&mut self, name: &str) -> Result<(), DiskError> {
-        self.names.remove(name).ok_or_else(|| missing(name))?;
+        self.names.remove(name).ok_or_else(|| not_found(name))?;
         let name = name.to_owned();
-        self.pending_names.push(NameChange::Gone { name });
+        self.pending_names.push(NameChange::Remove { name });
         Ok(())
     }
 
@@ -125,7 +130,7 @@ impl Disk {
         self.durable_names = self.names.clone();
         let live = &self.names;
         self.inodes
-            .retain(|inode, _| live.values().any(|of| of == inode));
+            .retain(|inode, _| live.values().any(|linked| linked == inode));
     }
 
     /// Returns the visible names.
@@ -140,7 +145,7 @@ impl Disk {
 
     /// Cuts the power: drops the page cache and a random part of everything that is not synced.
     pub fn power_cut(&mut self, entropy: &mut Entropy, counters: &mut Counters) {
-        let loss = Loss::draw(entropy);
+        let loss = PowerLoss::draw(entropy);
         for inode in self.inodes.values_mut() {
             let mut lost_before = false;
             for write in std::mem::take(&mut inode.pending) {
@@ -151,26 +156,26 @@ impl Disk {
         }
         for change in std::mem::take(&mut self.pending_names) {
             let keep = match loss {
-                Loss::Nothing => true,
-                Loss::Everything => false,
-                Loss::Writes | Loss::Sectors => entropy.one_in(2),
+                PowerLoss::Nothing => true,
+                PowerLoss::Everything => false,
+                PowerLoss::Writes | PowerLoss::Sectors => entropy.one_in(2),
             };
             if !keep {
                 counters.hit(match change {
                     NameChange::Set { .. } => "power cut: new name lost",
-                    NameChange::Gone { .. } => "power cut: removed name came back",
+                    NameChange::Remove { .. } => "power cut: removed name came back",
                 });
                 continue;
             }
             match change {
                 NameChange::Set { name, inode } => self.durable_names.insert(name, inode),
-                NameChange::Gone { name } => self.durable_names.remove(&name),
+                NameChange::Remove { name } => self.durable_names.remove(&name),
             };
         }
         self.names = self.durable_names.clone();
         let live = &self.names;
         self.inodes
-            .retain(|inode, _| live.values().any(|of| of == inode));
+            .retain(|inode, _| live.values().any(|linked| linked == inode));
     }
 
     /// Returns true if a power cut could lose data now.
@@ -252,7 +257,7 @@ impl Disk {
     }
 
     fn inode(&mut self, name: &str) -> Result<&mut Inode, DiskError> {
-        let inode = self.names.get(name).ok_or_else(|| missing(name))?;
+        let inode = self.names.get(name).ok_or_else(|| not_found(name))?;
         Ok(self.inodes.get_mut(inode).expect("names point to inodes"))
     }
 
@@ -288,7 +293,7 @@ pub fn misread(content: &mut [u8], known: usize, entropy: &mut Entropy) -> Optio
 
 /// Effect of a power cut on unsynced data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Loss {
+enum PowerLoss {
     Nothing,
     Everything,
     /// Each write is kept or lost completely.
@@ -297,7 +302,7 @@ enum Loss {
     Sectors,
 }
 
-impl Loss {
+impl PowerLoss {
     fn draw(entropy: &mut Entropy) -> Self {
         match entropy.below(5) {
             0 => Self::Nothing,
@@ -311,15 +316,15 @@ impl Loss {
 /// Makes a random part of a write durable. Returns for each sector whether it was kept.
 fn persist_random_part(
     durable: &mut Vec<u8>,
-    write: &Pending,
-    loss: Loss,
+    write: &UnsyncedWrite,
+    loss: PowerLoss,
     entropy: &mut Entropy,
 ) -> Vec<bool> {
     let whole = match loss {
-        Loss::Nothing => Some(true),
-        Loss::Everything => Some(false),
-        Loss::Writes => Some(entropy.one_in(2)),
-        Loss::Sectors => None,
+        PowerLoss::Nothing => Some(true),
+        PowerLoss::Everything => Some(false),
+        PowerLoss::Writes => Some(entropy.one_in(2)),
+        PowerLoss::Sectors => None,
     };
     let mut kept = Vec::new();
     for (number, sector) in write.bytes.chunks(SECTOR).enumerate() {
@@ -359,7 +364,7 @@ fn overlay(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     content[offset..end].copy_from_slice(bytes);
 }
 
-fn missing(name: &str) -> DiskError {
+fn not_found(name: &str) -> DiskError {
     DiskError::new(DiskErrorKind::Missing, name)
 }
 

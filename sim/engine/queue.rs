@@ -12,7 +12,7 @@ pub struct Queue<T> {
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     items: Vec<Option<T>>,
     free: Vec<usize>,
-    entered: u64,
+    insertions: u64,
 }
 
 impl<T> Default for Queue<T> {
@@ -21,39 +21,39 @@ impl<T> Default for Queue<T> {
             order: BinaryHeap::new(),
             items: Vec::new(),
             free: Vec::new(),
-            entered: 0,
+            insertions: 0,
         }
     }
 }
 
 impl<T> Queue<T> {
-    /// Inserts an item that is due at `when`.
-    pub fn enter(&mut self, when: u64, item: T) {
-        self.entered += 1;
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.items[place] = Some(item);
-                place
+    /// Inserts an item with its due time.
+    pub fn enter(&mut self, due: u64, item: T) {
+        self.insertions += 1;
+        let slot = match self.free.pop() {
+            Some(slot) => {
+                self.items[slot] = Some(item);
+                slot
             }
             None => {
                 self.items.push(Some(item));
                 self.items.len() - 1
             }
         };
-        self.order.push(Reverse((when, self.entered, place)));
+        self.order.push(Reverse((due, self.insertions, slot)));
     }
 
     /// Returns the time of the next item.
     pub fn next_time(&self) -> Option<u64> {
-        self.order.peek().map(|Reverse((when, _, _))| *when)
+        self.order.peek().map(|Reverse((due, _, _))| *due)
     }
 
     /// Removes and returns the next item with its time.
     pub fn take_next(&mut self) -> Option<(u64, T)> {
-        let Reverse((when, _, place)) = self.order.pop()?;
-        let item = self.items[place].take();
-        self.free.push(place);
-        Some((when, item.expect("each key refers to an item")))
+        let Reverse((due, _, slot)) = self.order.pop()?;
+        let item = self.items[slot].take();
+        self.free.push(slot);
+        Some((due, item.expect("each key refers to an item")))
     }
 }
 
@@ -74,16 +74,16 @@ mod tests {
             let (mut queue, mut map) = (Queue::default(), BTreeMap::new());
             for (number, step) in steps.into_iter().enumerate() {
                 match step {
-                    Some(when) => {
-                        queue.enter(when, number);
-                        map.insert((when, number), number);
+                    Some(due) => {
+                        queue.enter(due, number);
+                        map.insert((due, number), number);
                     }
                     None => {
-                        let next = map.pop_first().map(|((when, _), item)| (when, item));
+                        let next = map.pop_first().map(|((due, _), item)| (due, item));
                         prop_assert_eq!(queue.take_next(), next);
                     }
                 }
-                let next = map.first_key_value().map(|((when, _), _)| *when);
+                let next = map.first_key_value().map(|((due, _), _)| *due);
                 prop_assert_eq!(queue.next_time(), next);
             }
         }

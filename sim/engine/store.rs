@@ -54,7 +54,7 @@ impl Home {
 #[derive(Clone, Debug, Default)]
 pub struct Store {
     memory: Memory,
-    twin: Option<LmdbBackend>,
+    mirror: Option<LmdbBackend>,
 }
 
 /// LMDB backend, with a separate directory for each run of the member.
@@ -88,10 +88,10 @@ impl LmdbBackend {
 impl Store {
     /// Creates an empty store, with LMDB if there is a directory for its files.
     pub fn new(home: Option<&Home>, member: usize) -> Self {
-        let twin = home.map(|home| LmdbBackend::open(home.0.join(format!("m{member}")), 0));
+        let mirror = home.map(|home| LmdbBackend::open(home.0.join(format!("m{member}")), 0));
         Self {
             memory: Memory::default(),
-            twin,
+            mirror,
         }
     }
 
@@ -104,30 +104,31 @@ impl Store {
     pub fn after_crash(&self) -> Self {
         Self {
             memory: self.memory.after_crash(),
-            twin: self.twin.as_ref().map(LmdbBackend::after_crash),
+            mirror: self.mirror.as_ref().map(LmdbBackend::after_crash),
         }
     }
 
     /// Returns an empty store that replaces this one, as after the loss of its directory.
     pub fn after_loss(&self) -> Self {
-        let twin = self.twin.as_ref();
-        let twin = twin.map(|twin| LmdbBackend::open(twin.home.clone(), twin.incarnation + 1));
+        let mirror = self.mirror.as_ref();
+        let mirror =
+            mirror.map(|mirror| LmdbBackend::open(mirror.home.clone(), mirror.incarnation + 1));
         Self {
             memory: Memory::default(),
-            twin,
+            mirror,
         }
     }
 
     /// Runs an operation on both backends and returns the result of the memory backend.
-    fn both<T>(
+    fn run_on_both<T>(
         &self,
         what: &str,
         on_memory: impl FnOnce(&Memory) -> Result<T, DiskError>,
         on_lmdb: impl FnOnce(&Lmdb) -> Result<T, DiskError>,
     ) -> Result<T, DiskError> {
         let answer = on_memory(&self.memory);
-        if let Some(twin) = &self.twin {
-            let other = on_lmdb(&twin.lmdb);
+        if let Some(mirror) = &self.mirror {
+            let other = on_lmdb(&mirror.lmdb);
             let kinds = [&answer, &other].map(|answer| answer.as_ref().err().map(|no| no.kind));
             assert_eq!(kinds[0], kinds[1], "memory and LMDB differ in {what}");
         }
@@ -139,7 +140,7 @@ impl Backend for Store {
     type Snapshot = Snapshot;
 
     fn snapshot(&self) -> Result<Snapshot, DiskError> {
-        let lmdb = self.twin.as_ref().map(|twin| twin.lmdb.snapshot());
+        let lmdb = self.mirror.as_ref().map(|mirror| mirror.lmdb.snapshot());
         Ok(Snapshot {
             memory: self.memory.snapshot()?,
             lmdb: lmdb.transpose()?,
@@ -147,21 +148,21 @@ impl Backend for Store {
     }
 
     fn commit(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
-        self.both("a commit", |one| one.commit(batch), |two| two.commit(batch))
+        self.run_on_both("a commit", |one| one.commit(batch), |two| two.commit(batch))
     }
 
     /// Defragments both stores. The memory backend determines the number of parts. With the last
     /// part, LMDB runs to its end.
     fn defragment_part(&self, bytes_max: usize) -> Result<Option<BackendSize>, DiskError> {
         let answer = self.memory.defragment_part(bytes_max)?;
-        if let Some(twin) = &self.twin {
-            while twin.lmdb.defragment_part(bytes_max)?.is_none() && answer.is_some() {}
+        if let Some(mirror) = &self.mirror {
+            while mirror.lmdb.defragment_part(bytes_max)?.is_none() && answer.is_some() {}
         }
         Ok(answer)
     }
 
     fn remove_replaced(&self) -> Result<(), DiskError> {
-        self.both(
+        self.run_on_both(
             "removing files",
             Memory::remove_replaced,
             Lmdb::remove_replaced,
@@ -173,7 +174,7 @@ impl Backend for Store {
     }
 
     fn stage_open(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.both(
+        self.run_on_both(
             "staging",
             |one| one.stage_open(id),
             |two| two.stage_open(id),
@@ -181,7 +182,7 @@ impl Backend for Store {
     }
 
     fn stage_write(&self, id: SnapshotId, batch: &WriteBatch) -> Result<(), DiskError> {
-        self.both(
+        self.run_on_both(
             "a staged write",
             |one| one.stage_write(id, batch),
             |two| two.stage_write(id, batch),
@@ -189,7 +190,7 @@ impl Backend for Store {
     }
 
     fn stage_seal(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.both(
+        self.run_on_both(
             "sealing",
             |one| one.stage_seal(id),
             |two| two.stage_seal(id),
@@ -198,9 +199,9 @@ impl Backend for Store {
 
     fn sealed(&self) -> Result<Option<(SnapshotId, EntryId)>, DiskError> {
         let sealed = self.memory.sealed()?;
-        if let Some(twin) = &self.twin {
+        if let Some(mirror) = &self.mirror {
             assert_eq!(
-                twin.lmdb.sealed()?,
+                mirror.lmdb.sealed()?,
                 sealed,
                 "memory and LMDB differ in the sealed snapshot"
             );
@@ -209,7 +210,7 @@ impl Backend for Store {
     }
 
     fn stage_install(&self, id: SnapshotId) -> Result<BackendSize, DiskError> {
-        self.both(
+        self.run_on_both(
             "an installation",
             |one| one.stage_install(id),
             |two| two.stage_install(id),
@@ -217,7 +218,7 @@ impl Backend for Store {
     }
 
     fn stage_drop(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.both(
+        self.run_on_both(
             "dropping a snapshot",
             |one| one.stage_drop(id),
             |two| two.stage_drop(id),
@@ -233,14 +234,14 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Checks that LMDB returns the same value as the memory backend.
-    fn same<T: PartialEq + std::fmt::Debug>(
+    fn compare_read<T: PartialEq + std::fmt::Debug>(
         &self,
         what: &str,
         memory: T,
-        ask: impl FnOnce(&LmdbSnapshot) -> Result<T, DiskError>,
+        read: impl FnOnce(&LmdbSnapshot) -> Result<T, DiskError>,
     ) -> Result<T, DiskError> {
         if let Some(lmdb) = &self.lmdb {
-            assert_eq!(ask(lmdb)?, memory, "LMDB reads another {what} than memory");
+            assert_eq!(read(lmdb)?, memory, "LMDB reads another {what} than memory");
         }
         Ok(memory)
     }
@@ -249,7 +250,7 @@ impl Snapshot {
 impl ReadSnapshot for Snapshot {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, DiskError> {
         let memory = self.memory.get(bucket, key)?;
-        self.same("value", memory, |lmdb| lmdb.get(bucket, key))
+        self.compare_read("value", memory, |lmdb| lmdb.get(bucket, key))
     }
 
     fn find(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, DiskError> {
@@ -295,18 +296,18 @@ impl ReadSnapshot for Snapshot {
 
     fn consistent(&self) -> Result<EntryId, DiskError> {
         let memory = self.memory.consistent()?;
-        self.same("consistent index", memory, LmdbSnapshot::consistent)
+        self.compare_read("consistent index", memory, LmdbSnapshot::consistent)
     }
 
     fn state_hash(&self) -> Result<u64, DiskError> {
         let memory = self.memory.state_hash()?;
-        self.same("state hash", memory, LmdbSnapshot::state_hash)
+        self.compare_read("state hash", memory, LmdbSnapshot::state_hash)
     }
 
     fn extent(&self) -> Result<Extent, DiskError> {
         let memory = self.memory.extent()?;
         let records = |lmdb: &LmdbSnapshot| lmdb.extent().map(|extent| extent.records);
-        self.same("count", memory.records, records)?;
+        self.compare_read("count", memory.records, records)?;
         Ok(memory)
     }
 }
@@ -358,10 +359,10 @@ mod tests {
         first.stage_open(id).unwrap();
         first.stage_write(id, &batch(50)).unwrap();
         first.stage_seal(id).unwrap();
-        let held = first.snapshot().unwrap();
+        let pinned = first.snapshot().unwrap();
         let second = first.after_crash();
         first.commit(&batch(20)).unwrap();
-        assert_eq!(held.consistent().unwrap().index, LogIndex::new(19));
+        assert_eq!(pinned.consistent().unwrap().index, LogIndex::new(19));
         let seen = second.snapshot().unwrap();
         assert_eq!(seen.consistent().unwrap().index, LogIndex::new(19));
         let mut keys = 0;

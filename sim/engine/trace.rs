@@ -20,9 +20,9 @@ use fated_core::{
 };
 
 /// Number of lines kept for a failure report.
-const LINES_KEPT: usize = 4000;
+const BUFFER_LINES_MAX: usize = 4000;
 /// Maximum length of the last column of a line, in characters.
-const WHAT_CHARS_MAX: usize = 240;
+const TEXT_CHARS_MAX: usize = 240;
 
 /// Trace of a run.
 #[derive(Debug)]
@@ -30,14 +30,14 @@ pub struct Trace {
     hash: Digest,
     steps: u64,
     marks: Option<Vec<u64>>,
-    sink: Sink,
+    sink: TraceSink,
 }
 
 #[derive(Debug)]
-enum Sink {
-    Nowhere,
+enum TraceSink {
+    Discard,
     /// Last lines up to a virtual time.
-    Kept(VecDeque<String>, u64),
+    Buffer(VecDeque<String>, u64),
     File(BufWriter<File>),
 }
 
@@ -85,10 +85,10 @@ impl Trace {
     /// Creates an empty trace.
     pub fn new(keep: &Keep) -> io::Result<Self> {
         let sink = match keep {
-            Keep::Hash | Keep::Marks => Sink::Nowhere,
-            Keep::Lines => Sink::Kept(VecDeque::new(), u64::MAX),
-            Keep::Until(time) => Sink::Kept(VecDeque::new(), *time),
-            Keep::File(path) => Sink::File(BufWriter::new(File::create(Path::new(path))?)),
+            Keep::Hash | Keep::Marks => TraceSink::Discard,
+            Keep::Lines => TraceSink::Buffer(VecDeque::new(), u64::MAX),
+            Keep::Until(time) => TraceSink::Buffer(VecDeque::new(), *time),
+            Keep::File(path) => TraceSink::File(BufWriter::new(File::create(Path::new(path))?)),
         };
         Ok(Self {
             hash: Digest::EMPTY,
@@ -111,15 +111,15 @@ impl Trace {
 
     /// Returns true if lines are recorded.
     pub fn has_lines(&self) -> bool {
-        !matches!(self.sink, Sink::Nowhere)
+        !matches!(self.sink, TraceSink::Discard)
     }
 
     /// Adds a line about a member.
     pub fn line(&mut self, now: u64, member: MemberId, view: &View, what: &str) {
-        if matches!(self.sink, Sink::Kept(_, until) if now > until) {
+        if matches!(self.sink, TraceSink::Buffer(_, until) if now > until) {
             return;
         }
-        let mut what: String = what.chars().take(WHAT_CHARS_MAX).collect();
+        let mut what: String = what.chars().take(TEXT_CHARS_MAX).collect();
         what.retain(|char| char != '\n');
         let line = TraceLine {
             now: Instant::from_nanos(now),
@@ -137,15 +137,15 @@ impl Trace {
 
     fn push(&mut self, line: String) {
         match &mut self.sink {
-            Sink::Nowhere => {}
-            Sink::Kept(lines, _) => {
-                if lines.len() == LINES_KEPT {
+            TraceSink::Discard => {}
+            TraceSink::Buffer(lines, _) => {
+                if lines.len() == BUFFER_LINES_MAX {
                     lines.pop_front();
                 }
                 lines.push_back(line);
             }
             // Ignore write errors, so that a full disk does not end the run.
-            Sink::File(file) => drop(writeln!(file, "{line}")),
+            TraceSink::File(file) => drop(writeln!(file, "{line}")),
         }
     }
 
@@ -167,8 +167,8 @@ impl Trace {
     /// Returns the last lines, if recorded.
     pub fn take_lines(&mut self) -> Vec<String> {
         match &mut self.sink {
-            Sink::Kept(lines, _) => lines.drain(..).collect(),
-            Sink::Nowhere | Sink::File(_) => Vec::new(),
+            TraceSink::Buffer(lines, _) => lines.drain(..).collect(),
+            TraceSink::Discard | TraceSink::File(_) => Vec::new(),
         }
     }
 }
