@@ -25,7 +25,7 @@ mod soak;
 mod twice;
 
 /// Result of a command: whether all checks passed, or the error that stopped the command.
-type Outcome = Result<bool, String>;
+type CommandResult = Result<bool, String>;
 
 /// Runs simulated clusters under injected faults, reproducibly by seed.
 #[derive(Parser)]
@@ -48,34 +48,34 @@ enum Command {
         #[arg(long)]
         recipes: bool,
         #[command(flatten)]
-        files: Files,
+        files: OutputArgs,
     },
     /// Runs a batch of seeds and prints the counters.
-    Soak(soak::Batch),
+    Soak(soak::SoakArgs),
     /// Runs a thousand seeds and prints the required counters. Fails if one is below its minimum.
-    Counters(soak::Counted),
+    Counters(soak::CountersArgs),
     /// Runs each seed twice and prints the first step that differs.
-    Twice(twice::Twice),
+    Twice(twice::TwiceArgs),
     /// Enables each known bug and prints the number of seeds until its check detects it.
-    Mutants(mutants::Mutants),
+    Mutants(mutants::MutantsArgs),
     /// Prints the trace hash of each seed, for `twice --against`.
-    Hashes(Seeds),
+    Hashes(SeedArgs),
     /// Runs a plan from a file, either complete or reduced.
     Replay {
         /// Plan file, as written by `run --plan`.
         plan: PathBuf,
         #[command(flatten)]
-        files: Files,
+        files: OutputArgs,
     },
     /// Reduces a failing plan to the faults and operations that reproduce the failure.
-    Shrink(shrink::Cut),
+    Shrink(shrink::ShrinkArgs),
     /// Checks a history of the simulator or of a real cluster.
     Check {
         /// History file, as JSON lines.
         history: PathBuf,
     },
     /// Writes a valid history to a file, as sample input for the checkers.
-    History(checkers::Made),
+    History(checkers::HistoryArgs),
     /// Verifies that the checkers reject each kind of corrupted history.
     Broken,
     /// Prints the plan of a seed.
@@ -87,7 +87,7 @@ enum Command {
 
 /// Output files of a run.
 #[derive(Args)]
-struct Files {
+struct OutputArgs {
     /// Write the trace of all steps to this file.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
@@ -101,16 +101,16 @@ struct Files {
 
 /// Range of consecutive seeds.
 #[derive(Args)]
-struct Seeds {
+struct SeedArgs {
     /// Number of seeds.
     count: u64,
     #[command(flatten)]
-    place: Place,
+    pool: PoolArgs,
 }
 
 /// First seed and number of threads of a batch.
 #[derive(Args)]
-struct Place {
+struct PoolArgs {
     /// First seed.
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
@@ -142,20 +142,20 @@ pub fn main() -> ExitCode {
         } => {
             let flag = if with_recipes { " --recipes" } else { "" };
             let command = format!("run {seed}{flag}");
-            replay::one(plan_of(seed, with_recipes), &command, &files, json)
+            replay::run_plan(plan_for_seed(seed, with_recipes), &command, &files, json)
         }
         Command::Soak(batch) => soak::soak(&batch, json),
-        Command::Counters(counted) => soak::soak(&counted.batch(), json),
+        Command::Counters(args) => soak::soak(&args.batch(), json),
         Command::Twice(twice) => twice::twice(&twice, json),
         Command::Mutants(options) => mutants::mutants(&options, json),
         Command::Hashes(seeds) => twice::hashes(&seeds, json),
         Command::Replay { plan, files } => {
             let command = format!("replay {}", plan.display());
-            read_plan(&plan).and_then(|plan| replay::one(plan, &command, &files, json))
+            read_plan(&plan).and_then(|plan| replay::run_plan(plan, &command, &files, json))
         }
-        Command::Shrink(cut) => shrink::shrink(&cut, json),
+        Command::Shrink(args) => shrink::shrink(&args, json),
         Command::Check { history } => checkers::check(&history, json),
-        Command::History(made) => checkers::make(&made, json),
+        Command::History(args) => checkers::write_history(&args, json),
         Command::Broken => checkers::broken(json),
         Command::Plan { seed } => {
             let plan = Plan::draw(seed);
@@ -171,10 +171,10 @@ pub fn main() -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(reason) => {
+            eprintln!("{reason}");
             if json {
-                println!("{}", serde_json::json!({ "error": why }));
+                println!("{}", serde_json::json!({ "error": reason }));
             }
             ExitCode::from(2)
         }
@@ -182,12 +182,12 @@ pub fn main() -> ExitCode {
 }
 
 fn read_plan(file: &PathBuf) -> Result<Plan, String> {
-    let text = fs::read_to_string(file).map_err(|error| in_file(file, &error))?;
-    serde_json::from_str(&text).map_err(|error| in_file(file, &error))
+    let text = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
+    serde_json::from_str(&text).map_err(|error| file_error(file, &error))
 }
 
 /// Returns the plan of a seed, or its variant with recipes.
-fn plan_of(seed: u64, with_recipes: bool) -> Plan {
+fn plan_for_seed(seed: u64, with_recipes: bool) -> Plan {
     match with_recipes {
         true => recipes::draw(seed),
         false => Plan::draw(seed),
@@ -198,6 +198,6 @@ fn plan_text(plan: &Plan) -> String {
     serde_json::to_string_pretty(plan).expect("plans are serializable")
 }
 
-fn in_file(file: &std::path::Path, error: &impl std::fmt::Display) -> String {
+fn file_error(file: &std::path::Path, error: &impl std::fmt::Display) -> String {
     format!("{}: {error}", file.display())
 }

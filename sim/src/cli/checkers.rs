@@ -15,16 +15,16 @@ use fated_sim::check::{
 };
 use serde_json::json;
 
-use super::{Outcome, in_file, report::Tally};
+use super::{CommandResult, file_error, report::BatchTotals};
 
 /// Checks a history of the simulator or of a real cluster.
-pub fn check(file: &Path, json: bool) -> Outcome {
-    let began = Instant::now();
-    let input = File::open(file).map_err(|error| in_file(file, &error))?;
-    let report = check::run(BufReader::new(input)).map_err(|error| in_file(file, &error))?;
-    let took = began.elapsed();
+pub fn check(file: &Path, json: bool) -> CommandResult {
+    let started = Instant::now();
+    let input = File::open(file).map_err(|error| file_error(file, &error))?;
+    let report = check::run(BufReader::new(input)).map_err(|error| file_error(file, &error))?;
+    let took = started.elapsed();
     if json {
-        println!("{}", Tally::of_check(&report).json(took));
+        println!("{}", BatchTotals::from_check(&report).json(took));
     } else {
         println!("{report}");
         println!(
@@ -38,7 +38,7 @@ pub fn check(file: &Path, json: bool) -> Outcome {
 
 /// Parameters of a generated history.
 #[derive(Args)]
-pub struct Made {
+pub struct HistoryArgs {
     /// Number of operations.
     count: usize,
     /// File to write.
@@ -59,23 +59,23 @@ pub struct Made {
 
 /// Writes a correct history with overlapping requests and lost responses, as input for the
 /// checkers.
-pub fn make(made: &Made, json: bool) -> Outcome {
+pub fn write_history(args: &HistoryArgs, json: bool) -> CommandResult {
     let shape = generate::Shape {
-        seed: made.from,
-        ops: made.count,
+        seed: args.from,
+        ops: args.count,
         clients: 10,
-        unknown: made.unknown,
+        unknown: args.unknown,
         keys: 100,
-        watches: made.watches,
-        commits: made.log,
+        watches: args.watches,
+        commits: args.log,
         ..generate::Shape::default()
     };
     let history = generate::history(&shape);
-    File::create(&made.file)
+    File::create(&args.file)
         .and_then(|file| history.write(BufWriter::with_capacity(1 << 20, file)))
-        .map_err(|error| in_file(&made.file, &error))?;
+        .map_err(|error| file_error(&args.file, &error))?;
     if json {
-        let file = made.file.display().to_string();
+        let file = args.file.display().to_string();
         println!(
             "{}",
             json!({ "history": file, "operations": history.ops.len() })
@@ -85,7 +85,7 @@ pub fn make(made: &Made, json: bool) -> Outcome {
 }
 
 /// Weakens the checkers one way after the other. Succeeds if the proof detects each weakness.
-pub fn broken(json: bool) -> Outcome {
+pub fn broken(json: bool) -> CommandResult {
     let proof = broken::proof();
     if json {
         let rows: serde_json::Map<_, _> = proof

@@ -21,7 +21,9 @@ use fated_sim::{
 };
 use serde_json::{Value, json};
 
-use super::{Outcome, Place, plan_text, report::Tally, shrink::Limits, shrink_mutants};
+use super::{
+    CommandResult, PoolArgs, plan_text, report::BatchTotals, shrink::ShrinkLimits, shrink_mutants,
+};
 
 mod blind;
 
@@ -30,7 +32,7 @@ const BATCH_SEEDS: u64 = 10_000;
 
 /// Options of `mutants`.
 #[derive(Args)]
-pub struct Mutants {
+pub struct MutantsArgs {
     /// Only bugs whose names contain one of these texts.
     names: Vec<String>,
     /// Number of batches per bug, each with different seeds.
@@ -64,15 +66,15 @@ pub struct Mutants {
     #[arg(long)]
     shrink: bool,
     #[command(flatten)]
-    bounds: shrink_mutants::Bounds,
+    bounds: shrink_mutants::SizeLimits,
     #[command(flatten)]
-    limits: Limits,
+    limits: ShrinkLimits,
     #[command(flatten)]
-    place: Place,
+    pool: PoolArgs,
 }
 
 /// Result of one batch.
-struct Batch {
+struct MutantBatch {
     /// Number of seeds until the expected check failed, and name of the check.
     caught: Option<(u64, String)>,
     /// Number of seeds in which the members executed the planted bug.
@@ -83,33 +85,39 @@ struct Batch {
     took: Duration,
     /// Totals of all runs. Violations are not included, because the planted bug is supposed to
     /// cause them.
-    tally: Tally,
+    totals: BatchTotals,
 }
 
 /// Results of all batches of a bug.
-struct Row {
+struct MutantResult {
     bug: &'static Planted,
-    batches: Vec<Batch>,
+    batches: Vec<MutantBatch>,
 }
 
-pub fn mutants(options: &Mutants, json: bool) -> Outcome {
-    let bugs = options.chosen()?;
+pub fn mutants(options: &MutantsArgs, json: bool) -> CommandResult {
+    let bugs = options.selected_bugs()?;
     if options.plan {
         let [bug] = bugs[..] else {
             return Err("--plan requires exactly one bug; pass its name".to_owned());
         };
-        println!("{}", plan_text(&bug.plan(options.place.from)));
+        println!("{}", plan_text(&bug.plan(options.pool.from)));
         return Ok(true);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     if options.shrink {
-        return shrink_mutants::small(&bugs, &options.bounds, options.limits, &options.place, json);
+        return shrink_mutants::shrink_all(
+            &bugs,
+            &options.bounds,
+            options.limits,
+            &options.pool,
+            json,
+        );
     }
     if let Some(seeds) = options.clean {
         return options.clean(&bugs, seeds, json);
     }
     if options.blind {
-        return blind::blind(&bugs, options.seeds.unwrap_or(100), &options.place, json);
+        return blind::blind(&bugs, options.seeds.unwrap_or(100), &options.pool, json);
     }
     let batches = match options.sample {
         Some(_) => 1,
@@ -118,23 +126,23 @@ pub fn mutants(options: &Mutants, json: bool) -> Outcome {
     let jobs: Vec<(usize, u64)> = (0..bugs.len())
         .flat_map(|bug| (0..batches).map(move |batch| (bug, batch)))
         .collect();
-    let from = options.place.from;
-    let progress = Progress::new(jobs.len());
-    let done = spread(options.place.threads(), &jobs, |&(bug, batch)| {
+    let from = options.pool.from;
+    let progress = MutantProgress::new(jobs.len());
+    let done = parallel_map(options.pool.threads(), &jobs, |&(bug, batch)| {
         let first = from.wrapping_add(batch * BATCH_SEEDS);
         let most = options.seeds.unwrap_or(bugs[bug].seeds_max);
-        let done = live(bugs[bug], first, most);
+        let done = run_batch(bugs[bug], first, most);
         progress.step(bugs[bug].name, &done);
         (bug, done)
     });
-    let mut rows: Vec<Row> = bugs.iter().map(|bug| Row::new(bug)).collect();
+    let mut rows: Vec<MutantResult> = bugs.iter().map(|bug| MutantResult::new(bug)).collect();
     for (bug, batch) in done {
         rows[bug].batches.push(batch);
     }
     let missed = rows.iter().filter(|row| row.is_missed()).count();
-    let took = began.elapsed();
+    let took = started.elapsed();
     if options.markdown {
-        print!("{}", document(&rows, batches));
+        print!("{}", markdown_table(&rows, batches));
     } else if !json {
         rows.iter().for_each(|row| println!("{}", row.line()));
         println!(
@@ -144,36 +152,39 @@ pub fn mutants(options: &Mutants, json: bool) -> Outcome {
         );
     }
     if json {
-        let mut tally = Tally::default();
+        let mut totals = BatchTotals::default();
         let batches = rows.iter().flat_map(|row| &row.batches);
-        batches.for_each(|batch| tally.merge(&batch.tally));
-        let mut line = tally.value(took);
+        batches.for_each(|batch| totals.merge(&batch.totals));
+        let mut line = totals.value(took);
         line["failed"] = json!(missed);
         line["planted"] = json!(rows.len());
-        line["bugs"] = rows.iter().map(Row::json).collect();
+        line["bugs"] = rows.iter().map(MutantResult::json).collect();
         println!("{line}");
     }
     Ok(missed == 0)
 }
 
-impl Mutants {
-    fn chosen(&self) -> Result<Vec<&'static Planted>, String> {
+impl MutantsArgs {
+    fn selected_bugs(&self) -> Result<Vec<&'static Planted>, String> {
         for table in &self.table {
             if !mutants::TABLES.iter().any(|(name, _)| name == table) {
                 let names: Vec<&str> = mutants::TABLES.iter().map(|(name, _)| *name).collect();
                 return Err(format!("unknown table {table:?}; use one of {names:?}"));
             }
         }
-        let asked = |name: &str| self.table.is_empty() || self.table.iter().any(|it| it == name);
-        let tables = mutants::TABLES.iter().filter(|(name, _)| asked(name));
+        let is_table_selected =
+            |name: &str| self.table.is_empty() || self.table.iter().any(|item| item == name);
+        let tables = mutants::TABLES
+            .iter()
+            .filter(|(name, _)| is_table_selected(name));
         let mut bugs: Vec<&Planted> = tables.flat_map(|(_, table)| table.iter()).collect();
         for name in &self.names {
             if !bugs.iter().any(|bug| bug.name.contains(name.as_str())) {
                 return Err(format!("no planted bug matches {name:?}"));
             }
         }
-        let whole = |name: &String| mutants::all().any(|bug| bug.name == name);
-        let fits = |bug: &&Planted, name: &String| match whole(name) {
+        let is_exact_name = |name: &String| mutants::all().any(|bug| bug.name == name);
+        let fits = |bug: &&Planted, name: &String| match is_exact_name(name) {
             true => bug.name == name,
             false => bug.name.contains(name.as_str()),
         };
@@ -183,24 +194,24 @@ impl Mutants {
             false => self.names.iter().any(|name| fits(bug, name)),
         });
         if let Some(count) = self.sample {
-            let mut entropy = Entropy::from_seed(self.place.from).fork("sample of mutants");
+            let mut entropy = Entropy::from_seed(self.pool.from).fork("sample of mutants");
             while bugs.len() > count.max(1) {
-                let away = entropy.below(bugs.len() as u64);
-                bugs.remove(usize::try_from(away).expect("the index fits in usize"));
+                let drop_index = entropy.below(bugs.len() as u64);
+                bugs.remove(usize::try_from(drop_index).expect("the index fits in usize"));
             }
         }
         Ok(bugs)
     }
 
     /// Runs the biased plans without the bug. Any violation is a false alarm or an unplanted bug.
-    fn clean(&self, bugs: &[&'static Planted], seeds: u64, json: bool) -> Outcome {
-        let began = Instant::now();
+    fn clean(&self, bugs: &[&'static Planted], seeds: u64, json: bool) -> CommandResult {
+        let started = Instant::now();
         let jobs: Vec<(&Planted, u64)> = bugs
             .iter()
             .flat_map(|bug| (0..seeds).map(move |number| (*bug, number)))
             .collect();
-        let runs = spread(self.place.threads(), &jobs, |(bug, number)| {
-            let seed = self.place.from.wrapping_add(*number);
+        let runs = parallel_map(self.pool.threads(), &jobs, |(bug, number)| {
+            let seed = self.pool.from.wrapping_add(*number);
             let report = run::run(bug.clean_plan(seed), Keep::Hash);
             if let Some(violation) = &report.violation {
                 let message: String = violation.message.chars().take(600).collect();
@@ -209,22 +220,22 @@ impl Mutants {
                     bug.name, violation.guarantee
                 );
             }
-            let mut tally = Tally::default();
-            tally.add(&report);
+            let mut totals = BatchTotals::default();
+            totals.add(&report);
             let broken = report.violation.map(|violation| violation.guarantee);
-            (tally, broken.map(|broken| (bug.name, seed, broken)))
+            (totals, broken.map(|broken| (bug.name, seed, broken)))
         });
-        let mut tally = Tally::default();
-        runs.iter().for_each(|(run, _)| tally.merge(run));
+        let mut totals = BatchTotals::default();
+        runs.iter().for_each(|(run, _)| totals.merge(run));
         let broken: Vec<_> = runs.into_iter().filter_map(|(_, broken)| broken).collect();
         if json {
-            let mut line = tally.value(began.elapsed());
+            let mut line = totals.value(started.elapsed());
             line["failed"] = json!(broken.len());
             line["failures"] = json!(broken);
             println!("{line}");
         } else {
-            let (seeds, broken) = (tally.seeds, broken.len());
-            let seconds = began.elapsed().as_secs_f64();
+            let (seeds, broken) = (totals.seeds, broken.len());
+            let seconds = started.elapsed().as_secs_f64();
             println!("{seeds} biased seeds without a bug in {seconds:.0} s, {broken} failed");
         }
         Ok(broken.is_empty())
@@ -232,22 +243,22 @@ impl Mutants {
 }
 
 /// Runs seeds until the expected check fails.
-fn live(bug: &Planted, first: u64, most: u64) -> Batch {
-    let began = Instant::now();
-    let mut batch = Batch {
+fn run_batch(bug: &Planted, first: u64, most: u64) -> MutantBatch {
+    let started = Instant::now();
+    let mut batch = MutantBatch {
         caught: None,
         reached: 0,
         seeds: 0,
         others: BTreeMap::new(),
         took: Duration::ZERO,
-        tally: Tally::default(),
+        totals: BatchTotals::default(),
     };
     while batch.caught.is_none() && batch.seeds < most {
         let seed = first.wrapping_add(batch.seeds);
         let mut report = run::run(bug.plan(seed), Keep::Hash);
         batch.seeds += 1;
         let violation = report.violation.take();
-        batch.tally.add(&report);
+        batch.totals.add(&report);
         batch.reached += u64::from(report.planted_reached > 0);
         let Some(violation) = violation else {
             continue;
@@ -262,7 +273,7 @@ fn live(bug: &Planted, first: u64, most: u64) -> Batch {
             batch.others.entry(name).or_insert((seed, 0)).1 += 1;
         }
     }
-    batch.took = began.elapsed();
+    batch.took = started.elapsed();
     batch
 }
 
@@ -279,7 +290,7 @@ fn assertion_text(message: &str) -> String {
 }
 
 /// Runs jobs on several threads. The results are in the order of the jobs.
-pub(super) fn spread<J: Sync, T: Send>(
+pub(super) fn parallel_map<J: Sync, T: Send>(
     threads: usize,
     jobs: &[J],
     work: impl Fn(&J) -> T + Sync,
@@ -305,7 +316,7 @@ pub(super) fn spread<J: Sync, T: Send>(
     done.into_iter().map(|(_, result)| result).collect()
 }
 
-impl Row {
+impl MutantResult {
     fn new(bug: &'static Planted) -> Self {
         let batches = Vec::new();
         Self { bug, batches }
@@ -358,7 +369,7 @@ impl Row {
     }
 
     fn reached(&self) -> (u64, u64) {
-        let sum = |of: fn(&Batch) -> u64| self.batches.iter().map(of).sum();
+        let sum = |field: fn(&MutantBatch) -> u64| self.batches.iter().map(field).sum();
         (sum(|batch| batch.reached), sum(|batch| batch.seeds))
     }
 
@@ -367,7 +378,8 @@ impl Row {
         let shown = |count: Option<&u64>| count.map_or("-".to_owned(), u64::to_string);
         let (reached, seeds) = self.reached();
         let mut line = format!(
-            "{:<6} {:<32} median {:>4} (min {:>3}, max {:>3})  {:>6.1} s  reached {reached}/{seeds}",
+            "{:<6} {:<32} median {:>4} (min {:>3}, max {:>3})  {:>6.1} s  \
+             reached {reached}/{seeds}",
             if self.is_missed() { "MISSED" } else { "caught" },
             self.bug.name,
             shown(self.median().as_ref()),
@@ -400,7 +412,7 @@ impl Row {
     }
 }
 
-fn document(rows: &[Row], batches: u64) -> String {
+fn markdown_table(rows: &[MutantResult], batches: u64) -> String {
     let seeds = match batches {
         1 => "the number of seeds until the expected check failed".to_owned(),
         _ => format!(
@@ -425,7 +437,7 @@ fn document(rows: &[Row], batches: u64) -> String {
         };
         let found: Vec<&str> = row.caught_by().into_keys().collect();
         let found = match found.is_empty() {
-            true => named(row.bug.checks),
+            true => expected_check(row.bug.checks),
             false => found.join("; "),
         };
         text += &format!(
@@ -445,7 +457,7 @@ fn document(rows: &[Row], batches: u64) -> String {
     text
 }
 
-fn named(checks: &[Check]) -> String {
+fn expected_check(checks: &[Check]) -> String {
     let named = checks.iter().map(|check| match check {
         Check::Holds(guarantee) => format!("nothing, expected: {guarantee}"),
         Check::Asserts(text) => format!("nothing, expected: assertion \"{text}\""),
@@ -454,13 +466,13 @@ fn named(checks: &[Check]) -> String {
 }
 
 /// Prints finished batches to standard error.
-struct Progress {
+struct MutantProgress {
     jobs: usize,
     done: Mutex<usize>,
     is_terminal: bool,
 }
 
-impl Progress {
+impl MutantProgress {
     fn new(jobs: usize) -> Self {
         Self {
             jobs,
@@ -469,7 +481,7 @@ impl Progress {
         }
     }
 
-    fn step(&self, name: &str, batch: &Batch) {
+    fn step(&self, name: &str, batch: &MutantBatch) {
         let mut done = self.done.lock().expect("the lock is not poisoned");
         *done += 1;
         let verdict = match &batch.caught {

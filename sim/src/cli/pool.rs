@@ -11,37 +11,37 @@ use std::{
     thread,
 };
 
-use super::Place;
+use super::PoolArgs;
 
-impl Place {
+impl PoolArgs {
     /// Returns the number of threads.
     pub fn threads(&self) -> usize {
         let cores = || thread::available_parallelism().map_or(1, usize::from);
         self.jobs.unwrap_or_else(cores).max(1)
     }
 
-    /// Runs `work` for each seed and passes the result to `take`. Ends after `count` seeds, or when
-    /// `more` returns false.
-    pub fn each<T: Send>(
+    /// Runs `work` for each seed and passes the result to `consume`. Ends after `count` seeds, or
+    /// when `should_continue` returns false.
+    pub fn for_each_seed<T: Send>(
         &self,
         count: u64,
-        more: impl Fn() -> bool + Sync,
+        should_continue: impl Fn() -> bool + Sync,
         work: impl Fn(u64) -> T + Sync,
-        take: impl FnMut(u64, T) + Send,
+        consume: impl FnMut(u64, T) + Send,
     ) {
         let next = AtomicU64::new(0);
-        let take = Mutex::new(take);
+        let consume = Mutex::new(consume);
         thread::scope(|scope| {
             for _ in 0..self.threads() {
                 scope.spawn(|| {
-                    while more() {
+                    while should_continue() {
                         let number = next.fetch_add(1, Ordering::Relaxed);
                         if number >= count {
                             return;
                         }
                         let seed = self.from.wrapping_add(number);
                         let result = work(seed);
-                        (take.lock().expect("the lock is not poisoned"))(seed, result);
+                        (consume.lock().expect("the lock is not poisoned"))(seed, result);
                     }
                 });
             }

@@ -5,14 +5,14 @@ use std::{fs, io::BufWriter};
 use fated_sim::{observe::trace::Keep, plan::Plan, run};
 
 use super::{
-    Files, Outcome, in_file, plan_text,
-    report::{self, Tally},
+    CommandResult, OutputArgs, file_error, plan_text,
+    report::{self, BatchTotals},
 };
 
 /// Runs a plan. `command` is the command line that reproduces the run.
-pub fn one(plan: Plan, command: &str, files: &Files, json: bool) -> Outcome {
+pub fn run_plan(plan: Plan, command: &str, files: &OutputArgs, json: bool) -> CommandResult {
     if let Some(file) = &files.plan {
-        fs::write(file, plan_text(&plan)).map_err(|error| in_file(file, &error))?;
+        fs::write(file, plan_text(&plan)).map_err(|error| file_error(file, &error))?;
     }
     let keep = match &files.trace {
         Some(file) => Keep::File(file.display().to_string()),
@@ -22,15 +22,15 @@ pub fn one(plan: Plan, command: &str, files: &Files, json: bool) -> Outcome {
     if let Some(file) = &files.history {
         let written = fs::File::create(file);
         let written = written.and_then(|file| report.history.write(BufWriter::new(file)));
-        written.map_err(|error| in_file(file, &error))?;
+        written.map_err(|error| file_error(file, &error))?;
     }
     if report.violation.is_some() {
         eprintln!("{}", report::failure(&plan, &report, command));
     }
     if json {
-        let mut tally = Tally::default();
-        tally.add(&report);
-        println!("{}", tally.json(report.real));
+        let mut totals = BatchTotals::default();
+        totals.add(&report);
+        println!("{}", totals.json(report.real));
     } else {
         println!("{}", report::line(&report));
         if command.starts_with("run ") {

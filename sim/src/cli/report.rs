@@ -21,9 +21,9 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 
 /// Totals of several runs. Its size does not depend on their number, except for the failures.
 #[derive(Default)]
-pub struct Tally {
+pub struct BatchTotals {
     pub seeds: u64,
-    pub failures: Vec<Failure>,
+    pub failures: Vec<SeedFailure>,
     pub counters: Counters,
     simulated: Duration,
     operations: usize,
@@ -32,13 +32,13 @@ pub struct Tally {
 }
 
 /// Seed that broke a guarantee.
-pub struct Failure {
+pub struct SeedFailure {
     pub seed: u64,
     guarantee: String,
     message: String,
 }
 
-impl Tally {
+impl BatchTotals {
     /// Adds a run. The order of the runs does not matter.
     pub fn add(&mut self, report: &Report) {
         self.seeds += 1;
@@ -49,7 +49,7 @@ impl Tally {
         // A sum does not depend on the order of the runs, but still differs if one hash differs.
         self.hash = self.hash.wrapping_add(report.hash);
         if let Some(violation) = &report.violation {
-            self.failures.push(Failure {
+            self.failures.push(SeedFailure {
                 seed: report.seed,
                 guarantee: violation.guarantee.clone(),
                 message: violation.message.chars().take(MESSAGE_CHARS_MAX).collect(),
@@ -71,7 +71,7 @@ impl Tally {
     /// Adds a seed that gave different results in two runs.
     pub fn add_difference(&mut self, seed: u64, message: String) {
         let guarantee = "the same seed, the same run".to_owned();
-        self.failures.push(Failure {
+        self.failures.push(SeedFailure {
             seed,
             guarantee,
             message,
@@ -80,8 +80,8 @@ impl Tally {
     }
 
     /// Returns the totals of a checked history.
-    pub fn of_check(report: &check::Report) -> Self {
-        let failures = report.violations.iter().map(|violation| Failure {
+    pub fn from_check(report: &check::Report) -> Self {
+        let failures = report.violations.iter().map(|violation| SeedFailure {
             seed: 0,
             guarantee: format!("{:?}", violation.guarantee),
             message: violation.to_string(),
@@ -180,20 +180,24 @@ pub fn required(all: &[Required], counters: &Counters, seeds: u64) -> String {
         writeln!(text, "{count:>12} {each:>10.3} {least:>8}  {name}{meaning}")
             .expect("writing to a string cannot fail");
     };
-    for it in all {
-        line(it.name, &it.least.to_string(), &format!(": {}", it.meaning));
+    for item in all {
+        line(
+            item.name,
+            &item.least.to_string(),
+            &format!(": {}", item.meaning),
+        );
     }
     for (name, _) in counters.iter() {
-        if all.iter().all(|it| it.name != name) {
+        if all.iter().all(|item| item.name != name) {
             line(name, "", "");
         }
     }
-    for it in missing {
-        let count = counters.get(it.name);
+    for item in missing {
+        let count = counters.get(item.name);
         writeln!(
             text,
             "MISSING: {}: {count} times, not {}",
-            it.name, it.least
+            item.name, item.least
         )
         .expect("writing to a string cannot fail");
     }
@@ -206,19 +210,19 @@ pub fn failure(plan: &Plan, report: &Report, command: &str) -> String {
     let Some(violation) = &report.violation else {
         return String::new();
     };
-    let again = run::run(plan.clone(), violation.at.map_or(Keep::Lines, Keep::Until));
+    let rerun = run::run(plan.clone(), violation.at.map_or(Keep::Lines, Keep::Until));
     let mut text = String::new();
-    for line in relevant(&again.lines, &violation.message, LINES_SHOWN) {
+    for line in relevant(&rerun.lines, &violation.message, LINES_SHOWN) {
         text += line;
         text.push('\n');
     }
     text += &format!("seed:   {}\n", plan.seed);
     text += &format!("commit: {}\n", commit());
     text += &format!("broken: {}\n  {}\n", violation.guarantee, violation.message);
-    if again.hash != report.hash {
+    if rerun.hash != report.hash {
         text += &format!(
             "the second run differed: {:016x}, then {:016x}\n",
-            report.hash, again.hash
+            report.hash, rerun.hash
         );
     }
     text += &format!("replay: cargo sim {command} --trace trace.txt");

@@ -25,8 +25,8 @@ use fated_sim::{
 use serde_json::{Value, json};
 
 use super::{
-    Outcome, in_file, plan_text, read_plan,
-    report::{self, Tally},
+    CommandResult, file_error, plan_text, read_plan,
+    report::{self, BatchTotals},
 };
 
 /// Maximum number of client steps in the report.
@@ -34,14 +34,14 @@ const STEPS_SHOWN: usize = 40;
 
 /// Options of `shrink`.
 #[derive(Args)]
-pub struct Cut {
+pub struct ShrinkArgs {
     /// The plan, as `run --plan` writes it.
     plan: PathBuf,
     /// Output file for the smallest plan. By default `NAME.small.json` beside the plan.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
-    limits: Limits,
+    limits: ShrinkLimits,
     /// Number of threads. More than two have no effect.
     #[arg(long, value_name = "THREADS", default_value_t = 2)]
     jobs: usize,
@@ -49,7 +49,7 @@ pub struct Cut {
 
 /// Limits after which shrinking stops, even if the plan could become smaller.
 #[derive(Args, Clone, Copy)]
-pub struct Limits {
+pub struct ShrinkLimits {
     /// Maximum number of runs per plan.
     #[arg(long, default_value_t = 20_000)]
     runs: usize,
@@ -59,8 +59,8 @@ pub struct Limits {
 }
 
 /// Result of shrinking a plan.
-pub struct Done {
-    pub small: Plan,
+pub struct ShrinkResult {
+    pub shrunk: Plan,
     pub broken: Broken,
     pub before: Size,
     pub after: Size,
@@ -72,10 +72,10 @@ pub struct Done {
     pub report: Report,
 }
 
-impl Done {
+impl ShrinkResult {
     /// Returns true if the smallest plan breaks the same guarantee as the original one.
-    pub fn breaks_still(&self) -> bool {
-        broken_by(&self.small, &self.report).is_some_and(|again| again.what == self.broken.what)
+    pub fn reproduces_failure(&self) -> bool {
+        broken_by(&self.shrunk, &self.report).is_some_and(|rerun| rerun.what == self.broken.what)
     }
 
     pub fn json(&self) -> Value {
@@ -90,28 +90,28 @@ impl Done {
             "after": size(self.after),
             "runs": self.runs,
             "unfinished": self.unfinished,
-            "breaks_still": self.breaks_still(),
+            "breaks_still": self.reproduces_failure(),
         })
     }
 }
 
 /// Shrinks a plan. Succeeds if the original plan breaks a guarantee and the smallest one breaks the
 /// same.
-pub fn shrink(cut: &Cut, json: bool) -> Outcome {
-    let began = Instant::now();
-    let plan = read_plan(&cut.plan)?;
-    let out = cut.out.clone();
-    let out = out.unwrap_or_else(|| cut.plan.with_extension("small.json"));
-    let mut progress = Progress {
+pub fn shrink(args: &ShrinkArgs, json: bool) -> CommandResult {
+    let started = Instant::now();
+    let plan = read_plan(&args.plan)?;
+    let out = args.out.clone();
+    let out = out.unwrap_or_else(|| args.plan.with_extension("small.json"));
+    let mut progress = ShrinkProgress {
         out: Some(&out),
         lines: !json,
-        ..Progress::quiet()
+        ..ShrinkProgress::quiet()
     };
-    let done = shrink_plan(plan, cut.limits, cut.jobs, &mut progress);
+    let done = shrink_plan(plan, args.limits, args.jobs, &mut progress);
     progress.clear();
     let Some(done) = done else {
         if json {
-            let mut line = Tally::default().value(began.elapsed());
+            let mut line = BatchTotals::default().value(started.elapsed());
             line["failed"] = json!(1);
             line["shrunk"] = Value::Null;
             println!("{line}");
@@ -119,12 +119,12 @@ pub fn shrink(cut: &Cut, json: bool) -> Outcome {
         eprintln!("the plan violates no guarantee; pass a failing plan");
         return Ok(false);
     };
-    fs::write(&out, plan_text(&done.small)).map_err(|error| in_file(&out, &error))?;
-    let holds = done.breaks_still();
+    fs::write(&out, plan_text(&done.shrunk)).map_err(|error| file_error(&out, &error))?;
+    let holds = done.reproduces_failure();
     if json {
-        let mut tally = Tally::default();
-        tally.add(&done.report);
-        let mut line = tally.value(began.elapsed());
+        let mut totals = BatchTotals::default();
+        totals.add(&done.report);
+        let mut line = totals.value(started.elapsed());
         // The plan is supposed to break. It is a failure if the smallest plan does not.
         line["failed"] = json!(u64::from(!holds));
         line["shrunk"] = done.json();
@@ -138,10 +138,10 @@ pub fn shrink(cut: &Cut, json: bool) -> Outcome {
 }
 
 /// Returns a readable description of the smallest plan.
-fn message(done: &Done) -> String {
+fn message(done: &ShrinkResult) -> String {
     let (before, after) = (done.before, done.after);
     let mut text = String::new();
-    for (number, fault) in done.small.faults.iter().enumerate() {
+    for (number, fault) in done.shrunk.faults.iter().enumerate() {
         let Fault {
             at_ms,
             for_ms,
@@ -149,10 +149,10 @@ fn message(done: &Done) -> String {
         } = fault;
         text += &format!("fault {number}: at {at_ms} ms for {for_ms} ms: {kind:?}\n");
     }
-    for step in &done.small.membership.steps {
+    for step in &done.shrunk.membership.steps {
         text += &format!("change: at {} ms: {:?}\n", step.at_ms, step.what);
     }
-    let clients = done.small.clients.iter().enumerate();
+    let clients = done.shrunk.clients.iter().enumerate();
     let mut steps =
         clients.flat_map(|(client, steps)| steps.iter().map(move |step| (client, step)));
     for (client, step) in steps.by_ref().take(STEPS_SHOWN) {
@@ -189,41 +189,41 @@ fn message(done: &Done) -> String {
 /// Shrinks a plan within the limits. Returns `None` if it breaks no guarantee.
 pub fn shrink_plan(
     plan: Plan,
-    limits: Limits,
+    limits: ShrinkLimits,
     jobs: usize,
-    progress: &mut Progress<'_>,
-) -> Option<Done> {
-    let began = Instant::now();
+    progress: &mut ShrinkProgress<'_>,
+) -> Option<ShrinkResult> {
+    let started = Instant::now();
     let broken = check(&plan)?;
     let before = Size::of(&plan);
-    let mut runs = Runs {
+    let mut runs = CandidateRunner {
         used: 0,
         limits,
-        until: began + Duration::from_secs(limits.seconds),
-        is_wide: jobs > 1,
+        until: started + Duration::from_secs(limits.seconds),
+        is_parallel: jobs > 1,
         // If the plan also breaks without the planted bug, the bug is not the cause.
-        blames: plan.planted.is_some() && check(&healthy(&plan)).is_none(),
+        requires_mutant: plan.planted.is_some() && check(&without_mutant(&plan)).is_none(),
         progress,
-        began,
+        started,
     };
     runs.tell("nothing yet", &plan);
-    let small = Shrink::new(plan, broken.clone(), &mut runs).run();
+    let shrunk = Shrink::new(plan, broken.clone(), &mut runs).run();
     let (unfinished, runs) = (!runs.may_go_on(), runs.used);
-    let report = run::run(small.clone(), Keep::Hash);
-    Some(Done {
+    let report = run::run(shrunk.clone(), Keep::Hash);
+    Some(ShrinkResult {
         before,
-        after: Size::of(&small),
+        after: Size::of(&shrunk),
         broken,
         runs,
-        took: began.elapsed(),
+        took: started.elapsed(),
         unfinished,
         report,
-        small,
+        shrunk,
     })
 }
 
 /// Progress output while a plan is shrunk.
-pub struct Progress<'p> {
+pub struct ShrinkProgress<'p> {
     /// File for the smallest plan so far.
     out: Option<&'p Path>,
     /// Whether to print a line for each smaller plan.
@@ -233,7 +233,7 @@ pub struct Progress<'p> {
     size: Option<Size>,
 }
 
-impl Progress<'_> {
+impl ShrinkProgress<'_> {
     /// Creates a progress without any output.
     pub fn quiet() -> Self {
         Self {
@@ -244,7 +244,7 @@ impl Progress<'_> {
         }
     }
 
-    fn smaller(&mut self, began: Instant, runs: usize, pass: &str, plan: &Plan) {
+    fn on_smaller_plan(&mut self, started: Instant, runs: usize, pass: &str, plan: &Plan) {
         let size = Size::of(plan);
         if let Some(out) = self.out {
             // Saves the plan in case the command is interrupted. Errors are ignored, because the
@@ -258,7 +258,7 @@ impl Progress<'_> {
         eprintln!(
             "{:>7.1} s {runs:>6} runs  {:>3} faults {:>5} operations {:>2} clients \
              {:>2} watchers {:>2} members  without {pass}",
-            began.elapsed().as_secs_f64(),
+            started.elapsed().as_secs_f64(),
             size.faults,
             size.operations,
             size.clients,
@@ -267,9 +267,9 @@ impl Progress<'_> {
         );
     }
 
-    fn tried(&self, began: Instant, runs: usize) {
+    fn on_attempt(&self, started: Instant, runs: usize) {
         if self.lines && self.is_terminal {
-            let seconds = began.elapsed().as_secs_f64();
+            let seconds = started.elapsed().as_secs_f64();
             eprint!("\r{seconds:>7.1} s {runs:>6} runs\x1b[K");
             drop(std::io::stderr().flush());
         }
@@ -283,29 +283,29 @@ impl Progress<'_> {
 }
 
 /// Runs candidates on up to two threads.
-struct Runs<'r, 'p> {
+struct CandidateRunner<'r, 'p> {
     used: usize,
-    limits: Limits,
+    limits: ShrinkLimits,
     until: Instant,
-    is_wide: bool,
+    is_parallel: bool,
     /// Whether a candidate must hold all guarantees without its planted bug.
-    blames: bool,
-    progress: &'r mut Progress<'p>,
-    began: Instant,
+    requires_mutant: bool,
+    progress: &'r mut ShrinkProgress<'p>,
+    started: Instant,
 }
 
-impl Runs<'_, '_> {
+impl CandidateRunner<'_, '_> {
     fn check(&self, plan: &Plan, what: &str) -> Option<Broken> {
         let broken = check(plan).filter(|broken| broken.what == what)?;
-        (!self.blames || check(&healthy(plan)).is_none()).then_some(broken)
+        (!self.requires_mutant || check(&without_mutant(plan)).is_none()).then_some(broken)
     }
 }
 
-impl Trial for Runs<'_, '_> {
+impl Trial for CandidateRunner<'_, '_> {
     fn first(&mut self, plans: Vec<Plan>, what: &str) -> Option<(usize, Broken)> {
         self.used += plans.len();
-        self.progress.tried(self.began, self.used);
-        if !self.is_wide {
+        self.progress.on_attempt(self.started, self.used);
+        if !self.is_parallel {
             let mut plans = plans.iter().enumerate();
             return plans.find_map(|(at, plan)| Some((at, self.check(plan, what)?)));
         }
@@ -323,7 +323,8 @@ impl Trial for Runs<'_, '_> {
     }
 
     fn tell(&mut self, pass: &str, plan: &Plan) {
-        self.progress.smaller(self.began, self.used, pass, plan);
+        self.progress
+            .on_smaller_plan(self.started, self.used, pass, plan);
     }
 
     fn may_go_on(&self) -> bool {
@@ -332,7 +333,7 @@ impl Trial for Runs<'_, '_> {
 }
 
 /// Returns the plan without its planted bug.
-pub fn healthy(plan: &Plan) -> Plan {
+pub fn without_mutant(plan: &Plan) -> Plan {
     Plan {
         planted: None,
         ..plan.clone()

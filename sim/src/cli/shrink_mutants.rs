@@ -19,11 +19,11 @@ use fated_sim::{
 use serde_json::{Value, json};
 
 use super::{
-    Outcome, Place, in_file,
-    mutants::spread,
+    CommandResult, PoolArgs, file_error,
+    mutants::parallel_map,
     plan_text,
-    report::Tally,
-    shrink::{Done, Limits, Progress, check, shrink_plan},
+    report::BatchTotals,
+    shrink::{ShrinkLimits, ShrinkProgress, ShrinkResult, check, shrink_plan},
 };
 
 /// Number of seeds with which a plan must hold all guarantees after one fault was removed.
@@ -34,7 +34,7 @@ const PLANS_MAX: usize = 3;
 
 /// Maximum size of a shrunk plan.
 #[derive(Args)]
-pub struct Bounds {
+pub struct SizeLimits {
     /// Maximum number of faults left by --shrink.
     #[arg(long, value_name = "FAULTS", default_value_t = 5)]
     faults_max: usize,
@@ -47,49 +47,49 @@ pub struct Bounds {
 }
 
 /// Result for one bug.
-struct Row {
+struct ShrunkMutant {
     bug: &'static Planted,
     /// Seed that triggered the bug, and its shrunk plan.
-    done: Option<(u64, Done)>,
+    done: Option<(u64, ShrinkResult)>,
     /// Reason why the result is not acceptable, if any.
-    wrong: Option<String>,
-    tally: Tally,
+    rejection: Option<String>,
+    totals: BatchTotals,
 }
 
 /// Shrinks the first plan that triggers each bug. Succeeds if all of them become small enough.
-pub fn small(
+pub fn shrink_all(
     bugs: &[&'static Planted],
-    bounds: &Bounds,
-    limits: Limits,
-    place: &Place,
+    bounds: &SizeLimits,
+    limits: ShrinkLimits,
+    pool: &PoolArgs,
     json: bool,
-) -> Outcome {
-    let began = Instant::now();
+) -> CommandResult {
+    let started = Instant::now();
     if let Some(dir) = &bounds.save {
-        fs::create_dir_all(dir).map_err(|error| in_file(dir, &error))?;
+        fs::create_dir_all(dir).map_err(|error| file_error(dir, &error))?;
     }
-    let rows = spread(place.threads(), bugs, |bug| {
-        let row = Row::new(bug, bounds, limits, place.from);
+    let rows = parallel_map(pool.threads(), bugs, |bug| {
+        let row = ShrunkMutant::new(bug, bounds, limits, pool.from);
         if !json {
             println!("{}", row.line());
         }
         row
     });
-    let mut tally = Tally::default();
-    rows.iter().for_each(|row| tally.merge(&row.tally));
-    let failed = rows.iter().filter(|row| row.wrong.is_some()).count();
+    let mut totals = BatchTotals::default();
+    rows.iter().for_each(|row| totals.merge(&row.totals));
+    let failed = rows.iter().filter(|row| row.rejection.is_some()).count();
     for row in &rows {
         if let (Some(dir), Some((_, done))) = (&bounds.save, &row.done) {
             let file = dir.join(format!("{}.json", row.bug.name));
-            fs::write(&file, plan_text(&done.small)).map_err(|error| in_file(&file, &error))?;
+            fs::write(&file, plan_text(&done.shrunk)).map_err(|error| file_error(&file, &error))?;
         }
     }
-    let took = began.elapsed();
+    let took = started.elapsed();
     if json {
-        let mut line = tally.value(took);
+        let mut line = totals.value(took);
         line["failed"] = json!(failed);
         line["planted"] = json!(rows.len());
-        line["bugs"] = rows.iter().map(Row::json).collect();
+        line["bugs"] = rows.iter().map(ShrunkMutant::json).collect();
         println!("{line}");
     } else {
         println!(
@@ -104,26 +104,26 @@ pub fn small(
     Ok(failed == 0)
 }
 
-impl Row {
-    fn new(bug: &'static Planted, bounds: &Bounds, limits: Limits, from: u64) -> Self {
+impl ShrunkMutant {
+    fn new(bug: &'static Planted, bounds: &SizeLimits, limits: ShrinkLimits, from: u64) -> Self {
         let mut row = Self {
             bug,
             done: None,
-            wrong: Some(format!("not detected in {} seeds", bug.seeds_max)),
-            tally: Tally::default(),
+            rejection: Some(format!("not detected in {} seeds", bug.seeds_max)),
+            totals: BatchTotals::default(),
         };
         let mut plans_left = PLANS_MAX;
         for number in 0..bug.seeds_max {
             let seed = from.wrapping_add(number);
-            if !row.shows(bug, seed) {
+            if !row.is_detected(bug, seed) {
                 continue;
             }
-            let done = shrink_plan(bug.plan(seed), limits, 1, &mut Progress::quiet());
+            let done = shrink_plan(bug.plan(seed), limits, 1, &mut ShrinkProgress::quiet());
             let done = done.expect("failures are reproducible");
-            row.wrong = wrong(bug, bounds, &done);
+            row.rejection = rejection(bug, bounds, &done);
             row.done = Some((seed, done));
             plans_left -= 1;
-            if row.wrong.is_none() || plans_left == 0 {
+            if row.rejection.is_none() || plans_left == 0 {
                 break;
             }
         }
@@ -131,17 +131,17 @@ impl Row {
     }
 
     /// Returns true if one of the expected checks finds the bug with this seed.
-    fn shows(&mut self, bug: &Planted, seed: u64) -> bool {
+    fn is_detected(&mut self, bug: &Planted, seed: u64) -> bool {
         let mut report = run::run(bug.plan(seed), Keep::Hash);
         let violation = report.violation.take();
-        self.tally.add(&report);
+        self.totals.add(&report);
         violation.is_some_and(|violation| bug.is_caught_by(&violation))
     }
 
     fn line(&self) -> String {
         let mut line = format!(
             "{:<6} {:<32}",
-            if self.wrong.is_some() {
+            if self.rejection.is_some() {
                 "LARGE"
             } else {
                 "small"
@@ -157,16 +157,16 @@ impl Row {
                 ..
             } = done.after;
             line += &format!(
-                " seed {seed:>3}: {faults:>2} faults of {:>3}, {operations:>3} operations of {:>4}, \
-                 {watchers} watchers, {members} members; {:>5} runs in {:>5.1} s",
+                " seed {seed:>3}: {faults:>2} faults of {:>3}, {operations:>3} operations \
+                 of {:>4}, {watchers} watchers, {members} members; {:>5} runs in {:>5.1} s",
                 done.before.faults,
                 done.before.operations,
                 done.runs,
                 done.took.as_secs_f64(),
             );
         }
-        if let Some(wrong) = &self.wrong {
-            line += &format!("\n         {wrong}");
+        if let Some(rejection) = &self.rejection {
+            line += &format!("\n         {rejection}");
         }
         line
     }
@@ -177,15 +177,15 @@ impl Row {
             "faults_min": self.bug.faults_min,
             "seed": self.done.as_ref().map(|(seed, _)| seed),
             "shrunk": self.done.as_ref().map(|(_, done)| done.json()),
-            "wrong": self.wrong,
+            "wrong": self.rejection,
         })
     }
 }
 
 /// Returns the reason why a shrunk plan is not acceptable, if any.
-fn wrong(bug: &Planted, bounds: &Bounds, done: &Done) -> Option<String> {
+fn rejection(bug: &Planted, bounds: &SizeLimits, done: &ShrinkResult) -> Option<String> {
     let after = done.after;
-    if !done.breaks_still() {
+    if !done.reproduces_failure() {
         return Some("the shrunk plan does not reproduce the failure".to_owned());
     }
     if after.faults > bounds.faults_max || after.operations > bounds.operations_max {
@@ -205,10 +205,10 @@ fn wrong(bug: &Planted, bounds: &Bounds, done: &Done) -> Option<String> {
             ..plan.clone()
         })
     };
-    for at in 0..done.small.faults.len() {
-        let mut less = done.small.clone();
-        let fault = less.faults.remove(at);
-        if let Some(broken) = seeds(less).find(breaks) {
+    for at in 0..done.shrunk.faults.len() {
+        let mut reduced = done.shrunk.clone();
+        let fault = reduced.faults.remove(at);
+        if let Some(broken) = seeds(reduced).find(breaks) {
             let (seed, kind) = (broken.seed, fault.kind);
             return Some(format!("also fails without {kind:?}, with seed {seed}"));
         }

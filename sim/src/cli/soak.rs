@@ -13,17 +13,17 @@ use fated_sim::{
 };
 
 use super::{
-    Outcome, Place, in_file, plan_of, plan_text,
-    report::{self, Tally},
+    CommandResult, PoolArgs, file_error, plan_for_seed, plan_text,
+    report::{self, BatchTotals},
 };
 
 /// Interval between progress lines if standard error is not a terminal.
-const PAUSE: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 const BAR_COLUMNS: usize = 24;
 
 /// Options of `soak`.
 #[derive(Args)]
-pub struct Batch {
+pub struct SoakArgs {
     /// Number of seeds.
     #[arg(required_unless_present = "minutes")]
     count: Option<u64>,
@@ -31,7 +31,7 @@ pub struct Batch {
     #[arg(long)]
     minutes: Option<f64>,
     #[command(flatten)]
-    place: Place,
+    pool: PoolArgs,
     /// Write the plans of failing seeds to this directory.
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
@@ -46,20 +46,20 @@ pub struct Batch {
 
 /// Options of `counters`.
 #[derive(Args)]
-pub struct Counted {
+pub struct CountersArgs {
     /// Number of seeds.
     #[arg(default_value_t = required::SEEDS)]
     count: u64,
     #[command(flatten)]
-    place: Place,
+    pool: PoolArgs,
 }
 
-impl Counted {
-    pub fn batch(self) -> Batch {
-        Batch {
+impl CountersArgs {
+    pub fn batch(self) -> SoakArgs {
+        SoakArgs {
             count: Some(self.count),
             minutes: None,
-            place: self.place,
+            pool: self.pool,
             save: None,
             demands: true,
             recipes: false,
@@ -67,99 +67,99 @@ impl Counted {
     }
 }
 
-impl Batch {
+impl SoakArgs {
     fn plan(&self, seed: u64) -> Plan {
-        plan_of(seed, self.recipes)
+        plan_for_seed(seed, self.recipes)
     }
 }
 
-pub fn soak(batch: &Batch, json: bool) -> Outcome {
+pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
     if let Some(dir) = &batch.save {
-        fs::create_dir_all(dir).map_err(|error| in_file(dir, &error))?;
+        fs::create_dir_all(dir).map_err(|error| file_error(dir, &error))?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let minutes = batch.minutes.map(|minutes| minutes.max(0.0) * 60.0);
     let count = batch.count.unwrap_or(u64::MAX);
-    let mut tally = Tally::default();
-    let mut progress = Progress::new(began, batch.count, minutes);
+    let mut totals = BatchTotals::default();
+    let mut progress = SoakProgress::new(started, batch.count, minutes);
     let mut unsaved = None;
-    batch.place.each(
+    batch.pool.for_each_seed(
         count,
-        || minutes.is_none_or(|seconds| began.elapsed().as_secs_f64() < seconds),
+        || minutes.is_none_or(|seconds| started.elapsed().as_secs_f64() < seconds),
         |seed| {
             let mut report = run::run(batch.plan(seed), Keep::Hash);
             report.history = History::default();
-            let told = report.violation.is_some().then(|| {
+            let failure_report = report.violation.is_some().then(|| {
                 let flag = if batch.recipes { " --recipes" } else { "" };
                 report::failure(&batch.plan(seed), &report, &format!("run {seed}{flag}"))
             });
-            (report, told)
+            (report, failure_report)
         },
-        |seed, (report, told)| {
-            tally.add(&report);
-            if let Some(told) = told {
+        |seed, (report, failure_report)| {
+            totals.add(&report);
+            if let Some(failure_report) = failure_report {
                 progress.clear();
-                eprintln!("{told}\n");
+                eprintln!("{failure_report}\n");
                 if let Some(dir) = &batch.save {
                     unsaved = save(dir, &batch.plan(seed)).err().or(unsaved.take());
                 }
             }
-            progress.show(&tally);
+            progress.show(&totals);
         },
     );
     progress.clear();
-    let real = began.elapsed();
-    let demands = batch.demands || tally.seeds >= required::SEEDS;
+    let real = started.elapsed();
+    let demands = batch.demands || totals.seeds >= required::SEEDS;
     let required = match batch.recipes {
         true => required::recipes::all(),
         false => required::all(),
     };
     let missing = match demands {
-        true => required::missing(required.clone(), &tally.counters, tally.seeds),
+        true => required::missing(required.clone(), &totals.counters, totals.seeds),
         false => Vec::new(),
     };
     if json {
-        let mut line = tally.value(real);
-        line["missing"] = missing.iter().map(|it| it.name).collect();
+        let mut line = totals.value(real);
+        line["missing"] = missing.iter().map(|item| item.name).collect();
         println!("{line}");
     } else {
         match demands {
             true => print!(
                 "{}",
-                report::required(&required, &tally.counters, tally.seeds)
+                report::required(&required, &totals.counters, totals.seeds)
             ),
-            false => print!("{}", report::table(&tally.counters)),
+            false => print!("{}", report::table(&totals.counters)),
         }
-        println!("{}", tally.line(real));
-        for failure in &tally.failures {
+        println!("{}", totals.line(real));
+        for failure in &totals.failures {
             let flag = if batch.recipes { " --recipes" } else { "" };
             println!("replay: cargo sim run {}{flag}", failure.seed);
         }
     }
     match unsaved {
-        Some(why) => Err(why),
-        None => Ok(tally.failures.is_empty() && missing.is_empty()),
+        Some(reason) => Err(reason),
+        None => Ok(totals.failures.is_empty() && missing.is_empty()),
     }
 }
 
 fn save(dir: &Path, plan: &Plan) -> Result<(), String> {
     let file = dir.join(format!("seed-{}.json", plan.seed));
-    fs::write(&file, plan_text(plan)).map_err(|error| in_file(&file, &error))
+    fs::write(&file, plan_text(plan)).map_err(|error| file_error(&file, &error))
 }
 
 /// Prints the progress of a batch to standard error.
-struct Progress {
-    began: Instant,
+struct SoakProgress {
+    started: Instant,
     count: Option<u64>,
     seconds: Option<f64>,
     is_terminal: bool,
     shown: Duration,
 }
 
-impl Progress {
-    fn new(began: Instant, count: Option<u64>, seconds: Option<f64>) -> Self {
+impl SoakProgress {
+    fn new(started: Instant, count: Option<u64>, seconds: Option<f64>) -> Self {
         Self {
-            began,
+            started,
             count,
             seconds,
             is_terminal: std::io::stderr().is_terminal(),
@@ -167,14 +167,14 @@ impl Progress {
         }
     }
 
-    fn show(&mut self, tally: &Tally) {
-        let passed = self.began.elapsed();
-        if !self.is_terminal && passed < self.shown + PAUSE {
+    fn show(&mut self, totals: &BatchTotals) {
+        let passed = self.started.elapsed();
+        if !self.is_terminal && passed < self.shown + PROGRESS_INTERVAL {
             return;
         }
         self.shown = passed;
         let seconds = passed.as_secs_f64().max(0.001);
-        let by_count = self.count.map(|count| tally.seeds as f64 / count as f64);
+        let by_count = self.count.map(|count| totals.seeds as f64 / count as f64);
         let by_time = self.seconds.map(|limit| seconds / limit.max(0.001));
         let done = by_count.unwrap_or(0.0).max(by_time.unwrap_or(0.0)).min(1.0);
         let left = Duration::from_secs_f64((seconds / done.max(1e-6) - seconds).min(1e7));
@@ -184,10 +184,10 @@ impl Progress {
             "#".repeat(full),
             ".".repeat(BAR_COLUMNS - full),
             done * 100.0,
-            tally.seeds,
-            tally.seeds as f64 * 60.0 / seconds,
-            tally.failures.len(),
-            clock(left),
+            totals.seeds,
+            totals.seeds as f64 * 60.0 / seconds,
+            totals.failures.len(),
+            format_duration(left),
         );
         if self.is_terminal {
             eprint!("\r{line}\x1b[K");
@@ -205,7 +205,7 @@ impl Progress {
     }
 }
 
-fn clock(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     format!(
         "{}:{:02}:{:02}",

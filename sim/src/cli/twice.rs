@@ -11,15 +11,15 @@ use fated_sim::{
 };
 
 use super::{
-    Outcome, Seeds, in_file,
-    report::{self, Tally},
+    CommandResult, SeedArgs, file_error,
+    report::{self, BatchTotals},
 };
 
 /// Options of `twice`.
 #[derive(Args)]
-pub struct Twice {
+pub struct TwiceArgs {
     #[command(flatten)]
-    seeds: Seeds,
+    seeds: SeedArgs,
     /// Use LMDB in one of the two runs only.
     #[arg(long)]
     lmdb: bool,
@@ -31,34 +31,38 @@ pub struct Twice {
     against: Option<PathBuf>,
 }
 
-pub fn twice(options: &Twice, json: bool) -> Outcome {
-    let began = Instant::now();
+pub fn twice(options: &TwiceArgs, json: bool) -> CommandResult {
+    let started = Instant::now();
     let known = match &options.against {
         Some(file) => {
-            let text = fs::read_to_string(file).map_err(|error| in_file(file, &error))?;
-            parse_hashes(&text).map_err(|error| in_file(file, &error))?
+            let text = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
+            parse_hashes(&text).map_err(|error| file_error(file, &error))?
         }
         None => BTreeMap::new(),
     };
-    let mut tally = Tally::default();
-    options.seeds.place.each(
+    let mut totals = BatchTotals::default();
+    options.seeds.pool.for_each_seed(
         options.seeds.count,
         || true,
         |seed| {
             let (report, difference) = compare(seed, options.lmdb);
             let hash = report.hash;
             let difference = difference
-                .or_else(|| options.processes.then(|| other_process(seed, hash))?)
+                .or_else(|| {
+                    options
+                        .processes
+                        .then(|| compare_with_process(seed, hash))?
+                })
                 .or_else(|| {
                     options
                         .against
                         .is_some()
-                        .then(|| before(seed, hash, &known))?
+                        .then(|| compare_with_saved(seed, hash, &known))?
                 });
             (report, difference)
         },
         |seed, (report, difference)| {
-            tally.add(&report);
+            totals.add(&report);
             if !json {
                 let word = match (&difference, &report.violation) {
                     (Some(_), _) => "DIFFERENT",
@@ -69,38 +73,39 @@ pub fn twice(options: &Twice, json: bool) -> Outcome {
                 println!("seed {seed:<8} {word:<16} {steps:>8} steps  {hash:016x}");
             }
             if report.violation.is_some() {
-                let told = report::failure(&Plan::draw(seed), &report, &format!("run {seed}"));
-                eprintln!("{told}\n");
+                let failure_report =
+                    report::failure(&Plan::draw(seed), &report, &format!("run {seed}"));
+                eprintln!("{failure_report}\n");
             }
             if let Some(message) = difference {
                 eprintln!("{message}");
-                tally.add_difference(seed, message);
+                totals.add_difference(seed, message);
             }
         },
     );
-    let real = began.elapsed();
+    let real = started.elapsed();
     if json {
-        println!("{}", tally.json(real));
+        println!("{}", totals.json(real));
     } else {
-        println!("{}", tally.line(real));
+        println!("{}", totals.line(real));
     }
-    Ok(tally.failures.is_empty())
+    Ok(totals.failures.is_empty())
 }
 
 /// Prints the trace hash of each seed, in ascending order.
-pub fn hashes(seeds: &Seeds, json: bool) -> Outcome {
-    let began = Instant::now();
-    let mut tally = Tally::default();
+pub fn hashes(seeds: &SeedArgs, json: bool) -> CommandResult {
+    let started = Instant::now();
+    let mut totals = BatchTotals::default();
     let mut lines = BTreeMap::new();
-    let mut next = seeds.place.from;
-    seeds.place.each(
+    let mut next = seeds.pool.from;
+    seeds.pool.for_each_seed(
         seeds.count,
         || true,
         |seed| run::run(Plan::draw(seed), Keep::Hash),
         |seed, report| {
             // Seeds that break a guarantee have a hash too.
             lines.insert(seed, report.hash);
-            tally.add(&report);
+            totals.add(&report);
             if let Some(violation) = &report.violation {
                 let guarantee = &violation.guarantee;
                 eprintln!("broken: {guarantee}\nreplay: cargo sim run {seed}");
@@ -112,9 +117,9 @@ pub fn hashes(seeds: &Seeds, json: bool) -> Outcome {
         },
     );
     if json {
-        println!("{}", tally.json(began.elapsed()));
+        println!("{}", totals.json(started.elapsed()));
     }
-    Ok(tally.failures.is_empty())
+    Ok(totals.failures.is_empty())
 }
 
 fn parse_hashes(text: &str) -> Result<BTreeMap<u64, u64>, String> {
@@ -157,7 +162,7 @@ fn compare(seed: u64, lmdb: bool) -> (Report, Option<String>) {
 }
 
 /// Runs the seed in another process and returns the difference, if any.
-fn other_process(seed: u64, hash: u64) -> Option<String> {
+fn compare_with_process(seed: u64, hash: u64) -> Option<String> {
     let run = || {
         let program = env::current_exe()?;
         let from = seed.to_string();
@@ -178,7 +183,7 @@ fn other_process(seed: u64, hash: u64) -> Option<String> {
 }
 
 /// Compares the hash of a seed with a known one and returns the difference, if any.
-fn before(seed: u64, hash: u64, known: &BTreeMap<u64, u64>) -> Option<String> {
+fn compare_with_saved(seed: u64, hash: u64, known: &BTreeMap<u64, u64>) -> Option<String> {
     match known.get(&seed) {
         Some(before) if *before == hash => None,
         Some(before) => Some(format!("seed {seed} was {before:016x} and is {hash:016x}")),

@@ -7,10 +7,10 @@ use std::{collections::BTreeMap, time::Instant};
 use fated_sim::{mutants::Planted, observe::trace::Keep, plan::Plan, run};
 use serde_json::json;
 
-use super::{Outcome, Place, spread};
+use super::{CommandResult, PoolArgs, parallel_map};
 
 /// Result for one bug.
-struct Found {
+struct BlindResult {
     name: &'static str,
     /// Seed that found the bug, number of seeds needed, and broken guarantee.
     caught: Option<(u64, u64, String)>,
@@ -18,21 +18,21 @@ struct Found {
     reached: u64,
 }
 
-pub fn blind(bugs: &[&'static Planted], seeds: u64, place: &Place, json: bool) -> Outcome {
-    let began = Instant::now();
-    let found = spread(place.threads(), bugs, |bug| {
-        let found = find(bug, seeds, place.from);
+pub fn blind(bugs: &[&'static Planted], seeds: u64, pool: &PoolArgs, json: bool) -> CommandResult {
+    let started = Instant::now();
+    let found = parallel_map(pool.threads(), bugs, |bug| {
+        let found = find(bug, seeds, pool.from);
         eprintln!("{}", found.line(seeds));
         found
     });
     let caught = found.iter().filter(|found| found.caught.is_some()).count();
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     if json {
-        let bugs: Vec<_> = found.iter().map(Found::json).collect();
+        let bugs: Vec<_> = found.iter().map(BlindResult::json).collect();
         let (planted, failed) = (bugs.len(), bugs.len() - caught);
         let line = json!({
             "planted": planted, "failed": failed, "caught": caught, "seeds_max": seeds,
-            "from": place.from, "seconds": seconds, "bugs": bugs,
+            "from": pool.from, "seconds": seconds, "bugs": bugs,
         });
         println!("{line}");
     } else {
@@ -47,8 +47,8 @@ pub fn blind(bugs: &[&'static Planted], seeds: u64, place: &Place, json: bool) -
     Ok(caught == found.len())
 }
 
-fn find(bug: &'static Planted, seeds: u64, from: u64) -> Found {
-    let mut found = Found {
+fn find(bug: &'static Planted, seeds: u64, from: u64) -> BlindResult {
+    let mut found = BlindResult {
         name: bug.name,
         caught: None,
         reached: 0,
@@ -72,7 +72,7 @@ fn find(bug: &'static Planted, seeds: u64, from: u64) -> Found {
     found
 }
 
-impl Found {
+impl BlindResult {
     fn line(&self, seeds: u64) -> String {
         let (name, reached) = (self.name, self.reached);
         match &self.caught {
