@@ -17,7 +17,7 @@ use crate::{
     observe::Violation,
     plan::{
         Plan, draw,
-        faults::{Fault, FaultKind},
+        faults::{Fault, FaultKind, Target},
     },
 };
 
@@ -159,10 +159,30 @@ const fn biased(bug: Planted, bias: fn(&mut Plan)) -> Planted {
 }
 
 /// Returns a mutant that needs two simultaneous faults.
-const fn of_two_faults(bug: Planted) -> Planted {
+const fn requiring_two_faults(bug: Planted) -> Planted {
     Planted {
         faults_min: 2,
         ..bug
+    }
+}
+
+/// Direction in which the messages of an isolated member are dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CutDirection {
+    Inbound,
+    Outbound,
+    Both,
+}
+
+impl CutDirection {
+    /// Returns the fault that isolates `target` in this direction.
+    fn isolate(self, target: Target) -> FaultKind {
+        FaultKind::Isolate {
+            target,
+            inbound: self != Self::Outbound,
+            outbound: self != Self::Inbound,
+            hold: false,
+        }
     }
 }
 
@@ -197,10 +217,10 @@ mod tests {
     /// `mutant!`.
     #[test]
     fn table_and_code_contain_the_same_planted_bugs() {
-        let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let package_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut planted = BTreeSet::new();
         for sources in ["../src", "src", "checker", "engine"] {
-            collect(&here.join(sources), &mut planted);
+            collect(&package_dir.join(sources), &mut planted);
         }
         let table: BTreeSet<String> = all().map(|bug| bug.name.to_owned()).collect();
         assert_eq!(all().count(), table.len(), "a name stands twice");

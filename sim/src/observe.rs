@@ -64,7 +64,7 @@ pub struct Observer {
     entries: BTreeMap<EntryId, u64>,
     before: BTreeMap<EntryId, EntryId>,
     /// Committed log of the cluster.
-    ledger: BTreeMap<LogIndex, EntryId>,
+    committed_ids: BTreeMap<LogIndex, EntryId>,
     /// Highest commit index that members have reached in each term.
     reached: BTreeMap<Term, LogIndex>,
     /// Committed entries, with the time at which each was first known to be committed.
@@ -80,7 +80,7 @@ pub struct Observer {
     claimed: BTreeMap<MemberId, EntryId>,
     /// Highest term that each member has confirmed to others.
     promised: BTreeMap<MemberId, Term>,
-    seen: BTreeMap<MemberId, Seen>,
+    observations: BTreeMap<MemberId, MemberObservation>,
     /// Time of the last election.
     pub elected_at: u64,
     /// Term in which each lease was granted.
@@ -95,7 +95,7 @@ pub struct Observer {
 
 /// State of a member after its last turn in the current run.
 #[derive(Clone, Copy, Default, Debug)]
-struct Seen {
+struct MemberObservation {
     term: Term,
     commit: LogIndex,
     applied: LogIndex,
@@ -111,7 +111,11 @@ struct Seen {
 impl Observer {
     /// Returns the highest committed index.
     pub fn committed(&self) -> LogIndex {
-        self.ledger.keys().next_back().copied().unwrap_or_default()
+        self.committed_ids
+            .keys()
+            .next_back()
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Returns the state hash after an index, if a member was observed there.
@@ -121,7 +125,7 @@ impl Observer {
 
     /// Clears the volatile state of a member that starts.
     pub fn on_boot(&mut self, member: MemberId) {
-        self.seen.remove(&member);
+        self.observations.remove(&member);
         self.roster.on_boot(member);
     }
 
@@ -130,17 +134,17 @@ impl Observer {
     /// that are on its disk.
     pub fn begin_anew(&mut self, left: &DiskImage<'_>) {
         let called = self.durable_of(left.member);
-        let on_disk = self.ledger.range(called.index.next()..);
+        let on_disk = self.committed_ids.range(called.index.next()..);
         let on_disk = on_disk.take_while(|(_, id)| left.holds(**id) == Ok(true));
         let last = on_disk.last().map_or(called, |(_, id)| *id);
         let member = left.member;
-        let behind = last.index.next();
-        self.ledger.split_off(&behind);
+        let next_index = last.index.next();
+        self.committed_ids.split_off(&next_index);
         for reached in self.reached.values_mut() {
             *reached = last.index.min(*reached);
         }
-        self.log.split_off(&behind);
-        self.states.split_off(&behind);
+        self.log.split_off(&next_index);
+        self.states.split_off(&next_index);
         self.roster.begin_anew(last.index);
         self.bases = vec![ConfState::of_voters([member])];
     }
@@ -181,17 +185,17 @@ impl Observer {
 
     /// Counts interrupted operations of a member that stops.
     pub fn on_end(&mut self, member: MemberId, counters: &mut Counters) {
-        let Some(seen) = self.seen.remove(&member) else {
+        let Some(previous) = self.observations.remove(&member) else {
             return;
         };
-        if seen.compacting {
+        if previous.compacting {
             counters.hit("compaction: interrupted by the end of a run");
         }
-        if seen.leading && seen.last.index > seen.commit {
+        if previous.leading && previous.last.index > previous.commit {
             counters.hit("raft: leader lost with proposals in flight");
         }
-        if let Some(change) = seen.change
-            && let Some(name) = roster::stage_counter(change, seen.commit, seen.applied)
+        if let Some(change) = previous.change
+            && let Some(name) = roster::stage_counter(change, previous.commit, previous.applied)
         {
             counters.hit(name);
         }
@@ -200,13 +204,13 @@ impl Observer {
     /// Checks a member after its turn.
     pub fn on_turn(&mut self, node: &Node<Store>, counters: &mut Counters) -> Verdict {
         let (member, raft) = (node.member(), node.raft());
-        let known = self.seen.get(&member).copied();
-        let seen = known.unwrap_or_default();
+        let known = self.observations.get(&member).copied();
+        let previous = known.unwrap_or_default();
         let leading = raft.role() == Role::Leader;
-        if raft.term() < seen.term {
+        if raft.term() < previous.term {
             let message = format!(
                 "{member:x?} went from term {:?} to {:?}",
-                seen.term,
+                previous.term,
                 raft.term()
             );
             return Err(Violation::new("a term never goes back", message));
@@ -217,30 +221,30 @@ impl Observer {
         } else {
             self.claimed.remove(&member);
         }
-        if leading && !(seen.leading && seen.term == raft.term()) {
+        if leading && !(previous.leading && previous.term == raft.term()) {
             counters.hit("raft: leader elected");
             self.elected_at = self.now;
             self.on_leader(node)?;
         }
-        count_changes(&seen, node, counters);
-        if raft.committed() < seen.commit {
+        count_changes(&previous, node, counters);
+        if raft.committed() < previous.commit {
             let message = format!(
                 "{member:x?} went from {} to {}",
-                seen.commit,
+                previous.commit,
                 raft.committed()
             );
             return Err(Violation::new("a commit index never goes back", message));
         }
-        if raft.committed() > seen.commit {
-            self.on_commit(node, seen.commit, counters)?;
+        if raft.committed() > previous.commit {
+            self.on_commit(node, previous.commit, counters)?;
         }
         if leading {
-            self.roster.one_change(node, seen.last.index)?;
+            self.roster.one_change(node, previous.last.index)?;
         }
-        let applied_before = known.map(|seen| seen.applied);
+        let applied_before = known.map(|previous| previous.applied);
         self.change_applied = self.roster.on_turn(node, applied_before, counters)?;
         let applied = node.machine().applied_index();
-        if applied > seen.applied {
+        if applied > previous.applied {
             let hash = node.machine().state_hash();
             let (known, first) = *self.states.entry(applied).or_insert((hash, member));
             if known != hash {
@@ -256,7 +260,7 @@ impl Observer {
             return Err(Violation::new("no false alarm about corruption", message));
         }
         let (term, commit) = (raft.term(), raft.committed());
-        let now = Seen {
+        let now = MemberObservation {
             term,
             commit,
             applied,
@@ -265,15 +269,15 @@ impl Observer {
             barriers: node.barriers_repeated(),
             watches: node.watch_counters(),
             compacting: node.machine().store().compaction_running(),
-            change: roster::last_change(node, seen.change, seen.last),
+            change: roster::last_change(node, previous.change, previous.last),
         };
-        self.seen.insert(member, now);
+        self.observations.insert(member, now);
         Ok(())
     }
 
     /// Returns the last configuration change in a member's log, if it is not committed.
     pub fn uncommitted_conf_change(&self, node: &Node<Store>) -> Option<EntryId> {
-        let change = self.seen.get(&node.member())?.change?;
+        let change = self.observations.get(&node.member())?.change?;
         (change.index > node.raft().committed()).then_some(change)
     }
 
@@ -300,8 +304,8 @@ impl Observer {
         // Delayed votes may elect a leader of an old term. It need not have entries that were
         // committed in later terms.
         let earlier = self.reached.range(..raft.term()).map(|(_, index)| *index);
-        let must = earlier.max().unwrap_or_default();
-        if let Some((index, id)) = self.ledger.range(..=must).next_back()
+        let required_index = earlier.max().unwrap_or_default();
+        if let Some((index, id)) = self.committed_ids.range(..=required_index).next_back()
             && *index > raft.first().index
             && raft.term_at(*index) != Some(id.term)
         {
@@ -330,7 +334,7 @@ impl Observer {
                 .term_at(index)
                 .expect("committed entries are in the log");
             let id = EntryId::new(term, index);
-            let first = *self.ledger.entry(index).or_insert(id);
+            let first = *self.committed_ids.entry(index).or_insert(id);
             if first != id {
                 let message = format!("{member:x?} commits {id:?} where {first:?} was committed");
                 return Err(Violation::new("state-machine safety", message));
@@ -392,8 +396,9 @@ impl Observer {
     fn check_quorum_durable(&self, node: &Node<Store>) -> Verdict {
         let raft = node.raft();
         let (term, commit) = (raft.term(), raft.committed());
-        let far = |id: &EntryId| id.term > term || (id.term == term && id.index >= commit);
-        let holds = |member| self.durable.get(&member).is_some_and(far);
+        let covers_commit =
+            |id: &EntryId| id.term > term || (id.term == term && id.index >= commit);
+        let holds = |member| self.durable.get(&member).is_some_and(covers_commit);
         if !self.roster.reached(node, holds) {
             let message = format!(
                 "{:x?} commits index {commit} of term {term:?} in {:?}, durable is {:?}",
@@ -426,7 +431,7 @@ impl Observer {
             Body::Vote { .. } => Some(message.from),
             Body::VoteReply { granted: true, .. } => Some(message.to),
             Body::Append { prev, entries, .. } => {
-                self.see_entries(*prev, entries)?;
+                self.record_entries(*prev, entries)?;
                 None
             }
             Body::PreVoteReply { granted: false, .. } => {
@@ -434,7 +439,7 @@ impl Observer {
                 None
             }
             Body::AppendReject { .. } => {
-                self.promise(message);
+                self.record_confirmed_term(message);
                 counters.hit("raft: append refused");
                 None
             }
@@ -443,7 +448,7 @@ impl Observer {
                 None
             }
             Body::AppendReply { .. } => {
-                self.promise(message);
+                self.record_confirmed_term(message);
                 None
             }
             Body::VoteReply { granted: false, .. }
@@ -457,7 +462,7 @@ impl Observer {
             | Body::TransferLeader { .. } => None,
         };
         if let Some(voted) = voted {
-            self.promise(message);
+            self.record_confirmed_term(message);
             let key = (message.from, message.term);
             let first = *self.votes.entry(key).or_insert(voted);
             if first != voted {
@@ -472,12 +477,12 @@ impl Observer {
     }
 
     /// Records that the sender has confirmed its term, which must therefore be durable.
-    fn promise(&mut self, message: &Message) {
+    fn record_confirmed_term(&mut self, message: &Message) {
         let promised = self.promised.entry(message.from).or_default();
         *promised = message.term.max(*promised);
     }
 
-    fn see_entries(&mut self, prev: EntryId, entries: &[Entry]) -> Verdict {
+    fn record_entries(&mut self, prev: EntryId, entries: &[Entry]) -> Verdict {
         let mut before = prev;
         for entry in entries {
             let mut digest = Digest::EMPTY;
@@ -499,7 +504,7 @@ impl Observer {
 
     /// Checks that the newest committed entry is on the disks of a quorum.
     pub fn check_disks(&self, disks: &[DiskImage<'_>], counters: &mut Counters) -> Verdict {
-        let Some((_, newest)) = self.ledger.last_key_value() else {
+        let Some((_, newest)) = self.committed_ids.last_key_value() else {
             return Ok(());
         };
         counters.hit("check: disks read for committed entries");
@@ -513,8 +518,8 @@ impl Observer {
             message += &format!("{:x?}: {holds:?}; ", disk.member);
         }
         // Members with lost or damaged disks never vote again. Count them as if they had the entry.
-        let held = |base| roster::reached(base, |id| !without.contains(&id));
-        if !self.bases.is_empty() && !self.bases.iter().any(held) {
+        let has_quorum = |base| roster::reached(base, |id| !without.contains(&id));
+        if !self.bases.is_empty() && !self.bases.iter().any(has_quorum) {
             let bases = &self.bases;
             let message = format!("{newest:?}, committed on {bases:?}, is missing: {message}");
             return Err(Violation::new("what was committed is durable", message));
@@ -524,25 +529,25 @@ impl Observer {
 }
 
 /// Counts changes between two turns of a member.
-fn count_changes(seen: &Seen, node: &Node<Store>, counters: &mut Counters) {
+fn count_changes(previous: &MemberObservation, node: &Node<Store>, counters: &mut Counters) {
     let raft = node.raft();
-    if seen.leading && raft.role() != Role::Leader {
+    if previous.leading && raft.role() != Role::Leader {
         counters.hit("raft: leader stepped down");
-        if seen.last.index > raft.committed() {
+        if previous.last.index > raft.committed() {
             counters.hit("raft: leader lost with proposals in flight");
         }
-        if raft.term() == seen.term && raft.conf_state().voters.contains(&node.member()) {
+        if raft.term() == previous.term && raft.conf_state().voters.contains(&node.member()) {
             counters.hit("raft: leader stepped down for want of a quorum");
         }
     }
-    let last = seen.last;
+    let last = previous.last;
     let first = raft.first().index;
     if last.index > first && raft.term_at(last.index) != Some(last.term) {
         counters.hit("raft: uncommitted tail cut");
     }
-    let repeated = node.barriers_repeated() - seen.barriers;
+    let repeated = node.barriers_repeated() - previous.barriers;
     counters.add("read: barrier started again", repeated);
-    let (old, new) = (seen.watches, node.watch_counters());
+    let (old, new) = (previous.watches, node.watch_counters());
     counters.add("watch: caught up", new.caught_up - old.caught_up);
     counters.add("watch: fell behind", new.fell_behind - old.fell_behind);
     counters.add("watch: set back by a snapshot", new.set_back - old.set_back);

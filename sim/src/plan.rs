@@ -326,7 +326,7 @@ impl Plan {
             network.delay_us = draw::log_uniform(DISTANT_LATENCY_US_MIN, 250_000, &mut distance);
             cluster.fit_to(&network);
         }
-        let far = network.is_long();
+        let is_distant = network.is_long();
         let members = cluster.members;
         let mut clocks = root.fork("clocks");
         let skewed = clocks.one_in(2);
@@ -338,11 +338,11 @@ impl Plan {
         let last_cut = phases.one_in(2);
         let mut clients = root.fork("clients");
         let timeout_ms = match draw::log_uniform(200, 4000, &mut clients) {
-            short if far => short.max(network.delay_us / 1000 * 10),
+            short if is_distant => short.max(network.delay_us / 1000 * 10),
             any => any,
         };
         let mut scripts = crate::plan::script::draw(faults_ms, members, &mut clients);
-        if far {
+        if is_distant {
             // A step takes at least four network delays: to the leader, one round of replication,
             // and back. More concurrent clients would create more possible orders of operations
             // than the checkers can search.
@@ -351,7 +351,7 @@ impl Plan {
             let steps = steps.max(all / DISTANT_PLAN_CLIENTS);
             scripts = scripts
                 .into_iter()
-                .flat_map(|script| spread(script, steps))
+                .flat_map(|script| distribute_steps(script, steps))
                 .collect();
         }
         let changes = &mut root.fork("membership");
@@ -401,7 +401,7 @@ impl Plan {
 }
 
 /// Distributes the steps of one client to several clients with at most `steps` each.
-fn spread(script: Vec<Step>, steps: usize) -> Vec<Vec<Step>> {
+fn distribute_steps(script: Vec<Step>, steps: usize) -> Vec<Vec<Step>> {
     let clients = script.len().div_ceil(steps) as u64;
     let mut parts: Vec<Vec<Step>> = script.chunks(steps).map(<[Step]>::to_vec).collect();
     for step in parts.iter_mut().flatten() {
@@ -470,6 +470,12 @@ impl ClusterPlan {
 }
 
 impl ClockPlan {
+    /// Clock without drift or offset.
+    pub(crate) const EXACT: Self = Self {
+        rate_ppm: 0,
+        offset_ms: 0,
+    };
+
     /// Draws a clock, with errors if `skewed`.
     pub fn draw(skewed: bool, entropy: &mut Entropy) -> Self {
         if !skewed {

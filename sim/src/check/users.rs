@@ -27,7 +27,7 @@ pub struct KeyAccess {
 
 /// Permission of a role on a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Grant {
+struct RangePermission {
     reads: bool,
     writes: bool,
     key: Vec<u8>,
@@ -46,7 +46,7 @@ pub struct Users {
     enabled: bool,
     revision: u64,
     users: BTreeMap<String, User>,
-    roles: BTreeMap<String, Vec<Grant>>,
+    roles: BTreeMap<String, Vec<RangePermission>>,
     tokens: BTreeMap<Vec<u8>, String>,
 }
 
@@ -64,7 +64,7 @@ impl Default for Users {
 
 /// Converts a range to its start and its exclusive end. A single key ends at its successor, and an
 /// open range at a value above all keys.
-fn line(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
+fn interval(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let end = match range_end {
         [] => [key, b"\0"].concat(),
         b"\0" => vec![0xff; 8],
@@ -74,8 +74,8 @@ fn line(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (key.to_vec(), end)
 }
 
-fn need(writes: bool, key: &[u8], range_end: &[u8]) -> KeyAccess {
-    let (from, end) = line(key, range_end);
+fn key_access(writes: bool, key: &[u8], range_end: &[u8]) -> KeyAccess {
+    let (from, end) = interval(key, range_end);
     KeyAccess { writes, from, end }
 }
 
@@ -84,7 +84,7 @@ fn need(writes: bool, key: &[u8], range_end: &[u8]) -> KeyAccess {
 pub fn key_accesses(request: &Request) -> Option<Vec<KeyAccess>> {
     let mut needs = Vec::new();
     match request {
-        Request::Range(range) => needs.push(need(false, &range.key, &range.range_end)),
+        Request::Range(range) => needs.push(key_access(false, &range.key, &range.range_end)),
         Request::Put(request) => put(request, &mut needs)?,
         Request::DeleteRange(request) => delete(request, &mut needs),
         Request::Txn(request) => txn(request, &mut needs)?,
@@ -94,9 +94,9 @@ pub fn key_accesses(request: &Request) -> Option<Vec<KeyAccess>> {
 }
 
 fn put(request: &PutRequest, needs: &mut Vec<KeyAccess>) -> Option<()> {
-    needs.push(need(true, &request.key, &[]));
+    needs.push(key_access(true, &request.key, &[]));
     if request.prev_kv {
-        needs.push(need(false, &request.key, &[]));
+        needs.push(key_access(false, &request.key, &[]));
     }
     // Attaching a lease also requires permission for the keys of the lease, which this model does
     // not cover.
@@ -104,20 +104,20 @@ fn put(request: &PutRequest, needs: &mut Vec<KeyAccess>) -> Option<()> {
 }
 
 fn delete(request: &DeleteRangeRequest, needs: &mut Vec<KeyAccess>) {
-    needs.push(need(true, &request.key, &request.range_end));
+    needs.push(key_access(true, &request.key, &request.range_end));
     if request.prev_kv {
-        needs.push(need(false, &request.key, &request.range_end));
+        needs.push(key_access(false, &request.key, &request.range_end));
     }
 }
 
 fn txn(request: &TxnRequest, needs: &mut Vec<KeyAccess>) -> Option<()> {
     for compare in &request.compare {
-        needs.push(need(false, &compare.key, &compare.range_end));
+        needs.push(key_access(false, &compare.key, &compare.range_end));
     }
     for RequestOp { request } in request.success.iter().chain(&request.failure) {
         match request {
             Some(request_op::Request::RequestRange(range)) => {
-                needs.push(need(false, &range.key, &range.range_end));
+                needs.push(key_access(false, &range.key, &range.range_end));
             }
             Some(request_op::Request::RequestPut(request)) => put(request, needs)?,
             Some(request_op::Request::RequestDeleteRange(request)) => delete(request, needs),
@@ -170,7 +170,7 @@ impl Users {
             false => grant.reads,
         });
         let lines: Vec<_> = grants
-            .map(|grant| line(&grant.key, &grant.range_end))
+            .map(|grant| interval(&grant.key, &grant.range_end))
             .collect();
         let mut cuts: BTreeSet<&Vec<u8>> = lines.iter().flat_map(|(a, b)| [a, b]).collect();
         cuts.insert(&need.from);
@@ -213,12 +213,12 @@ impl Users {
     pub fn step(&mut self, command: &AuthCommand) -> bool {
         let before = self.clone();
         if let Some(action) = &command.action {
-            self.act(action);
+            self.apply_action(action);
         }
         *self != before
     }
 
-    fn act(&mut self, action: &Action) -> Option<()> {
+    fn apply_action(&mut self, action: &Action) -> Option<()> {
         match action {
             Action::Enable(_) => {
                 let root = self.users.get(ROOT)?;
@@ -274,7 +274,7 @@ impl Users {
                 let grants = self.roles.get_mut(&request.name)?;
                 let (key, range_end) = (&permission.key[..], &permission.range_end[..]);
                 grants.retain(|grant| (&grant.key[..], &grant.range_end[..]) != (key, range_end));
-                grants.push(Grant {
+                grants.push(RangePermission {
                     reads: permission.perm_type != 1,
                     writes: permission.perm_type != 0,
                     key: key.to_vec(),

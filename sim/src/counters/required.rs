@@ -30,9 +30,9 @@ pub struct Required {
     pub least: u64,
 }
 
-type Line = (&'static str, &'static str, u64);
+type CounterSpec = (&'static str, &'static str, u64);
 
-const LIMITS: &[Line] = &[
+const LIMITS: &[CounterSpec] = &[
     (
         "overload: a write was refused",
         "a member was too busy for a write",
@@ -55,7 +55,7 @@ const LIMITS: &[Line] = &[
     ),
 ];
 
-const RAFT: &[Line] = &[
+const RAFT: &[CounterSpec] = &[
     ("raft: leader elected", "a member became leader", 1000),
     (
         "raft: leader stepped down",
@@ -114,7 +114,7 @@ const RAFT: &[Line] = &[
     ),
 ];
 
-const SNAPSHOTS: &[Line] = &[
+const SNAPSHOTS: &[CounterSpec] = &[
     (
         "snapshot: sending begun",
         "a member fell behind the log of its leader",
@@ -143,7 +143,7 @@ const SNAPSHOTS: &[Line] = &[
     ),
 ];
 
-const DISKS: &[Line] = &[
+const DISKS: &[CounterSpec] = &[
     (
         "defragmentation: part done",
         "a defragmentation yielded to other operations",
@@ -225,10 +225,14 @@ const DISKS: &[Line] = &[
     ),
 ];
 
-const MEMBERS: &[Line] = &[
+const MEMBERS: &[CounterSpec] = &[
     ("fault: process killed", "the page cache stayed", 1000),
     ("fault: power cut", "the page cache was lost", 1000),
-    ("fault: power cut of all members", "all members lost power simultaneously", 100),
+    (
+        "fault: power cut of all members",
+        "all members lost power simultaneously",
+        100,
+    ),
     ("fault: pause", "a running process was suspended", 100),
     (
         "fault: pause longer than an election timeout",
@@ -247,7 +251,11 @@ const MEMBERS: &[Line] = &[
     ),
     ("fault: clock jump", "on a running member", 10),
     ("fault: clock rate", "on a running member", 10),
-    ("fault: civil time to and fro", "the wall clock jumped back and forth", 10),
+    (
+        "fault: civil time to and fro",
+        "the wall clock jumped back and forth",
+        10,
+    ),
     (
         "crash: inside a log write",
         "the running step may or may not have been done",
@@ -258,7 +266,7 @@ const MEMBERS: &[Line] = &[
     ("crash: inside a snapshot operation", "as above", 5),
 ];
 
-const NETWORK: &[Line] = &[
+const NETWORK: &[CounterSpec] = &[
     (
         "blocked: one direction",
         "frames that a one-way partition stopped",
@@ -270,11 +278,7 @@ const NETWORK: &[Line] = &[
         100,
     ),
     ("blocked: split", "frames between two halves", 100),
-    (
-        "blocked: ring",
-        "frames blocked by a ring partition",
-        100,
-    ),
+    ("blocked: ring", "frames blocked by a ring partition", 100),
     (
         "blocked: bridge",
         "frames blocked by a bridge partition",
@@ -370,19 +374,27 @@ const NETWORK: &[Line] = &[
     ),
 ];
 
-const STATE: &[Line] = &[
+const STATE: &[CounterSpec] = &[
     (
         "work: lease granted when the one before had just ended",
         "a lease id was granted again during its revocation",
         50,
     ),
-    ("work: downgrade begun", "an operator received the confirmation", 50),
+    (
+        "work: downgrade begun",
+        "an operator received the confirmation",
+        50,
+    ),
     (
         "work: downgrade refused",
         "a downgrade was in progress or complete",
         10,
     ),
-    ("work: downgrade taken back", "an operator received the confirmation", 50),
+    (
+        "work: downgrade taken back",
+        "an operator received the confirmation",
+        50,
+    ),
     (
         "version: a downgrade came to its end",
         "a run ended with all members at the lower version",
@@ -426,13 +438,21 @@ const STATE: &[Line] = &[
         "its comparisons held",
         100,
     ),
-    ("client: txn took its second branch", "a comparison failed", 100),
+    (
+        "client: txn took its second branch",
+        "a comparison failed",
+        100,
+    ),
     (
         "client: unknown outcome was applied",
         "a write without a response is in the log",
         100,
     ),
-    ("client: unknown outcome was not applied", "a write without a response is not in the log", 100),
+    (
+        "client: unknown outcome was not applied",
+        "a write without a response is not in the log",
+        100,
+    ),
     (
         "client: answered by the next member",
         "after the previous member did not respond",
@@ -467,7 +487,7 @@ const STATE: &[Line] = &[
     ("client: answer lost", "dropped in transit", 100),
 ];
 
-const CHECKS: &[Line] = &[
+const CHECKS: &[CounterSpec] = &[
     (
         "check: a store compared with the log",
         "the records, leases and alarms of a member match a replay of its log",
@@ -501,7 +521,7 @@ const CHECKS: &[Line] = &[
     ),
 ];
 
-const CHANGES: &[Line] = &[
+const CHANGES: &[CounterSpec] = &[
     (
         "members: one without space is to leave",
         "a member to be removed had an active alarm",
@@ -613,7 +633,7 @@ pub fn all() -> Vec<Required> {
         proxies::LINES,
     ]
     .concat();
-    let mut all = of(&lines);
+    let mut all = from_specs(&lines);
     all.extend(DiskFault::ALL.iter().map(|on| Required {
         name: on.counter(),
         meaning: "an operation of a disk failed, and the member halted",
@@ -627,8 +647,8 @@ pub fn all() -> Vec<Required> {
     all
 }
 
-fn of(lines: &[Line]) -> Vec<Required> {
-    let required = |(name, meaning, least): &Line| Required {
+fn from_specs(lines: &[CounterSpec]) -> Vec<Required> {
+    let required = |(name, meaning, least): &CounterSpec| Required {
         name,
         meaning,
         least: *least,

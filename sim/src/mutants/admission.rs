@@ -13,7 +13,7 @@ use crate::plan::{
 
 const LIMITS: Check = Holds("a call is refused only where a limit is reached");
 const ALIVE: Check = Holds("what keeps leases alive has a limit of its own");
-const GIVEN_BACK: Check = Holds("a call counts until it ends and no longer");
+const SLOTS_RELEASED: Check = Holds("a call counts until it ends and no longer");
 
 /// Planted bugs of this table.
 pub const TABLE: &[Planted] = &[
@@ -21,7 +21,7 @@ pub const TABLE: &[Planted] = &[
         "cancelled-call-keeps-its-room",
         "overload",
         "A cancelled call keeps its admission slot until it times out.",
-        &[GIVEN_BACK],
+        &[SLOTS_RELEASED],
     ),
     biased(
         planted(
@@ -30,7 +30,7 @@ pub const TABLE: &[Planted] = &[
             "A flood of writes keeps leases from being renewed.",
             &[ALIVE],
         ),
-        crowds,
+        overload_with_bursts,
     ),
     biased(
         planted(
@@ -39,7 +39,7 @@ pub const TABLE: &[Planted] = &[
             "A busy leader refuses the renewals that other members forward.",
             &[ALIVE],
         ),
-        crowds,
+        overload_with_bursts,
     ),
     biased(
         planted(
@@ -48,22 +48,18 @@ pub const TABLE: &[Planted] = &[
             "Half of the admission capacity is never used.",
             &[LIMITS],
         ),
-        crowds,
+        overload_with_bursts,
     ),
 ];
 
 /// Gives members very low limits for concurrent calls, and adds clients that send requests in
 /// bursts.
-fn crowds(plan: &mut Plan) {
+fn overload_with_bursts(plan: &mut Plan) {
     let mut entropy = Entropy::from_seed(plan.seed).fork("guide of room");
-    let even = ClockPlan {
-        rate_ppm: 0,
-        offset_ms: 0,
-    };
     if plan.cluster.members == 1 {
         // A cluster with one member forwards no calls.
         plan.cluster.members = 3;
-        plan.clocks.resize(3, even);
+        plan.clocks.resize(3, ClockPlan::EXACT);
         plan.core = draw::subset(3, 2, &mut entropy);
     }
     overload::flood(plan, &mut entropy);

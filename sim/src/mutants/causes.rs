@@ -19,15 +19,15 @@ use crate::plan::{
 const STORED: Check = Holds("what is stored is what the log says");
 const HEADER: Check = Holds("an answer names its member and its term");
 const STORE_KEEPS_UP_WITH_APPLIED: Check = Holds("store and log keep up with what is applied");
-const LET_IN: Check = Holds("what does not fit is refused");
+const ADMISSION: Check = Holds("what does not fit is refused");
 const PEERS_DIALLED_AT_CURRENT_URL: Check = Holds("a peer is dialled where it listens");
 const BOOKMARK: Check = Holds("WatchBookmarkable");
-const GETS_ON: Check = Holds("a snapshot on its way gets on");
+const MAKES_PROGRESS: Check = Holds("a snapshot on its way gets on");
 const SERVES: Check = Holds("a healthy majority serves");
 const CONVERGE: Check = Holds("a healed cluster serves");
 const EQUAL: Check = Holds("healed members become equal");
 const DURABLE: Check = Holds("what was committed is durable");
-const COMES_BACK: Check = Holds("what was durable comes back");
+const DURABLE_AFTER_RESTART: Check = Holds("what was durable comes back");
 const PROMISE: Check = Holds("a promise outlives a restart");
 
 /// Planted bugs of this table.
@@ -62,7 +62,7 @@ pub const TABLE: &[Planted] = &[
         "first-write-of-a-round-unsynced",
         "concurrent log writes",
         "Only the last of several writes issued together is synced.",
-        &[DURABLE, COMES_BACK, PROMISE],
+        &[DURABLE, DURABLE_AFTER_RESTART, PROMISE],
     )),
     // Reached, but not checked.
     planted(
@@ -85,7 +85,7 @@ pub const TABLE: &[Planted] = &[
             "space-on-its-way-not-counted",
             "writes admitted despite low space",
             "Writes not yet in the backend do not count against the quota.",
-            &[LET_IN],
+            &[ADMISSION],
         ),
         long_batches,
     ),
@@ -102,7 +102,7 @@ pub const TABLE: &[Planted] = &[
             "A peer whose address changed is dialled at the old one.",
             &[PEERS_DIALLED_AT_CURRENT_URL],
         ),
-        domains::movers,
+        domains::peer_url_changes,
     ),
     biased(
         planted(
@@ -136,7 +136,7 @@ pub const TABLE: &[Planted] = &[
             "a limit that tests do not reach",
             "The first record of every further chunk of a snapshot is left out.",
             &[
-                GETS_ON,
+                MAKES_PROGRESS,
                 Holds("a snapshot is the whole of a state that was"),
             ],
         ),

@@ -10,7 +10,7 @@ pub mod biases;
 
 const DURABLE: Check = Holds("what was committed is durable");
 const ON_QUORUM: Check = Holds("committed means durable on a quorum");
-const COMES_BACK: Check = Holds("what was durable comes back");
+const DURABLE_AFTER_RESTART: Check = Holds("what was durable comes back");
 const PROMISE: Check = Holds("a promise outlives a restart");
 const ONE_VOTE: Check = Holds("one vote in a term");
 const VOTES: Check = Holds("a leader has the votes of a quorum");
@@ -25,7 +25,7 @@ const SERVES: Check = Holds("a healthy majority serves");
 const EQUAL: Check = Holds("healed members become equal");
 const LINEARIZABLE: Check = Holds("Linearizable");
 const COMMITTED: Check = Holds("Committed");
-const GETS_ON: Check = Holds("a snapshot on its way gets on");
+const MAKES_PROGRESS: Check = Holds("a snapshot on its way gets on");
 const CUT: Check = Asserts("a committed entry never goes away");
 
 /// Planted bugs of this table.
@@ -45,7 +45,7 @@ pub const TABLE: &[Planted] = &[
             "count-before-sync",
             "acknowledging before the sync",
             "A member counts its own log before it is durable.",
-            &[DURABLE, COMES_BACK],
+            &[DURABLE, DURABLE_AFTER_RESTART],
         ),
         biases::crashes,
     ),
@@ -54,7 +54,7 @@ pub const TABLE: &[Planted] = &[
             "journal-releases-early",
             "acknowledging before the sync, etcd 14370",
             "The log releases replies after the write and before the sync.",
-            &[DURABLE, COMES_BACK, PROMISE],
+            &[DURABLE, DURABLE_AFTER_RESTART, PROMISE],
         ),
         biases::crashes,
     ),
@@ -63,7 +63,7 @@ pub const TABLE: &[Planted] = &[
             "log-write-unsynced",
             "acknowledging before the sync, etcd 14370",
             "Writes of the log are never synced.",
-            &[DURABLE, COMES_BACK, PROMISE],
+            &[DURABLE, DURABLE_AFTER_RESTART, PROMISE],
         ),
         biases::crashes,
     ),
@@ -72,7 +72,7 @@ pub const TABLE: &[Planted] = &[
             "segment-name-unsynced",
             "missing syncs, etcd 6368",
             "The directory is not synced after a segment is renamed.",
-            &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
+            &[DURABLE, DURABLE_AFTER_RESTART, PROMISE, NO_HALT],
         ),
         biases::crashes,
     ),
@@ -121,7 +121,7 @@ pub const TABLE: &[Planted] = &[
             "damage-cut-as-torn",
             "torn tail or corruption",
             "A corrupt write is truncated from the log as if it were torn.",
-            &[COMES_BACK, REFUSED, PROMISE, COMPLETE],
+            &[DURABLE_AFTER_RESTART, REFUSED, PROMISE, COMPLETE],
         ),
         biases::rot,
     ),
@@ -139,7 +139,7 @@ pub const TABLE: &[Planted] = &[
             "torn-tail-kept",
             "torn tail or corruption",
             "The rest of a torn write is not zeroed before the log continues.",
-            &[NO_HALT, DURABLE, COMES_BACK],
+            &[NO_HALT, DURABLE, DURABLE_AFTER_RESTART],
         ),
         biases::torn_writes,
     ),
@@ -150,7 +150,7 @@ pub const TABLE: &[Planted] = &[
             "A completed write marks the entries that replaced its own as durable.",
             &[
                 DURABLE,
-                COMES_BACK,
+                DURABLE_AFTER_RESTART,
                 ON_QUORUM,
                 Asserts("durable before it was written"),
             ],
@@ -374,7 +374,7 @@ pub const TABLE: &[Planted] = &[
             "code review",
             "A sender stops tracking a fully acknowledged snapshot, and misses a crash of the \
              receiver before the installation.",
-            &[GETS_ON],
+            &[MAKES_PROGRESS],
         ),
         biases::crashes_before_snapshot_install,
     ),

@@ -286,7 +286,7 @@ pub const TABLE: &[Planted] = &[
             "A member may take the peer URL of a learner, and then no member can restart.",
             &[Holds("a change of the members that cannot be is refused")],
         ),
-        biases::wrong_changes,
+        biases::invalid_changes,
     ),
     biased(
         planted(
@@ -321,7 +321,7 @@ pub const TABLE: &[Planted] = &[
                 "a change of the members that can be is not refused for its content",
             )],
         ),
-        biases::movers,
+        biases::peer_url_changes,
     ),
     planted(
         "range-compare-needs-one-key",
@@ -370,7 +370,7 @@ pub const TABLE: &[Planted] = &[
             "Space quota and alarm do not stop puts in the else branch of a transaction.",
             &[Holds("what does not fit is refused")],
         ),
-        biases::little_space,
+        biases::small_quota,
     ),
     biased(
         planted(
@@ -404,7 +404,7 @@ pub const TABLE: &[Planted] = &[
             "Snapshots of cancelled downloads are never released.",
             &[Holds("a backup is refused only while others are made")],
         ),
-        biases::impatient_backups,
+        biases::backups_with_short_timeout,
     ),
     biased(
         planted(
@@ -440,7 +440,7 @@ pub const TABLE: &[Planted] = &[
             "A member that moved is dialled at its old address.",
             &[Holds("a peer is dialled where it listens")],
         ),
-        biases::movers,
+        biases::peer_url_changes,
     )),
     biased(
         planted(
@@ -482,7 +482,7 @@ pub const TABLE: &[Planted] = &[
             "A learner that is behind may be promoted.",
             &[Holds("a learner votes only when it has most of the log")],
         ),
-        biases::eager_promotions,
+        biases::premature_promotions,
     ),
     biased(
         planted(
@@ -491,7 +491,7 @@ pub const TABLE: &[Planted] = &[
             "A member that is far from its leader never answers a linearizable read.",
             &[Holds("a new cluster comes to serve")],
         ),
-        biases::far_away,
+        biases::distant_members,
     ),
     biased(
         planted(

@@ -16,7 +16,7 @@ const ONE_CHANGE: Check = Holds("one change of the members at a time");
 const EQUAL: Check = Holds("healed members become equal");
 
 const KEPT: Check = Holds("what a member that forces a new cluster held is kept");
-const COMES_BACK: Check = Holds("what was durable comes back");
+const DURABLE_AFTER_RESTART: Check = Holds("what was durable comes back");
 const FORCED_CLUSTER_HAS_ONE_MEMBER: Check =
     Holds("a member that forces a new cluster is its only one");
 const RESTORED_CLUSTER_KEEPS_BACKUP: Check =
@@ -110,7 +110,7 @@ pub const TABLE: &[Planted] = &[
             "forced-drops-the-tail",
             "etcd's --force-new-cluster",
             "Forcing a new cluster drops entries after the local commit index.",
-            &[KEPT, COMES_BACK],
+            &[KEPT, DURABLE_AFTER_RESTART],
         ),
         biases::lost_majorities,
     ),

@@ -8,7 +8,7 @@ use super::{
     Check::{self, Holds},
     Planted, biased,
     consensus::biases::{begin, busy, isolated_leaders, set_members},
-    of_two_faults, planted,
+    planted, requiring_two_faults,
 };
 use crate::plan::{
     ClockPlan, HostilePlan, Plan, draw,
@@ -18,46 +18,46 @@ use crate::plan::{
 };
 
 const DURABLE: Check = Holds("what was committed is durable");
-const COMES_BACK: Check = Holds("what was durable comes back");
+const DURABLE_AFTER_RESTART: Check = Holds("what was durable comes back");
 const PROMISE: Check = Holds("a promise outlives a restart");
 const SAFETY: Check = Holds("state-machine safety");
 const NO_HALT: Check = Holds("a member halts only for a fault of its own disk");
 
 /// Planted bugs of this table.
 pub const TABLE: &[Planted] = &[
-    of_two_faults(biased(
+    requiring_two_faults(biased(
         planted(
             "failed-sync-ignored",
             "missing syncs; a failed sync, then power cut",
             "A failed log operation is treated as successful.",
-            &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
+            &[DURABLE, DURABLE_AFTER_RESTART, PROMISE, NO_HALT],
         ),
         failed_syncs_and_power_cuts,
     )),
-    of_two_faults(biased(
+    requiring_two_faults(biased(
         planted(
             "boot-trusts-names",
             "failing seed; a kill before the directory is synced, then power cut",
             "Recovery assumes that existing file names are durable.",
-            &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
+            &[DURABLE, DURABLE_AFTER_RESTART, PROMISE, NO_HALT],
         ),
         kills_after_rename_and_power_cuts,
     )),
-    of_two_faults(biased(
+    requiring_two_faults(biased(
         planted(
             "boot-trusts-the-cache",
             "acknowledging before the sync; a kill before a write is synced, then power cut",
             "Recovery assumes that the data it reads is durable.",
-            &[DURABLE, COMES_BACK, PROMISE, NO_HALT],
+            &[DURABLE, DURABLE_AFTER_RESTART, PROMISE, NO_HALT],
         ),
         kills_after_write_and_power_cuts,
     )),
-    of_two_faults(biased(
+    requiring_two_faults(biased(
         planted(
             "first-write-of-an-index-wins",
             "stale messages; a partition, then a kill",
             "Recovery uses the first entry written at an index instead of the last.",
-            &[COMES_BACK, SAFETY, NO_HALT],
+            &[DURABLE_AFTER_RESTART, SAFETY, NO_HALT],
         ),
         partitions_and_kills,
     )),
@@ -65,7 +65,7 @@ pub const TABLE: &[Planted] = &[
 
 /// Disables everything that goes wrong except the planned faults, and ends the run after the fault
 /// phase.
-fn calm(plan: &mut Plan) {
+fn disable_background_faults(plan: &mut Plan) {
     begin(plan);
     busy(plan);
     plan.faults_ms = 10_000;
@@ -73,11 +73,7 @@ fn calm(plan: &mut Plan) {
     (network.loss_ppm, network.corrupt_ppm) = (0, 0);
     (network.duplicate_ppm, network.reorder_ppm) = (0, 0);
     network.hostile = HostilePlan::default();
-    let even = ClockPlan {
-        rate_ppm: 0,
-        offset_ms: 0,
-    };
-    plan.clocks.fill(even);
+    plan.clocks.fill(ClockPlan::EXACT);
     plan.membership = MembershipPlan::default();
     plan.watchers.clear();
     plan.faults.clear();
@@ -96,7 +92,7 @@ fn pairs(
     let mut at_ms = 500;
     while at_ms < plan.faults_ms {
         let target = Target::Member(draw::index(plan.cluster.members, &mut entropy));
-        let apart = entropy.between(apart_ms.0, apart_ms.1);
+        let gap_ms = entropy.between(apart_ms.0, apart_ms.1);
         let mut fault = |at_ms, kind| {
             plan.faults.push(Fault {
                 at_ms,
@@ -105,15 +101,15 @@ fn pairs(
             });
         };
         fault(at_ms, first(target));
-        fault(at_ms + apart, second(target));
-        at_ms += apart + entropy.between(300, 1_500);
+        fault(at_ms + gap_ms, second(target));
+        at_ms += gap_ms + entropy.between(300, 1_500);
     }
     plan.faults.sort_by_key(|fault| fault.at_ms);
 }
 
 /// Makes a sync fail, and cuts the power of the member before the file is synced again.
 fn failed_syncs_and_power_cuts(plan: &mut Plan) {
-    calm(plan);
+    disable_background_faults(plan);
     let failure = |target| FaultKind::DiskError {
         target,
         on: DiskFault::Sync,
@@ -126,7 +122,7 @@ fn failed_syncs_and_power_cuts(plan: &mut Plan) {
 /// Kills a member right after it renamed a segment, and cuts its power at the next such point. The
 /// member catches up with small writes, which fit into the segment that it finds.
 fn kills_after_rename_and_power_cuts(plan: &mut Plan) {
-    calm(plan);
+    disable_background_faults(plan);
     plan.cluster.segment_bytes = 16_384;
     plan.cluster.append_bytes = 500;
     plan.disks.sync_us = plan.disks.sync_us.max(2_000);
@@ -135,18 +131,18 @@ fn kills_after_rename_and_power_cuts(plan: &mut Plan) {
             *bytes = 3_500;
         }
     }
-    let at = |power| move |target| dies_at(target, Point::SegmentRenamed, power);
+    let at = |power| move |target| crash_at_point(target, Point::SegmentRenamed, power);
     pairs(plan, (200, 900), at(false), at(true));
 }
 
 /// Kills a member after a write that is not synced, and cuts its power at the next such point.
 fn kills_after_write_and_power_cuts(plan: &mut Plan) {
-    calm(plan);
-    let at = |power| move |target| dies_at(target, Point::LogWritten, power);
+    disable_background_faults(plan);
+    let at = |power| move |target| crash_at_point(target, Point::LogWritten, power);
     pairs(plan, (300, 900), at(false), at(true));
 }
 
-fn dies_at(target: Target, point: Point, power: bool) -> FaultKind {
+fn crash_at_point(target: Target, point: Point, power: bool) -> FaultKind {
     FaultKind::CrashAt {
         target,
         point,
@@ -160,7 +156,7 @@ fn partitions_and_kills(plan: &mut Plan) {
     set_members(plan, 5);
     isolated_leaders(plan);
     let isolated = std::mem::take(&mut plan.faults);
-    calm(plan);
+    disable_background_faults(plan);
     let mut entropy = Entropy::from_seed(plan.seed).fork("pairs of faults");
     for fault in isolated {
         let healed_ms = fault.at_ms + fault.for_ms;

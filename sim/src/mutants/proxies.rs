@@ -76,7 +76,7 @@ pub const TABLE: &[Planted] = &[
             "A fragmented response counts as delivered after its first fragment.",
             &[RELIABLE, RESUMABLE, ATOMIC, UNIQUE],
         ),
-        parts,
+        fragmented_responses,
     ),
     biased(
         planted(
@@ -85,16 +85,17 @@ pub const TABLE: &[Planted] = &[
             "The progress of a stream ignores watches created after the request.",
             &[Holds("WatchBookmarkable")],
         ),
-        swapped,
+        replaced_watches,
     ),
     biased(
         planted(
             "proxy-cancels-a-watch-at-the-compacted-revision",
             "coalesced watches at different revisions",
-            "A compaction cancels a watch that has received everything before the compacted revision.",
+            "A compaction cancels a watch that has received everything before the compacted \
+             revision.",
             &[Holds("WatchCompacted")],
         ),
-        compacted,
+        compacted_watches,
     ),
 ];
 
@@ -138,7 +139,7 @@ fn lost_members(plan: &mut Plan) {
 }
 
 /// Same as [`lost_members`], with fragmented watch responses.
-fn parts(plan: &mut Plan) {
+fn fragmented_responses(plan: &mut Plan) {
     lost_members(plan);
     plan.cluster.watch.fragment_bytes = 128;
     for watcher in &mut plan.watchers {
@@ -147,7 +148,7 @@ fn parts(plan: &mut Plan) {
 }
 
 /// Replaces watches of a stream often, while clients often request progress notifications.
-fn swapped(plan: &mut Plan) {
+fn replaced_watches(plan: &mut Plan) {
     proxied(plan);
     for watcher in &mut plan.watchers {
         watcher.more = watcher.watches();
@@ -159,7 +160,7 @@ fn swapped(plan: &mut Plan) {
 
 /// Starts many watches of one range a few revisions apart, and compacts up to those revisions while
 /// members still read history for the first watch.
-fn compacted(plan: &mut Plan) {
+fn compacted_watches(plan: &mut Plan) {
     biases::tombstones(plan);
     proxied(plan);
     plan.cluster.watch.window_bytes = 256;

@@ -13,7 +13,7 @@ use crate::plan::{
 
 const SOURCE: &str = "common mistakes in recipes";
 
-const fn mistake(
+const fn recipe_bug(
     name: &'static str,
     breaks: &'static str,
     checks: &'static [Check],
@@ -24,55 +24,55 @@ const fn mistake(
 
 /// Planted bugs of this table.
 pub const TABLE: &[Planted] = &[
-    mistake(
+    recipe_bug(
         "recipe-write-without-the-lock",
         "A lock holder writes without checking that it still holds the lock.",
         &[Holds("fencing tokens only grow")],
         |plan| with_roles(plan, &[Role::Locker]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-renewal-taken-for-granted",
         "A leader continues although its lease was not renewed.",
         &[Holds("who works under a lease still has it")],
         |plan| with_roles(plan, &[Role::Candidate]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-watch-from-now",
         "A subscriber watches from the current revision instead of the one after its read.",
         &[Holds("who follows a configuration misses no version of it")],
         |plan| with_roles(plan, &[Role::Publisher, Role::Subscriber]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-table-keeps-the-dead",
         "A load balancer tracks only new instances.",
         &[Holds("a table has exactly the instances that there are")],
         |plan| with_roles(plan, &[Role::Instance, Role::Balancer]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-list-from-any-member",
         "Instances are looked up on a member that may be stale.",
         &[Holds("who announces itself is found")],
         frequent_instance_lookups,
     ),
-    mistake(
+    recipe_bug(
         "recipe-heartbeat-without-a-lease",
         "The reports of a worker remain after it crashes.",
         &[Holds("what was written under a lease is gone with it")],
         |plan| with_roles(plan, &[Role::Worker, Role::Overseer]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-item-taken-twice",
         "A worker takes an item without checking whether it is claimed.",
         &[Holds("a recipe lets one at a time hold what it gives out")],
         |plan| with_roles(plan, &[Role::Producer, Role::Consumer]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-barrier-forgotten",
         "A worker takes items although a barrier is set.",
         &[Holds("a barrier holds items back")],
         |plan| with_roles(plan, &[Role::Producer, Role::Consumer, Role::Barrier]),
     ),
-    mistake(
+    recipe_bug(
         "recipe-name-overwritten",
         "A process claims a key without a comparison.",
         &[Holds("of all who want their name in a key one gets it")],

@@ -95,8 +95,14 @@ fn single_electable_member(plan: &mut Plan) {
             kind,
         })
     };
-    let gone = Target::Member(4);
-    fault(2_000, 38_000, FaultKind::Kill { target: gone });
+    let lost_member = Target::Member(4);
+    fault(
+        2_000,
+        38_000,
+        FaultKind::Kill {
+            target: lost_member,
+        },
+    );
     for at_ms in [5_000, 17_000, 29_000] {
         let pairs = (0..4).flat_map(|from| [(from, 2), (from, 3)]);
         let cut = FaultKind::Block {

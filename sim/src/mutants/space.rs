@@ -28,7 +28,7 @@ pub const TABLE: &[Planted] = &[
             "A full cluster refuses deletes, and so can never be emptied.",
             &[GROWS],
         ),
-        little_space,
+        small_quota,
     ),
     biased(
         planted(
@@ -37,7 +37,7 @@ pub const TABLE: &[Planted] = &[
             "Each member rejects entries based on the size of its own store.",
             &[ONE_STATE, NOSPACE_ONLY_WHEN_FULL],
         ),
-        little_space,
+        small_quota,
     ),
     biased(
         planted(
@@ -46,7 +46,7 @@ pub const TABLE: &[Planted] = &[
             "The alarm stays active after space is freed.",
             &[SERVES],
         ),
-        little_space,
+        small_quota,
     ),
     biased(
         planted(
@@ -55,19 +55,15 @@ pub const TABLE: &[Planted] = &[
             "A cleared alarm is active again after a restart.",
             &[ONE_STATE, NOSPACE_ONLY_WHEN_FULL, SERVES, EQUAL],
         ),
-        little_space_and_restarts,
+        small_quota_and_restarts,
     ),
 ];
 
 /// Sets a small quota, with many writes and deletions.
-fn little_space(plan: &mut Plan) {
-    let even = ClockPlan {
-        rate_ppm: 0,
-        offset_ms: 0,
-    };
+fn small_quota(plan: &mut Plan) {
     let mut entropy = Entropy::from_seed(plan.seed).fork("guide of space");
     plan.cluster.members = 3;
-    plan.clocks.resize(3, even);
+    plan.clocks.resize(3, ClockPlan::EXACT);
     plan.core = draw::subset(3, 2, &mut entropy);
     plan.faults.clear();
     plan.membership = MembershipPlan::default();
@@ -100,9 +96,9 @@ fn step(entropy: &mut Entropy) -> What {
     }
 }
 
-/// Same as [`little_space`], and kills members one at a time.
-fn little_space_and_restarts(plan: &mut Plan) {
-    little_space(plan);
+/// Same as [`small_quota`], and kills members one at a time.
+fn small_quota_and_restarts(plan: &mut Plan) {
+    small_quota(plan);
     inject_frequent_faults(plan, 3000, 300, |members, entropy| FaultKind::Kill {
         target: Target::Member(draw::index(members, entropy)),
     });

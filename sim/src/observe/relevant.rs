@@ -9,24 +9,24 @@ const ROUTINE_LINES: [&str; 4] = ["<- disk done ", "Heartbeat", "StateHash", "St
 
 /// Returns the last relevant lines for a message, at most `most`.
 pub fn relevant<'a>(lines: &'a [String], message: &str, most: usize) -> Vec<&'a str> {
-    let named = named(message);
-    let matters = |line: &&'a str| {
+    let named = mentioned_members(message);
+    let is_relevant = |line: &&'a str| {
         let member = line.split_whitespace().nth(2);
         let member = member.and_then(|hex| u64::from_str_radix(hex, 16).ok());
         match member {
             None | Some(0) => true,
             Some(member) if !named.is_empty() && !named.contains(&member) => false,
-            Some(_) => !ROUTINE_LINES.iter().any(|everyday| line.contains(everyday)),
+            Some(_) => !ROUTINE_LINES.iter().any(|routine| line.contains(routine)),
         }
     };
     let lines = lines.iter().rev().map(String::as_str);
-    let mut found: Vec<&str> = lines.filter(matters).take(most).collect();
+    let mut found: Vec<&str> = lines.filter(is_relevant).take(most).collect();
     found.reverse();
     found
 }
 
 /// Returns the IDs of the members that a message names.
-fn named(message: &str) -> Vec<u64> {
+fn mentioned_members(message: &str) -> Vec<u64> {
     let parts = message.split("MemberId(").skip(1);
     let ids = parts.filter_map(|rest| rest.split(')').next()?.parse().ok());
     ids.collect()

@@ -223,22 +223,22 @@ pub fn last_change(
 ) -> Option<EntryId> {
     let raft = node.raft();
     let (first, last) = (raft.first().index, raft.last());
-    let is_there = |id: &EntryId| raft.term_at(id.index) == Some(id.term);
+    let is_in_log = |id: &EntryId| raft.term_at(id.index) == Some(id.term);
     if last == last_before {
         return known;
     }
     // The known change may have been overwritten. In that case, search the whole log.
-    let from = match is_there(&last_before) {
+    let from = match is_in_log(&last_before) {
         true => last_before.index.max(first).next(),
         false => first.next(),
     };
     if last.index < from {
-        return known.filter(is_there);
+        return known.filter(is_in_log);
     }
     let entries = raft.entries(from, last.index, usize::MAX);
     let mut changes = entries.iter().rev();
     let newest = changes.find(|entry| entry.kind == EntryKind::ConfChange);
-    newest.map(|entry| entry.id).or(known.filter(is_there))
+    newest.map(|entry| entry.id).or(known.filter(is_in_log))
 }
 
 /// Returns the counter for the stage of a configuration change when the run of a member ends, or
@@ -279,8 +279,8 @@ fn count(before: &Cluster, after: &Cluster, counters: &mut Counters) {
             Some(_) => {}
         }
     }
-    let gone = before.members().filter(|old| after.get(old.id).is_none());
-    counters.add("members: removed", gone.count() as u64);
+    let removed = before.members().filter(|old| after.get(old.id).is_none());
+    counters.add("members: removed", removed.count() as u64);
     let joint = |cluster: &Cluster| !cluster.conf_state().voters_outgoing.is_empty();
     match (joint(before), joint(after)) {
         (false, true) => counters.hit("members: joint configuration entered"),

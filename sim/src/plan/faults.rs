@@ -326,8 +326,8 @@ pub fn draw(cluster: &ClusterPlan, faults_ms: u64, entropy: &mut Entropy) -> Vec
     let mut stalled = entropy.fork("stalls");
     let mut faults = draw_common(cluster, faults_ms, entropy);
     let rot = |fault: &&Fault| matches!(fault.kind, FaultKind::Rot { .. });
-    let rotten = faults.iter().filter(rot).count();
-    let damaged_max = (cluster.members - 1) / 2 - rotten;
+    let corrupted = faults.iter().filter(rot).count();
+    let damaged_max = (cluster.members - 1) / 2 - corrupted;
     faults.extend(hostile::draw(cluster, faults_ms, damaged_max, &mut hostile));
     faults.extend(silence::draw(cluster, faults_ms, &mut silent));
     faults.extend(stalls::draw(cluster, faults_ms, &mut stalled));
@@ -385,11 +385,11 @@ fn draw_kind(
             FaultKind::Block { shape, pairs, hold }
         }
         7 if members > 1 => {
-            let way = entropy.below(4);
+            let direction = entropy.below(4);
             FaultKind::Isolate {
                 target,
-                inbound: way != 0,
-                outbound: way != 1,
+                inbound: direction != 0,
+                outbound: direction != 1,
                 hold: entropy.one_in(3),
             }
         }
@@ -465,8 +465,8 @@ fn pairs(shape: Shape, members: usize, entropy: &mut Entropy) -> Vec<(usize, usi
         // Each member is connected only to its two neighbours.
         Shape::Ring => all
             .filter(|(a, b)| {
-                let apart = a.abs_diff(*b);
-                apart != 1 && apart != members - 1
+                let distance = a.abs_diff(*b);
+                distance != 1 && distance != members - 1
             })
             .collect(),
         Shape::Swizzle => unreachable!("swizzles are drawn separately"),

@@ -258,10 +258,7 @@ const CALM_SEGMENT_BYTES: u64 = 64 << 10;
 fn calm(plan: &mut Plan) {
     plan.faults.clear();
     plan.membership = crate::plan::membership::MembershipPlan::default();
-    plan.clocks.fill(ClockPlan {
-        rate_ppm: 0,
-        offset_ms: 0,
-    });
+    plan.clocks.fill(ClockPlan::EXACT);
     let network = &mut plan.network;
     network.hostile = HostilePlan::default();
     network.loss_ppm = 0;

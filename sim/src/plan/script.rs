@@ -80,7 +80,7 @@ pub fn draw(span_ms: u64, members: usize, entropy: &mut Entropy) -> Vec<Vec<Step
     let total = entropy.between(STEPS_MIN, STEPS_MAX);
     let each = total.div_ceil(clients);
     let mean_us = (span_ms * 1000 / each).max(2);
-    let mut mix = classes::Mix::draw(members, entropy);
+    let mut mix = classes::WorkloadMix::draw(members, entropy);
     let mut users = entropy.fork("users");
     let users_on = users.one_in(8);
     // A separate stream keeps the rest of existing plans unchanged.

@@ -86,20 +86,20 @@ pub trait Trial {
 }
 
 /// Number of candidates that run concurrently.
-const WIDTH: usize = 2;
+const CONCURRENT_CANDIDATES: usize = 2;
 /// Effort levels, used one after the other: the maximum number of parts into which a list is split,
 /// and the number of seeds for each candidate.
-const LEVELS: [Level; 4] = [
-    Level { parts: 4, seeds: 4 },
-    Level {
+const LEVELS: [EffortLevel; 4] = [
+    EffortLevel { parts: 4, seeds: 4 },
+    EffortLevel {
         parts: 16,
         seeds: 4,
     },
-    Level {
+    EffortLevel {
         parts: usize::MAX,
         seeds: 4,
     },
-    Level {
+    EffortLevel {
         parts: usize::MAX,
         seeds: 16,
     },
@@ -107,11 +107,11 @@ const LEVELS: [Level; 4] = [
 
 /// Number of faults and of steps up to which a plan is easy to read, so that further seeds are not
 /// worth their time.
-const PLAIN: (usize, usize) = (2, 3);
+const READABLE_SIZE: (usize, usize) = (2, 3);
 
 /// Effort level of the passes.
 #[derive(Clone, Copy, Debug)]
-struct Level {
+struct EffortLevel {
     parts: usize,
     seeds: u64,
 }
@@ -121,7 +121,7 @@ pub struct Shrink<'t> {
     plan: Plan,
     broken: Broken,
     trial: &'t mut dyn Trial,
-    level: Level,
+    level: EffortLevel,
 }
 
 impl<'t> Shrink<'t> {
@@ -138,7 +138,7 @@ impl<'t> Shrink<'t> {
     /// Shrinks the plan until nothing more can be removed or the time is over.
     pub fn run(mut self) -> Plan {
         self.add_initial_pauses();
-        self.cut_behind();
+        self.cut_after_failure();
         for level in LEVELS {
             self.level = level;
             loop {
@@ -149,8 +149,8 @@ impl<'t> Shrink<'t> {
                 }
             }
             let size = Size::of(&self.plan);
-            let is_plain = size.faults <= PLAIN.0 && size.operations <= PLAIN.1;
-            if (is_plain && level.parts == usize::MAX) || !self.trial.may_go_on() {
+            let is_readable = size.faults <= READABLE_SIZE.0 && size.operations <= READABLE_SIZE.1;
+            if (is_readable && level.parts == usize::MAX) || !self.trial.may_go_on() {
                 break;
             }
         }
@@ -175,7 +175,7 @@ impl<'t> Shrink<'t> {
 
     /// Tries the candidates in order and keeps the first that breaks. Returns its index.
     fn keep_first(&mut self, pass: &str, candidates: Vec<Plan>) -> Option<usize> {
-        for (at, chunk) in candidates.chunks(WIDTH).enumerate() {
+        for (at, chunk) in candidates.chunks(CONCURRENT_CANDIDATES).enumerate() {
             for more in 0..self.level.seeds {
                 if !self.trial.may_go_on() {
                     return None;
@@ -190,7 +190,7 @@ impl<'t> Shrink<'t> {
                     self.plan = reseed(&chunk[first]);
                     self.broken = broken;
                     self.trial.tell(pass, &self.plan);
-                    return Some(at * WIDTH + first);
+                    return Some(at * CONCURRENT_CANDIDATES + first);
                 }
             }
         }

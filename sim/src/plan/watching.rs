@@ -122,23 +122,25 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
         }
     };
     let mut watchers: Vec<WatcherPlan> = (0..count).map(watcher).collect();
-    let mut manners = entropy.fork("manners");
+    let mut behaviour_entropy = entropy.fork("manners");
     for watcher in &mut watchers {
-        watcher.fragment = manners.one_in(2);
-        watcher.cancels = manners.one_in(3);
+        watcher.fragment = behaviour_entropy.one_in(2);
+        watcher.cancels = behaviour_entropy.one_in(3);
     }
     for watcher in &mut watchers {
-        watcher.requires_leader = manners.one_in(3);
+        watcher.requires_leader = behaviour_entropy.one_in(3);
     }
-    let mut company = entropy.fork("company");
+    let mut extra_watch_entropy = entropy.fork("company");
     for watcher in &mut watchers {
-        watcher.scope = draw_scope(&mut company);
-        if company.one_in(2) {
-            let count = draw::log_uniform(1, 8, &mut company);
-            watcher.more = (0..count).map(|_| draw_watch(&mut company)).collect();
+        watcher.scope = draw_scope(&mut extra_watch_entropy);
+        if extra_watch_entropy.one_in(2) {
+            let count = draw::log_uniform(1, 8, &mut extra_watch_entropy);
+            watcher.more = (0..count)
+                .map(|_| draw_watch(&mut extra_watch_entropy))
+                .collect();
         }
-        if company.one_in(2) {
-            watcher.swaps_ms = draw::log_uniform(100, 20_000, &mut company);
+        if extra_watch_entropy.one_in(2) {
+            watcher.swaps_ms = draw::log_uniform(100, 20_000, &mut extra_watch_entropy);
         }
     }
     watchers

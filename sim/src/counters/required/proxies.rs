@@ -1,9 +1,9 @@
 //! Required counters of proxies and gateways.
 
-use super::Line;
+use super::CounterSpec;
 
 /// Counters with their meaning and minimum.
-pub const LINES: &[Line] = &[
+pub const LINES: &[CounterSpec] = &[
     (
         "gateway: client connected",
         "a gateway connected a client to a member",

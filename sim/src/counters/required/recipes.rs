@@ -1,8 +1,8 @@
 //! Required counters of a thousand seeds with recipes. Plain seeds do not count them.
 
-use super::{Line, Required};
+use super::{CounterSpec, Required};
 
-const LINES: &[Line] = &[
+const LINES: &[CounterSpec] = &[
     ("recipe: held a lock", "a process held a lock", 1000),
     ("recipe: led", "a process won an election", 1000),
     (
@@ -42,17 +42,17 @@ const LINES: &[Line] = &[
         "a subscriber received a new version",
         1000,
     ),
-    ("recipe: found a service", "a client discovered an instance", 500),
+    (
+        "recipe: found a service",
+        "a client discovered an instance",
+        500,
+    ),
     (
         "recipe: compared a table",
         "a table matched the range at its revision",
         100,
     ),
-    (
-        "recipe: did a task",
-        "a worker completed its task",
-        200,
-    ),
+    ("recipe: did a task", "a worker completed its task", 200),
     (
         "recipe: heard that a worker is lost",
         "a heartbeat ended",
@@ -77,5 +77,5 @@ const LINES: &[Line] = &[
 
 /// Returns all required counters of recipes.
 pub fn all() -> Vec<Required> {
-    super::of(LINES)
+    super::from_specs(LINES)
 }

@@ -1,9 +1,9 @@
 //! Required counters of connections that fall silent.
 
-use super::Line;
+use super::CounterSpec;
 
 /// Counters with their meaning and minimum.
-pub const LINES: &[Line] = &[
+pub const LINES: &[CounterSpec] = &[
     (
         "blocked: silence",
         "a frame was dropped during a silent outage of a machine",

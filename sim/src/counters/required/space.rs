@@ -1,9 +1,9 @@
 //! Required counters of the space quota and of compaction.
 
-use super::Line;
+use super::CounterSpec;
 
 /// Counters with their meaning and minimum.
-pub const LINES: &[Line] = &[
+pub const LINES: &[CounterSpec] = &[
     (
         "space: a write was refused",
         "a client received a no-space error",

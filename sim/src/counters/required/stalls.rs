@@ -1,9 +1,9 @@
 //! Required counters of members with stalled disks.
 
-use super::Line;
+use super::CounterSpec;
 
 /// Counters with their meaning and minimum.
-pub const LINES: &[Line] = &[
+pub const LINES: &[CounterSpec] = &[
     (
         "stall: leadership left a member whose disk stands still",
         "a leader could not write, and another one took over",

@@ -1,9 +1,9 @@
 //! Required counters of the v2 API.
 
-use super::Line;
+use super::CounterSpec;
 
 /// Counters with their meaning and minimum.
-pub const LINES: &[Line] = &[
+pub const LINES: &[CounterSpec] = &[
     ("work: v2 write", "the v2 tree was changed", 2000),
     (
         "work: v2 writes made together",
@@ -11,11 +11,7 @@ pub const LINES: &[Line] = &[
         100,
     ),
     ("work: v2 read", "a client read the v2 tree", 1200),
-    (
-        "work: v2 refusal",
-        "the v2 tree rejected a request",
-        5000,
-    ),
+    ("work: v2 refusal", "the v2 tree rejected a request", 5000),
     (
         "work: v2 wait found an event",
         "a v2 wait returned a past event",
@@ -26,11 +22,7 @@ pub const LINES: &[Line] = &[
         "a v2 wait found no matching event",
         300,
     ),
-    (
-        "work: v2 node ended",
-        "a node of the v2 tree expired",
-        150,
-    ),
+    ("work: v2 node ended", "a node of the v2 tree expired", 150),
     (
         "check: v2 transactions replayed",
         "a change of the v2 tree was compared with the log",

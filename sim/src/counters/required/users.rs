@@ -1,9 +1,9 @@
 //! Required counters of users, roles and tokens.
 
-use super::Line;
+use super::CounterSpec;
 
 /// Counters with their meaning and minimum.
-pub const LINES: &[Line] = &[
+pub const LINES: &[CounterSpec] = &[
     (
         "users: have to say who they are",
         "authentication was enabled",

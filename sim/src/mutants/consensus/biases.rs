@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use fated_core::kernel::Entropy;
 
-use super::super::inject_frequent_faults;
+use super::super::{CutDirection, inject_frequent_faults};
 use crate::plan::{
     Plan, draw,
     faults::{Fault, FaultKind, Point, Target},
@@ -189,7 +189,7 @@ pub fn elections_with_pre_vote(plan: &mut Plan) {
 
 /// Isolates leaders under load for about as long as it takes to lose leadership.
 pub fn isolated_leaders(plan: &mut Plan) {
-    isolate(plan, true, true);
+    isolate(plan, CutDirection::Both);
 }
 
 /// Same as [`isolated_leaders`], but long enough that the others elect a new leader, while many
@@ -237,22 +237,19 @@ pub fn busy(plan: &mut Plan) {
 
 /// Blocks outgoing messages of leaders, so that no other member learns what they commit.
 pub fn leaders_that_cannot_send(plan: &mut Plan) {
-    isolate(plan, false, true);
+    isolate(plan, CutDirection::Outbound);
     busy(plan);
     plan.disks.sync_us = 5_000;
     plan.network.delay_us = plan.network.delay_us.max(1_000);
 }
 
-fn isolate(plan: &mut Plan, inbound: bool, outbound: bool) {
+fn isolate(plan: &mut Plan, direction: CutDirection) {
     begin(plan);
     plan.cluster.heartbeat_ms = 20;
     plan.cluster.election_ms = 160;
     let longest_ms = 4 * plan.cluster.election_ms;
-    inject_frequent_faults(plan, longest_ms, longest_ms, |_, _| FaultKind::Isolate {
-        target: Target::Leader,
-        inbound,
-        outbound,
-        hold: false,
+    inject_frequent_faults(plan, longest_ms, longest_ms, |_, _| {
+        direction.isolate(Target::Leader)
     });
     for fault in &mut plan.faults {
         fault.for_ms = fault.for_ms.max(200);
@@ -415,12 +412,12 @@ pub fn crashes_before_snapshot_install(plan: &mut Plan) {
             hold: false,
         };
         let power = entropy.one_in(2);
-        let death = FaultKind::CrashAt {
+        let crash = FaultKind::CrashAt {
             target,
             point,
             power,
         };
-        plan.faults.extend([cut, death].map(|kind| Fault {
+        plan.faults.extend([cut, crash].map(|kind| Fault {
             at_ms: 1_000 + round * 10_000,
             for_ms: 1_500,
             kind,
@@ -429,7 +426,11 @@ pub fn crashes_before_snapshot_install(plan: &mut Plan) {
 }
 
 /// Changes the members continuously.
-fn changing(plan: &mut Plan, mean_ms: u64, change: impl Fn(&mut Entropy) -> MemberChange) {
+fn continuous_changes(
+    plan: &mut Plan,
+    mean_ms: u64,
+    change: impl Fn(&mut Entropy) -> MemberChange,
+) {
     begin(plan);
     let clock = plan.clocks[0].clone();
     let membership = &mut plan.membership;
@@ -456,7 +457,7 @@ fn nth(entropy: &mut Entropy) -> usize {
 
 /// Adds, removes and moves learners, and restarts members.
 pub fn many_learners(plan: &mut Plan) {
-    changing(plan, 400, |entropy| {
+    continuous_changes(plan, 400, |entropy| {
         let nth = nth(entropy);
         match entropy.below(6) {
             0 | 1 => MemberChange::Add { learner: true },
@@ -473,7 +474,7 @@ pub fn joint_changes(plan: &mut Plan) {
     // With a change from four voters to five, three of the five may include only two of the four.
     set_members(plan, 4);
     let turn = Cell::new(0);
-    changing(plan, 250, |entropy| {
+    continuous_changes(plan, 250, |entropy| {
         turn.set(turn.get() + 1);
         let nth = nth(entropy);
         match turn.get() % 3 {
@@ -489,7 +490,7 @@ pub fn joint_changes(plan: &mut Plan) {
 
 /// Adds and removes members as fast as possible, with concurrent operators if the members allow it.
 pub fn quick_changes(plan: &mut Plan) {
-    changing(plan, 20, |entropy| {
+    continuous_changes(plan, 20, |entropy| {
         let nth = nth(entropy);
         match entropy.below(4) {
             0 => MemberChange::Add { learner: true },
@@ -503,7 +504,7 @@ pub fn quick_changes(plan: &mut Plan) {
 
 /// Adds members while the log still contains its first entries.
 pub fn members_added_before_compaction(plan: &mut Plan) {
-    changing(plan, 500, |entropy| MemberChange::Add {
+    continuous_changes(plan, 500, |entropy| MemberChange::Add {
         learner: entropy.one_in(2),
     });
     plan.cluster.snapshot_count = 100_000;
@@ -512,7 +513,7 @@ pub fn members_added_before_compaction(plan: &mut Plan) {
 
 /// Removes members repeatedly, and restarts some of them with their old disk.
 pub fn removals(plan: &mut Plan) {
-    changing(plan, 500, |entropy| {
+    continuous_changes(plan, 500, |entropy| {
         let nth = nth(entropy);
         match entropy.below(6) {
             0 => MemberChange::Add { learner: true },
@@ -527,7 +528,7 @@ pub fn removals(plan: &mut Plan) {
 /// Ends the run with the loss of all members but one, in a cluster with learners and writes in
 /// flight.
 pub fn lost_majorities(plan: &mut Plan) {
-    changing(plan, 800, |_| MemberChange::Add { learner: true });
+    continuous_changes(plan, 800, |_| MemberChange::Add { learner: true });
     let mut entropy = Entropy::from_seed(plan.seed).fork("guided end");
     plan.membership.force_new_cluster = Some(ForceNewCluster {
         writes: 20,
@@ -551,7 +552,7 @@ pub fn restored_majorities(plan: &mut Plan) {
 
 /// Adds members that join by themselves, while leaders change.
 pub fn members_that_join(plan: &mut Plan) {
-    changing(plan, 600, |entropy| match entropy.below(4) {
+    continuous_changes(plan, 600, |entropy| match entropy.below(4) {
         0 | 1 => MemberChange::Join,
         2 => MemberChange::RemoveLeader,
         _ => MemberChange::Replace {

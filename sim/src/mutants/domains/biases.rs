@@ -3,7 +3,9 @@
 use fated_core::kernel::Entropy;
 
 use crate::{
-    mutants::{consensus::biases as raft, inject_frequent_faults, state::biases as state},
+    mutants::{
+        CutDirection, consensus::biases as raft, inject_frequent_faults, state::biases as state,
+    },
     plan::{
         ClockPlan, HostilePlan, MaintenancePlan, Plan, draw,
         faults::{Fault, FaultKind, Point, Shape, Target},
@@ -13,7 +15,7 @@ use crate::{
     },
 };
 
-fn dice(plan: &Plan) -> Entropy {
+fn bias_entropy(plan: &Plan) -> Entropy {
     Entropy::from_seed(plan.seed).fork("guide of domains")
 }
 
@@ -27,7 +29,7 @@ fn bound(plan: &mut Plan, name: &str, value: u64) {
 
 /// Replaces every step of the clients.
 fn steps(plan: &mut Plan, draw: impl Fn(&mut Entropy) -> What) {
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     for step in plan.clients.iter_mut().flatten() {
         step.what = draw(&mut entropy);
     }
@@ -62,16 +64,16 @@ pub fn faults_during_joint_changes(plan: &mut Plan) {
 
 /// Disables all faults, and adds an operator that transfers leadership during many writes.
 pub fn transfers_without_faults(plan: &mut Plan) {
-    moves(plan, 1);
+    leadership_transfers(plan, 1);
 }
 
 /// Same as [`transfers_without_faults`], with three concurrent operators.
 pub fn concurrent_transfers_without_faults(plan: &mut Plan) {
-    moves(plan, 3);
+    leadership_transfers(plan, 3);
 }
 
-fn moves(plan: &mut Plan, movers: u64) {
-    let mut entropy = dice(plan);
+fn leadership_transfers(plan: &mut Plan, movers: u64) {
+    let mut entropy = bias_entropy(plan);
     raft::set_members(plan, 3);
     plan.overload = OverloadPlan::default();
     plan.clients.truncate(3);
@@ -137,10 +139,10 @@ pub fn lease_expiry_during_transfers(plan: &mut Plan) {
     raft::set_members(plan, 3);
     state::short_leases(plan);
     plan.faults.clear();
-    let lasts = 2 * plan.cluster.election_ms;
+    let duration_ms = 2 * plan.cluster.election_ms;
     let mut at_ms = 1_000;
     for to in (0..3).cycle() {
-        if at_ms + lasts > plan.faults_ms {
+        if at_ms + duration_ms > plan.faults_ms {
             return;
         }
         let kind = FaultKind::Isolate {
@@ -149,7 +151,7 @@ pub fn lease_expiry_during_transfers(plan: &mut Plan) {
             outbound: true,
             hold: false,
         };
-        let for_ms = lasts;
+        let for_ms = duration_ms;
         plan.faults.push(Fault {
             at_ms,
             for_ms,
@@ -161,7 +163,7 @@ pub fn lease_expiry_during_transfers(plan: &mut Plan) {
             for_ms: 0,
             kind,
         });
-        at_ms += 2 * lasts;
+        at_ms += 2 * duration_ms;
     }
 }
 
@@ -173,26 +175,21 @@ pub fn long_outages(plan: &mut Plan) {
     plan.operations_min = 0;
     (plan.network.loss_ppm, plan.network.corrupt_ppm) = (0, 0);
     plan.network.hostile = HostilePlan::default();
-    let target = any(3, &mut dice(plan));
-    plan.faults = vec![isolation(1_000, 25_000, target, (true, true))];
+    let target = any(3, &mut bias_entropy(plan));
+    plan.faults = vec![isolation(1_000, 25_000, target, CutDirection::Both)];
 }
 
 /// Isolates a member in the given directions. Messages are lost.
-fn isolation(at_ms: u64, for_ms: u64, target: Target, (inbound, outbound): (bool, bool)) -> Fault {
+fn isolation(at_ms: u64, for_ms: u64, target: Target, direction: CutDirection) -> Fault {
     Fault {
         at_ms,
         for_ms,
-        kind: FaultKind::Isolate {
-            target,
-            inbound,
-            outbound,
-            hold: false,
-        },
+        kind: direction.isolate(target),
     }
 }
 
 /// Places members far from each other, while clients read through all of them.
-pub fn far_away(plan: &mut Plan) {
+pub fn distant_members(plan: &mut Plan) {
     constant_long_delays(plan);
     plan.cluster.heartbeat_ms = 300;
     plan.cluster.election_ms = 3_000;
@@ -215,7 +212,7 @@ pub fn transfers_with_lost_replies(plan: &mut Plan) {
             kind: FaultKind::MoveLeader { to },
         });
         // The response to the leader arrives, but the vote requests do not.
-        let cut = isolation(at_ms + 30, 400, Target::Member(to), (false, true));
+        let cut = isolation(at_ms + 30, 400, Target::Member(to), CutDirection::Outbound);
         plan.faults.push(cut);
     }
 }
@@ -240,7 +237,7 @@ fn constant_long_delays(plan: &mut Plan) {
 /// entries of both terms.
 pub fn overwritten_terms(plan: &mut Plan) {
     constant_long_delays(plan);
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     plan.cluster.segment_bytes = 65_536;
     plan.cluster.snapshot_count = 100_000;
     plan.cluster.catchup_entries = 100_000;
@@ -251,23 +248,23 @@ pub fn overwritten_terms(plan: &mut Plan) {
             pairs: vec![(1, 2), (2, 1)],
             hold: false,
         };
-        let again = at_ms + 1_600 + entropy.below(600);
-        let strikes = [
+        let second_ms = at_ms + 1_600 + entropy.below(600);
+        let fault_sequence = [
             (0, 0, FaultKind::MoveLeader { to: 0 }),
             (500, 2_000, others),
         ];
-        let strikes = strikes.map(|(later, for_ms, kind)| Fault {
+        let fault_sequence = fault_sequence.map(|(later, for_ms, kind)| Fault {
             at_ms: at_ms + later,
             for_ms,
             kind,
         });
-        plan.faults.extend(strikes);
+        plan.faults.extend(fault_sequence);
         plan.faults
-            .push(isolation(at_ms + 500, 900, first, (false, true)));
+            .push(isolation(at_ms + 500, 900, first, CutDirection::Outbound));
         plan.faults
-            .push(isolation(again, 2_000, first, (false, true)));
+            .push(isolation(second_ms, 2_000, first, CutDirection::Outbound));
         plan.faults.push(Fault {
-            at_ms: again + 2_800,
+            at_ms: second_ms + 2_800,
             for_ms: 10,
             kind: FaultKind::Kill { target: first },
         });
@@ -348,9 +345,9 @@ pub fn lease_ids_reused_at_expiry(plan: &mut Plan) {
 }
 
 /// Makes every second membership change invalid.
-pub fn wrong_changes(plan: &mut Plan) {
+pub fn invalid_changes(plan: &mut Plan) {
     raft::many_learners(plan);
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     let mut steps = std::mem::take(&mut plan.membership.steps);
     for step in steps.iter_mut().skip(1).step_by(2) {
         let what = match entropy.below(4) {
@@ -384,9 +381,9 @@ pub fn last_voters(plan: &mut Plan) {
 }
 
 /// Changes the peer URLs of members, which keep their old address for a while.
-pub fn movers(plan: &mut Plan) {
+pub fn peer_url_changes(plan: &mut Plan) {
     raft::many_learners(plan);
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     for step in &mut plan.membership.steps {
         let nth = draw::usize(entropy.below(64));
         step.what = MemberChange::Move { nth };
@@ -410,7 +407,7 @@ pub fn slow_promotions(plan: &mut Plan) {
 }
 
 /// Requests backups with a timeout that is too short for them.
-pub fn impatient_backups(plan: &mut Plan) {
+pub fn backups_with_short_timeout(plan: &mut Plan) {
     let members = plan.cluster.members;
     bound(plan, "SNAPSHOTS_OPEN_MAX", 2);
     plan.timeout_ms = 200;
@@ -431,7 +428,7 @@ pub fn impatient_backups(plan: &mut Plan) {
 }
 
 /// Sets a small quota that several members reach at the same time.
-pub fn little_space(plan: &mut Plan) {
+pub fn small_quota(plan: &mut Plan) {
     raft::set_members(plan, 3);
     plan.faults.clear();
     plan.cluster.maintenance = MaintenancePlan {
@@ -522,7 +519,7 @@ pub fn blocked_streams(plan: &mut Plan) {
 }
 
 /// Promotes learners that are far behind.
-pub fn eager_promotions(plan: &mut Plan) {
+pub fn premature_promotions(plan: &mut Plan) {
     raft::joint_changes(plan);
     plan.membership.joint = false;
     plan.cluster.snapshot_count = 100_000;
@@ -530,10 +527,7 @@ pub fn eager_promotions(plan: &mut Plan) {
     plan.cluster.append_bytes = 50;
     plan.disks.sync_us = 5_000;
     plan.clocks.iter_mut().for_each(|clock| {
-        *clock = ClockPlan {
-            rate_ppm: 0,
-            offset_ms: 0,
-        };
+        *clock = ClockPlan::EXACT;
     });
 }
 
@@ -556,9 +550,9 @@ pub fn reads_over_restarts(plan: &mut Plan) {
             kind: FaultKind::Kill { target },
         });
         plan.faults
-            .push(isolation(at_ms + 200, 1_000, target, (true, false)));
+            .push(isolation(at_ms + 200, 1_000, target, CutDirection::Inbound));
     }
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     plan.clients.resize(8, plan.clients[0].clone());
     for Step { what, wait_us } in plan.clients.iter_mut().flatten() {
         *wait_us %= 100_000;

@@ -13,26 +13,22 @@ use crate::{
     },
 };
 
-fn dice(plan: &Plan) -> Entropy {
+fn bias_entropy(plan: &Plan) -> Entropy {
     Entropy::from_seed(plan.seed).fork("guide of state")
 }
 
 /// Sets a cluster of three without faults, so that one member may be missing.
 fn three_members_without_faults(plan: &mut Plan) {
-    let even = ClockPlan {
-        rate_ppm: 0,
-        offset_ms: 0,
-    };
     plan.cluster.members = 3;
-    plan.clocks.resize(3, even);
-    plan.core = draw::subset(3, 2, &mut dice(plan));
+    plan.clocks.resize(3, ClockPlan::EXACT);
+    plan.core = draw::subset(3, 2, &mut bias_entropy(plan));
     plan.faults.clear();
     plan.membership = MembershipPlan::default();
 }
 
 /// Makes every client repeat the steps that `step` draws, with short pauses.
 fn busy(plan: &mut Plan, clients: usize, steps: u64, step: impl Fn(&mut Entropy) -> What) {
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     let pause_us = (plan.faults_ms * 1000 / steps).max(2);
     let script = |_| {
         let step = |_| Step {
@@ -83,7 +79,7 @@ pub fn duplicate_watches_per_stream(plan: &mut Plan) {
 
 /// Adds watchers of all kinds, including slow ones, on streams with small windows.
 pub fn watched(plan: &mut Plan) {
-    let mut entropy = dice(plan);
+    let mut entropy = bias_entropy(plan);
     plan.cluster.watch = WatchLimits {
         window_bytes: draw::log_uniform(256, 4096, &mut entropy),
         catchup_revisions: draw::usize(draw::log_uniform(1, 16, &mut entropy)),
@@ -234,7 +230,7 @@ pub fn compacted_deletions_and_crashes(plan: &mut Plan) {
         }
     }
     plan.clients = vec![steps];
-    deaths(plan, 300);
+    frequent_crashes(plan, 300);
 }
 
 /// Slows down compactions, and crashes members during them.
@@ -256,10 +252,10 @@ pub fn slow_compactions(plan: &mut Plan) {
             _ => What::Put { key, bytes: 10 },
         }
     });
-    deaths(plan, 1000);
+    frequent_crashes(plan, 1000);
 }
 
-fn deaths(plan: &mut Plan, mean_ms: u64) {
+fn frequent_crashes(plan: &mut Plan, mean_ms: u64) {
     inject_frequent_faults(plan, mean_ms, 600, |members, entropy| {
         let target = Target::Member(draw::index(members, entropy));
         match entropy.one_in(2) {
@@ -311,7 +307,7 @@ pub fn replays(plan: &mut Plan) {
     plan.timeout_ms = 500;
     plan.cluster.batch_ms = 200;
     plan.cluster.batch_operations = 1000;
-    deaths(plan, 700);
+    frequent_crashes(plan, 700);
 }
 
 /// Reads at future revisions.
@@ -395,7 +391,7 @@ pub fn clocks_set_back(plan: &mut Plan) {
             naming: Naming::Cluster,
         }),
     });
-    let mut entropy = dice(plan).fork("clocks");
+    let mut entropy = bias_entropy(plan).fork("clocks");
     for second in 1..plan.faults_ms / 1000 {
         let member = draw::index(3, &mut entropy);
         let target = Target::Member(member);

@@ -123,11 +123,11 @@ fn draw_damage(member: usize, entropy: &mut Entropy) -> FaultKind {
 /// Disconnects members one after the other and reconnects them in a different order.
 fn swizzle(at_ms: u64, members: usize, faults: &mut Vec<Fault>, entropy: &mut Entropy) {
     let size = 1 + draw::index(members, entropy);
-    let some = draw::subset(members, size, entropy);
+    let selected = draw::subset(members, size, entropy);
     let gap_ms = draw::log_uniform(20, 1_000, entropy);
     let hold = entropy.one_in(3);
-    let last_ms = at_ms + gap_ms * some.len() as u64;
-    for member in some {
+    let last_ms = at_ms + gap_ms * selected.len() as u64;
+    for member in selected {
         let from_ms = at_ms + entropy.below(last_ms - at_ms);
         let to_ms = last_ms + entropy.below(last_ms - at_ms);
         let others = (0..members).filter(|other| *other != member);

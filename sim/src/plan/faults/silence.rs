@@ -21,35 +21,36 @@ pub fn schedule(members: usize, faults_ms: u64, entropy: &mut Entropy) -> Vec<Fa
     while at_ms < faults_ms {
         let for_ms = draw::log_uniform(100, 12_000, entropy);
         let power = entropy.one_in(2);
-        let gone = match entropy.one_in(3) {
+        let lost_member = match entropy.one_in(3) {
             true => None,
             false => Some(draw::index(members, entropy)),
         };
-        faults.extend(outage(members, gone, power, (at_ms, for_ms)));
+        faults.extend(outage(members, lost_member, power, (at_ms, for_ms)));
         at_ms += for_ms + entropy.between(1_000, 10_000);
     }
     faults
 }
 
-/// Returns the faults of one outage of a single machine, or of all machines if `gone` is `None`.
-/// The last parameter is the start and the duration in milliseconds.
+/// Returns the faults of one outage of a single machine, or of all machines if `lost_member` is
+/// `None`. The last parameter is the start and the duration in milliseconds.
 fn outage(
     members: usize,
-    gone: Option<usize>,
+    lost_member: Option<usize>,
     power: bool,
     (at_ms, for_ms): (u64, u64),
 ) -> Vec<Fault> {
     let all = (0..members).flat_map(|from| (0..members).map(move |to| (from, to)));
-    let concerns = |from, to| gone.is_none_or(|gone| from == gone || to == gone);
-    let pairs = all.filter(|(from, to)| from != to && concerns(*from, *to));
+    let is_affected =
+        |from, to| lost_member.is_none_or(|lost_member| from == lost_member || to == lost_member);
+    let pairs = all.filter(|(from, to)| from != to && is_affected(*from, *to));
     let silence = FaultKind::Block {
         shape: Shape::Silence,
         pairs: pairs.collect(),
         hold: false,
     };
-    let cut = power.then_some(match gone {
-        Some(gone) => FaultKind::PowerCut {
-            target: Target::Member(gone),
+    let cut = power.then_some(match lost_member {
+        Some(lost_member) => FaultKind::PowerCut {
+            target: Target::Member(lost_member),
         },
         None => FaultKind::PowerCutAll,
     });

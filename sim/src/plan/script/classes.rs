@@ -10,7 +10,7 @@ use crate::plan::draw;
 
 /// Class of client steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Class {
+enum StepClass {
     /// Single reads, writes and compactions.
     Plain,
     /// Reads with filters, and transactions with many operations.
@@ -27,24 +27,24 @@ const KEYS_MANY: u64 = 70;
 /// Maximum number of keys that one deletion removes, so that most keys continue to exist.
 const KEYS_DELETED_MAX: u64 = 20;
 
-const CLASSES: [Class; 7] = [
-    Class::Plain,
-    Class::Wide,
-    Class::Leases,
-    Class::Locks,
-    Class::Queues,
-    Class::Kube,
-    Class::Maintenance,
+const CLASSES: [StepClass; 7] = [
+    StepClass::Plain,
+    StepClass::Wide,
+    StepClass::Leases,
+    StepClass::Locks,
+    StepClass::Queues,
+    StepClass::Kube,
+    StepClass::Maintenance,
 ];
 
 /// Parameters from which the steps of one plan are drawn.
 #[derive(Clone, Debug)]
-pub(super) struct Mix {
+pub(super) struct WorkloadMix {
     members: usize,
     keys: u64,
     bytes_max: u64,
     /// Number of locks and queues, and number of Kubernetes objects.
-    few: u64,
+    lock_count: u64,
     objects: u64,
     ttl_max: i64,
     /// Maximum number of operations in one branch of a transaction.
@@ -54,7 +54,7 @@ pub(super) struct Mix {
     plain: Vec<u64>,
 }
 
-impl Mix {
+impl WorkloadMix {
     /// Draws the parameters. Plain steps are enabled in three of four plans, because all guarantees
     /// depend on them. Each other class is enabled in half of the plans.
     pub(super) fn draw(members: usize, entropy: &mut Entropy) -> Self {
@@ -68,13 +68,13 @@ impl Mix {
             .iter()
             .map(|class| {
                 let on = match class {
-                    Class::Plain => !classes.one_in(4),
-                    Class::Wide
-                    | Class::Leases
-                    | Class::Locks
-                    | Class::Queues
-                    | Class::Kube
-                    | Class::Maintenance => classes.one_in(2),
+                    StepClass::Plain => !classes.one_in(4),
+                    StepClass::Wide
+                    | StepClass::Leases
+                    | StepClass::Locks
+                    | StepClass::Queues
+                    | StepClass::Kube
+                    | StepClass::Maintenance => classes.one_in(2),
                 };
                 let weight = draw::log_uniform(1, 64, &mut classes);
                 if on { weight * class.share() } else { 0 }
@@ -98,7 +98,7 @@ impl Mix {
                 false => keys,
             },
             bytes_max: draw::log_uniform(1, 2000, entropy),
-            few: classes.between(1, 3),
+            lock_count: classes.between(1, 3),
             objects: draw::log_uniform(2, 40, &mut classes),
             ttl_max: draw::log_uniform(1, 12, &mut classes).cast_signed(),
             width: draw::log_uniform(1, 40, &mut classes),
@@ -110,27 +110,27 @@ impl Mix {
     /// Draws one step.
     pub(super) fn draw_step(&mut self, entropy: &mut Entropy) -> What {
         match CLASSES[pick(&self.weights, entropy)] {
-            Class::Plain => self.plain(entropy),
-            Class::Wide if entropy.one_in(2) => What::Look(self.look(entropy)),
-            Class::Wide => What::Wide(self.wide(2, entropy)),
-            Class::Leases => What::Lease(self.lease(entropy)),
-            Class::Locks => What::Lock(self.lock(entropy)),
-            Class::Queues => {
-                let queue = entropy.below(self.few);
+            StepClass::Plain => self.plain(entropy),
+            StepClass::Wide if entropy.one_in(2) => What::Look(self.filtered_read(entropy)),
+            StepClass::Wide => What::Wide(self.wide(2, entropy)),
+            StepClass::Leases => What::Lease(self.lease(entropy)),
+            StepClass::Locks => What::Lock(self.lock(entropy)),
+            StepClass::Queues => {
+                let queue = entropy.below(self.lock_count);
                 What::Queue(match entropy.one_in(2) {
                     true => QueueStep::Enqueue { queue },
                     false => QueueStep::Dequeue { queue },
                 })
             }
-            Class::Kube => What::Kube(self.kube(entropy)),
-            Class::Maintenance => What::Maintenance(self.maintenance(entropy)),
+            StepClass::Kube => What::Kube(self.kube(entropy)),
+            StepClass::Maintenance => What::Maintenance(self.maintenance(entropy)),
         }
     }
 
     fn plain(&self, entropy: &mut Entropy) -> What {
         let key = entropy.below(self.keys);
         let to = key + 1 + entropy.below(self.keys);
-        let near = to.min(key + KEYS_DELETED_MAX);
+        let bounded_end = to.min(key + KEYS_DELETED_MAX);
         match pick(&self.plain, entropy) {
             0 => self.put(key, entropy),
             1 => What::Get {
@@ -140,12 +140,12 @@ impl Mix {
             2 => What::Range {
                 from: key,
                 to,
-                back: back(2, 50, entropy),
+                back: revision_lag(2, 50, entropy),
             },
             3 => What::Delete { key },
             4 => What::DeleteRange {
                 from: key,
-                to: near,
+                to: bounded_end,
             },
             5 | 6 if entropy.one_in(3) => {
                 let count = draw::usize(self.keys.min(4));
@@ -171,16 +171,17 @@ impl Mix {
         }
     }
 
-    fn look(&self, entropy: &mut Entropy) -> LookStep {
+    fn filtered_read(&self, entropy: &mut Entropy) -> LookStep {
         let from = entropy.below(self.keys);
         let sorts = !entropy.one_in(3);
-        let mut number = |of: u64| i32::try_from(entropy.below(of)).expect("the number is in range");
+        let mut number =
+            |of: u64| i32::try_from(entropy.below(of)).expect("the number is in range");
         let (order, target) = (number(3), number(5));
         let limits = entropy.one_in(2);
         LookStep {
             from,
             to: from + entropy.below(self.keys),
-            back: back(2, 40, entropy),
+            back: revision_lag(2, 40, entropy),
             limit: if limits {
                 entropy.below(6).cast_signed()
             } else {
@@ -191,10 +192,10 @@ impl Mix {
             serializable: entropy.one_in(8),
             keys_only: entropy.one_in(4),
             count_only: entropy.one_in(6),
-            mod_from: back(4, 60, entropy),
-            mod_to: back(4, 60, entropy),
-            create_from: back(4, 60, entropy),
-            create_to: back(4, 60, entropy),
+            mod_from: revision_lag(4, 60, entropy),
+            mod_to: revision_lag(4, 60, entropy),
+            create_from: revision_lag(4, 60, entropy),
+            create_to: revision_lag(4, 60, entropy),
             streamed: entropy.one_in(5),
         }
     }
@@ -255,7 +256,7 @@ impl Mix {
             _ => Part::Read {
                 from: key,
                 to: key + entropy.below(self.keys),
-                back: back(2, 40, entropy),
+                back: revision_lag(2, 40, entropy),
                 limit: entropy.below(4).cast_signed(),
             },
         }
@@ -294,7 +295,7 @@ impl Mix {
 
     fn lock(&self, entropy: &mut Entropy) -> LockStep {
         LockStep {
-            lock: entropy.below(self.few),
+            lock: entropy.below(self.lock_count),
             ttl: self.ttl(entropy),
             election: entropy.one_in(3),
             writes: entropy.below(5),
@@ -325,7 +326,7 @@ impl Mix {
             0 | 1 => MaintenanceStep::Defragment { member },
             2 | 3 => MaintenanceStep::Snapshot { member },
             4 | 5 => MaintenanceStep::Hash {
-                back: back(4, 30, entropy),
+                back: revision_lag(4, 30, entropy),
             },
             6 => MaintenanceStep::Status { member },
             7 => MaintenanceStep::Downgrade {
@@ -341,7 +342,7 @@ impl Mix {
     }
 }
 
-impl Class {
+impl StepClass {
     /// Returns a factor for the weight of the class. Classes whose steps send many requests have a
     /// lower one.
     fn share(self) -> u64 {
@@ -354,7 +355,7 @@ impl Class {
 }
 
 /// Returns a number of revisions to go back. It is not 0 in one of `one_in` draws.
-fn back(one_in: u64, most: u64, entropy: &mut Entropy) -> i64 {
+fn revision_lag(one_in: u64, most: u64, entropy: &mut Entropy) -> i64 {
     if entropy.one_in(one_in) {
         1 + entropy.below(most).cast_signed()
     } else {
@@ -366,9 +367,9 @@ fn back(one_in: u64, most: u64, entropy: &mut Entropy) -> i64 {
 fn pick(weights: &[u64], entropy: &mut Entropy) -> usize {
     let mut left = entropy.below(weights.iter().sum());
     let found = weights.iter().position(|weight| {
-        let here = left < *weight;
+        let is_selected = left < *weight;
         left = left.saturating_sub(*weight);
-        here
+        is_selected
     });
     found.expect("the sample is less than the sum of weights")
 }

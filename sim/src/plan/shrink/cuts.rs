@@ -9,7 +9,7 @@ use std::{
     mem::{Discriminant, discriminant},
 };
 
-use super::{Shrink, WIDTH};
+use super::{CONCURRENT_CANDIDATES, Shrink};
 use crate::plan::{
     Plan,
     faults::FaultKind,
@@ -38,7 +38,7 @@ impl Shrink<'_> {
     }
 
     /// Removes everything after the failure.
-    pub(super) fn cut_behind(&mut self) {
+    pub(super) fn cut_after_failure(&mut self) {
         let mut plan = self.plan.clone();
         if let Some(at_ms) = self.broken.at_ms {
             plan.faults.retain(|fault| fault.at_ms <= at_ms);
@@ -49,9 +49,9 @@ impl Shrink<'_> {
             }
         }
         plan.operations_min = 0;
-        let mut less = plan.clone();
-        less.last_cut = false;
-        let mut least = less.clone();
+        let mut reduced = plan.clone();
+        reduced.last_cut = false;
+        let mut least = reduced.clone();
         least.membership.force_new_cluster = None;
         least.restore_majority = None;
         least.ends_early = true;
@@ -62,7 +62,7 @@ impl Shrink<'_> {
         (more_at_once.ends_early, more_at_once.last_cut) = (true, false);
         more_at_once.membership.force_new_cluster = None;
         more_at_once.restore_majority = None;
-        let candidates = vec![least, less, more_at_once, plan, more];
+        let candidates = vec![least, reduced, more_at_once, plan, more];
         self.keep_first("later events", candidates);
     }
 
@@ -71,7 +71,7 @@ impl Shrink<'_> {
         let last = self.broken.at_ms.unwrap_or(self.plan.faults_ms);
         let last = last.min(self.plan.faults_ms);
         for eighths in [7, 6, 4, 2, 1] {
-            let plan = later(&self.plan, last * eighths / 8);
+            let plan = skip_until(&self.plan, last * eighths / 8);
             if plan != self.plan && self.keep_first("earlier events", vec![plan]).is_some() {
                 return;
             }
@@ -120,7 +120,7 @@ impl Shrink<'_> {
     /// Removes all faults of one kind, and all steps of one kind.
     pub(super) fn cut_kinds(&mut self) {
         let mut faults: Vec<Discriminant<FaultKind>> = Vec::new();
-        for kind in self.plan.faults.iter().map(|it| discriminant(&it.kind)) {
+        for kind in self.plan.faults.iter().map(|item| discriminant(&item.kind)) {
             if !faults.contains(&kind) {
                 faults.push(kind);
             }
@@ -135,13 +135,13 @@ impl Shrink<'_> {
         // If there is only one kind, it is the whole list, which was already tried.
         for kind in faults.iter().filter(|_| faults.len() > 1) {
             let mut plan = self.plan.clone();
-            plan.faults.retain(|it| discriminant(&it.kind) != *kind);
+            plan.faults.retain(|item| discriminant(&item.kind) != *kind);
             self.keep_first("a kind of fault", vec![plan]);
         }
         for kind in steps {
             let mut plan = self.plan.clone();
             for client in &mut plan.clients {
-                *client = without(client, |_, step| discriminant(&step.what) == kind);
+                *client = remove_steps(client, |_, step| discriminant(&step.what) == kind);
             }
             self.keep_first("a kind of step", vec![plan]);
         }
@@ -155,7 +155,9 @@ impl Shrink<'_> {
         while size > least && self.trial.may_go_on() {
             let mut from = 0;
             while from < length(&self.plan) {
-                let starts = (from..length(&self.plan)).step_by(size).take(WIDTH);
+                let starts = (from..length(&self.plan))
+                    .step_by(size)
+                    .take(CONCURRENT_CANDIDATES);
                 let without = |start: usize| {
                     let mut plan = self.plan.clone();
                     let whole = list(&mut plan);
@@ -164,11 +166,11 @@ impl Shrink<'_> {
                     plan
                 };
                 let candidates: Vec<Plan> = starts.map(without).collect();
-                let tried = candidates.len();
+                let candidate_count = candidates.len();
                 match self.keep_first(pass, candidates) {
                     // The rest of the list has moved to the position of the removed part.
                     Some(kept) => from += kept * size,
-                    None => from += tried * size,
+                    None => from += candidate_count * size,
                 }
             }
             size = if size == 1 { 0 } else { size.div_ceil(2) };
@@ -184,21 +186,23 @@ impl Shrink<'_> {
             let mut from = 0;
             while from < length(&self.plan) {
                 let order = by_time(&self.plan.clients);
-                let starts = (from..order.len()).step_by(size).take(WIDTH);
+                let starts = (from..order.len())
+                    .step_by(size)
+                    .take(CONCURRENT_CANDIDATES);
                 let cut = |start: usize| {
                     let part = &order[start..(start + size).min(order.len())];
                     let part: BTreeSet<(usize, usize)> = part.iter().copied().collect();
                     let mut plan = self.plan.clone();
                     for (client, steps) in plan.clients.iter_mut().enumerate() {
-                        *steps = without(steps, |at, _| part.contains(&(client, at)));
+                        *steps = remove_steps(steps, |at, _| part.contains(&(client, at)));
                     }
                     plan
                 };
                 let candidates: Vec<Plan> = starts.map(cut).collect();
-                let tried = candidates.len();
+                let candidate_count = candidates.len();
                 match self.keep_first("steps", candidates) {
                     Some(kept) => from += kept * size,
-                    None => from += tried * size,
+                    None => from += candidate_count * size,
                 }
             }
             size = if size == 1 { 0 } else { size.div_ceil(2) };
@@ -224,14 +228,14 @@ fn by_time(clients: &[Vec<Step>]) -> Vec<(usize, usize)> {
         .collect()
 }
 
-/// Returns the steps without those that `goes` selects. Their pauses are added to the next
+/// Returns the steps without those that `is_removed` selects. Their pauses are added to the next
 /// remaining step.
-fn without(steps: &[Step], goes: impl Fn(usize, &Step) -> bool) -> Vec<Step> {
+fn remove_steps(steps: &[Step], is_removed: impl Fn(usize, &Step) -> bool) -> Vec<Step> {
     let mut left = Vec::new();
     let mut wait_us = 0;
     for (at, step) in steps.iter().enumerate() {
         wait_us += step.wait_us;
-        if !goes(at, step) {
+        if !is_removed(at, step) {
             left.push(Step {
                 wait_us: std::mem::take(&mut wait_us),
                 what: step.what.clone(),
@@ -242,13 +246,15 @@ fn without(steps: &[Step], goes: impl Fn(usize, &Step) -> bool) -> Vec<Step> {
 }
 
 /// Returns the plan without everything before `from_ms`, with the rest moved forward.
-fn later(plan: &Plan, from_ms: u64) -> Plan {
+fn skip_until(plan: &Plan, from_ms: u64) -> Plan {
     let mut plan = plan.clone();
     plan.faults.retain(|fault| fault.at_ms >= from_ms);
-    plan.faults.iter_mut().for_each(|it| it.at_ms -= from_ms);
+    plan.faults
+        .iter_mut()
+        .for_each(|item| item.at_ms -= from_ms);
     let changes = &mut plan.membership.steps;
     changes.retain(|step| step.at_ms >= from_ms);
-    changes.iter_mut().for_each(|it| it.at_ms -= from_ms);
+    changes.iter_mut().for_each(|item| item.at_ms -= from_ms);
     for steps in &mut plan.clients {
         let mut time_us = 0;
         let is_before = |step: &&Step| {

@@ -31,7 +31,7 @@ impl Shrink<'_> {
         let mut plan = self.plan.clone();
         ENVIRONMENT_SIMPLIFICATIONS
             .iter()
-            .for_each(|easier| easier(&mut plan));
+            .for_each(|simplify| simplify(&mut plan));
         if plan == self.plan || self.keep_first("all hardships", vec![plan]).is_some() {
             return;
         }
@@ -43,7 +43,7 @@ impl Shrink<'_> {
         self.keep_each("time at the end", &[shorten_fault_phase]);
         loop {
             let mut plan = self.plan.clone();
-            halve(&mut plan);
+            halve_times(&mut plan);
             if plan == self.plan || self.keep_first("half of its time", vec![plan]).is_none() {
                 break;
             }
@@ -61,7 +61,7 @@ impl Shrink<'_> {
     /// additional steps that extend the critical period. The replacement is kept only if it saves
     /// steps.
     pub(super) fn use_exact_crash_points(&mut self) {
-        let is_worth_it = |plan: &Plan| {
+        let is_candidate = |plan: &Plan| {
             let size = Size::of(plan);
             size.operations > EXACT_CRASH_OPERATIONS_ABOVE && size.faults <= EXACT_CRASH_FAULTS_MAX
         };
@@ -71,20 +71,17 @@ impl Shrink<'_> {
                     .plan
                     .faults
                     .get(at)
-                    .and_then(|it| crash_at_point(it, point))
+                    .and_then(|item| crash_at_point(item, point))
                 else {
                     break;
                 };
-                if !is_worth_it(&self.plan) || !self.trial.may_go_on() {
+                if !is_candidate(&self.plan) || !self.trial.may_go_on() {
                     return;
                 }
                 let before = (self.plan.clone(), self.broken.clone());
                 let mut plan = self.plan.clone();
                 plan.faults[at].kind = kind;
-                if self
-                    .keep_first("timed crashes", vec![plan])
-                    .is_none()
-                {
+                if self.keep_first("timed crashes", vec![plan]).is_none() {
                     continue;
                 }
                 self.cut_steps();
@@ -115,7 +112,7 @@ fn crash_at_point(fault: &Fault, point: Point) -> Option<FaultKind> {
 /// Changes that each remove one difficulty. Limits become so large that a shrunk plan does not
 /// reach them.
 const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
-    |plan| plan.network = still(&plan.network),
+    |plan| plan.network = reliable_network(&plan.network),
     |plan| plan.network.loss_ppm = 0,
     |plan| plan.network.duplicate_ppm = 0,
     |plan| plan.network.reorder_ppm = 0,
@@ -148,7 +145,7 @@ const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
 ];
 
 /// Returns the network without losses and other faults.
-fn still(network: &NetworkPlan) -> NetworkPlan {
+fn reliable_network(network: &NetworkPlan) -> NetworkPlan {
     NetworkPlan {
         loss_ppm: 0,
         duplicate_ppm: 0,
@@ -162,8 +159,8 @@ fn still(network: &NetworkPlan) -> NetworkPlan {
 
 /// Ends the fault phase one second after its last planned event.
 fn shorten_fault_phase(plan: &mut Plan) {
-    let faults = plan.faults.iter().map(|it| it.at_ms + it.for_ms);
-    let changes = plan.membership.steps.iter().map(|it| it.at_ms);
+    let faults = plan.faults.iter().map(|item| item.at_ms + item.for_ms);
+    let changes = plan.membership.steps.iter().map(|item| item.at_ms);
     let scripts = plan.clients.iter().map(|steps| {
         let waits: u64 = steps.iter().map(|step| step.wait_us).sum();
         waits / 1000
@@ -173,7 +170,7 @@ fn shorten_fault_phase(plan: &mut Plan) {
 }
 
 /// Halves all times.
-fn halve(plan: &mut Plan) {
+fn halve_times(plan: &mut Plan) {
     plan.faults_ms /= 2;
     for fault in &mut plan.faults {
         (fault.at_ms, fault.for_ms) = (fault.at_ms / 2, fault.for_ms / 2);
@@ -181,7 +178,7 @@ fn halve(plan: &mut Plan) {
     plan.membership
         .steps
         .iter_mut()
-        .for_each(|it| it.at_ms /= 2);
+        .for_each(|item| item.at_ms /= 2);
     let steps = plan.clients.iter_mut().flatten();
     steps.for_each(|step| step.wait_us /= 2);
 }

@@ -8,12 +8,12 @@ use crate::plan::{
 };
 
 /// Artificial bug that needs two kills, one of them of the leader, a put of key 3 and a compaction.
-struct Made {
+struct FakeRunner {
     runs: usize,
     runs_max: usize,
 }
 
-impl Made {
+impl FakeRunner {
     fn breaks(plan: &Plan) -> bool {
         let kill = |fault: &&Fault| matches!(fault.kind, FaultKind::Kill { .. });
         let leader = |fault: &Fault| {
@@ -32,7 +32,7 @@ impl Made {
     }
 }
 
-impl Trial for Made {
+impl Trial for FakeRunner {
     fn first(&mut self, plans: Vec<Plan>, _: &str) -> Option<(usize, Broken)> {
         self.runs += plans.len();
         let first = plans.iter().position(Self::breaks)?;
@@ -62,7 +62,9 @@ fn broken() -> Broken {
 fn shrinking_keeps_only_what_the_bug_needs() {
     let mut plans = (0..400).map(Plan::draw);
     for _ in 0..3 {
-        let plan = plans.find(Made::breaks).expect("many plans have all of it");
+        let plan = plans
+            .find(FakeRunner::breaks)
+            .expect("many plans have all of it");
         let shrink = || cut(&plan, usize::MAX);
         let (small, runs) = shrink();
         let size = Size::of(&small);
@@ -82,13 +84,15 @@ fn shrinking_keeps_only_what_the_bug_needs() {
 #[test]
 fn an_interrupted_shrink_returns_a_breaking_plan() {
     let mut plans = (0..400).map(Plan::draw);
-    let plan = plans.find(Made::breaks).expect("many plans have all of it");
+    let plan = plans
+        .find(FakeRunner::breaks)
+        .expect("many plans have all of it");
     let (_, runs) = cut(&plan, usize::MAX);
     let mut least = Size::of(&plan);
     for runs_max in (0..runs).step_by(7) {
         let (small, used) = cut(&plan, runs_max);
         assert!(
-            Made::breaks(&small) && used <= runs_max + 1,
+            FakeRunner::breaks(&small) && used <= runs_max + 1,
             "{used} of {runs_max}"
         );
         let size = Size::of(&small);
@@ -147,7 +151,7 @@ impl Trial for Only {
 }
 
 fn cut(plan: &Plan, runs_max: usize) -> (Plan, usize) {
-    let mut made = Made { runs: 0, runs_max };
-    let small = Shrink::new(plan.clone(), broken(), &mut made).run();
-    (small, made.runs)
+    let mut runner = FakeRunner { runs: 0, runs_max };
+    let small = Shrink::new(plan.clone(), broken(), &mut runner).run();
+    (small, runner.runs)
 }
