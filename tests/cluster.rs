@@ -8,7 +8,7 @@ mod behind;
 mod chaos;
 mod configured;
 mod failover;
-#[cfg(failpoints)]
+#[cfg(any(debug_assertions, feature = "failpoints"))]
 mod failpoints;
 mod force_new_cluster;
 mod founding;

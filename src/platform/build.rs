@@ -3,6 +3,7 @@
 use std::env;
 
 fn main() {
+    println!("cargo:rustc-check-cfg=cfg(failpoints, portable)");
     println!("cargo:rerun-if-env-changed=FATED_WITHOUT_FAILPOINTS");
     let is_development = env::var("PROFILE").is_ok_and(|profile| profile == "debug")
         && env::var_os("FATED_WITHOUT_FAILPOINTS").is_none();

@@ -12,7 +12,11 @@ const LINUX_SIGNALS: &str = " PWR 34 35 50 64";
 fn signals_without_a_meaning_are_ignored() {
     let mut server = Server::single(&[]);
     let pid = server.pid().to_string();
-    let more = if cfg!(portable) { "" } else { LINUX_SIGNALS };
+    let more = if option_env!("FATED_PORTABLE").is_some() {
+        ""
+    } else {
+        LINUX_SIGNALS
+    };
     for name in COMMON_SIGNALS.split(' ').chain(more.split_whitespace()) {
         let sent = Command::new("kill").args(["-s", name, &pid]).status();
         assert!(sent.unwrap().success(), "signal {name}");

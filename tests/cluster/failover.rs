@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-#[cfg(failpoints)]
+#[cfg(any(debug_assertions, feature = "failpoints"))]
 mod stalls;
 
 use crate::support::{Client, Cluster};
