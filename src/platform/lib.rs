@@ -14,10 +14,10 @@ mod linux;
 mod portable;
 
 #[cfg(all(target_os = "linux", not(portable)))]
-use linux as chosen;
+use linux as system;
 #[cfg(not(all(target_os = "linux", not(portable))))]
-use portable as chosen;
+use portable as system;
 
-pub use chosen::{UNCACHED, ask_for, give_back, reserve};
+pub use system::{UNCACHED, ask_for, give_back, reserve};
 #[cfg(feature = "process")]
-pub use chosen::{end_if_silent, lock_memory, own_signals, process_metrics};
+pub use system::{end_if_silent, lock_memory, own_signals, process_metrics};

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use fated_core::kernel::{Identity, Instant, LinkId, StreamItem, StreamRequest, TokenDigest};
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Effect, Event, Identity, Instant, LinkId, Request, Response,
+    StreamId, StreamItem, StreamRequest, TokenDigest,
+};
 use fated_proto::{
     etcdserverpb::{
         PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,

@@ -1,0 +1,437 @@
+//! Implements `Backend` on LMDB: opens the live store, commits to it and replaces it.
+
+use std::{
+    fmt,
+    fs::OpenOptions,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use fated_core::{
+    backend::{Backend, WriteBatch},
+    kernel::{BackendSize, DiskError, DiskErrorKind, EntryId, SnapshotId},
+};
+use fated_platform as platform;
+use fated_platform::failpoint;
+use heed::{Env, EnvFlags, EnvOpenOptions, WithoutTls};
+
+#[cfg(test)]
+use super::tests;
+use super::{
+    defragmentation::{self, Defragmentation},
+    environment::{self, LmdbSnapshot, Store},
+    layout::{self, Layout},
+    os_error::disk_error,
+    pages,
+};
+
+/// Address space reserved for the memory map, which is the maximum size of a store. It uses neither
+/// memory nor disk space: the file grows with its data.
+const MAP_BYTES: usize = 1 << 38;
+/// Minimum size of the memory map. `open_env` tries smaller maps down to this size if the address
+/// space of the process is limited.
+const MAP_BYTES_MIN: usize = 1 << 30;
+/// Concurrently open snapshots of all threads.
+const READERS_MAX: u32 = 512;
+/// Size of LMDB's lock file: a header and a table of `READERS_MAX` entries.
+const LOCK_FILE_BYTES: u64 = 64 * READERS_MAX as u64 + 4096;
+/// Bytes of one part of a defragmentation by [`Lmdb::defragment`], during which no commits wait.
+const DEFRAGMENT_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of LMDB databases: one for each bucket and an internal one.
+const DATABASES_MAX: u32 = 16;
+
+/// An LMDB store in a directory. Clones share it.
+#[derive(Clone)]
+pub struct Lmdb {
+    pub(super) shared: Arc<Shared>,
+}
+
+pub(super) struct Shared {
+    layout: Layout,
+    live: Mutex<Live>,
+    staged: Mutex<Option<(SnapshotId, Store)>>,
+    /// The running defragmentation, or the error that prevents its completion.
+    defragmentation: Mutex<Option<Result<Defragmentation, DiskError>>>,
+    /// Replaced stores that have not been closed yet.
+    replaced: Mutex<Vec<Live>>,
+    failed: Mutex<Option<DiskError>>,
+    #[cfg(test)]
+    pub(super) stops: tests::Stops,
+}
+
+#[derive(Clone)]
+pub(super) struct Live {
+    generation: u64,
+    pub(super) store: Arc<Store>,
+}
+
+/// Determines when the commits of an environment are synced: each one, or all together by
+/// `seal_store`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Durability {
+    EachCommit,
+    WhenSealed,
+}
+
+impl Lmdb {
+    /// Opens the store in `dir`, or creates an empty one. Removes the remains of operations that a
+    /// crash interrupted.
+    pub fn open(dir: &Path) -> Result<Self, DiskError> {
+        let layout = Layout::open(dir)?;
+        let scan = layout.scan()?;
+        let (generation, store) = match scan.generation {
+            // Opens the store before anything is removed. Opening fails if this process already has
+            // the store open, and then the other directories are still in use.
+            Some(generation) => {
+                let store = open_store(&layout.store(generation))?;
+                // The rename to this generation may not be durable if the process crashed. The
+                // previous generation must not be removed before.
+                layout.sync()?;
+                layout.discard_all(&scan.rubbish)?;
+                (generation, store)
+            }
+            None => {
+                layout.discard_all(&scan.rubbish)?;
+                seal_store(&layout, create_store(layout.fresh())?)?;
+                layout.rename(&layout.fresh(), &layout.store(1))?;
+                (1, open_store(&layout.store(1))?)
+            }
+        };
+        let store = Arc::new(store);
+        let shared = Shared {
+            layout,
+            live: Mutex::new(Live { generation, store }),
+            staged: Mutex::new(None),
+            defragmentation: Mutex::new(None),
+            replaced: Mutex::default(),
+            failed: Mutex::new(None),
+            #[cfg(test)]
+            stops: tests::Stops::default(),
+        };
+        Ok(Self {
+            shared: Arc::new(shared),
+        })
+    }
+
+    /// Returns the directory passed to `open`.
+    pub fn dir(&self) -> &Path {
+        self.shared.layout.dir()
+    }
+
+    /// Defragments the whole store, which returns free pages to the file system. Used at startup
+    /// and in tests.
+    pub fn defragment(&self) -> Result<BackendSize, DiskError> {
+        let size = loop {
+            if let Some(size) = self.defragment_part(DEFRAGMENT_BYTES)? {
+                break size;
+            }
+        };
+        self.remove_replaced()?;
+        Ok(size)
+    }
+
+    /// Releases the resident pages of the store's memory map. Called after reading the whole store.
+    pub fn give_back_map(&self) {
+        self.live().store.give_back_map(0);
+    }
+
+    pub(super) fn live(&self) -> Live {
+        lock(&self.shared.live).clone()
+    }
+
+    /// Returns the error of an earlier failed write, if any.
+    fn check(&self) -> Result<(), DiskError> {
+        lock(&self.shared.failed).clone().map_or(Ok(()), Err)
+    }
+
+    /// Records an error after which it is undefined which data are durable.
+    fn fatal<T>(&self, result: Result<T, DiskError>) -> Result<T, DiskError> {
+        if let Err(error) = &result {
+            lock(&self.shared.failed).get_or_insert_with(|| error.clone());
+        }
+        result
+    }
+
+    /// Replaces the live store by a sealed directory.
+    fn switch(&self, from: &Path) -> Result<BackendSize, DiskError> {
+        let layout = &self.shared.layout;
+        let before = self.live();
+        let generation = before.generation + 1;
+        let path = layout.store(generation);
+        pages::check_length(&from.join(layout::DATA_FILE))?;
+        self.step("switch: before the rename")?;
+        layout.rename_unsynced(from, &path)?;
+        self.step("switch: before the rename is durable")?;
+        layout.sync()?;
+        self.step("switch: before the new store is open")?;
+        let store = Arc::new(open_store(&path)?);
+        let size = store.size()?;
+        *lock(&self.shared.live) = Live { generation, store };
+        lock(&self.shared.replaced).push(before);
+        Ok(size)
+    }
+
+    /// Copies a part of the live store. Returns true if the copy is complete and durable.
+    fn copy_part(&self, bytes_max: usize) -> Result<bool, DiskError> {
+        let layout = &self.shared.layout;
+        let mut under_way = lock(&self.shared.defragmentation);
+        let live = self.live().store;
+        let mut defragmentation = match under_way.take() {
+            Some(begun) => {
+                defragmentation::check_room(self.dir(), 0)?;
+                begun?
+            }
+            None => {
+                layout.discard(&layout.fresh())?;
+                defragmentation::check_room(self.dir(), live.size()?.used_bytes)?;
+                self.step("copy: before the directory")?;
+                Defragmentation::new(create_store(layout.fresh())?)
+            }
+        };
+        self.step("copy: before the data")?;
+        if !defragmentation.copy(&live, bytes_max)? {
+            *under_way = Some(Ok(defragmentation));
+            return Ok(false);
+        }
+        drop(under_way);
+        self.step("copy: before the seal")?;
+        seal_store(layout, defragmentation.into_store())?;
+        Ok(true)
+    }
+
+    /// Aborts the running defragmentation and removes its files.
+    fn abort_copy(&self) -> Result<(), DiskError> {
+        *lock(&self.shared.defragmentation) = None;
+        self.shared.layout.discard(&self.shared.layout.fresh())
+    }
+
+    /// Lets a test simulate a crash at this point.
+    fn step(&self, name: &'static str) -> Result<(), DiskError> {
+        #[cfg(test)]
+        self.shared.stops.pass(name)?;
+        #[cfg(not(test))]
+        let _ = name;
+        Ok(())
+    }
+}
+
+impl Backend for Lmdb {
+    type Snapshot = LmdbSnapshot;
+
+    fn snapshot(&self) -> Result<LmdbSnapshot, DiskError> {
+        self.live().store.snapshot()
+    }
+
+    fn commit(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
+        self.check()?;
+        let size = self.fatal(self.live().store.write(batch))?;
+        let mut under_way = lock(&self.shared.defragmentation);
+        if let Some(Ok(defragmentation)) = &mut *under_way
+            && let Err(error) = defragmentation.follow(batch)
+        {
+            // The copy is unusable, but the live store is intact.
+            *under_way = Some(Err(error));
+        }
+        Ok(size)
+    }
+
+    /// Copies the next part. If copying fails, for example because the disk is full, the live store
+    /// is unchanged and remains usable.
+    fn defragment_part(&self, bytes_max: usize) -> Result<Option<BackendSize>, DiskError> {
+        self.check()?;
+        match self.copy_part(bytes_max) {
+            Ok(false) => Ok(None),
+            Ok(true) => {
+                failpoint::hit("defragBeforeRename");
+                let fresh = self.shared.layout.fresh();
+                self.fatal(self.switch(&fresh)).map(Some)
+            }
+            Err(error) => {
+                self.step("copy: before its remains are removed")?;
+                self.abort_copy()?;
+                Err(error)
+            }
+        }
+    }
+
+    fn remove_replaced(&self) -> Result<(), DiskError> {
+        let unread =
+            |live: &mut Live| live.store.has_no_snapshots() && Arc::strong_count(&live.store) == 1;
+        let gone: Vec<Live> = lock(&self.shared.replaced).extract_if(.., unread).collect();
+        for Live { generation, store } in gone {
+            self.step("replaced: before the old store is removed")?;
+            let layout = &self.shared.layout;
+            let dir = layout.store(generation);
+            let store =
+                Arc::into_inner(store).expect("it was the only one, and nobody can find it");
+            if store.close() {
+                layout::shorten(&dir.join(layout::DATA_FILE))?;
+            }
+            self.step("replaced: before its directory is removed")?;
+            layout.discard(&dir)?;
+        }
+        Ok(())
+    }
+
+    fn size(&self) -> Result<BackendSize, DiskError> {
+        self.live().store.size()
+    }
+
+    fn stage_open(&self, id: SnapshotId) -> Result<(), DiskError> {
+        let layout = &self.shared.layout;
+        let mut staged = lock(&self.shared.staged);
+        *staged = None;
+        layout.discard_all(&layout.scan()?.snapshots)?;
+        self.step("stage: before the directory")?;
+        *staged = Some((id, create_store(layout.stage(id))?));
+        Ok(())
+    }
+
+    fn stage_write(&self, id: SnapshotId, batch: &WriteBatch) -> Result<(), DiskError> {
+        self.step("stage: before a write")?;
+        match &*lock(&self.shared.staged) {
+            Some((staged, store)) if *staged == id => store.write(batch).map(drop),
+            Some(_) | None => Err(missing(&self.shared.layout.stage(id))),
+        }
+    }
+
+    fn stage_seal(&self, id: SnapshotId) -> Result<(), DiskError> {
+        let layout = &self.shared.layout;
+        let (_, store) = lock(&self.shared.staged)
+            .take_if(|(staged, _)| *staged == id)
+            .ok_or_else(|| missing(&layout.stage(id)))?;
+        self.step("seal: before the data is durable")?;
+        seal_store(layout, store)?;
+        self.step("seal: before the rename")?;
+        layout.rename_unsynced(&layout.stage(id), &layout.sealed(id))?;
+        self.step("seal: before the rename is durable")?;
+        layout.sync()
+    }
+
+    fn sealed(&self) -> Result<Option<(SnapshotId, EntryId)>, DiskError> {
+        let Some(id) = self.shared.layout.scan()?.sealed else {
+            return Ok(None);
+        };
+        let store = open_store(&self.shared.layout.sealed(id))?;
+        let consistent = store.consistent()?;
+        Ok(Some((id, consistent)))
+    }
+
+    fn stage_install(&self, id: SnapshotId) -> Result<BackendSize, DiskError> {
+        self.check()?;
+        let from = self.shared.layout.sealed(id);
+        if self.shared.layout.scan()?.sealed != Some(id) {
+            return Err(missing(&from));
+        }
+        self.abort_copy()?;
+        self.fatal(self.switch(&from))
+    }
+
+    fn stage_drop(&self, id: SnapshotId) -> Result<(), DiskError> {
+        let layout = &self.shared.layout;
+        lock(&self.shared.staged).take_if(|(staged, _)| *staged == id);
+        if layout.scan()?.sealed == Some(id) {
+            // The rename prevents a partly removed snapshot from being mistaken for a sealed one.
+            layout.rename(&layout.sealed(id), &layout.stage(id))?;
+        }
+        self.step("drop: before the removal")?;
+        layout.discard(&layout.stage(id))
+    }
+}
+
+impl fmt::Debug for Lmdb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lmdb").field("dir", &self.dir()).finish()
+    }
+}
+
+/// Opens an existing store after a check of its length.
+fn open_store(dir: &Path) -> Result<Store, DiskError> {
+    pages::check_length(&dir.join(layout::DATA_FILE))?;
+    Store::new(open_env(dir, Durability::EachCommit)?, dir.to_owned())
+}
+
+/// Creates an empty store in a new directory.
+fn create_store(dir: PathBuf) -> Result<Store, DiskError> {
+    layout::create_dir(&dir)?;
+    Store::new(open_env(&dir, Durability::WhenSealed)?, dir)
+}
+
+/// Syncs a store with its directory, and closes it.
+fn seal_store(layout: &Layout, store: Store) -> Result<(), DiskError> {
+    let dir = store.dir().to_owned();
+    store.sync()?;
+    store.close();
+    layout::sync_store(&dir)?;
+    layout.sync()
+}
+
+fn open_env(dir: &Path, durability: Durability) -> Result<Env<WithoutTls>, DiskError> {
+    reserve_lock_file(dir)?;
+    let mut map_bytes = MAP_BYTES;
+    loop {
+        let mut options = EnvOpenOptions::new().read_txn_without_tls();
+        options
+            .map_size(map_bytes)
+            .max_readers(READERS_MAX)
+            .max_dbs(DATABASES_MAX);
+        if durability == Durability::WhenSealed {
+            // SAFETY: without syncs a crash can leave a corrupt file, but a snapshot that was not
+            // sealed is never opened again.
+            unsafe { options.flags(EnvFlags::NO_SYNC) };
+        }
+        // SAFETY: no other process or environment writes to the mapped file. The directory belongs
+        // to this process, heed rejects a path that is already open, and the length of the file was
+        // checked.
+        match unsafe { options.open(dir) } {
+            Ok(env) => return Ok(env),
+            Err(heed::Error::Io(error)) if cannot_map(&error) && map_bytes > MAP_BYTES_MIN => {
+                map_bytes /= 2;
+            }
+            Err(error) => return Err(environment::error(dir, error)),
+        }
+    }
+}
+
+/// Allocates the disk space of LMDB's lock file in advance. LMDB registers readers in this file
+/// through a memory map. If the file system had no space for one of its pages, the write access
+/// would kill the process without an error message.
+fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
+    let path = dir.join("lock.mdb");
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .open(&path)
+        .map_err(|error| disk_error(&path, &error))?;
+    let reserved = platform::reserve(&file, LOCK_FILE_BYTES);
+    match reserved.map_err(|error| disk_error(&path, &error)) {
+        // A store that has been open before can also be opened on a full file system.
+        Err(error) if error.kind == DiskErrorKind::Full => match file.metadata() {
+            Ok(about) if about.len() > 0 => Ok(()),
+            Ok(_) | Err(_) => Err(error),
+        },
+        // Some file systems do not support the allocation.
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns true if the error means that the map is too large: for the operating system, for a tool
+/// such as Valgrind, or for the limit of locked memory.
+fn cannot_map(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{InvalidInput, OutOfMemory, WouldBlock};
+    [OutOfMemory, InvalidInput, WouldBlock].contains(&error.kind())
+}
+
+fn missing(path: &Path) -> DiskError {
+    DiskError::new(
+        DiskErrorKind::Missing,
+        format!("{}: no such snapshot", path.display()),
+    )
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder of the lock panics")
+}
