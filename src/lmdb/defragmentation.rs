@@ -98,9 +98,13 @@ impl Defragmentation {
     /// Applies the changes of a commit up to the cursor.
     pub fn follow(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {
         self.committed = self.committed.saturating_add(batch.bytes);
-        if mutant!("rewriting-forgets-commits") {
-            return Ok(());
+        if !mutant!("rewriting-forgets-commits") {
+            self.write_copied_keys(batch)?;
         }
+        Ok(())
+    }
+
+    fn write_copied_keys(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {
         let Self {
             fresh, table, last, ..
         } = self;

@@ -210,9 +210,7 @@ impl Sources {
             let source = self.at(id);
             source.retry_at = None;
             source.endpoint = endpoints.current();
-            if mutant!("proxy-resumes-a-watch-too-late") && source.next > 0 {
-                source.next += 1;
-            }
+            source.next += i64::from(mutant!("proxy-resumes-a-watch-too-late") && source.next > 0);
             let effect = source.effect(id);
             out.effects.push(effect);
         }

@@ -31,6 +31,7 @@ mod exchange;
 mod expiring;
 pub mod layout;
 mod path;
+mod planted;
 mod reading;
 mod tree;
 mod waiting;
@@ -39,15 +40,11 @@ mod writing;
 pub use error::{Code, Error};
 pub use exchange::{Exchange, Failure, Turn};
 pub use expiring::Expiring;
-pub use path::Path;
+pub use path::{PATH_PARTS_MAX, Path};
 pub use reading::{Found, Listed, Reading};
 pub use tree::{Condition, Kind, Write};
 pub use waiting::{Sight, Waited, Waiting, index_of};
 pub use writing::{Writing, Written};
-
-/// Maximum number of parts in a path. Each directory on the path may need one operation of the
-/// transaction that creates it.
-pub const PATH_PARTS_MAX: usize = fated_core::kernel::limits::V2_PATH_PARTS_MAX;
 
 #[cfg(test)]
 mod tests;

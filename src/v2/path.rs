@@ -4,6 +4,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
+/// Maximum number of parts in a path. Each directory on the path may need one operation of the
+/// transaction that creates it.
+pub const PATH_PARTS_MAX: usize = fated_core::kernel::limits::V2_PATH_PARTS_MAX;
+
 /// Path in etcd's canonical form: empty for the root, otherwise with a slash before each part.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Path(Bytes);

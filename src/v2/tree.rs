@@ -5,10 +5,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fated_core::mutant;
 use fated_proto::fated::v2::{Event, Node, Shown, event::Action};
 
-use super::{Code, Error, Path, layout};
+use super::{Code, Error, Path, layout, planted};
 
 /// Earliest expiration time, the year 2000, in nanoseconds since 1970. A node created with an
 /// earlier one does not expire, as in etcd.
@@ -331,10 +330,7 @@ impl Write {
             expiration: self.expiration,
         };
         let node = Node {
-            expiration: match self.refresh && mutant!("v2-refresh-keeps-the-old-end") {
-                true => before.expiration,
-                false => self.expiration,
-            },
+            expiration: planted::expiration(self, before.expiration),
             // As in etcd, the event of a directory has the new index, but the stored directory
             // keeps the old one.
             modified_index: match before.dir {

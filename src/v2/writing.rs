@@ -23,7 +23,7 @@ use prost::Message;
 use super::{
     Error, Exchange, Kind, Path, Turn, Write,
     exchange::{look_ops, reads, txn_of, written_by},
-    layout,
+    layout, planted,
     tree::{Change, Look, View},
 };
 
@@ -238,10 +238,7 @@ impl Batch {
             self.remove(layout::node(path));
             if node.dir {
                 let (begin, end) = layout::below(path);
-                let end = match mutant!("v2-hidden-nodes-stay") {
-                    true => layout::node(&path.child(b"_")),
-                    false => end,
-                };
+                let end = planted::removal_end(end, path);
                 self.puts.retain(|key, _| *key < begin || *key >= end);
                 self.removals.insert(begin, end);
                 self.cleared.push(path.clone());
@@ -297,10 +294,9 @@ impl Batch {
             .iter()
             .map(|path| written_by(layout::node(path), 0));
         let compare = std::iter::once(unchanged).chain(absent);
-        let compare: Vec<Compare> = match mutant!("v2-head-not-compared") {
-            true => Vec::new(),
-            false => compare.collect(),
-        };
+        let compare: Vec<Compare> = compare
+            .filter(|_| !mutant!("v2-head-not-compared"))
+            .collect();
         Request::Txn(TxnRequest {
             compare,
             success: ops.collect(),

@@ -20,10 +20,12 @@ pub fn put(request: &PutRequest) -> u64 {
 
 /// Returns the cost of a Txn in bytes, which is that of its more expensive branch.
 pub fn txn(request: &TxnRequest) -> u64 {
-    if !request.failure.is_empty() && mutant!("else-branch-costs-nothing") {
-        return branch(&request.success);
+    let (success, failure) = (branch(&request.success), branch(&request.failure));
+    if failure > success && !mutant!("else-branch-costs-nothing") {
+        failure
+    } else {
+        success
     }
-    branch(&request.success).max(branch(&request.failure))
 }
 
 fn branch(operations: &[RequestOp]) -> u64 {

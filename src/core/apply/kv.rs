@@ -10,7 +10,7 @@ use fated_proto::{
     mvccpb::{Event, KeyValue},
 };
 
-use super::{ApplyError, Notice, StateMachine, order};
+use super::{ApplyError, Notice, StateMachine, order, planted};
 use crate::{
     backend::Backend,
     kernel::{ApiError, EncodedRange, LeaseId, RangeChunk, RangeChunkResponse, Response},
@@ -257,10 +257,7 @@ pub(super) fn put_in<B: Backend>(
     }
     let key = request.key.clone();
     txn.put(request.key, value, lease.get());
-    let previous = match mutant!("previous-pair-of-the-new-revision") {
-        true => txn.get(&key)?,
-        false => previous,
-    };
+    let previous = planted::previous_pair(previous, || txn.get(&key))?;
     Ok(PutResponse {
         header: header(txn.revision_seen()),
         prev_kv: if request.prev_kv { previous } else { None },
@@ -364,15 +361,10 @@ fn frame_of(
     revision: i64,
 ) -> (RangeResponse, usize) {
     let wanted = usize::try_from(request.limit).unwrap_or(0);
-    let more = match mutant!("more-at-the-exact-limit") {
-        true => wanted > 0 && found >= wanted,
-        false => wanted > 0 && found > wanted,
-    };
+    let more =
+        wanted > 0 && (found > wanted || (found == wanted && mutant!("more-at-the-exact-limit")));
     let keys = if more { wanted } else { found };
-    let count = match mutant!("count-of-what-is-returned") {
-        true if wanted > 0 => found.min(wanted) as u64,
-        true | false => count,
-    };
+    let count = planted::range_count(count, found, wanted);
     let answer = RangeResponse {
         header: header(revision),
         kvs: Vec::new(),

@@ -7,12 +7,11 @@ use fated_proto::{
     mvccpb::Event,
 };
 
-use super::{ApplyError, Notice, StateMachine, kv::commit};
+use super::{ApplyError, Notice, StateMachine, kv::commit, planted};
 use crate::{
     backend::Backend,
     kernel::{Instant, LeaseId, LogIndex},
     lease::{Grant, Incarnation},
-    mutant,
 };
 
 impl<B: Backend> StateMachine<B> {
@@ -70,21 +69,14 @@ impl<B: Backend> StateMachine<B> {
     }
 
     fn delete_keys(&mut self, keys: &[Bytes], revisions: &mut Vec<(i64, Vec<Event>)>) {
-        let whole = match mutant!("revoke-in-several-revisions") {
-            true => 1,
-            false => keys.len().max(1),
-        };
-        let left = usize::from(mutant!("revoke-leaves-a-key"));
-        for keys in keys[left.min(keys.len())..].chunks(whole) {
+        for keys in planted::keys_by_revision(keys) {
             let mut txn = self.store.write(&mut self.view);
             for key in keys {
                 txn.delete_range(key, &[]);
             }
             commit(txn, revisions);
         }
-        if mutant!("revoke-without-events") {
-            revisions.iter_mut().for_each(|(_, events)| events.clear());
-        }
+        planted::drop_revoke_events(revisions);
     }
 
     pub(super) fn lease_checkpoint(

@@ -125,9 +125,7 @@ impl<B: Backend> StateMachine<B> {
         let view = View::new(self.view.backend().clone())?;
         let fresh = Self::from_view(view, self.min_ttl_seconds)?;
         let before = std::mem::replace(self, fresh);
-        if mutant!("leases-of-before-the-image") {
-            self.lessor = before.lessor;
-        }
+        planted::keep_old_leases(self, before);
         Ok(())
     }
 
@@ -254,11 +252,7 @@ impl<B: Backend> StateMachine<B> {
         if changes_data && self.alarms.any(AlarmType::Corrupt) {
             return Err(ApiError::Corrupt);
         }
-        let full_here = || self.view.overlay_bytes() > 4096;
-        if grows && mutant!("quota-decided-when-applied") && full_here() {
-            return Err(ApiError::NoSpace);
-        }
-        if grows && self.alarms.any(AlarmType::Nospace) {
+        if grows && (planted::exceeds_local_quota(self) || self.alarms.any(AlarmType::Nospace)) {
             return Err(ApiError::NoSpace);
         }
         Ok(())

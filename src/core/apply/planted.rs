@@ -1,4 +1,4 @@
-//! Deliberate bugs for mutation tests. Builds without mutants do not contain them.
+//! Planted bugs that need code of their own. Without the feature `planted` they have no effect.
 
 use bytes::Bytes;
 use fated_proto::{
@@ -10,7 +10,7 @@ use super::{
     ApplyError, StateMachine,
     kv::{commit, delete_in, header},
 };
-use crate::{backend::Backend, mvcc::RangeQuery};
+use crate::{backend::Backend, mutant, mvcc::RangeQuery};
 
 impl<B: Backend> StateMachine<B> {
     /// Deletes each key in a separate revision.
@@ -39,5 +39,68 @@ impl<B: Backend> StateMachine<B> {
         }
         response.header = header(self.store.revision());
         Ok(response)
+    }
+}
+
+/// Returns `previous`. The bug returns the pair that the put has written.
+#[inline]
+pub(super) fn previous_pair<T, E>(
+    previous: T,
+    current: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    match mutant!("previous-pair-of-the-new-revision") {
+        true => current(),
+        false => Ok(previous),
+    }
+}
+
+/// Returns `count`. The bug counts only the keys within the limit.
+#[inline]
+pub(super) fn range_count(count: u64, found: usize, limit: usize) -> u64 {
+    match mutant!("count-of-what-is-returned") && limit > 0 {
+        true => found.min(limit) as u64,
+        false => count,
+    }
+}
+
+/// Returns the keys of a revoked lease as one chunk. The bugs split it or omit a key.
+#[inline]
+pub(super) fn keys_by_revision(keys: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
+    let length = match mutant!("revoke-in-several-revisions") {
+        true => 1,
+        false => keys.len().max(1),
+    };
+    let skipped = usize::from(mutant!("revoke-leaves-a-key"));
+    keys[skipped.min(keys.len())..].chunks(length)
+}
+
+/// Drops the events of a revoke.
+#[inline]
+pub(super) fn drop_revoke_events(revisions: &mut [(i64, Vec<Event>)]) {
+    if mutant!("revoke-without-events") {
+        revisions.iter_mut().for_each(|(_, events)| events.clear());
+    }
+}
+
+/// Keeps the leases of the state that a snapshot has replaced.
+#[inline]
+pub(super) fn keep_old_leases<B: Backend>(new: &mut StateMachine<B>, old: StateMachine<B>) {
+    if mutant!("leases-of-before-the-image") {
+        new.lessor = old.lessor;
+    }
+}
+
+/// Returns false. The bug checks the quota against state that differs between members.
+#[inline]
+pub(super) fn exceeds_local_quota<B: Backend>(machine: &StateMachine<B>) -> bool {
+    mutant!("quota-decided-when-applied") && machine.view.overlay_bytes() > 4096
+}
+
+/// Returns `index`. The bug selects the branch of the outermost transaction.
+#[inline]
+pub(super) fn branch_index(index: usize) -> usize {
+    match index > 0 && mutant!("nested-txn-follows-the-outer-compare") {
+        true => 0,
+        false => index,
     }
 }

@@ -218,10 +218,10 @@ impl Caller<'_> {
             self.read(&compare.key, &compare.range_end)?;
         }
         self.operations(&request.success)?;
-        match mutant!("else-branch-not-checked") {
-            true => Ok(()),
-            false => self.operations(&request.failure),
+        if !mutant!("else-branch-not-checked") {
+            self.operations(&request.failure)?;
         }
+        Ok(())
     }
 
     fn operations(&self, operations: &[RequestOp]) -> Verdict {

@@ -16,6 +16,7 @@ use fated_proto::{
 use super::{
     ApplyError, StateMachine,
     kv::{self, header},
+    planted,
 };
 use crate::{
     backend::Backend,
@@ -34,10 +35,7 @@ struct Path {
 
 impl Path {
     fn take(&mut self) -> bool {
-        let branch = match self.next > 0 && mutant!("nested-txn-follows-the-outer-compare") {
-            true => self.taken[0],
-            false => self.taken[self.next],
-        };
+        let branch = self.taken[planted::branch_index(self.next)];
         self.next += 1;
         branch
     }
@@ -189,10 +187,9 @@ impl<B: Backend> StateMachine<B> {
             let missing = KeyValue::default();
             return Ok(compare.target() != CompareTarget::Value && satisfies(compare, &missing));
         }
-        if kvs.len() > 1 && mutant!("range-compare-needs-one-key") {
-            return Ok(kvs.iter().any(|kv| satisfies(compare, kv)));
-        }
-        Ok(kvs.iter().all(|kv| satisfies(compare, kv)))
+        let holds = |kv| satisfies(compare, kv);
+        Ok(kvs.iter().all(holds)
+            || (mutant!("range-compare-needs-one-key") && kvs.iter().any(holds)))
     }
 }
 

@@ -15,6 +15,7 @@
 //! user always match the current grants of its roles.
 
 mod permissions;
+mod planted;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use fated_proto::authpb::{Permission, permission::Type};
 
-use crate::mutant;
+use super::planted;
 
 /// Range end that selects all keys from the start key on.
 const OPEN_END: &[u8] = b"\0";
@@ -84,7 +84,7 @@ fn end_of(key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
 }
 
 /// Returns the smallest key greater than `key`.
-fn behind(key: &[u8]) -> Bytes {
+pub(super) fn behind(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);
@@ -108,11 +108,7 @@ impl Ranges {
                 Some(_) | None => merged.push(range),
             }
         }
-        if mutant!("merged-permission-one-key-too-wide") {
-            for range in &mut merged {
-                range.end = range.end.take().map(|end| behind(&end));
-            }
-        }
+        planted::widen_ranges(merged.iter_mut().map(|range| &mut range.end));
         Self(merged)
     }
 

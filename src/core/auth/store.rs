@@ -11,7 +11,10 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::permissions::{Permissions, is_grantable};
+use super::{
+    permissions::{Permissions, is_grantable},
+    planted,
+};
 use crate::{
     backend::{Backend, Bucket, View},
     bound,
@@ -120,9 +123,7 @@ impl AuthStore {
             store.users.insert(text(key)?, user);
             Some(())
         })?;
-        if mutant!("auth-off-after-a-restart") {
-            store.enabled = false;
-        }
+        store.enabled &= !mutant!("auth-off-after-a-restart");
         Ok(store)
     }
 
@@ -332,10 +333,8 @@ impl AuthStore {
         }
         let mut stored = user.stored.clone();
         stored.roles.retain(|own| own != role);
-        match mutant!("revoked-role-still-permits") {
-            true => self.put_user_as_permitted(view, stored),
-            false => self.put_user(view, stored),
-        }
+        let permissions = planted::permissions_after_revoke(merged(&self.roles, &stored), user);
+        self.put_user_with(view, stored, permissions);
         self.rise(view);
         Ok(())
     }
@@ -484,13 +483,6 @@ impl AuthStore {
     fn put_user<B: Backend>(&mut self, view: &mut View<B>, stored: authpb::User) {
         let permissions = merged(&self.roles, &stored);
         self.put_user_with(view, stored, permissions);
-    }
-
-    /// Keeps the previous permissions of the user. Only used by a mutant.
-    fn put_user_as_permitted<B: Backend>(&mut self, view: &mut View<B>, stored: authpb::User) {
-        let name = String::from_utf8_lossy(&stored.name).into_owned();
-        let user = self.users.get(&name).cloned().unwrap_or_default();
-        self.put_user_with(view, stored, user.permissions);
     }
 
     fn put_user_with<B: Backend>(

@@ -109,13 +109,9 @@ impl<B: Backend> View<B> {
     /// Removes a key, which must not be empty.
     pub fn delete(&mut self, bucket: Bucket, key: Bytes) {
         assert!(!key.is_empty(), "a removal of the empty key");
-        if mutant!("removal-of-a-committed-record-forgotten")
-            && bucket == Bucket::Key
-            && self.layers().all(|batch| batch.get(bucket, &key).is_none())
-        {
-            return;
+        if !planted::skips_removal(self.layers(), bucket, &key) {
+            self.open.delete(bucket, key);
         }
-        self.open.delete(bucket, key);
     }
 
     /// Records the last entry applied to the open batch, and the state hash after it.
@@ -144,9 +140,7 @@ impl<B: Backend> View<B> {
             return None;
         }
         let mut batch = std::mem::take(&mut self.open);
-        if mutant!("applied-index-apart") {
-            planted::keep_last_write(&mut batch, &mut self.open);
-        }
+        planted::keep_last_write(&mut batch, &mut self.open);
         let batch = Arc::new(batch);
         self.in_flight.push_back(Arc::clone(&batch));
         Some(batch)

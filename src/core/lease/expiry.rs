@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use super::planted;
 use crate::kernel::{Instant, LeaseId};
 use crate::mutant;
 
@@ -144,8 +145,7 @@ impl Timetable {
             .enumerate()
             .map(|(position, lease)| {
                 let rest = match lease.remaining_ms {
-                    0 if mutant!("promotion-takes-unknown-for-over") => Duration::ZERO,
-                    0 => span(lease.ttl),
+                    0 if !mutant!("promotion-takes-unknown-for-over") => span(lease.ttl),
                     _ if mutant!("promotion-starts-in-full") => span(lease.ttl),
                     rest => Duration::from_millis(rest),
                 };
@@ -218,10 +218,7 @@ impl Timetable {
     /// Restarts the time of a lease, which must not have expired.
     pub(super) fn renew(&mut self, id: LeaseId, ttl: i64, old: Timing, now: Instant) -> Timing {
         assert!(now < old.deadline, "a lease that ran out was renewed");
-        let start = match mutant!("renewals-add-up") {
-            true => old.deadline,
-            false => now.max(self.floor),
-        };
+        let start = planted::renewal_start(now.max(self.floor), old.deadline);
         let deadline = start.after(span(ttl));
         let wait = checkpoint_timeout(ttl);
         let timing = Timing::new(self.recording, now, ttl, deadline, wait);
@@ -270,12 +267,7 @@ impl Timetable {
         timing: impl Fn(LeaseId) -> Timing,
     ) -> Vec<LeaseId> {
         let mut taken = Vec::new();
-        let times = if mutant!("lost-revoke-not-repeated") {
-            1000
-        } else {
-            1
-        };
-        let again = now.after(REVOKE_RETRY * times);
+        let again = now.after(planted::revoke_retry(REVOKE_RETRY));
         while taken.len() < max
             && let Some((slot, id)) = self.retry.first().copied()
             && slot <= now
@@ -336,10 +328,7 @@ impl Timetable {
         self.unsettled.insert(id, round);
         let left = timing.deadline.since(now);
         assert!(left < span(ttl), "a checkpoint says nothing new");
-        let left = match mutant!("checkpoint-tells-what-has-gone") {
-            true => span(ttl).saturating_sub(left),
-            false => left,
-        };
+        let left = planted::checkpoint_time(left, span(ttl));
         Some(
             u64::try_from(left.as_nanos().div_ceil(1_000_000)).expect("a TTL fits in milliseconds"),
         )

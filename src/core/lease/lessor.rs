@@ -16,7 +16,10 @@ use bytes::Bytes;
 use fated_proto::fated::record::EtcdLease;
 use prost::Message as _;
 
-use super::expiry::{Checkpoints, Promoted, Round, Timetable, Timing, span};
+use super::{
+    expiry::{Checkpoints, Promoted, Round, Timetable, Timing, span},
+    planted,
+};
 use crate::{
     backend::{Backend, Bucket, View},
     kernel::{
@@ -197,13 +200,10 @@ impl Lessor {
         if ttl > LEASE_TTL_SECONDS_MAX {
             return Err(ApiError::LeaseTtlTooLarge);
         }
-        if let Some(old) = self.leases.get(&id) {
-            if !mutant!("living-lease-granted-again") {
-                return Err(ApiError::LeaseExist);
-            }
-            if let Some(timetable) = &mut self.timetable {
-                timetable.remove(id, old.timing);
-            }
+        if let Some(old) = self.leases.get(&id)
+            && !planted::replaces_lease(self.timetable.as_mut(), id, old.timing)
+        {
+            return Err(ApiError::LeaseExist);
         }
         // The proposer may have skipped the minimum. A lease lasts at least one second.
         let ttl = ttl.max(1);
@@ -277,10 +277,7 @@ impl Lessor {
             true => remaining_ms,
             false => 0,
         };
-        if lease.remaining_ms == remaining_ms {
-            return;
-        }
-        if mutant!("checkpoint-lost") {
+        if lease.remaining_ms == remaining_ms || mutant!("checkpoint-lost") {
             return;
         }
         lease.remaining_ms = remaining_ms;
@@ -407,16 +404,12 @@ impl Lessor {
     /// Renews a lease for a keep-alive request.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Result<Renewal, ApiError> {
         if self.timetable.is_none() && mutant!("follower-answers-keep-alive") {
-            let lease = self.leases.get(&id).ok_or(ApiError::LeaseNotFound)?;
-            return Ok(Renewal::Renewed { ttl: lease.ttl });
+            return planted::acknowledge_without_renewal(self, id);
         }
         let timetable = self.timetable.as_mut().ok_or(ApiError::NotLeader)?;
         let lease = self.leases.get_mut(&id).ok_or(ApiError::LeaseNotFound)?;
         if lease.timing.deadline <= now {
-            if mutant!("keep-alive-of-an-ended-lease") {
-                return Ok(Renewal::Renewed { ttl: lease.ttl });
-            }
-            return Ok(Renewal::Expired);
+            return Ok(planted::late_renewal(Renewal::Expired, lease.ttl));
         }
         // The time restarts even if a reset must follow, because the request arrived before the
         // deadline.

@@ -26,6 +26,7 @@
 
 mod expiry;
 mod lessor;
+mod planted;
 #[cfg(test)]
 mod tests;
 

@@ -58,9 +58,7 @@ impl Cluster {
         let mut members = BTreeMap::new();
         scan(view, Bucket::Members, |key, value| {
             let mut member = Member::decode(key, value)?;
-            if mutant!("learner-flag-lost-by-a-restart") {
-                member.learner = false;
-            }
+            member.learner &= !mutant!("learner-flag-lost-by-a-restart");
             members.insert(member.id, member);
             Some(())
         })?;
@@ -357,9 +355,7 @@ impl Cluster {
         self.validate_update(id, &peer_urls)?;
         self.change(view, id, |member| {
             member.peer_urls = peer_urls;
-            if mutant!("moved-learner-votes") {
-                member.learner = false;
-            }
+            member.learner &= !mutant!("moved-learner-votes");
         })
     }
 

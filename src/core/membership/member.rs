@@ -5,10 +5,8 @@ use fated_proto::etcdserverpb::Member as Wire;
 use prost::Message;
 use sha1::{Digest, Sha1};
 
-use crate::{
-    kernel::{ClusterId, MemberId},
-    mutant,
-};
+use super::planted;
+use crate::kernel::{ClusterId, MemberId};
 
 /// Cluster member.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -109,14 +107,11 @@ pub struct Backup {
 /// on the restored records and not on the bytes of the file, so members may be restored from files
 /// that several members of an idle cluster saved.
 pub fn restored_cluster_id(initial: ClusterId, backup: &Backup) -> ClusterId {
-    if mutant!("restored-cluster-keeps-its-id") {
-        return initial;
-    }
     let mut hash = Sha1::new();
     for part in [initial.get(), backup.digest, backup.saved_from.get()] {
         hash.update(part.to_be_bytes());
     }
-    ClusterId::new(first_eight(hash))
+    planted::restored_id(ClusterId::new(first_eight(hash)), initial)
 }
 
 pub(super) fn encode_id(id: MemberId) -> Bytes {

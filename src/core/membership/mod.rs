@@ -17,6 +17,7 @@
 mod cluster;
 mod initial;
 mod member;
+mod planted;
 #[cfg(test)]
 mod tests;
 mod url;

@@ -23,6 +23,7 @@
 use std::ops::ControlFlow;
 
 use super::{
+    planted,
     read::ReadError,
     record,
     revision::{RecordKey, Revision},
@@ -272,10 +273,7 @@ impl HashKv {
     }
 
     fn feed(&mut self, key: &[u8], value: &[u8], strict: bool) {
-        let value = match mutant!("hash-counts-who-wrote") {
-            true => value,
-            false => writer::plain(value),
-        };
+        let value = planted::hash_input(writer::plain(value), value);
         if strict {
             self.strict = add(self.strict, key, value);
         }

@@ -12,7 +12,10 @@
 
 use std::{collections::VecDeque, num::NonZeroU32};
 
-use super::revision::{RecordKey, Revision};
+use super::{
+    planted,
+    revision::{RecordKey, Revision},
+};
 use crate::mutant;
 
 const _: () = assert!(size_of::<KeyIndex>() == 24);
@@ -406,15 +409,8 @@ impl Changes {
                 true => (0, 0),
                 false => (change.main, 1),
             };
-            let last = self.changes.len().checked_sub(2).and_then(|i| self.meta(i));
-            if let Some(last) = last.filter(|_| !change.tombstone) {
-                if mutant!("version-goes-on-after-delete") {
-                    version = last.version + 1;
-                }
-                if mutant!("created-before-the-delete") {
-                    created = last.create;
-                }
-            }
+            let last = || self.meta(self.changes.len().checked_sub(2)?);
+            planted::continue_generation(&mut created, &mut version, last);
             self.generations.push_back(Generation {
                 start: self.dropped + self.changes.len() as u64,
                 created,
@@ -444,20 +440,14 @@ impl Changes {
 
     /// Returns the number of changes that a compaction removes, counted from the oldest.
     fn doomed(&self, target: i64) -> usize {
-        let mut older = self.changes.partition_point(|change| change.main < target);
+        let older = self.changes.partition_point(|change| change.main < target);
         let next = self
             .changes
             .get(older)
             .filter(|change| change.main == target);
-        let drops = (next.is_some_and(|change| change.tombstone)
-            && (mutant!("compaction-drops-the-tombstone")
-                || mutant!("revision-falls-to-the-last-record")))
-            || (next.is_some_and(|change| !change.tombstone)
-                && older + 1 == self.changes.len()
-                && mutant!("compaction-drops-the-last-put"));
-        if drops {
-            older += 1;
-            return older;
+        let remaining = self.changes.len() - older;
+        if next.is_some_and(|change| planted::drops_target_change(change.tombstone, remaining)) {
+            return older + 1;
         }
         let superseded = self
             .changes

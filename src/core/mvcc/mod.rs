@@ -20,6 +20,7 @@ mod history;
 mod index;
 mod key;
 mod key_index;
+mod planted;
 mod prefixes;
 mod read;
 mod read_many;

@@ -7,6 +7,7 @@ use fated_proto::mvccpb::KeyValue;
 use super::{
     key::KeyRange,
     key_index::KeyMeta,
+    planted,
     read_many::{self, Wanted},
     record,
     revision::RecordKey,
@@ -107,8 +108,9 @@ impl Store {
             revision: current,
         };
         if query.count_only {
-            let at = if mutant!("count-of-now") { current } else { at };
-            result.count = self.index.count(range, at);
+            result.count = self
+                .index
+                .count(range, planted::count_revision(at, current));
             return Ok(result);
         }
         let limit = if query.limit == 0 {
@@ -151,10 +153,7 @@ impl Store {
 
     /// Returns the oldest readable revision.
     pub fn readable_from(&self) -> i64 {
-        match mutant!("answers-by-how-far-compaction-got") {
-            true => self.finished,
-            false => self.compacted,
-        }
+        planted::oldest_readable(self.compacted, self.finished)
     }
 }
 

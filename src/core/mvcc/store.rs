@@ -13,6 +13,7 @@ use super::{
     hash::{HashKv, HashResult},
     index::Index,
     key_index::{KeyMeta, RestoredPut},
+    planted,
     record::{self, RecordBuffer},
     revision::{RecordKey, Revision, corrupt},
 };
@@ -87,17 +88,14 @@ impl Store {
         }
         // The revision must not decrease, even if a compaction removed the newest records before a
         // crash (etcd bug 17780).
-        let mut compacted = scheduled.max(finished);
-        if mutant!("revision-falls-to-the-last-record") {
-            compacted = compacted.min(loader.last.max(1));
-        }
+        let compacted = planted::loaded_compaction(scheduled.max(finished), loader.last);
         let mut store = Self {
             index: loader.index,
             revision: loader.last.max(compacted).max(1),
             compacted,
-            finished: match mutant!("interrupted-compaction-never-ends") {
-                true => compacted,
-                false => finished.min(compacted),
+            finished: match finished < compacted && !mutant!("interrupted-compaction-never-ends") {
+                true => finished,
+                false => compacted,
             },
             raised: read_revision(view, RAISED_KEY)?,
             pass: None,

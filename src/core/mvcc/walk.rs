@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use super::{
     key::KeyRange,
+    planted,
     read::{RangeQuery, ReadError},
     read_many::{self, Wanted},
     store::Store,
 };
 use crate::backend::{Backend, View};
-use crate::mutant;
 
 /// Limits of one part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -155,11 +155,7 @@ impl RangeWalk {
             limit => limit - self.records,
         };
         let (mut wanted, mut more) = (Vec::new(), false);
-        let later = self.at == self.current && store.revision > self.at;
-        let at = match later && mutant!("large-range-sees-later-writes") {
-            true => store.revision,
-            false => self.at,
-        };
+        let at = planted::walk_revision(self.at, self.current, store.revision);
         store.index.visit(range, at, |key, meta| {
             if wanted.len() == left {
                 return ControlFlow::Break(());

@@ -16,7 +16,7 @@ use crate::{
     mutant,
 };
 
-use super::Entry;
+use super::{Entry, planted};
 
 /// Overhead of an entry in all byte limits, in addition to its data. Limits the number of empty
 /// entries.
@@ -209,10 +209,7 @@ impl Log {
         let Some(position) = self.writes.iter().position(holds) else {
             return false;
         };
-        let intact = |write: &Write| match mutant!("late-write-counts") {
-            true => write.to,
-            false => write.intact,
-        };
+        let intact = |write: &Write| planted::durable_end(write.intact, write.to);
         for write in self.writes.drain(..position) {
             self.durable = self.durable.max(intact(&write).min(write.to));
         }
@@ -330,9 +327,9 @@ impl Log {
     }
 
     fn appliable(&self) -> LogIndex {
-        match mutant!("applied-before-durable") {
+        match self.committed <= self.durable || mutant!("applied-before-durable") {
             true => self.committed,
-            false => self.committed.min(self.durable),
+            false => self.durable,
         }
     }
 

@@ -25,6 +25,7 @@ mod inflights;
 mod log;
 mod message;
 mod output;
+mod planted;
 mod progress;
 mod proposal;
 pub mod quorum;

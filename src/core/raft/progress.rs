@@ -186,12 +186,11 @@ impl Progress {
                 if self.next.prev() != rejected {
                     return false;
                 }
-                if mutant!("probe-never-goes-back") {
-                    return true;
+                if !mutant!("probe-never-goes-back") {
+                    let guess = rejected.min(hint.next());
+                    self.next = guess.max(self.matched.next());
+                    self.paused = false;
                 }
-                let guess = rejected.min(hint.next());
-                self.next = guess.max(self.matched.next());
-                self.paused = false;
             }
         }
         self.sent_commit = self.sent_commit.min(self.next.prev());

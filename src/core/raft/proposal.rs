@@ -12,8 +12,8 @@ use crate::{
 };
 
 use super::{
-    Body, ConfChange, ConfState, Entry, EntryKind, LEAVE_JOINT, ProposeError, Raft, ReadState,
-    Role, log::ENTRY_OVERHEAD_BYTES, progress::Progress, read_index::Read,
+    Body, ConfChange, ConfState, Entry, EntryKind, LEAVE_JOINT, ProposeError, Raft, Role,
+    log::ENTRY_OVERHEAD_BYTES, planted, progress::Progress, read_index::Read,
 };
 use crate::kernel::EntryId;
 
@@ -38,10 +38,9 @@ impl Raft {
     /// proposed now would have no effect.
     pub fn is_changing(&self) -> bool {
         let applied = self.pending_conf <= self.log.applied();
-        if mutant!("second-change-let-in") {
-            return false;
-        }
-        self.role == Role::Leader && (!applied || self.conf.is_joint())
+        self.role == Role::Leader
+            && (!applied || self.conf.is_joint())
+            && !mutant!("second-change-let-in")
     }
 
     /// Applies a configuration change and returns the resulting configuration. Every member calls
@@ -81,10 +80,7 @@ impl Raft {
         let (boot, from) = (self.boot, self.config.id);
         match (self.role, self.leader) {
             (Role::Leader, _) => self.reads.add(Read { from, boot, id }),
-            (_, Some(_)) if mutant!("follower-reads-own-commit") => {
-                let index = self.log.committed();
-                self.output.read_states.push(ReadState { id, index });
-            }
+            (_, Some(_)) if mutant!("follower-reads-own-commit") => planted::read_locally(self, id),
             (_, Some(leader)) => self.send(leader, Body::ReadIndex { boot, id }),
             (_, None) => return Err(ProposeError::NoLeader),
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use crate::{kernel::MemberId, mutant};
 
-use super::ConfState;
+use super::{ConfState, planted};
 
 /// State of an election.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -68,14 +68,13 @@ pub fn majority_vote(
 /// two halves.
 pub fn reached(conf: &ConfState, mut value: impl FnMut(MemberId) -> u64) -> u64 {
     if mutant!("learner-counts") {
-        let all = conf.voters.union(&conf.learners).copied().collect();
-        return majority_reached(&all, value);
+        return planted::reached_with_learners(conf, value);
     }
-    if mutant!("joint-needs-one-half") {
-        return majority_reached(&conf.voters, value);
+    let mut reached = majority_reached(&conf.voters, &mut value);
+    if !mutant!("joint-needs-one-half") {
+        reached = reached.min(majority_reached(&conf.voters_outgoing, &mut value));
     }
-    majority_reached(&conf.voters, &mut value)
-        .min(majority_reached(&conf.voters_outgoing, &mut value))
+    reached
 }
 
 /// Returns the state of a vote in the configuration: the worse result of the two halves.

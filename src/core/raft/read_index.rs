@@ -33,8 +33,8 @@ pub struct Read {
 pub struct Reads {
     /// Number of the latest round. Kept when the role changes, so that no number is reused.
     round: u64,
-    waiting: Vec<Read>,
-    rounds: VecDeque<Round>,
+    pub(super) waiting: Vec<Read>,
+    pub(super) rounds: VecDeque<Round>,
     count: usize,
 }
 
@@ -78,17 +78,6 @@ impl Reads {
             reads: std::mem::take(&mut self.waiting),
         });
         self.round
-    }
-
-    /// Adds the waiting reads to a round that has already begun. Used only by an injected bug:
-    /// replies to that round may be older than these reads.
-    pub fn join_running(&mut self, index: LogIndex) -> bool {
-        let Some(round) = self.rounds.back_mut() else {
-            return false;
-        };
-        round.index = index;
-        round.reads.append(&mut self.waiting);
-        true
     }
 
     /// Removes and returns the oldest round if `confirmed` covers it.

@@ -13,6 +13,7 @@ use crate::{
 use super::{
     Body, ProgressState, Raft, ReadState, Role,
     log::entry_bytes,
+    planted,
     progress::Progress,
     quorum,
     read_index::{Read, Round},
@@ -57,10 +58,7 @@ impl Raft {
         if matched.index > last || !ours {
             return;
         }
-        let arrived = match mutant!("reply-counts-all-sent") {
-            true => matched.index.max(progress.next.prev()),
-            false => matched.index,
-        };
+        let arrived = planted::acknowledged_index(matched.index, progress.next);
         let probed = progress.state == ProgressState::Probe && progress.matched == matched.index;
         if !progress.advance(arrived) && !probed {
             return;
@@ -174,7 +172,7 @@ impl Raft {
             return;
         }
         let index = self.log.committed();
-        if mutant!("read-joins-running-round") && self.reads.join_running(index) {
+        if planted::join_running_round(&mut self.reads, index) {
             return;
         }
         let round = self.reads.begin(index);
@@ -216,10 +214,10 @@ impl Raft {
         let round = self.reads.round();
         for (&id, progress) in &peers {
             if id != self.config.id {
-                let commit = match mutant!("heartbeat-commit-unbounded") {
-                    true => self.log.committed(),
-                    false => progress.matched.min(self.log.committed()),
-                };
+                let mut commit = self.log.committed();
+                if !mutant!("heartbeat-commit-unbounded") {
+                    commit = commit.min(progress.matched);
+                }
                 self.send(id, Body::Heartbeat { commit, round });
             }
         }

@@ -17,6 +17,7 @@ use super::{
     FIRST_SEGMENT, Format, Outline, Position, Record, Recovered, SECTOR_BYTES, SEGMENT_BYTES_MIN,
     frame::{self, HEADER_BYTES, Place},
     outline::SnapshotKind,
+    planted,
     record::SegmentHeader,
     segment::sector_ceil,
 };
@@ -283,10 +284,7 @@ impl Encoder {
     /// `None` if there are no older segments. The caller removes the older ones, oldest first.
     /// Entries after the durable snapshot record are always kept.
     pub fn take_removable(&mut self, keep_after: LogIndex) -> Option<SegmentId> {
-        let bound = match mutant!("segments-removed-early") {
-            true => self.outline.last().index,
-            false => keep_after.min(self.durable.snapshot),
-        };
+        let bound = planted::removal_bound(keep_after.min(self.durable.snapshot), &self.outline);
         let (&stays, &previous) = self
             .table
             .range(..=self.durable.segment)

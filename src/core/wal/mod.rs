@@ -80,6 +80,7 @@ mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 mod outline;
+mod planted;
 mod record;
 mod recover;
 mod segment;

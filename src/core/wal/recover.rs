@@ -14,6 +14,7 @@ use super::{
     Contradiction, FIRST_SEGMENT, Finding, LogFault, Outline, Record, SECTOR_BYTES,
     frame::{self, Place, Reading},
     outline::SnapshotKind,
+    planted,
     record::{self, Decoded, SegmentHeader},
     segment_name,
 };
@@ -274,7 +275,7 @@ impl Recovery {
     }
 
     fn take_entry(&mut self, entry: Entry) -> Result<(), Finding> {
-        if mutant!("first-write-of-an-index-wins") && entry.id.index <= self.outline.last().index {
+        if planted::skips_overwrite(entry.id.index, &self.outline) {
             return Ok(());
         }
         self.admit(Record::Entry(&entry))?;

@@ -12,7 +12,7 @@ use prost::{
     encoding::{int64, message::encoded_len},
 };
 
-use super::{History, watcher::Watcher};
+use super::{History, planted, watcher::Watcher};
 use crate::{
     kernel::{DiskError, WatchId},
     mutant,
@@ -179,10 +179,7 @@ impl Item {
                 self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision;
             let mut event = self.event.clone();
             if !created {
-                let before = match mutant!("watch-shows-the-new-pair-as-old") {
-                    true => self.revision,
-                    false => self.revision - 1,
-                };
+                let before = self.revision - i64::from(!mutant!("watch-shows-the-new-pair-as-old"));
                 event.prev_kv = store.at(&kv.key, before)?;
             }
             let bytes = encoded_len(EVENTS_TAG, &event);
@@ -223,12 +220,8 @@ pub(super) fn responses(
     };
     let base_bytes = base.encoded_len() + HEADER_FILL_BYTES;
     let total = base_bytes + events.iter().map(|(_, bytes)| bytes).sum::<usize>();
-    let limit = match mutant!("watch-splits-a-revision") {
-        true => base_bytes,
-        false => fragment_bytes
-            .filter(|limit| total >= *limit)
-            .unwrap_or(usize::MAX),
-    };
+    let limit = fragment_bytes.filter(|limit| total >= *limit);
+    let limit = planted::fragment_limit(limit.unwrap_or(usize::MAX), base_bytes);
     // The `fragment` flag takes two bytes in each response except the last.
     let empty_bytes = base_bytes + if limit < usize::MAX { 2 } else { 0 };
     let mut parts = Vec::with_capacity(1);

@@ -10,11 +10,11 @@ use std::cmp::max;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::History;
 use super::batch::Batch;
 use super::hub::Hub;
 use super::stream::Control;
 use super::watcher::{End, Position, Span, WatchKey};
+use super::{History, planted};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
 
@@ -93,10 +93,10 @@ impl Hub {
         let stream = &self.streams[&watch.stream];
         match stream.watches[&watch.id].position {
             Position::Synced { .. } => unreachable!("a watch is picked once, while it is behind"),
-            Position::Behind { next } if mutant!("compacted-watch-not-told") => {
-                (next.max(self.compact_revision), stream.is_blocked())
-            }
-            Position::Behind { next } => (next, stream.is_blocked()),
+            Position::Behind { next } => (
+                planted::next_revision(next, self.compact_revision),
+                stream.is_blocked(),
+            ),
         }
     }
 

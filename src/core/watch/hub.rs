@@ -21,6 +21,7 @@ use super::{
     History, Settings,
     batch::{Batch, responses},
     group::Group,
+    planted,
     stream::{Control, Output, Refusal, Stream},
     watcher::{Position, Span, WatchKey, Watcher},
 };
@@ -154,8 +155,7 @@ impl Hub {
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) if mutant!("progress-of-the-store") => {
-                let id = WatchId::STREAM;
-                self.answer(stream, Control::Progress { id, revision });
+                self.answer(stream, planted::unchecked_progress(revision));
             }
             Some(RequestUnion::ProgressRequest(_)) => self.answer_progress_request(stream),
             // Like etcd, ignores requests of an unknown kind.
@@ -232,18 +232,22 @@ impl Hub {
         );
         let old = mem::replace(&mut self.revision, revision);
         assert!(revision >= old, "an installed snapshot is never older");
-        if mutant!("watch-misses-what-an-image-holds") {
-            return;
+        if !mutant!("watch-misses-what-an-image-holds") {
+            self.rewind_synced_watches(old, store);
         }
+    }
+
+    /// Makes the synced watches read the revisions after `old` from the history.
+    fn rewind_synced_watches(&mut self, old: i64, store: &dyn History) {
         self.compact_revision = max(self.compact_revision, store.compact_revision());
         for (stream, found) in &mut self.streams {
             for (id, watcher) in &mut found.watches {
                 let Position::Synced { from } = watcher.position else {
                     continue;
                 };
-                let next = match mutant!("watch-starts-over-after-an-image") {
+                let next = match from > old || mutant!("watch-starts-over-after-an-image") {
                     true => from,
-                    false => max(from, old + 1),
+                    false => old + 1,
                 };
                 if next <= self.revision {
                     let watch = WatchKey {
@@ -297,13 +301,10 @@ impl Hub {
 
     /// Ends the streams that require a leader. Called when there has been no leader for too long.
     pub fn no_leader(&mut self) {
-        if mutant!("stream-outlives-its-leader") {
-            return;
-        }
         let wanting = self
             .streams
             .iter()
-            .filter(|(_, stream)| stream.require_leader);
+            .filter(|(_, stream)| stream.require_leader && !mutant!("stream-outlives-its-leader"));
         let wanting: Vec<StreamId> = wanting.map(|(stream, _)| *stream).collect();
         wanting
             .into_iter()
@@ -431,11 +432,9 @@ impl Hub {
             || (start == self.revision && mutant!("watch-from-now-takes-now-for-past"))
         {
             (Position::Synced { from: start }, start)
-        } else if mutant!("watch-resumes-one-early") {
-            let next = (start - 1).max(1).max(self.compact_revision);
-            (Position::Behind { next }, start)
         } else {
-            (Position::Behind { next: start }, start)
+            let next = planted::start_revision(start, self.compact_revision);
+            (Position::Behind { next }, start)
         };
         let stream = self
             .streams
@@ -512,10 +511,7 @@ impl Hub {
         };
         positions.retain(|position| watcher.wants(&batch.items()[*position].event));
         let early = from > self.revision && !mutant!("future-watch-hears-the-present");
-        if early || positions.is_empty() {
-            return Ok(());
-        }
-        if blocked && mutant!("blocked-watch-loses-events") {
+        if early || positions.is_empty() || (blocked && mutant!("blocked-watch-loses-events")) {
             return Ok(());
         }
         if blocked {

@@ -25,6 +25,7 @@ mod catchup;
 mod group;
 mod hub;
 mod interval;
+mod planted;
 mod stream;
 mod watcher;
 
