@@ -31,20 +31,20 @@ const BY_MEMBER: &[u8] = &[1];
 /// Raised alarms, keyed by member and kind.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Alarms {
-    raised: BTreeMap<(MemberId, i32), Cause>,
+    raised: BTreeMap<(MemberId, i32), AlarmOrigin>,
 }
 
 /// Origin of a request to raise or clear an alarm.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Cause {
+enum AlarmOrigin {
     /// A client request.
     Call,
     /// A proposal that a member made without a client request.
     Member,
 }
 
-impl Cause {
-    fn of(request: RequestId) -> Self {
+impl AlarmOrigin {
+    fn from_request_id(request: RequestId) -> Self {
         match request == RequestId::ZERO {
             true => Self::Member,
             false => Self::Call,
@@ -59,8 +59,8 @@ impl Alarms {
         view.range(Bucket::Alarm, &[], None, &mut |key, value| {
             if let Some(alarm) = decode(key) {
                 let cause = match value == BY_MEMBER {
-                    true => Cause::Member,
-                    false => Cause::Call,
+                    true => AlarmOrigin::Member,
+                    false => AlarmOrigin::Call,
                 };
                 raised.insert(alarm, cause);
             }
@@ -82,10 +82,9 @@ impl Alarms {
     /// Returns the members with an alarm of this kind that a member raised without a client
     /// request.
     pub fn by_members(&self, kind: AlarmType) -> BTreeSet<MemberId> {
-        let own = self
-            .raised
-            .iter()
-            .filter(|((_, raised), cause)| *raised == kind as i32 && **cause == Cause::Member);
+        let own = self.raised.iter().filter(|((_, raised), cause)| {
+            *raised == kind as i32 && **cause == AlarmOrigin::Member
+        });
         own.map(|((member, _), _)| *member).collect()
     }
 
@@ -107,24 +106,25 @@ impl Alarms {
         for ((member, kind), cause) in &self.raised {
             digest.number(member.get());
             digest.number(u64::from(kind.cast_unsigned()));
-            digest.number(u64::from(*cause == Cause::Member));
+            digest.number(u64::from(*cause == AlarmOrigin::Member));
         }
         digest.value()
     }
 
     /// Returns the alarms that a deactivate request clears. Member zero selects all members.
-    fn cleared_by(&self, request: &AlarmRequest, cause: Cause) -> Vec<(MemberId, i32)> {
+    fn cleared_by(&self, request: &AlarmRequest, cause: AlarmOrigin) -> Vec<(MemberId, i32)> {
         let member = MemberId::new(request.member_id);
-        let meant = |(id, kind): &(MemberId, i32)| {
+        let is_selected = |(id, kind): &(MemberId, i32)| {
             *kind == request.alarm
                 && (member == MemberId::ZERO
                     || *id == member
                     || mutant!("one-alarm-cleared-clears-all"))
         };
-        let may = |raised: &Cause| cause == Cause::Call || *raised == Cause::Member;
+        let may =
+            |raised: &AlarmOrigin| cause == AlarmOrigin::Call || *raised == AlarmOrigin::Member;
         self.raised
             .iter()
-            .filter(|(alarm, raised)| meant(alarm) && may(raised))
+            .filter(|(alarm, raised)| is_selected(alarm) && may(raised))
             .map(|(alarm, _)| *alarm)
             .collect()
     }
@@ -137,7 +137,7 @@ impl<B: Backend> StateMachine<B> {
         origin: RequestId,
         notices: &mut Vec<Notice>,
     ) -> AlarmResponse {
-        let cause = Cause::of(origin);
+        let cause = AlarmOrigin::from_request_id(origin);
         let mut alarms = Vec::new();
         match request.action() {
             AlarmAction::Get => alarms = self.alarms.list(request.alarm),
@@ -167,14 +167,14 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Raises an alarm. An alarm that is already raised keeps its cause.
-    fn raise(&mut self, alarm: (MemberId, i32), cause: Cause, notices: &mut Vec<Notice>) {
+    fn raise(&mut self, alarm: (MemberId, i32), cause: AlarmOrigin, notices: &mut Vec<Notice>) {
         if self.alarms.raised.contains_key(&alarm) {
             return;
         }
         self.alarms.raised.insert(alarm, cause);
         let origin = match cause {
-            Cause::Call => Bytes::new(),
-            Cause::Member => Bytes::from_static(BY_MEMBER),
+            AlarmOrigin::Call => Bytes::new(),
+            AlarmOrigin::Member => Bytes::from_static(BY_MEMBER),
         };
         self.view.put(Bucket::Alarm, encode(alarm), origin);
         notices.push(Notice::Alarms);

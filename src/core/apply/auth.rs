@@ -28,7 +28,7 @@ pub(super) fn is_client_command(command: &AuthCommand) -> bool {
 
 /// Returns a notice with the tokens that a command issued or marked as used. The leader tracks
 /// their expiry.
-pub(super) fn notice_of(command: &AuthCommand) -> Option<Notice> {
+pub(super) fn token_notice(command: &AuthCommand) -> Option<Notice> {
     let tokens = match &command.action {
         Some(Action::Login(login)) => TokenDigest::from_slice(&login.token).into_iter().collect(),
         Some(Action::TokensUsed(tokens)) => digests(tokens),
@@ -194,7 +194,7 @@ impl<B: Backend> StateMachine<B> {
             AuthRequest::RoleGet(request) => {
                 let granted = auth.role(&request.role).ok_or(ApiError::RoleNotFound)?;
                 let perm = match &request.role[..] {
-                    ROOT => vec![everything()],
+                    ROOT => vec![root_permission()],
                     _ => granted.to_vec(),
                 };
                 AuthResponse::RoleGet(rpc::AuthRoleGetResponse { header, perm })
@@ -227,7 +227,7 @@ impl<B: Backend> StateMachine<B> {
 }
 
 /// Returns the permission of the role `root`, which covers all keys regardless of its grants.
-fn everything() -> Permission {
+fn root_permission() -> Permission {
     Permission {
         perm_type: Type::Readwrite as i32,
         key: Bytes::new(),

@@ -36,7 +36,7 @@ pub struct InitialMember {
 
 /// Returns true if a change may be applied in a joint configuration: it leaves the voters as they
 /// are, or needs no quorum.
-fn while_joint(kind: Kind) -> bool {
+fn is_allowed_in_joint(kind: Kind) -> bool {
     match kind {
         Kind::Update | Kind::ForceNewCluster => true,
         Kind::AddVoter | Kind::AddLearner | Kind::Remove | Kind::Promote => false,
@@ -84,15 +84,15 @@ impl<B: Backend> StateMachine<B> {
         );
         assert!(
             members.iter().any(|member| member.id == local),
-            "a member is one of its cluster"
+            "the initial cluster must contain the local member"
         );
         if self.cluster.members().next().is_some() {
             return if self.cluster.id() == cluster && self.cluster.get(local).is_some() {
                 Ok(())
             } else {
                 Err(Fault::State(
-                    "the data directory was begun for another cluster; remove it, or start with \
-                     the flags it was begun with"
+                    "the data directory was initialized for another cluster; remove it, or start \
+                     with the original flags"
                         .to_owned(),
                 ))
             };
@@ -133,19 +133,19 @@ impl<B: Backend> StateMachine<B> {
         });
         // In a joint configuration raft rejects further changes, so the member set rejects them
         // too.
-        let outcome = match self.conf_state().is_joint() && !while_joint(command.kind()) {
+        let outcome = match self.conf_state().is_joint() && !is_allowed_in_joint(command.kind()) {
             true => Err(ApiError::Unhealthy),
             false => self.change_member(&command, applied.id.index),
         };
         applied.result = outcome.map(|change| {
             applied.conf_change = change;
-            self.changed(&command)
+            self.conf_change_response(&command)
         });
         Ok(())
     }
 
     /// Returns the response to the request that proposed the change.
-    fn changed(&self, command: &ConfChangeCommand) -> Response {
+    fn conf_change_response(&self, command: &ConfChangeCommand) -> Response {
         let (header, members) = (header(0), self.member_list().members);
         match command.kind() {
             Kind::AddVoter | Kind::AddLearner => {

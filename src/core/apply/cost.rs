@@ -50,7 +50,7 @@ mod tests {
         }
     }
 
-    fn put_of(key: &'static str, value: usize) -> PutRequest {
+    fn put_request(key: &'static str, value: usize) -> PutRequest {
         PutRequest {
             key: Bytes::from_static(key.as_bytes()),
             value: vec![0; value].into(),
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn a_put_costs_its_bytes_and_an_overhead() {
-        assert_eq!(put(&put_of("", 0)), 256);
-        assert_eq!(put(&put_of("abc", 100)), 256 + 103);
+        assert_eq!(put(&put_request("", 0)), 256);
+        assert_eq!(put(&put_request("abc", 100)), 256 + 103);
     }
 
     #[test]
@@ -80,20 +80,20 @@ mod tests {
         let nested = TxnRequest {
             success: vec![operation(Operation::RequestTxn(free))],
             failure: vec![
-                operation(Operation::RequestPut(put_of("a", 9))),
-                operation(Operation::RequestPut(put_of("b", 9))),
+                operation(Operation::RequestPut(put_request("a", 9))),
+                operation(Operation::RequestPut(put_request("b", 9))),
             ],
             ..Default::default()
         };
         assert_eq!(txn(&nested), 2 * 266);
-        let dear = TxnRequest {
+        let expensive = TxnRequest {
             success: vec![
                 operation(Operation::RequestTxn(nested)),
-                operation(Operation::RequestPut(put_of("c", 0))),
+                operation(Operation::RequestPut(put_request("c", 0))),
             ],
-            failure: vec![operation(Operation::RequestPut(put_of("d", 700)))],
+            failure: vec![operation(Operation::RequestPut(put_request("d", 700)))],
             ..Default::default()
         };
-        assert_eq!(txn(&dear), 957);
+        assert_eq!(txn(&expensive), 957);
     }
 }

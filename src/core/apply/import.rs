@@ -98,7 +98,7 @@ impl<'b, B: Backend> Import<'b, B> {
         ] {
             let mut failed = None;
             reader.visit(bucket.name().as_bytes(), &mut |key, value| match self
-                .take(bucket, key, value)
+                .import_record(bucket, key, value)
             {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(error) => {
@@ -123,7 +123,7 @@ impl<'b, B: Backend> Import<'b, B> {
                         self.leases.extend(lease::id_of(key));
                         self.put(Bucket::Lease, key, value)?;
                     }
-                    bucket => self.take(*bucket, key, &value)?,
+                    bucket => self.import_record(*bucket, key, &value)?,
                 }
             }
         }
@@ -137,7 +137,7 @@ impl<'b, B: Backend> Import<'b, B> {
         let revision = self.revision.max(self.scheduled).max(self.finished);
         let raised = revision.saturating_add(bump);
         if raised > REVISION_MAX {
-            let message = format!("revision {raised} leaves no room for others");
+            let message = format!("revision {raised} is too high; use a smaller revision bump");
             return Err(DiskError::new(DiskErrorKind::Corrupt, message));
         }
         if bump > 0 {
@@ -171,7 +171,7 @@ impl<'b, B: Backend> Import<'b, B> {
         Ok(backup)
     }
 
-    fn take(&mut self, bucket: Bucket, key: &[u8], value: &[u8]) -> Result<(), DiskError> {
+    fn import_record(&mut self, bucket: Bucket, key: &[u8], value: &[u8]) -> Result<(), DiskError> {
         match bucket {
             Bucket::Key => {
                 let outline = mvcc::outline(key, value)?;
@@ -233,7 +233,11 @@ impl<'b, B: Backend> Import<'b, B> {
 
     fn commit(&mut self) -> Result<(), DiskError> {
         let batch = std::mem::take(&mut self.batch);
-        assert_eq!(batch.consistent, EntryId::ZERO, "nothing of a log is in it");
+        assert_eq!(
+            batch.consistent,
+            EntryId::ZERO,
+            "an imported batch has no consistent index"
+        );
         self.backend.commit(&batch).map(drop)
     }
 }

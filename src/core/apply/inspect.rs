@@ -24,7 +24,7 @@ impl<B: Backend> StateMachine<B> {
             keys_max: KEYS_PER_SLICE,
         };
         let (counts, next) = self.store.count_by_prefix(&self.view, query)?;
-        let told = counts.into_iter().map(|count| PrefixCount {
+        let prefix_counts = counts.into_iter().map(|count| PrefixCount {
             prefix: count.prefix,
             keys: count.keys,
             writes: count.writes,
@@ -33,7 +33,7 @@ impl<B: Backend> StateMachine<B> {
         });
         Ok(PrefixesResponse {
             header: header(self.store.revision()),
-            prefixes: told.collect(),
+            prefixes: prefix_counts.collect(),
             next,
         })
     }

@@ -52,7 +52,7 @@ impl<B: Backend> StateMachine<B> {
         check_lease(&self.lessor, &request)?;
         let mut txn = self.store.write(&mut self.view);
         check_previous(&txn, &request)?;
-        let response = put_in(&mut txn, &mut self.lessor, request)?;
+        let response = put_in_txn(&mut txn, &mut self.lessor, request)?;
         commit(txn, revisions);
         Ok(response)
     }
@@ -66,19 +66,19 @@ impl<B: Backend> StateMachine<B> {
             return self.delete_one_by_one(request, revisions);
         }
         let mut txn = self.store.write(&mut self.view);
-        let response = delete_in(&mut txn, &mut self.lessor, request)?;
+        let response = delete_in_txn(&mut txn, &mut self.lessor, request)?;
         commit(txn, revisions);
         Ok(response)
     }
 
     /// Serves a Range from the current state.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
-        range_of(request, |query| Ok(self.store.range(&self.view, query)?))
+        serve_range(request, |query| Ok(self.store.range(&self.view, query)?))
     }
 
     /// Starts a stepwise read of a range that may be large.
     pub fn range_walk(&self, request: &RangeRequest) -> Result<RangeWalk, ApplyError> {
-        Ok(self.store.walk(&query(request, limit_of(request)))?)
+        Ok(self.store.walk(&query(request, read_limit(request)))?)
     }
 
     /// Returns true if the walk is known to read at most `keys` keys.
@@ -98,14 +98,14 @@ impl<B: Backend> StateMachine<B> {
         // A range that sorts by value reads values even if they are not returned. A plain range has
         // no such order.
         if order::is_plain(request) {
-            return Response::EncodedRange(encoded_answer(request, walked));
+            return Response::EncodedRange(encoded_response(request, walked));
         }
         let result = RangeResult {
             kvs: EncodedRange::records(walked.parts),
             count: walked.count,
             revision: walked.revision,
         };
-        Response::Range(answer_of(request, result))
+        Response::Range(build_range_response(request, result))
     }
 
     /// Serves one chunk of a RangeStream. The first chunk pins the revision.
@@ -143,9 +143,9 @@ impl<B: Backend> StateMachine<B> {
         // Counting the whole range for every chunk would make a long stream quadratic.
         let whole = (chunk.request.key.clone(), request.range_end.clone());
         let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
-        let wanted = request.limit;
-        request.limit = if wanted > 0 {
-            wanted.min(keys_max)
+        let requested_limit = request.limit;
+        request.limit = if requested_limit > 0 {
+            requested_limit.min(keys_max)
         } else {
             keys_max
         };
@@ -156,9 +156,9 @@ impl<B: Backend> StateMachine<B> {
             };
             Ok(self.store.range(&self.view, &query)?)
         };
-        let mut response = range_of(&request, read)?;
+        let mut response = serve_range(&request, read)?;
         let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
-        let last = !response.more || (wanted > 0 && sent >= wanted);
+        let last = !response.more || (requested_limit > 0 && sent >= requested_limit);
         response.count = 0;
         if last {
             let count = self.store.count(&whole.0, &whole.1, revision)?;
@@ -224,7 +224,7 @@ pub(super) fn check_previous_in_store(store: &Store, request: &PutRequest) -> Re
 }
 
 /// Puts a key within a transaction whose checks have passed.
-pub(super) fn put_in<B: Backend>(
+pub(super) fn put_in_txn<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
     request: PutRequest,
@@ -265,7 +265,7 @@ pub(super) fn put_in<B: Backend>(
 }
 
 /// Deletes a range within a transaction.
-pub(super) fn delete_in<B: Backend>(
+pub(super) fn delete_in_txn<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
     request: &DeleteRangeRequest,
@@ -294,12 +294,12 @@ pub(super) fn delete_in<B: Backend>(
 
 /// Serves a Range with the records that `read` returns: filters, sorts, truncates and strips them
 /// as etcd does.
-pub(super) fn range_of(
+pub(super) fn serve_range(
     request: &RangeRequest,
     read: impl Fn(&RangeQuery<'_>) -> Result<RangeResult, ApplyError>,
 ) -> Result<RangeResponse, ApplyError> {
-    let result = read(&query(request, limit_of(request)))?;
-    Ok(answer_of(request, result))
+    let result = read(&query(request, read_limit(request)))?;
+    Ok(build_range_response(request, result))
 }
 
 /// Returns true if a Range may return many records and needs neither sorting nor filtering.
@@ -308,34 +308,35 @@ pub(super) fn is_encoded(request: &RangeRequest) -> bool {
 }
 
 /// Serves a Range for which [`is_encoded`] is true. The records stay encoded.
-pub(super) fn encoded_of(
+pub(super) fn serve_encoded_range(
     request: &RangeRequest,
     read: impl Fn(&RangeQuery<'_>) -> Result<Walked, ApplyError>,
 ) -> Result<EncodedRange, ApplyError> {
-    let walked = read(&query(request, limit_of(request)))?;
-    Ok(encoded_answer(request, walked))
+    let walked = read(&query(request, read_limit(request)))?;
+    Ok(encoded_response(request, walked))
 }
 
 /// Returns the number of records to read. Zero means all.
-fn limit_of(request: &RangeRequest) -> usize {
-    let wanted = usize::try_from(request.limit).unwrap_or(0);
+fn read_limit(request: &RangeRequest) -> usize {
+    let requested_limit = usize::try_from(request.limit).unwrap_or(0);
     // A read in key order without filters can stop early. One extra record shows whether more
     // exist.
     let by_key = order::reads_by_key(request) || mutant!("limit-before-sort");
     let early = by_key && !order::has_filters(request);
-    if early && wanted > 0 {
-        wanted.saturating_add(1)
+    if early && requested_limit > 0 {
+        requested_limit.saturating_add(1)
     } else {
         0
     }
 }
 
 /// Filters, sorts, truncates and strips the records that were read.
-fn answer_of(request: &RangeRequest, result: RangeResult) -> RangeResponse {
+fn build_range_response(request: &RangeRequest, result: RangeResult) -> RangeResponse {
     let mut kvs = result.kvs;
     order::filter(&mut kvs, request);
     order::sort(&mut kvs, request);
-    let (mut answer, keys) = frame_of(request, kvs.len(), result.count, result.revision);
+    let (mut answer, keys) =
+        response_without_records(request, kvs.len(), result.count, result.revision);
     kvs.truncate(keys);
     if request.keys_only {
         kvs.iter_mut().for_each(strip_value);
@@ -345,8 +346,9 @@ fn answer_of(request: &RangeRequest, result: RangeResult) -> RangeResponse {
 }
 
 /// Returns the response for records that need neither filters nor sorting. Only truncates them.
-fn encoded_answer(request: &RangeRequest, walked: Walked) -> EncodedRange {
-    let (rest, keys) = frame_of(request, walked.records, walked.count, walked.revision);
+fn encoded_response(request: &RangeRequest, walked: Walked) -> EncodedRange {
+    let (rest, keys) =
+        response_without_records(request, walked.records, walked.count, walked.revision);
     let parts = walked.parts;
     let mut answer = EncodedRange { rest, parts };
     (keys..walked.records).for_each(|_| answer.pop());
@@ -354,17 +356,18 @@ fn encoded_answer(request: &RangeRequest, walked: Walked) -> EncodedRange {
 }
 
 /// Returns a response without records for `found` records, and the number of records to keep.
-fn frame_of(
+fn response_without_records(
     request: &RangeRequest,
     found: usize,
     count: u64,
     revision: i64,
 ) -> (RangeResponse, usize) {
-    let wanted = usize::try_from(request.limit).unwrap_or(0);
-    let more =
-        wanted > 0 && (found > wanted || (found == wanted && mutant!("more-at-the-exact-limit")));
-    let keys = if more { wanted } else { found };
-    let count = planted::range_count(count, found, wanted);
+    let requested_limit = usize::try_from(request.limit).unwrap_or(0);
+    let more = requested_limit > 0
+        && (found > requested_limit
+            || (found == requested_limit && mutant!("more-at-the-exact-limit")));
+    let keys = if more { requested_limit } else { found };
+    let count = planted::range_count(count, found, requested_limit);
     let answer = RangeResponse {
         header: header(revision),
         kvs: Vec::new(),

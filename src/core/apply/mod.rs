@@ -8,6 +8,7 @@
 
 pub(crate) mod alarm;
 pub(crate) mod auth;
+mod authorize;
 pub(crate) mod cluster;
 pub(crate) mod cost;
 pub mod export;
@@ -20,7 +21,6 @@ pub(crate) mod lease;
 pub(crate) mod order;
 mod planted;
 pub(crate) mod result;
-mod rights;
 pub(crate) mod txn;
 mod writer;
 
@@ -203,7 +203,7 @@ impl<B: Backend> StateMachine<B> {
         applied.op = command.body.as_ref().map(op_name);
         let outcome = match command.body.take() {
             Some(body) => {
-                let permitted = self.permitted(&body);
+                let permitted = self.check_alarms(&body);
                 match permitted.and_then(|()| self.authorize_command(&command, &body)) {
                     Ok(()) => {
                         self.record_writer(&command, &body);
@@ -219,7 +219,7 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Rejects commands that a raised alarm forbids.
-    fn permitted(&self, body: &Body) -> Result<(), ApiError> {
+    fn check_alarms(&self, body: &Body) -> Result<(), ApiError> {
         let grows = match body {
             Body::Put(_) | Body::LeaseGrant(_) => true,
             Body::Txn(txn) => cost::txn(txn) > 0,
@@ -276,7 +276,7 @@ impl<B: Backend> StateMachine<B> {
             Body::DeleteRange(request) => {
                 Response::DeleteRange(self.delete_range(&request, revisions)?)
             }
-            Body::Txn(request) => txn::answered(self.txn(request, revisions)?),
+            Body::Txn(request) => txn::into_response(self.txn(request, revisions)?),
             Body::Compact(request) => Response::Compact(self.compact(&request, notices)?),
             Body::LeaseGrant(request) => {
                 Response::LeaseGrant(self.lease_grant(&request, grant_index, now, notices)?)
@@ -308,7 +308,7 @@ impl<B: Backend> StateMachine<B> {
             }
             Body::Downgrade(request) => Response::Downgrade(self.downgrade(&request, notices)?),
             Body::Auth(command) => {
-                notices.extend(auth::notice_of(&command));
+                notices.extend(auth::token_notice(&command));
                 Response::Auth(self.change_auth(command, grant_index)?)
             }
         })

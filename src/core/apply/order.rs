@@ -13,7 +13,7 @@ use fated_proto::{
 use crate::mutant;
 
 /// Returns true if the request selects ascending key order.
-pub fn is_natural(request: &RangeRequest) -> bool {
+pub fn is_key_order(request: &RangeRequest) -> bool {
     // A target other than the key without an order means ascending, so it needs sorting.
     match (request.sort_target(), request.sort_order()) {
         (SortTarget::Key, SortOrder::None | SortOrder::Ascend) => true,
@@ -28,12 +28,12 @@ pub fn is_natural(request: &RangeRequest) -> bool {
 /// Returns true if the limit applies in key order, before sorting. As in etcd, a sort target
 /// without an order sorts only the records within the limit.
 pub fn reads_by_key(request: &RangeRequest) -> bool {
-    is_natural(request) || request.sort_order() == SortOrder::None
+    is_key_order(request) || request.sort_order() == SortOrder::None
 }
 
 /// Returns true if the response needs no filtering or sorting, only truncation.
 pub fn is_plain(request: &RangeRequest) -> bool {
-    is_natural(request) && !has_filters(request)
+    is_key_order(request) && !has_filters(request)
 }
 
 /// Returns true if any revision filter is set.
@@ -68,7 +68,7 @@ pub fn filter(kvs: &mut Vec<KeyValue>, request: &RangeRequest) {
 
 /// Sorts the records as requested. Equal elements stay in key order, also when descending.
 pub fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
-    if is_natural(request) {
+    if is_key_order(request) {
         return;
     }
     let target = request.sort_target();

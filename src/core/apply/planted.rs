@@ -8,7 +8,7 @@ use fated_proto::{
 
 use super::{
     ApplyError, StateMachine,
-    kv::{commit, delete_in, header},
+    kv::{commit, delete_in_txn, header},
 };
 use crate::{backend::Backend, mutant, mvcc::RangeQuery};
 
@@ -32,7 +32,7 @@ impl<B: Backend> StateMachine<B> {
                 ..request.clone()
             };
             let mut txn = self.store.write(&mut self.view);
-            let deleted = delete_in(&mut txn, &mut self.lessor, &one)?;
+            let deleted = delete_in_txn(&mut txn, &mut self.lessor, &one)?;
             commit(txn, revisions);
             response.deleted += deleted.deleted;
             response.prev_kvs.extend(deleted.prev_kvs);

@@ -28,14 +28,14 @@ use crate::{
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
 /// each nested transaction that will run. All compares see the state before the first write.
-struct Path {
-    taken: Vec<bool>,
+struct BranchPath {
+    branches: Vec<bool>,
     next: usize,
 }
 
-impl Path {
-    fn take(&mut self) -> bool {
-        let branch = self.taken[planted::branch_index(self.next)];
+impl BranchPath {
+    fn next_branch(&mut self) -> bool {
+        let branch = self.branches[planted::branch_index(self.next)];
         self.next += 1;
         branch
     }
@@ -82,20 +82,20 @@ impl<B: Backend> StateMachine<B> {
     /// Runs a transaction of ranges only.
     pub fn read_txn(&self, request: &TxnRequest) -> Result<Answer, ApplyError> {
         let mut path = self.checked_path(request)?;
-        let succeeded = path.take();
+        let succeeded = path.next_branch();
         let branch = if succeeded {
             &request.success
         } else {
             &request.failure
         };
-        let mut answer = begun(branch.len());
+        let mut answer = empty_response(branch.len());
         for op in branch {
             let Some(Request::RequestRange(range)) = &op.request else {
                 unreachable!("a transaction with another operation is not read-only")
             };
             if kv::is_encoded(range) {
                 let read = |query: &RangeQuery<'_>| Ok(self.store.walked(&self.view, query)?);
-                answer.push_range(kv::encoded_of(range, read)?);
+                answer.push_range(kv::serve_encoded_range(range, read)?);
                 continue;
             }
             answer.push(ResponseOp {
@@ -104,15 +104,15 @@ impl<B: Backend> StateMachine<B> {
         }
         answer.rest.header = header(self.store.revision());
         answer.rest.succeeded = succeeded;
-        Ok(answered(answer))
+        Ok(into_response(answer))
     }
 
     /// Chooses the branches, then rejects the transaction if an operation in them would fail,
     /// before anything is written.
-    fn checked_path(&self, request: &TxnRequest) -> Result<Path, ApplyError> {
-        let mut taken = Vec::new();
-        self.choose(request, &mut taken)?;
-        let mut path = Path { taken, next: 0 };
+    fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
+        let mut branches = Vec::new();
+        self.choose_branches(request, &mut branches)?;
+        let mut path = BranchPath { branches, next: 0 };
         if !mutant!("failed-txn-keeps-its-start") {
             self.check(request, &mut path)?;
         }
@@ -120,7 +120,11 @@ impl<B: Backend> StateMachine<B> {
         Ok(path)
     }
 
-    fn choose(&self, request: &TxnRequest, taken: &mut Vec<bool>) -> Result<(), ApplyError> {
+    fn choose_branches(
+        &self,
+        request: &TxnRequest,
+        branches: &mut Vec<bool>,
+    ) -> Result<(), ApplyError> {
         let mut succeeded = true;
         for compare in &request.compare {
             if !self.holds(compare)? {
@@ -128,7 +132,7 @@ impl<B: Backend> StateMachine<B> {
                 break;
             }
         }
-        taken.push(succeeded);
+        branches.push(succeeded);
         let branch = if succeeded {
             &request.success
         } else {
@@ -136,14 +140,14 @@ impl<B: Backend> StateMachine<B> {
         };
         for op in branch {
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                self.choose(nested, taken)?;
+                self.choose_branches(nested, branches)?;
             }
         }
         Ok(())
     }
 
-    fn check(&self, request: &TxnRequest, path: &mut Path) -> Result<(), ApplyError> {
-        let branch = if path.take() {
+    fn check(&self, request: &TxnRequest, path: &mut BranchPath) -> Result<(), ApplyError> {
+        let branch = if path.next_branch() {
             &request.success
         } else {
             &request.failure
@@ -196,7 +200,7 @@ impl<B: Backend> StateMachine<B> {
 /// Evaluates one comparison. An operand of another kind than the target counts as zero.
 fn satisfies(compare: &Compare, kv: &KeyValue) -> bool {
     let operand = compare.target_union.as_ref();
-    let number = |of: fn(&TargetUnion) -> Option<i64>| operand.and_then(of).unwrap_or(0);
+    let number = |extract: fn(&TargetUnion) -> Option<i64>| operand.and_then(extract).unwrap_or(0);
     let Ok(target) = CompareTarget::try_from(compare.target) else {
         // An unknown target compares as equal, as in etcd.
         return matches!(
@@ -240,31 +244,31 @@ fn execute<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
     request: &mut TxnRequest,
-    path: &mut Path,
+    path: &mut BranchPath,
 ) -> Result<EncodedTxn, ApplyError> {
-    let succeeded = path.take();
+    let succeeded = path.next_branch();
     let branch = if succeeded || mutant!("else-runs-then") {
         &mut request.success
     } else {
         &mut request.failure
     };
-    let mut answer = begun(branch.len());
+    let mut answer = empty_response(branch.len());
     for op in branch.drain(..) {
         let response = match op.request {
             Some(Request::RequestRange(range)) if kv::is_encoded(&range) => {
                 let read = |query: &RangeQuery<'_>| Ok(txn.walked(query)?);
-                answer.push_range(kv::encoded_of(&range, read)?);
+                answer.push_range(kv::serve_encoded_range(&range, read)?);
                 continue;
             }
             Some(Request::RequestRange(range)) => {
                 let read = |query: &RangeQuery<'_>| Ok(txn.range(query)?);
-                Some(Response::ResponseRange(kv::range_of(&range, read)?))
+                Some(Response::ResponseRange(kv::serve_range(&range, read)?))
             }
             Some(Request::RequestPut(put)) => {
-                Some(Response::ResponsePut(kv::put_in(txn, lessor, put)?))
+                Some(Response::ResponsePut(kv::put_in_txn(txn, lessor, put)?))
             }
             Some(Request::RequestDeleteRange(delete)) => Some(Response::ResponseDeleteRange(
-                kv::delete_in(txn, lessor, &delete)?,
+                kv::delete_in_txn(txn, lessor, &delete)?,
             )),
             Some(Request::RequestTxn(mut nested)) => {
                 let mut response = execute(txn, lessor, &mut nested, path)?.joined();
@@ -282,7 +286,7 @@ fn execute<B: Backend>(
 }
 
 /// Returns an empty response with capacity for this number of operations.
-fn begun(responses: usize) -> EncodedTxn {
+fn empty_response(responses: usize) -> EncodedTxn {
     EncodedTxn {
         rest: TxnResponse {
             responses: Vec::with_capacity(responses),
@@ -293,7 +297,7 @@ fn begun(responses: usize) -> EncodedTxn {
 }
 
 /// Returns the response in the form that is sent: decoded, unless a range in it is encoded.
-pub(super) fn answered(answer: EncodedTxn) -> Answer {
+pub(super) fn into_response(answer: EncodedTxn) -> Answer {
     match answer.is_encoded() {
         true => Answer::EncodedTxn(answer),
         false => Answer::Txn(answer.rest),

@@ -22,14 +22,14 @@ impl<B: Backend> StateMachine<B> {
     /// Sets the author for the revisions of this command.
     pub(super) fn record_writer(&mut self, command: &Command, body: &Body) {
         let writer = (command.written_at != 0).then(|| Writer {
-            time: Some(time_of(command.written_at)),
-            user: self.user_of(&identity_of(command)),
+            time: Some(to_timestamp(command.written_at)),
+            user: self.writer_name(&identity_of(command)),
             lease_expired: matches!(body, Body::LeaseRevoke(revoke) if revoke.expired),
         });
         self.store.written_by(writer.as_ref());
     }
 
-    fn user_of(&self, identity: &Identity) -> String {
+    fn writer_name(&self, identity: &Identity) -> String {
         match identity {
             Identity::Nobody | Identity::Forged | Identity::Member => String::new(),
             Identity::Token(token) => self.auth.holder(token).unwrap_or_default().to_owned(),
@@ -38,7 +38,7 @@ impl<B: Backend> StateMachine<B> {
     }
 }
 
-fn time_of(millis: i64) -> Timestamp {
+fn to_timestamp(millis: i64) -> Timestamp {
     let nanos = millis.rem_euclid(1000) * 1_000_000;
     Timestamp {
         seconds: millis.div_euclid(1000),

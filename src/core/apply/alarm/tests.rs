@@ -19,11 +19,11 @@ use crate::{
 
 const NOSPACE: AlarmType = AlarmType::Nospace;
 
-struct Log {
+struct AlarmFixture {
     machine: StateMachine<Memory>,
 }
 
-impl Log {
+impl AlarmFixture {
     fn new() -> Self {
         let machine = StateMachine::load(Memory::default(), 1).expect("an empty store loads");
         Self { machine }
@@ -115,7 +115,7 @@ fn alarms_reject_growing_or_all_writes() {
         (AlarmType::Corrupt, ApiError::Corrupt),
     ];
     for (kind, error) in kinds {
-        let mut log = Log::new();
+        let mut log = AlarmFixture::new();
         for member in [1, 2] {
             log.alarm(9, AlarmAction::Activate, member, kind as i32);
         }
@@ -140,9 +140,13 @@ fn alarms_reject_growing_or_all_writes() {
 fn members_clear_only_alarms_of_members() {
     let kind = NOSPACE as i32;
     let (activate, deactivate) = (AlarmAction::Activate, AlarmAction::Deactivate);
-    let mut log = Log::new();
+    let mut log = AlarmFixture::new();
     assert_eq!(log.alarm(9, activate, 1, kind), [1]);
-    assert_eq!(log.alarm(0, activate, 1, kind), [1], "it stands already");
+    assert_eq!(
+        log.alarm(0, activate, 1, kind),
+        [1],
+        "the alarm is already raised"
+    );
     assert_eq!(log.alarm(0, activate, 2, kind), [2]);
     assert_eq!(log.alarm(9, activate, 2, kind), [2]);
     let own: Vec<_> = log
@@ -155,7 +159,10 @@ fn members_clear_only_alarms_of_members() {
     log.reload();
     assert!(log.alarm(0, deactivate, 1, kind).is_empty());
     assert_eq!(log.alarm(0, deactivate, 2, kind), [2]);
-    assert!(log.alarm(9, deactivate, 2, kind).is_empty(), "it is gone");
+    assert!(
+        log.alarm(9, deactivate, 2, kind).is_empty(),
+        "the alarm is already cleared"
+    );
     assert_eq!(log.alarm(9, deactivate, 1, kind), [1]);
     assert_eq!(log.machine.alarms(), &Alarms::default());
 }
@@ -164,7 +171,7 @@ fn members_clear_only_alarms_of_members() {
 /// in a list, and unknown kinds are stored like any other.
 #[test]
 fn member_zero_selects_all_members() {
-    let mut log = Log::new();
+    let mut log = AlarmFixture::new();
     let (activate, deactivate) = (AlarmAction::Activate, AlarmAction::Deactivate);
     assert!(log.alarm(9, activate, 1, 0).is_empty());
     for (member, kind) in [(1, 1), (2, 1), (3, 2), (4, 77)] {

@@ -23,11 +23,11 @@ use crate::{
 };
 
 /// Permissions of one client.
-enum Rights<'a> {
+enum Authorization<'a> {
     /// All permissions: authentication is disabled, or the caller is the member itself.
     All,
     /// Permissions of a user.
-    Of(Caller<'a>),
+    User(Caller<'a>),
 }
 
 /// The caller of a request.
@@ -41,11 +41,11 @@ struct Caller<'a> {
     stale: bool,
 }
 
-type Verdict = Result<(), ApiError>;
+type AuthResult = Result<(), ApiError>;
 
 impl<B: Backend> StateMachine<B> {
     /// Returns an error if the client may not make this request now.
-    pub fn admits(&self, identity: &Identity, request: &Request) -> Verdict {
+    pub fn admits(&self, identity: &Identity, request: &Request) -> AuthResult {
         if !self.auth.is_enabled() {
             return Ok(());
         }
@@ -60,45 +60,47 @@ impl<B: Backend> StateMachine<B> {
         if access == Access::Anybody {
             return Ok(());
         }
-        let Rights::Of(caller) = self.rights(identity)? else {
+        let Authorization::User(caller) = self.authorization(identity)? else {
             return Ok(());
         };
         match access {
             Access::Anybody => Ok(()),
-            Access::User => caller.known(),
-            Access::Root => caller.root(),
-            Access::Content => caller.content(request),
+            Access::User => caller.require_user(),
+            Access::Root => caller.require_root(),
+            Access::Content => caller.authorize_content(request),
         }
     }
 
     /// Returns an error if the client may not read this range.
-    pub fn admits_range(&self, identity: &Identity, range: &RangeRequest) -> Verdict {
-        match self.rights(identity)? {
-            Rights::All => Ok(()),
-            Rights::Of(caller) => caller.read(&range.key, &range.range_end),
+    pub fn admits_range(&self, identity: &Identity, range: &RangeRequest) -> AuthResult {
+        match self.authorization(identity)? {
+            Authorization::All => Ok(()),
+            Authorization::User(caller) => caller.read(&range.key, &range.range_end),
         }
     }
 
     /// Returns an error if the client may not watch this range.
-    pub fn admits_watch(&self, identity: &Identity, create: &WatchCreateRequest) -> Verdict {
-        match self.rights(identity)? {
-            Rights::All => Ok(()),
+    pub fn admits_watch(&self, identity: &Identity, create: &WatchCreateRequest) -> AuthResult {
+        match self.authorization(identity)? {
+            Authorization::All => Ok(()),
             // An empty key selects the range from the first key.
-            Rights::Of(caller) if create.key.is_empty() => caller.read(b"\0", &create.range_end),
-            Rights::Of(caller) => caller.read(&create.key, &create.range_end),
+            Authorization::User(caller) if create.key.is_empty() => {
+                caller.read(b"\0", &create.range_end)
+            }
+            Authorization::User(caller) => caller.read(&create.key, &create.range_end),
         }
     }
 
     /// Returns an error if the caller of a command may not execute it.
-    pub(super) fn authorize_command(&self, command: &Command, body: &Body) -> Verdict {
+    pub(super) fn authorize_command(&self, command: &Command, body: &Body) -> AuthResult {
         // Request id zero marks a proposal that a member made for the cluster.
         if !self.auth.is_enabled() || command.request_id == 0 {
             return Ok(());
         }
         let identity = identity_of(command);
-        let caller = match self.rights(&identity) {
-            Ok(Rights::All) => return Ok(()),
-            Ok(Rights::Of(caller)) => Ok(caller),
+        let caller = match self.authorization(&identity) {
+            Ok(Authorization::All) => return Ok(()),
+            Ok(Authorization::User(caller)) => Ok(caller),
             Err(error) => Err(error),
         };
         match body {
@@ -110,12 +112,12 @@ impl<B: Backend> StateMachine<B> {
                 let mut ids = request.ids.iter();
                 ids.try_for_each(|id| caller.change_lease(*id))
             }
-            Body::LeaseGrant(_) => caller.and_then(|caller| caller.known()),
+            Body::LeaseGrant(_) => caller.and_then(|caller| caller.require_user()),
             Body::Compact(_) | Body::Alarm(_) | Body::Downgrade(_) => {
-                caller.and_then(|caller| caller.root())
+                caller.and_then(|caller| caller.require_root())
             }
             Body::Auth(request) if super::auth::is_client_command(request) => {
-                caller.and_then(|caller| caller.root())
+                caller.and_then(|caller| caller.require_root())
             }
             Body::LeaseRevoke(_)
             | Body::LeaseCheckpoint(_)
@@ -126,13 +128,13 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
-    fn rights<'a>(&'a self, identity: &'a Identity) -> Result<Rights<'a>, ApiError> {
+    fn authorization<'a>(&'a self, identity: &'a Identity) -> Result<Authorization<'a>, ApiError> {
         if !self.auth.is_enabled() {
-            return Ok(Rights::All);
+            return Ok(Authorization::All);
         }
         let mut stale = false;
         let name = match identity {
-            Identity::Member => return Ok(Rights::All),
+            Identity::Member => return Ok(Authorization::All),
             Identity::Nobody => None,
             Identity::Forged => return Err(ApiError::InvalidAuthToken),
             Identity::Token(digest) => {
@@ -145,7 +147,7 @@ impl<B: Backend> StateMachine<B> {
             }
             Identity::Certificate(name) => Some(&**name),
         };
-        Ok(Rights::Of(Caller {
+        Ok(Authorization::User(Caller {
             lessor: &self.lessor,
             name,
             user: name.and_then(|name| self.auth.user(name)),
@@ -155,19 +157,19 @@ impl<B: Backend> StateMachine<B> {
 }
 
 impl Caller<'_> {
-    fn known(&self) -> Verdict {
+    fn require_user(&self) -> AuthResult {
         self.name.map(|_| ()).ok_or(ApiError::UserEmpty)
     }
 
-    fn fresh(&self) -> Verdict {
+    fn require_current_token(&self) -> AuthResult {
         match self.stale {
             true => Err(ApiError::AuthOldRevision),
-            false => self.known(),
+            false => self.require_user(),
         }
     }
 
-    fn root(&self) -> Verdict {
-        self.fresh()?;
+    fn require_root(&self) -> AuthResult {
+        self.require_current_token()?;
         match self.user {
             None => Err(ApiError::UserNotFound),
             Some(user) if user.is_root() => Ok(()),
@@ -176,26 +178,26 @@ impl Caller<'_> {
     }
 
     fn is_root(&self) -> bool {
-        self.root().is_ok()
+        self.require_root().is_ok()
     }
 
-    fn keys(&self, may: impl FnOnce(&User) -> bool) -> Verdict {
-        self.fresh()?;
+    fn keys(&self, may: impl FnOnce(&User) -> bool) -> AuthResult {
+        self.require_current_token()?;
         match self.user {
             Some(user) if user.is_root() || may(user) => Ok(()),
             Some(_) | None => Err(ApiError::PermissionDenied),
         }
     }
 
-    fn read(&self, key: &[u8], range_end: &[u8]) -> Verdict {
+    fn read(&self, key: &[u8], range_end: &[u8]) -> AuthResult {
         self.keys(|user| user.permissions().may_read(key, range_end))
     }
 
-    fn write(&self, key: &[u8], range_end: &[u8]) -> Verdict {
+    fn write(&self, key: &[u8], range_end: &[u8]) -> AuthResult {
         self.keys(|user| user.permissions().may_write(key, range_end))
     }
 
-    fn put(&self, request: &PutRequest) -> Verdict {
+    fn put(&self, request: &PutRequest) -> AuthResult {
         self.write(&request.key, &[])?;
         // Attaching a key to a lease requires the permission to revoke the lease.
         self.write_lease(LeaseId::new(request.lease))?;
@@ -205,7 +207,7 @@ impl Caller<'_> {
         }
     }
 
-    fn delete(&self, request: &DeleteRangeRequest) -> Verdict {
+    fn delete(&self, request: &DeleteRangeRequest) -> AuthResult {
         self.write(&request.key, &request.range_end)?;
         match request.prev_kv {
             true => self.read(&request.key, &request.range_end),
@@ -213,7 +215,7 @@ impl Caller<'_> {
         }
     }
 
-    fn txn(&self, request: &TxnRequest) -> Verdict {
+    fn txn(&self, request: &TxnRequest) -> AuthResult {
         for compare in &request.compare {
             self.read(&compare.key, &compare.range_end)?;
         }
@@ -224,7 +226,7 @@ impl Caller<'_> {
         Ok(())
     }
 
-    fn operations(&self, operations: &[RequestOp]) -> Verdict {
+    fn operations(&self, operations: &[RequestOp]) -> AuthResult {
         operations
             .iter()
             .try_for_each(|operation| match &operation.request {
@@ -238,7 +240,7 @@ impl Caller<'_> {
     }
 
     /// Returns an error if the user may not write every key of the lease.
-    fn write_lease(&self, lease: LeaseId) -> Verdict {
+    fn write_lease(&self, lease: LeaseId) -> AuthResult {
         if self.is_root() {
             return Ok(());
         }
@@ -247,13 +249,13 @@ impl Caller<'_> {
     }
 
     /// Returns an error if the user may not revoke or renew the lease.
-    fn change_lease(&self, lease: i64) -> Verdict {
-        self.known()?;
+    fn change_lease(&self, lease: i64) -> AuthResult {
+        self.require_user()?;
         self.write_lease(LeaseId::new(lease))
     }
 
     /// Returns an error if the user may not read every key of the lease.
-    fn read_lease(&self, lease: LeaseId) -> Verdict {
+    fn read_lease(&self, lease: LeaseId) -> AuthResult {
         if self.is_root() {
             return Ok(());
         }
@@ -262,7 +264,7 @@ impl Caller<'_> {
     }
 
     /// Checks requests whose permission depends on their content.
-    fn content(&self, request: &Request) -> Verdict {
+    fn authorize_content(&self, request: &Request) -> AuthResult {
         match request {
             Request::Range(range) => self.read(&range.key, &range.range_end),
             Request::RangeChunk(chunk) => self.read(&chunk.request.key, &chunk.request.range_end),
@@ -272,13 +274,13 @@ impl Caller<'_> {
             Request::LeaseRevoke(request) => self.change_lease(request.id),
             Request::LeaseKeepAlive(request) => self.change_lease(request.id),
             // The remaining time of a lease is public, the names of its keys are not.
-            Request::LeaseTimeToLive(request) if !request.keys => self.known(),
+            Request::LeaseTimeToLive(request) if !request.keys => self.require_user(),
             Request::LeaseTimeToLive(request) => {
-                self.known()?;
+                self.require_user()?;
                 self.read_lease(LeaseId::new(request.id))
             }
             Request::LeaseLeases(_) => {
-                self.known()?;
+                self.require_user()?;
                 let mut leases = self.lessor.list().into_iter();
                 leases.try_for_each(|lease| self.read_lease(lease))
             }
@@ -304,13 +306,13 @@ impl Caller<'_> {
             | Request::SnapshotClose { .. }
             | Request::Invalid(..)
             | Request::Health
-            | Request::Metrics => unreachable!("the kind of such a request decides"),
+            | Request::Metrics => unreachable!("this request is authorized by its kind alone"),
         }
     }
 
     /// Allows users to read themselves and their own roles, and every caller without an invalid
     /// token to read whether authentication is enabled.
-    fn check_self_lookup(&self, request: &AuthRequest) -> Verdict {
+    fn check_self_lookup(&self, request: &AuthRequest) -> AuthResult {
         let own = match request {
             // A caller without credentials may request the user with the empty name, which does not
             // exist.
@@ -338,7 +340,7 @@ impl Caller<'_> {
         };
         match own {
             true => Ok(()),
-            false => self.root(),
+            false => self.require_root(),
         }
     }
 }
