@@ -14,8 +14,8 @@ const OPEN_END: &[u8] = b"\0";
 /// Merged permissions of a user.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Permissions {
-    read: Ranges,
-    write: Ranges,
+    read: PermittedRanges,
+    write: PermittedRanges,
 }
 
 impl Permissions {
@@ -23,7 +23,7 @@ impl Permissions {
     pub fn merged<'a>(granted: impl Iterator<Item = &'a Permission>) -> Self {
         let (mut read, mut write) = (Vec::new(), Vec::new());
         for permission in granted {
-            let range = Range::granted(permission);
+            let range = PermittedRange::granted(permission);
             match Type::try_from(permission.perm_type) {
                 Ok(Type::Read) => read.push(range),
                 Ok(Type::Write) => write.push(range),
@@ -36,19 +36,19 @@ impl Permissions {
             }
         }
         Self {
-            read: Ranges::merged(read),
-            write: Ranges::merged(write),
+            read: PermittedRanges::merged(read),
+            write: PermittedRanges::merged(write),
         }
     }
 
     /// Returns true if all keys of a request may be read.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.read.cover(key, range_end)
+        self.read.covers(key, range_end)
     }
 
     /// Returns true if all keys of a request may be written.
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.write.cover(key, range_end)
+        self.write.covers(key, range_end)
     }
 }
 
@@ -60,31 +60,31 @@ pub fn is_grantable(permission: &Permission) -> bool {
 
 /// Range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Range {
+struct PermittedRange {
     from: Bytes,
     /// Exclusive end. `None` if the range is unbounded.
     end: Option<Bytes>,
 }
 
-impl Range {
+impl PermittedRange {
     fn granted(permission: &Permission) -> Self {
         Self {
             from: permission.key.clone(),
-            end: end_of(&permission.key, &permission.range_end),
+            end: exclusive_end(&permission.key, &permission.range_end),
         }
     }
 }
 
 /// Returns the exclusive end of a request or a grant. `None` if it is unbounded.
-fn end_of(key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
+fn exclusive_end(key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
     if range_end.is_empty() {
-        return Some(behind(key));
+        return Some(successor(key));
     }
     (range_end[..] != *OPEN_END).then(|| range_end.clone())
 }
 
 /// Returns the smallest key greater than `key`.
-pub(super) fn behind(key: &[u8]) -> Bytes {
+pub(super) fn successor(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);
@@ -92,12 +92,12 @@ pub(super) fn behind(key: &[u8]) -> Bytes {
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-struct Ranges(Vec<Range>);
+struct PermittedRanges(Vec<PermittedRange>);
 
-impl Ranges {
-    fn merged(mut granted: Vec<Range>) -> Self {
+impl PermittedRanges {
+    fn merged(mut granted: Vec<PermittedRange>) -> Self {
         granted.sort_by(|a, b| a.from.cmp(&b.from));
-        let mut merged: Vec<Range> = Vec::new();
+        let mut merged: Vec<PermittedRange> = Vec::new();
         for range in granted {
             match merged.last_mut() {
                 Some(last) if last.end.as_ref().is_none_or(|end| range.from <= *end) => {
@@ -115,7 +115,7 @@ impl Ranges {
     /// Returns true if one range covers every key of a request. As in etcd, a single key and a
     /// range whose end is not greater than its start both need only the permission for their first
     /// key.
-    fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
+    fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let after = self.0.partition_point(|range| range.from[..] <= *key);
         let Some(range) = after.checked_sub(1).map(|at| &self.0[at]) else {
             return false;

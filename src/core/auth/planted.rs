@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Permissions, User, permissions::behind};
+use super::{Permissions, User, permissions::successor};
 use crate::mutant;
 
 /// Extends each bounded range by one key.
@@ -10,7 +10,7 @@ use crate::mutant;
 pub(super) fn widen_ranges<'a>(ends: impl Iterator<Item = &'a mut Option<Bytes>>) {
     if mutant!("merged-permission-one-key-too-wide") {
         for end in ends.flatten() {
-            *end = behind(end);
+            *end = successor(end);
         }
     }
 }

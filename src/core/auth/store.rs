@@ -107,7 +107,9 @@ impl AuthStore {
             logins: BTreeMap::new(),
             written: None,
         };
-        scan(view, Bucket::Auth, |key, value| store.take(key, value))?;
+        scan(view, Bucket::Auth, |key, value| {
+            store.load_record(key, value)
+        })?;
         scan(view, Bucket::AuthRoles, |key, value| {
             let role = Role::decode(value).ok()?;
             store.roles.insert(text(key)?, role);
@@ -127,7 +129,7 @@ impl AuthStore {
         Ok(store)
     }
 
-    fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+    fn load_record(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         if key == ENABLED {
             self.enabled = value == [1];
         } else if key == REVISION {
@@ -222,7 +224,7 @@ impl AuthStore {
         self.put(view, Bucket::Auth, ENABLED, Bytes::from_static(&[0]));
         let all: Vec<TokenDigest> = self.tokens.keys().copied().collect();
         self.end_tokens(view, &all);
-        self.rise(view);
+        self.increment_revision(view);
     }
 
     /// Adds a user. The request contains the password hash.
@@ -251,7 +253,7 @@ impl AuthStore {
             options: Some(options),
         };
         self.put_user(view, stored);
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -266,8 +268,8 @@ impl AuthStore {
         }
         self.users.remove(name).ok_or(ApiError::UserNotFound)?;
         self.delete(view, Bucket::AuthUsers, name.as_bytes());
-        self.end_tokens_of(view, name);
-        self.rise(view);
+        self.remove_user_tokens(view, name);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -290,9 +292,9 @@ impl AuthStore {
         };
         self.put_user(view, stored);
         if !mutant!("old-password-leaves-its-tokens") {
-            self.end_tokens_of(view, name);
+            self.remove_user_tokens(view, name);
         }
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -313,7 +315,7 @@ impl AuthStore {
         };
         stored.roles.insert(place, role.to_owned());
         self.put_user(view, stored);
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -335,7 +337,7 @@ impl AuthStore {
         stored.roles.retain(|own| own != role);
         let permissions = planted::permissions_after_revoke(merged(&self.roles, &stored), user);
         self.put_user_with(view, stored, permissions);
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -356,7 +358,7 @@ impl AuthStore {
             key_permission: Vec::new(),
         };
         self.put_role(view, &name, role);
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -375,7 +377,7 @@ impl AuthStore {
             stored.roles.retain(|own| own != name);
             self.put_user(view, stored);
         }
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -402,7 +404,7 @@ impl AuthStore {
             granted.insert(place, permission);
         }
         self.put_role(view, name, role);
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -421,7 +423,7 @@ impl AuthStore {
             return Err(ApiError::PermissionNotGranted);
         }
         self.put_role(view, name, role);
-        self.rise(view);
+        self.increment_revision(view);
         Ok(())
     }
 
@@ -441,7 +443,7 @@ impl AuthStore {
         }
         let user = self.users.get(&login.user).ok_or(ApiError::AuthFailed)?;
         user.password().ok_or(ApiError::AuthFailed)?;
-        if self.tokens.len() >= bound!("tokens of logins", TOKENS_MAX)
+        if self.tokens.len() >= bound!("every login has a token", TOKENS_MAX)
             && let Some((_, oldest)) = self.logins.first_key_value()
         {
             self.end_tokens(view, &[*oldest]);
@@ -468,7 +470,7 @@ impl AuthStore {
         }
     }
 
-    fn end_tokens_of<B: Backend>(&mut self, view: &mut View<B>, name: &str) {
+    fn remove_user_tokens<B: Backend>(&mut self, view: &mut View<B>, name: &str) {
         let tokens = self.tokens.iter();
         let own = tokens.filter(|(_, token)| token.user == name);
         let own: Vec<TokenDigest> = own.map(|(digest, _)| *digest).collect();
@@ -491,7 +493,7 @@ impl AuthStore {
         stored: authpb::User,
         permissions: Permissions,
     ) {
-        let name = text(&stored.name).expect("names come as text");
+        let name = text(&stored.name).expect("names are valid UTF-8");
         let record = stored.encode_to_vec().into();
         self.put(view, Bucket::AuthUsers, name.as_bytes(), record);
         let user = User {
@@ -512,7 +514,7 @@ impl AuthStore {
         }
     }
 
-    fn rise<B: Backend>(&mut self, view: &mut View<B>) {
+    fn increment_revision<B: Backend>(&mut self, view: &mut View<B>) {
         self.revision += 1;
         let revision = Bytes::copy_from_slice(&self.revision.to_be_bytes());
         self.put(view, Bucket::Auth, REVISION, revision);
@@ -544,11 +546,17 @@ impl AuthStore {
             assert_eq!(self.tokens[digest].login, *index);
         }
         for token in self.tokens.values() {
-            assert!(self.users.contains_key(&token.user), "a token of nobody");
+            assert!(
+                self.users.contains_key(&token.user),
+                "a token belongs to an unknown user"
+            );
         }
         assert!(self.enabled || self.tokens.is_empty());
         if self.enabled {
-            assert!(self.users[ROOT].is_root(), "nobody may change anything");
+            assert!(
+                self.users[ROOT].is_root(),
+                "authentication is enabled without a root user"
+            );
         }
     }
 }

@@ -96,7 +96,7 @@ fn login(user: &str, token: u8, revision: u64) -> Login {
 }
 
 /// Returns a store with the users `root` and `a`, where `a` may read `k`.
-fn begun() -> (AuthStore, View<Memory>) {
+fn initial_store() -> (AuthStore, View<Memory>) {
     let mut view = view();
     let mut store = AuthStore::load(&view).unwrap();
     assert!(!store.is_used());
@@ -111,7 +111,7 @@ fn begun() -> (AuthStore, View<Memory>) {
 
 #[test]
 fn auth_requires_the_root_user() {
-    let (mut store, mut view) = begun();
+    let (mut store, mut view) = initial_store();
     assert_eq!(store.enable(&mut view), Err(ApiError::RootRoleNotExist));
     store.grant_role(&mut view, ROOT, ROOT).unwrap();
     store.enable(&mut view).unwrap();
@@ -128,7 +128,7 @@ fn auth_requires_the_root_user() {
 /// Goal: a reload restores the whole store, including tokens and merged permissions.
 #[test]
 fn a_reload_restores_the_auth_store() {
-    let (mut store, mut view) = begun();
+    let (mut store, mut view) = initial_store();
     store.grant_role(&mut view, ROOT, ROOT).unwrap();
     store.enable(&mut view).unwrap();
     let revision = store.revision();
@@ -145,7 +145,7 @@ fn a_reload_restores_the_auth_store() {
 /// take effect immediately.
 #[test]
 fn a_token_ends_with_its_user_or_password() {
-    let (mut store, mut view) = begun();
+    let (mut store, mut view) = initial_store();
     let early = login("a", 1, store.revision());
     let refused = store.login(&mut view, early, LogIndex::new(1));
     assert_eq!(refused, Err(ApiError::AuthNotEnabled));
@@ -186,7 +186,7 @@ fn a_token_ends_with_its_user_or_password() {
 
 #[test]
 fn a_user_without_password_cannot_log_in() {
-    let (mut store, mut view) = begun();
+    let (mut store, mut view) = initial_store();
     let options = Some(UserAddOptions { no_password: true });
     let bare = AuthUserAddRequest {
         options,
