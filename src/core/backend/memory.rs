@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Backend, Bucket, Extent, ReadSnapshot, Visit, WriteBatch, table::Table};
+use super::{Backend, Bucket, Extent, ReadSnapshot, Visit, WriteBatch, table::CowTable};
 use crate::kernel::{BackendSize, DiskError, DiskErrorKind, EntryId, SnapshotId};
 use crate::mutant;
 
@@ -19,7 +19,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 16;
 /// State of the store. Copies share their tables until one is written.
 #[derive(Clone, Default, Debug)]
 pub struct Contents {
-    tables: BTreeMap<Bucket, Arc<Table>>,
+    tables: BTreeMap<Bucket, Arc<CowTable>>,
     consistent: EntryId,
     state_hash: u64,
 }
@@ -27,13 +27,13 @@ pub struct Contents {
 /// In-memory backend.
 #[derive(Clone, Default, Debug)]
 pub struct Memory {
-    shared: Arc<RwLock<Shared>>,
+    shared: Arc<RwLock<MemoryState>>,
 }
 
 #[derive(Clone, Default, Debug)]
-struct Shared {
+struct MemoryState {
     live: Contents,
-    staged: Option<Staged>,
+    staged: Option<StagedContents>,
     /// Simulated file size: the largest size of the store since its last defragmentation or
     /// installation.
     file_bytes: u64,
@@ -42,7 +42,7 @@ struct Shared {
 }
 
 #[derive(Clone, Debug)]
-struct Staged {
+struct StagedContents {
     id: SnapshotId,
     contents: Contents,
     sealed: bool,
@@ -51,7 +51,7 @@ struct Staged {
 impl Memory {
     /// Creates a store with the given contents, as after a restart.
     pub fn from_contents(contents: Contents) -> Self {
-        Self::from_shared(Shared {
+        Self::from_shared(MemoryState {
             file_bytes: contents.bytes(),
             live: contents,
             staged: None,
@@ -69,28 +69,29 @@ impl Memory {
     /// it.
     pub fn after_crash(&self) -> Self {
         let mut shared = self.read().clone();
-        let survives = |staged: &Staged| staged.sealed && !mutant!("sealed-image-lost-by-a-crash");
+        let survives =
+            |staged: &StagedContents| staged.sealed && !mutant!("sealed-image-lost-by-a-crash");
         shared.staged = shared.staged.filter(survives);
         shared.defragmentation = None;
         Self::from_shared(shared)
     }
 
-    fn from_shared(shared: Shared) -> Self {
+    fn from_shared(shared: MemoryState) -> Self {
         Self {
             shared: Arc::new(RwLock::new(shared)),
         }
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Shared> {
-        self.shared.read().expect("no holder of the lock panics")
+    fn read(&self) -> RwLockReadGuard<'_, MemoryState> {
+        self.shared.read().expect("the lock is not poisoned")
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Shared> {
-        self.shared.write().expect("no holder of the lock panics")
+    fn write(&self) -> RwLockWriteGuard<'_, MemoryState> {
+        self.shared.write().expect("the lock is not poisoned")
     }
 }
 
-impl Shared {
+impl MemoryState {
     fn size(&self) -> BackendSize {
         BackendSize {
             file_bytes: self.file_bytes,
@@ -139,7 +140,7 @@ impl Backend for Memory {
     }
 
     fn stage_open(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.write().staged = Some(Staged {
+        self.write().staged = Some(StagedContents {
             id,
             contents: Contents::default(),
             sealed: false,
@@ -201,7 +202,7 @@ impl Contents {
         if batch.consistent != EntryId::ZERO {
             assert!(
                 batch.consistent.index >= self.consistent.index,
-                "the consistent index went back"
+                "the consistent index decreased"
             );
             self.consistent = batch.consistent;
             self.state_hash = batch.state_hash;
@@ -263,7 +264,7 @@ impl ReadSnapshot for Contents {
         let Some(table) = self.tables.get(&bucket) else {
             return Ok(());
         };
-        for (key, value) in table.from(from) {
+        for (key, value) in table.iter_from(from) {
             if to.is_some_and(|to| key[..] >= *to) || visit(key, value).is_break() {
                 break;
             }

@@ -55,7 +55,7 @@ const TRAILER_BYTES: usize = 32;
 const RECORD_HEADER_BYTES: u64 = 4;
 
 /// Maximum initial capacity of a chunk in bytes.
-const CHUNK_ROOM_BYTES: usize = 1024 * 1024;
+const CHUNK_CAPACITY_BYTES: usize = 1024 * 1024;
 
 const KIND_RECORDS: u8 = 1;
 const KIND_TRAILER: u8 = 2;
@@ -83,24 +83,25 @@ pub fn read_chunk<S: ReadSnapshot>(
     cursor: Option<&StoreCursor>,
     bytes_max: usize,
 ) -> Result<(Bytes, Option<StoreCursor>), DiskError> {
-    let mut encoder = Encoder::new(bytes_max);
+    let mut encoder = ChunkEncoder::new(bytes_max);
     let (first, from) = match cursor {
         None => {
-            encoder.header(version_of(snapshot)?);
+            encoder.header(format_version(snapshot)?);
             (0, Bytes::new())
         }
         Some(cursor) => (cursor.bucket, successor(&cursor.key)),
     };
-    let mut loses = cursor.is_some() && mutant!("record-between-chunks-lost");
+    let mut skips_record = cursor.is_some() && mutant!("record-between-chunks-lost");
     for bucket in Bucket::ALL {
-        let begun = bucket.number() == first && cursor.is_some();
-        if bucket.number() < first || (begun && mutant!("image-ends-a-bucket-with-its-chunk")) {
+        let is_resumed = bucket.number() == first && cursor.is_some();
+        if bucket.number() < first || (is_resumed && mutant!("image-ends-a-bucket-with-its-chunk"))
+        {
             continue;
         }
         let from: &[u8] = if bucket.number() == first { &from } else { &[] };
         let mut full = false;
         snapshot.range(bucket, from, None, &mut |key, value| {
-            full = !std::mem::take(&mut loses) && !encoder.maybe_record(bucket, key, value);
+            full = !std::mem::take(&mut skips_record) && !encoder.maybe_record(bucket, key, value);
             if full {
                 ControlFlow::Break(())
             } else {
@@ -109,7 +110,7 @@ pub fn read_chunk<S: ReadSnapshot>(
         })?;
         if full {
             let next = encoder.cursor();
-            assert!(next.is_some(), "a chunk is full of nothing");
+            assert!(next.is_some(), "a full chunk has no records");
             return Ok((encoder.finish(), next));
         }
     }
@@ -122,7 +123,7 @@ pub fn read_chunk<S: ReadSnapshot>(
 }
 
 /// Returns the format version of a snapshot's stream.
-fn version_of<S: ReadSnapshot>(snapshot: &S) -> Result<u32, DiskError> {
+fn format_version<S: ReadSnapshot>(snapshot: &S) -> Result<u32, DiskError> {
     if snapshot.get(Bucket::Meta, Bucket::WRITERS_KEY)?.is_some() {
         return Ok(VERSION_WITH_WRITERS);
     }
@@ -148,7 +149,7 @@ pub fn bytes_estimate<S: ReadSnapshot>(snapshot: &S) -> Result<u64, DiskError> {
 pub fn decode_chunk(chunk: &[u8]) -> Result<(WriteBatch, Option<Trailer>), StreamError> {
     let mut decoder = Decoder::new();
     if !chunk.starts_with(&MAGIC[..1]) {
-        decoder.stage = Stage::Records;
+        decoder.stage = DecoderStage::Records;
         decoder.partial = true;
     }
     decoder.push(chunk)?;
@@ -168,7 +169,7 @@ pub struct Decoder {
     buffer: BytesMut,
     /// Offset of the buffer in the stream.
     offset: u64,
-    stage: Stage,
+    stage: DecoderStage,
     /// Whether only one chunk from the middle is decoded. Its trailer also counts the records of
     /// other chunks.
     partial: bool,
@@ -180,7 +181,7 @@ pub struct Decoder {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum DecoderStage {
     Header,
     Records,
     Padding,
@@ -198,7 +199,7 @@ impl Decoder {
         Self {
             buffer: BytesMut::new(),
             offset: 0,
-            stage: Stage::Header,
+            stage: DecoderStage::Header,
             partial: false,
             last: None,
             records: 0,
@@ -242,20 +243,20 @@ impl Decoder {
     }
 
     fn advance(&mut self) -> Result<(), StreamError> {
-        if self.stage == Stage::Header {
+        if self.stage == DecoderStage::Header {
             if self.buffer.len() < HEADER_BYTES {
                 return Ok(());
             }
             self.check_header()?;
             self.consume(HEADER_BYTES);
-            self.stage = Stage::Records;
+            self.stage = DecoderStage::Records;
         }
         while let Some((kind, payload)) = self.block()? {
             let whole = BLOCK_HEADER_BYTES + payload.len();
             match (kind, self.stage) {
-                (KIND_RECORDS, Stage::Records) => self.on_records(&payload)?,
-                (KIND_TRAILER, Stage::Records) => self.on_trailer(&payload)?,
-                (KIND_PADDING, Stage::Padding) if payload.iter().all(|byte| *byte == 0) => {}
+                (KIND_RECORDS, DecoderStage::Records) => self.on_records(&payload)?,
+                (KIND_TRAILER, DecoderStage::Records) => self.on_trailer(&payload)?,
+                (KIND_PADDING, DecoderStage::Padding) if payload.iter().all(|byte| *byte == 0) => {}
                 _ => return Err(self.error(StreamFlaw::Block)),
             }
             self.offset += whole as u64;
@@ -268,10 +269,10 @@ impl Decoder {
         if header[..MAGIC.len()] != MAGIC {
             return Err(self.error(StreamFlaw::Magic));
         }
-        if crc32fast::hash(&header[..12]) != number(&header[12..16]) {
+        if crc32fast::hash(&header[..12]) != read_u32(&header[12..16]) {
             return Err(self.error(StreamFlaw::Checksum));
         }
-        match number(&header[8..12]) {
+        match read_u32(&header[8..12]) {
             VERSION..=VERSION_WITH_WRITERS => Ok(()),
             other => Err(self.error(StreamFlaw::Version(other))),
         }
@@ -284,7 +285,7 @@ impl Decoder {
             return Ok(None);
         }
         let kind = self.buffer[0];
-        let length = number(&self.buffer[1..5]) as usize;
+        let length = read_u32(&self.buffer[1..5]) as usize;
         if length > BLOCK_BYTES_MAX {
             return Err(self.error(StreamFlaw::Block));
         }
@@ -293,7 +294,7 @@ impl Decoder {
         }
         let mut block = self.buffer.split_to(BLOCK_HEADER_BYTES + length).freeze();
         let payload = block.split_off(BLOCK_HEADER_BYTES);
-        if block_checksum(kind, &payload) != number(&block[5..9]) {
+        if block_checksum(kind, &payload) != read_u32(&block[5..9]) {
             return Err(self.error(StreamFlaw::Checksum));
         }
         Ok(Some((kind, payload)))
@@ -323,11 +324,11 @@ impl Decoder {
         if payload.len() != TRAILER_BYTES {
             return Err(self.error(StreamFlaw::Block));
         }
-        let (term, index) = (long(&payload[..8]), long(&payload[8..16]));
+        let (term, index) = (read_u64(&payload[..8]), read_u64(&payload[8..16]));
         let trailer = Trailer {
             consistent: EntryId::new(Term::new(term), LogIndex::new(index)),
-            state_hash: long(&payload[16..24]),
-            records: long(&payload[24..32]),
+            state_hash: read_u64(&payload[16..24]),
+            records: read_u64(&payload[24..32]),
         };
         if trailer.records != self.records && !self.partial {
             return Err(self.error(StreamFlaw::Count));
@@ -335,7 +336,7 @@ impl Decoder {
         self.batch.consistent = trailer.consistent;
         self.batch.state_hash = trailer.state_hash;
         self.trailer = Some(trailer);
-        self.stage = Stage::Padding;
+        self.stage = DecoderStage::Padding;
         Ok(())
     }
 
@@ -410,7 +411,7 @@ impl From<StreamError> for DiskError {
 
 /// Encodes one chunk. Records are written directly to their final position. The header of a block
 /// is filled in when the block is closed.
-struct Encoder {
+struct ChunkEncoder {
     out: Vec<u8>,
     /// Start of the open block.
     open: Option<usize>,
@@ -420,10 +421,10 @@ struct Encoder {
     last_key: Range<usize>,
 }
 
-impl Encoder {
+impl ChunkEncoder {
     fn new(bytes_max: usize) -> Self {
         Self {
-            out: Vec::with_capacity(bytes_max.min(CHUNK_ROOM_BYTES)),
+            out: Vec::with_capacity(bytes_max.min(CHUNK_CAPACITY_BYTES)),
             open: None,
             bytes_max,
             last_bucket: None,
@@ -574,12 +575,12 @@ fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-fn number(bytes: &[u8]) -> u32 {
-    u32::from_be_bytes(bytes.try_into().expect("four bytes were cut"))
+fn read_u32(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes(bytes.try_into().expect("the slice has four bytes"))
 }
 
-fn long(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(bytes.try_into().expect("eight bytes were cut"))
+fn read_u64(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(bytes.try_into().expect("the slice has eight bytes"))
 }
 
 #[cfg(test)]

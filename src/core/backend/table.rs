@@ -18,13 +18,13 @@ type Pair = (Bytes, Bytes);
 
 /// Ordered map with shared leaves.
 #[derive(Clone, Debug)]
-pub(super) struct Table {
+pub(super) struct CowTable {
     leaves: BTreeMap<Bytes, Arc<Vec<Pair>>>,
     records: u64,
     bytes: u64,
 }
 
-impl Default for Table {
+impl Default for CowTable {
     fn default() -> Self {
         Self {
             leaves: BTreeMap::from([(Bytes::new(), Arc::default())]),
@@ -35,15 +35,15 @@ impl Default for Table {
 }
 
 /// Compares the content, regardless of its distribution over leaves.
-impl PartialEq for Table {
+impl PartialEq for CowTable {
     fn eq(&self, other: &Self) -> bool {
-        self.records == other.records && self.from(&[]).eq(other.from(&[]))
+        self.records == other.records && self.iter_from(&[]).eq(other.iter_from(&[]))
     }
 }
 
-impl Eq for Table {}
+impl Eq for CowTable {}
 
-impl Table {
+impl CowTable {
     /// Sets a key.
     pub fn insert(&mut self, key: Bytes, value: Bytes) {
         self.bytes += (key.len() + value.len()) as u64;
@@ -90,7 +90,7 @@ impl Table {
     }
 
     /// Returns the pairs from a key on, in order.
-    pub fn from(&self, from: &[u8]) -> impl Iterator<Item = &Pair> {
+    pub fn iter_from(&self, from: &[u8]) -> impl Iterator<Item = &Pair> {
         let (bound, leaf) = self.leaf(from);
         let start = leaf.partition_point(|(present, _)| present[..] < *from);
         let after = self
@@ -149,7 +149,7 @@ impl Table {
             leaf.len() / 2
         };
         let upper = leaf.split_off(at);
-        assert!(!leaf.is_empty(), "a split left nothing below");
+        assert!(!leaf.is_empty(), "a split left an empty leaf");
         let previous = self.leaves.insert(upper[0].0.clone(), Arc::new(upper));
         assert!(previous.is_none(), "two leaves share a bound");
     }

@@ -118,7 +118,7 @@ impl<B: Backend> View<B> {
     pub fn advance(&mut self, consistent: EntryId, state_hash: u64) {
         assert!(
             consistent.index >= self.pending_consistent_id().index,
-            "the consistent index went back"
+            "the consistent index decreased"
         );
         self.open.consistent = consistent;
         self.open.state_hash = state_hash;
@@ -151,7 +151,7 @@ impl<B: Backend> View<B> {
     pub fn committed(&mut self) -> Result<(), DiskError> {
         assert!(
             !self.in_flight.is_empty(),
-            "a commit completed that nobody submitted"
+            "a commit completed without a pending batch"
         );
         self.base = self.backend.snapshot()?;
         self.in_flight.pop_front();
@@ -174,7 +174,7 @@ impl<B: Backend> View<B> {
     pub fn reload(&mut self) -> Result<(), DiskError> {
         assert!(
             self.in_flight.is_empty(),
-            "a snapshot was installed while commits were on their way"
+            "a snapshot was installed while commits were in flight"
         );
         self.open = WriteBatch::default();
         self.base = self.backend.snapshot()?;

@@ -197,11 +197,11 @@ fn a_stream_has_the_lowest_valid_version() {
         (Bucket::AuthUsers, b"ann", VERSION_WITH_USERS),
         (Bucket::Meta, Bucket::WRITERS_KEY, VERSION_WITH_WRITERS),
     ];
-    let mut held = Vec::new();
+    let mut collected = Vec::new();
     for (bucket, key, version) in records {
-        held.push((bucket.number(), key.to_vec(), b"value".to_vec()));
-        let whole = stream(&contents(&held, 1));
-        assert_eq!(number(&whole[8..12]), version);
+        collected.push((bucket.number(), key.to_vec(), b"value".to_vec()));
+        let whole = stream(&contents(&collected, 1));
+        assert_eq!(read_u32(&whole[8..12]), version);
         assert!(decode([&whole[..]]).is_ok());
     }
 }
