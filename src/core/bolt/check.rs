@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 
 use super::{
     BRANCH, FREE_LIST, LEAF, META, NO_FREE_LIST, PAGE_HEADER_BYTES,
-    read::{DEPTH_MAX, Order, Page, ReadError, Reader, Source, long},
+    read::{DEPTH_MAX, KeyOrderCheck, Page, ReadError, Reader, Source, read_u64},
 };
 
 /// Maximum number of findings with a description. Further ones are only counted.
-const TEXTS_MAX: usize = 100;
+const DESCRIPTIONS_MAX: usize = 100;
 /// Value of the element count if the free list is too long for it. The true count follows the
 /// header.
 const COUNT_IN_FIRST_ELEMENT: usize = 0xffff;
@@ -33,7 +33,7 @@ enum PageUse {
     Reached,
 }
 
-struct Check {
+struct FileCheck {
     /// Use of each page. `None` for pages not reached yet.
     uses: Vec<Option<PageUse>>,
     damage: Damage,
@@ -41,21 +41,21 @@ struct Check {
 
 /// Bounds of the keys below a branch: `from` is inclusive, `to` is exclusive.
 #[derive(Clone, Copy, Default)]
-struct Bounds<'a> {
+struct KeyBounds<'a> {
     from: Option<&'a [u8]>,
     to: Option<&'a [u8]>,
 }
 
-impl Check {
+impl FileCheck {
     fn add(&mut self, page: u64, what: &str) {
         self.damage.count += 1;
-        if self.damage.texts.len() < TEXTS_MAX {
+        if self.damage.texts.len() < DESCRIPTIONS_MAX {
             self.damage.texts.push(format!("page {page}: {what}"));
         }
     }
 
     /// Records the use of pages. Returns false if one of them is already in use.
-    fn take(&mut self, first: u64, pages: u64, by: PageUse) -> bool {
+    fn mark_pages(&mut self, first: u64, pages: u64, by: PageUse) -> bool {
         let from = usize::try_from(first).unwrap_or(usize::MAX);
         let to = from.saturating_add(usize::try_from(pages).unwrap_or(usize::MAX));
         let Some(uses) = self.uses.get_mut(from..to) else {
@@ -75,7 +75,7 @@ impl Check {
     }
 
     /// Records damage found in a page. Fails only if the file cannot be read.
-    fn note<T, E>(&mut self, outcome: Result<T, ReadError<E>>) -> Result<Option<T>, E> {
+    fn record_damage<T, E>(&mut self, outcome: Result<T, ReadError<E>>) -> Result<Option<T>, E> {
         match outcome {
             Ok(read) => Ok(Some(read)),
             Err(ReadError::Source(error)) => Err(error),
@@ -95,7 +95,7 @@ impl<S: Source> Reader<S> {
     /// Checks the pages of all buckets and returns the findings.
     pub fn check_buckets(&mut self) -> Result<Damage, S::Error> {
         let mut check = self.begin_check();
-        self.check_tree(self.root, 0, Bounds::default(), &mut check)?;
+        self.check_tree(self.root, 0, KeyBounds::default(), &mut check)?;
         Ok(check.damage)
     }
 
@@ -107,7 +107,7 @@ impl<S: Source> Reader<S> {
         if has_free_list {
             self.check_free_list(&mut check)?;
         }
-        self.check_tree(self.root, 0, Bounds::default(), &mut check)?;
+        self.check_tree(self.root, 0, KeyBounds::default(), &mut check)?;
         if has_free_list {
             let uses = std::mem::take(&mut check.uses);
             let pages = uses.iter().zip(0_u64..).skip(2);
@@ -118,42 +118,42 @@ impl<S: Source> Reader<S> {
         Ok(check.damage)
     }
 
-    fn begin_check(&mut self) -> Check {
+    fn begin_check(&mut self) -> FileCheck {
         let pages = usize::try_from(self.pages).expect("no more pages than bytes in the file");
         // The check detects pages that are reached twice, so the read limit is disabled.
         self.left = u64::MAX;
-        Check {
+        FileCheck {
             uses: vec![None; pages],
             damage: Damage::default(),
         }
     }
 
     /// Checks the type of both meta pages. The content of one may be outdated.
-    fn check_meta_pages(&mut self, check: &mut Check) -> Result<(), S::Error> {
+    fn check_meta_pages(&mut self, check: &mut FileCheck) -> Result<(), S::Error> {
         for id in 0..2 {
             let mut header = [0; PAGE_HEADER_BYTES];
             self.source.read_at(id * self.page_bytes, &mut header)?;
             let kind = u16::from_le_bytes([header[8], header[9]]);
-            if long(&header, 0) != id || kind != META {
-                check.add(id, "is no meta page");
+            if read_u64(&header, 0) != id || kind != META {
+                check.add(id, "is not a meta page");
             }
         }
         Ok(())
     }
 
-    fn check_free_list(&mut self, check: &mut Check) -> Result<(), S::Error> {
+    fn check_free_list(&mut self, check: &mut FileCheck) -> Result<(), S::Error> {
         let read = self.read(self.free_list);
-        let Some(list) = check.note(read)? else {
+        let Some(list) = check.record_damage(read)? else {
             return Ok(());
         };
-        check.take(list.id, self.pages_of(&list), PageUse::Reached);
+        check.mark_pages(list.id, self.pages_of(&list), PageUse::Reached);
         if list.kind() != FREE_LIST {
             check.add(list.id, "invalid type of the free list");
             return Ok(());
         }
         let ids = &list.bytes[PAGE_HEADER_BYTES..];
         let (count, ids) = match list.count() {
-            COUNT_IN_FIRST_ELEMENT => (long(ids, 0), &ids[8..]),
+            COUNT_IN_FIRST_ELEMENT => (read_u64(ids, 0), &ids[8..]),
             count => (count as u64, ids),
         };
         if count > (ids.len() / 8) as u64 {
@@ -162,7 +162,7 @@ impl<S: Source> Reader<S> {
         }
         let count = usize::try_from(count).expect("no more than the page holds");
         for at in 0..count {
-            check.take(long(ids, 8 * at), 1, PageUse::Free);
+            check.mark_pages(read_u64(ids, 8 * at), 1, PageUse::Free);
         }
         Ok(())
     }
@@ -171,18 +171,18 @@ impl<S: Source> Reader<S> {
         &mut self,
         id: u64,
         depth: usize,
-        bounds: Bounds<'_>,
-        check: &mut Check,
+        bounds: KeyBounds<'_>,
+        check: &mut FileCheck,
     ) -> Result<(), S::Error> {
         if depth > DEPTH_MAX {
-            check.add(id, "lies too deep");
+            check.add(id, "exceeds the maximum tree depth");
             return Ok(());
         }
         let read = self.read(id);
-        let Some(page) = check.note(read)? else {
+        let Some(page) = check.record_damage(read)? else {
             return Ok(());
         };
-        if !check.take(id, self.pages_of(&page), PageUse::Reached) {
+        if !check.mark_pages(id, self.pages_of(&page), PageUse::Reached) {
             return Ok(());
         }
         if page.kind() != LEAF && page.kind() != BRANCH {
@@ -191,18 +191,19 @@ impl<S: Source> Reader<S> {
         }
         let (mut children, mut buckets) = (Vec::new(), Vec::new());
         let (mut first, mut last) = (None, Vec::new());
-        let each = page.each::<S::Error>(&mut Order::default(), &mut |element| {
-            first.get_or_insert_with(|| element.key.to_vec());
-            last.clear();
-            last.extend_from_slice(element.key);
-            if page.kind() == BRANCH {
-                children.push((element.key.to_vec(), element.child));
-            } else if element.is_bucket {
-                buckets.push(element.value.to_vec());
-            }
-            ControlFlow::Continue(())
-        });
-        if check.note(each)?.is_none() {
+        let visit_elements =
+            page.visit_elements::<S::Error>(&mut KeyOrderCheck::default(), &mut |element| {
+                first.get_or_insert_with(|| element.key.to_vec());
+                last.clear();
+                last.extend_from_slice(element.key);
+                if page.kind() == BRANCH {
+                    children.push((element.key.to_vec(), element.child));
+                } else if element.is_bucket {
+                    buckets.push(element.value.to_vec());
+                }
+                ControlFlow::Continue(())
+            });
+        if check.record_damage(visit_elements)?.is_none() {
             return Ok(());
         }
         let Some(first) = first else {
@@ -215,7 +216,7 @@ impl<S: Source> Reader<S> {
         }
         for (at, (key, child)) in children.iter().enumerate() {
             let next = children.get(at + 1).map(|(key, _)| key.as_slice());
-            let below = Bounds {
+            let below = KeyBounds {
                 from: Some(key),
                 to: next.or(bounds.to),
             };
@@ -232,21 +233,24 @@ impl<S: Source> Reader<S> {
         id: u64,
         bucket: &[u8],
         depth: usize,
-        check: &mut Check,
+        check: &mut FileCheck,
     ) -> Result<(), S::Error> {
         let Some((head, inline)) = bucket.split_at_checked(16) else {
-            check.add(id, "has a bucket that breaks off");
+            check.add(id, "has a truncated bucket");
             return Ok(());
         };
-        if long(head, 0) != 0 {
-            return self.check_tree(long(head, 0), depth + 1, Bounds::default(), check);
+        if read_u64(head, 0) != 0 {
+            return self.check_tree(read_u64(head, 0), depth + 1, KeyBounds::default(), check);
         }
         let page = Page {
             id,
             bytes: inline.to_vec(),
         };
-        let each = page.each::<S::Error>(&mut Order::default(), &mut |_| ControlFlow::Continue(()));
-        check.note(each).map(drop)
+        let visit_elements = page
+            .visit_elements::<S::Error>(&mut KeyOrderCheck::default(), &mut |_| {
+                ControlFlow::Continue(())
+            });
+        check.record_damage(visit_elements).map(drop)
     }
 
     fn pages_of(&self, page: &Page) -> u64 {

@@ -10,7 +10,7 @@ use super::{
 
 /// Smallest page size. If the first meta page is damaged, the second one is searched at each
 /// possible page size.
-const PAGE_BYTES_LEAST: u64 = 1024;
+const PAGE_BYTES_MIN: u64 = 1024;
 const PAGE_BYTES_SHIFT_MAX: u32 = 14;
 const META_BYTES: usize = 64;
 /// Maximum depth of a tree. Higher than that of the largest possible file.
@@ -36,9 +36,9 @@ impl<E: fmt::Display> fmt::Display for ReadError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Source(error) => write!(f, "{error}"),
-            Self::NoDatabase => {
-                f.write_str("this is no snapshot or database of etcd: it has no valid meta page")
-            }
+            Self::NoDatabase => f.write_str(
+                "the file is not a snapshot or database of etcd: it has no valid meta page",
+            ),
             Self::Damaged { page, what } => write!(f, "the file is damaged: page {page} {what}"),
         }
     }
@@ -82,10 +82,10 @@ pub struct Reader<S> {
 /// Callback that receives the key and the value of each record.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-type Outcome<T, S> = Result<T, ReadError<<S as Source>::Error>>;
+type ReadResult<T, S> = Result<T, ReadError<<S as Source>::Error>>;
 
 /// Result of visiting an element: continue, or stop with an optional error.
-pub(super) type Step<E> = ControlFlow<Result<(), ReadError<E>>>;
+pub(super) type VisitResult<E> = ControlFlow<Result<(), ReadError<E>>>;
 
 /// A page including its overflow pages.
 pub(super) struct Page {
@@ -104,11 +104,11 @@ pub(super) struct Element<'a> {
 
 impl<S: Source> Reader<S> {
     /// Opens a file with a length of `bytes`.
-    pub fn open(mut source: S, bytes: u64) -> Outcome<Self, S> {
+    pub fn open(mut source: S, bytes: u64) -> ReadResult<Self, S> {
         let mut metas = Vec::new();
         metas.extend(meta_at(&mut source, 0, bytes)?);
         let second = metas.first().map(|first| first.page_bytes);
-        let places = (0..=PAGE_BYTES_SHIFT_MAX).map(|shift| PAGE_BYTES_LEAST << shift);
+        let places = (0..=PAGE_BYTES_SHIFT_MAX).map(|shift| PAGE_BYTES_MIN << shift);
         for place in places.filter(|place| second.is_none_or(|second| second == *place)) {
             let found = meta_at(&mut source, place, bytes)?;
             metas.extend(found.filter(|found| found.page_bytes == place));
@@ -135,27 +135,37 @@ impl<S: Source> Reader<S> {
     }
 
     /// Returns the names of all buckets in ascending order.
-    pub fn buckets(&mut self) -> Outcome<Vec<Vec<u8>>, S> {
+    pub fn buckets(&mut self) -> ReadResult<Vec<Vec<u8>>, S> {
         let mut names = Vec::new();
         self.left = self.pages;
-        self.walk(self.root, 0, &mut Order::default(), &mut |element| {
-            names.extend(element.is_bucket.then(|| element.key.to_vec()));
-            ControlFlow::Continue(())
-        })?;
+        self.walk(
+            self.root,
+            0,
+            &mut KeyOrderCheck::default(),
+            &mut |element| {
+                names.extend(element.is_bucket.then(|| element.key.to_vec()));
+                ControlFlow::Continue(())
+            },
+        )?;
         Ok(names)
     }
 
     /// Visits the records of a bucket in key order. Visits none if the bucket does not exist.
-    pub fn visit(&mut self, bucket: &[u8], visit: &mut Visit<'_>) -> Outcome<(), S> {
+    pub fn visit(&mut self, bucket: &[u8], visit: &mut Visit<'_>) -> ReadResult<(), S> {
         let mut found = None;
         self.left = self.pages;
-        self.walk(self.root, 0, &mut Order::default(), &mut |element| {
-            if !element.is_bucket || element.key != bucket {
-                return ControlFlow::Continue(());
-            }
-            found = Some(element.value.to_vec());
-            ControlFlow::Break(())
-        })?;
+        self.walk(
+            self.root,
+            0,
+            &mut KeyOrderCheck::default(),
+            &mut |element| {
+                if !element.is_bucket || element.key != bucket {
+                    return ControlFlow::Continue(());
+                }
+                found = Some(element.value.to_vec());
+                ControlFlow::Break(())
+            },
+        )?;
         let Some(value) = found else {
             return Ok(());
         };
@@ -165,24 +175,24 @@ impl<S: Source> Reader<S> {
         };
         let (head, inline) = value
             .split_at_checked(16)
-            .ok_or(damaged("has a bucket that breaks off"))?;
+            .ok_or(damaged("has a truncated bucket"))?;
         let mut visit = |element: Element<'_>| match element.is_bucket {
             true => ControlFlow::Continue(()),
             false => visit(element.key, element.value),
         };
         self.left = self.pages;
-        match long(head, 0) {
+        match read_u64(head, 0) {
             0 => {
                 let page = Page {
                     id: self.root,
                     bytes: inline.to_vec(),
                 };
-                let mut order = Order::default();
-                page.each(&mut order, &mut |element| visit(element).map_break(Ok))
+                let mut order = KeyOrderCheck::default();
+                page.visit_elements(&mut order, &mut |element| visit(element).map_break(Ok))
                     .map(drop)
             }
             root => self
-                .walk(root, 0, &mut Order::default(), &mut visit)
+                .walk(root, 0, &mut KeyOrderCheck::default(), &mut visit)
                 .map(drop),
         }
     }
@@ -192,31 +202,28 @@ impl<S: Source> Reader<S> {
         &mut self,
         page: u64,
         depth: usize,
-        order: &mut Order,
+        order: &mut KeyOrderCheck,
         visit: &mut dyn FnMut(Element<'_>) -> ControlFlow<()>,
-    ) -> Outcome<bool, S> {
+    ) -> ReadResult<bool, S> {
         let damaged = |what| ReadError::Damaged { page, what };
         if depth > DEPTH_MAX {
-            return Err(damaged("lies too deep"));
+            return Err(damaged("exceeds the maximum tree depth"));
         }
         let read = self.read(page)?;
         match read.kind() {
-            LEAF => read.each(order, &mut |element| visit(element).map_break(Ok)),
-            BRANCH => read.each(&mut Order::default(), &mut |element| match self.walk(
-                element.child,
-                depth + 1,
-                order,
-                visit,
-            ) {
+            LEAF => read.visit_elements(order, &mut |element| visit(element).map_break(Ok)),
+            BRANCH => read.visit_elements(&mut KeyOrderCheck::default(), &mut |element| match self
+                .walk(element.child, depth + 1, order, visit)
+            {
                 Ok(false) => ControlFlow::Continue(()),
                 Ok(true) => ControlFlow::Break(Ok(())),
                 Err(error) => ControlFlow::Break(Err(error)),
             }),
-            _ => Err(damaged("belongs to no tree")),
+            _ => Err(damaged("is neither a branch nor a leaf")),
         }
     }
 
-    pub(super) fn read(&mut self, id: u64) -> Outcome<Page, S> {
+    pub(super) fn read(&mut self, id: u64) -> ReadResult<Page, S> {
         let damaged = |what| ReadError::Damaged { page: id, what };
         if !(2..self.pages).contains(&id) {
             return Err(damaged("lies outside of the file"));
@@ -227,9 +234,9 @@ impl<S: Source> Reader<S> {
         source
             .read_at(offset, &mut header)
             .map_err(ReadError::Source)?;
-        let pages = u64::from(word(&header, 12)) + 1;
-        if long(&header, 0) != id {
-            return Err(damaged("calls itself another one"));
+        let pages = u64::from(read_u32(&header, 12)) + 1;
+        if read_u64(&header, 0) != id {
+            return Err(damaged("has a wrong page number in its header"));
         }
         if pages > self.pages - id {
             return Err(damaged("is longer than the file"));
@@ -249,7 +256,7 @@ impl<S: Source> Reader<S> {
 
 /// Last key of a tree. Keys must be strictly ascending.
 #[derive(Default)]
-pub(super) struct Order(Option<Vec<u8>>);
+pub(super) struct KeyOrderCheck(Option<Vec<u8>>);
 
 impl Page {
     pub fn kind(&self) -> u16 {
@@ -262,10 +269,10 @@ impl Page {
     }
 
     /// Visits the elements. Returns true if the visitor stopped, or the error that it returned.
-    pub fn each<E>(
+    pub fn visit_elements<E>(
         &self,
-        order: &mut Order,
-        visit: &mut dyn FnMut(Element<'_>) -> Step<E>,
+        order: &mut KeyOrderCheck,
+        visit: &mut dyn FnMut(Element<'_>) -> VisitResult<E>,
     ) -> Result<bool, ReadError<E>> {
         let damaged = |what| ReadError::Damaged {
             page: self.id,
@@ -273,19 +280,23 @@ impl Page {
         };
         let bytes = &self.bytes;
         if bytes.len() < PAGE_HEADER_BYTES {
-            return Err(damaged("breaks off"));
+            return Err(damaged("is truncated"));
         }
         let count = self.count();
         let elements = bytes[PAGE_HEADER_BYTES..].chunks_exact(ELEMENT_BYTES);
         if elements.len() < count {
-            return Err(damaged("has less elements than it says"));
+            return Err(damaged("has fewer elements than its header states"));
         }
         for (number, element) in elements.take(count).enumerate() {
             let begin = PAGE_HEADER_BYTES + number * ELEMENT_BYTES;
             let is_branch = self.kind() == BRANCH;
             let (pos, key_bytes, value_bytes) = match is_branch {
-                true => (word(element, 0), word(element, 4), 0),
-                false => (word(element, 4), word(element, 8), word(element, 12)),
+                true => (read_u32(element, 0), read_u32(element, 4), 0),
+                false => (
+                    read_u32(element, 4),
+                    read_u32(element, 8),
+                    read_u32(element, 12),
+                ),
             };
             let part = |from: usize, length: u32| {
                 let end = from.checked_add(length as usize)?;
@@ -301,8 +312,8 @@ impl Page {
             }
             order.0 = Some(key.to_vec());
             let element = Element {
-                is_bucket: !is_branch && word(element, 0) & IS_BUCKET != 0,
-                child: if is_branch { long(element, 8) } else { 0 },
+                is_bucket: !is_branch && read_u32(element, 0) & IS_BUCKET != 0,
+                child: if is_branch { read_u64(element, 8) } else { 0 },
                 key,
                 value,
             };
@@ -315,7 +326,7 @@ impl Page {
     }
 }
 
-struct Meta {
+struct MetaPage {
     page_bytes: u64,
     root: u64,
     free_list: u64,
@@ -324,7 +335,7 @@ struct Meta {
 }
 
 /// Returns the meta page at an offset, or `None` if there is no valid one.
-fn meta_at<S: Source>(source: &mut S, offset: u64, bytes: u64) -> Outcome<Option<Meta>, S> {
+fn meta_at<S: Source>(source: &mut S, offset: u64, bytes: u64) -> ReadResult<Option<MetaPage>, S> {
     const BYTES: usize = PAGE_HEADER_BYTES + META_BYTES;
     if offset + BYTES as u64 > bytes {
         return Ok(None);
@@ -334,26 +345,26 @@ fn meta_at<S: Source>(source: &mut S, offset: u64, bytes: u64) -> Outcome<Option
         .read_at(offset, &mut page)
         .map_err(ReadError::Source)?;
     let meta = &page[PAGE_HEADER_BYTES..];
-    let page_bytes = word(meta, 8);
+    let page_bytes = read_u32(meta, 8);
     let valid = u16::from_le_bytes([page[8], page[9]]) == META
-        && (word(meta, 0), word(meta, 4)) == (MAGIC, VERSION)
+        && (read_u32(meta, 0), read_u32(meta, 4)) == (MAGIC, VERSION)
         && page_bytes.is_power_of_two()
-        && u64::from(page_bytes) >= PAGE_BYTES_LEAST
-        && fnv1a(&meta[..56]) == long(meta, 56);
-    Ok(valid.then(|| Meta {
+        && u64::from(page_bytes) >= PAGE_BYTES_MIN
+        && fnv1a(&meta[..56]) == read_u64(meta, 56);
+    Ok(valid.then(|| MetaPage {
         page_bytes: page_bytes.into(),
-        root: long(meta, 16),
-        free_list: long(meta, 32),
-        pages: long(meta, 40),
-        transaction: long(meta, 48),
+        root: read_u64(meta, 16),
+        free_list: read_u64(meta, 32),
+        pages: read_u64(meta, 40),
+        transaction: read_u64(meta, 48),
     }))
 }
 
 /// Returns the `u32` at an offset. The caller has checked the length.
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn read_u32(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-pub(super) fn long(bytes: &[u8], at: usize) -> u64 {
-    u64::from(word(bytes, at)) | u64::from(word(bytes, at + 4)) << 32
+pub(super) fn read_u64(bytes: &[u8], at: usize) -> u64 {
+    u64::from(read_u32(bytes, at)) | u64::from(read_u32(bytes, at + 4)) << 32
 }

@@ -125,7 +125,7 @@ fn the_check_finds_misused_pages() {
         change(&mut file);
         checked(&file).unwrap().texts.join("; ")
     };
-    assert_eq!(damage(&|file| file[8] = 0), "page 0: is no meta page");
+    assert_eq!(damage(&|file| file[8] = 0), "page 0: is not a meta page");
     // The second element refers to the first child.
     let found = damage(&|file| {
         file.copy_within(first + 8..first + 16, first + ELEMENT_BYTES + 8);

@@ -43,7 +43,7 @@ pub struct Writer {
     /// Number of the next page.
     next: u64,
     /// Unfinished page of each level of the open bucket, leaves first.
-    levels: Vec<Page>,
+    levels: Vec<PageBuilder>,
     open: Option<&'static str>,
     /// Finished buckets with their values.
     buckets: Vec<(&'static str, Vec<u8>)>,
@@ -51,20 +51,20 @@ pub struct Writer {
 
 /// A page under construction.
 #[derive(Default, Debug)]
-struct Page {
+struct PageBuilder {
     /// Element headers.
-    elements: Vec<Element>,
+    elements: Vec<ElementHeader>,
     /// Concatenated keys and values.
     data: Vec<u8>,
     data_bytes: usize,
     /// First key of the page.
     first: Vec<u8>,
     /// Whether the level already has a finished page.
-    follows: bool,
+    has_predecessor: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Element {
+struct ElementHeader {
     key_bytes: usize,
     value_bytes: usize,
     /// Only for leaves.
@@ -73,7 +73,7 @@ struct Element {
     child: u64,
 }
 
-impl Page {
+impl PageBuilder {
     fn bytes(&self) -> usize {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data_bytes
     }
@@ -84,23 +84,24 @@ impl Page {
             || (count >= RECORDS_MIN && self.bytes() + ELEMENT_BYTES + bytes > PAGE_BYTES)
     }
 
-    /// Adds an element. Stores the key and the value only if `keeps` is set, and otherwise counts
-    /// their bytes.
-    fn push(&mut self, element: Element, key: &[u8], value: &[u8], keeps: bool) {
+    /// Adds an element. Stores the key and the value only if `stores_data` is set, and otherwise
+    /// counts their bytes.
+    fn push(&mut self, element: ElementHeader, key: &[u8], value: &[u8], stores_data: bool) {
         if self.elements.is_empty() {
             self.first = key.to_vec();
         }
         self.elements.push(element);
         self.data_bytes += key.len() + value.len();
-        if keeps {
+        if stores_data {
             self.data.extend_from_slice(key);
             self.data.extend_from_slice(value);
         }
     }
 
     fn write(&self, id: u64, kind: u16, out: &mut Vec<u8>) {
-        let count = u16::try_from(self.elements.len()).expect("bounded where they are added");
-        let overflow = number(pages_of(self.bytes()) - 1);
+        let count =
+            u16::try_from(self.elements.len()).expect("the element count is limited on insertion");
+        let overflow = number(page_count(self.bytes()) - 1);
         put_page_header(id, kind, count, overflow, out);
         let mut behind = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
@@ -124,7 +125,7 @@ impl Page {
     }
 }
 
-fn pages_of(bytes: usize) -> usize {
+fn page_count(bytes: usize) -> usize {
     bytes.div_ceil(PAGE_BYTES)
 }
 
@@ -171,12 +172,12 @@ impl Writer {
     pub fn begin(&mut self, bucket: &'static str) {
         self.end_bucket();
         self.open = Some(bucket);
-        self.levels.push(Page::default());
+        self.levels.push(PageBuilder::default());
     }
 
     /// Adds a record. Keys must be ascending within a bucket.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        let element = Element {
+        let element = ElementHeader {
             key_bytes: key.len(),
             value_bytes: value.len(),
             flags: 0,
@@ -195,9 +196,9 @@ impl Writer {
         self.end_bucket();
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort_unstable();
-        let mut root = Page::default();
+        let mut root = PageBuilder::default();
         for (name, value) in &buckets {
-            let element = Element {
+            let element = ElementHeader {
                 key_bytes: name.len(),
                 value_bytes: value.len(),
                 flags: IS_BUCKET,
@@ -210,39 +211,44 @@ impl Writer {
             pages: self.next,
         };
         let expected = self.layout.unwrap_or(layout);
-        assert_eq!(layout, expected, "both passes are handed the same");
+        assert_eq!(
+            layout, expected,
+            "both passes must receive the same records"
+        );
         (layout, self.out)
     }
 
-    fn push(&mut self, level: usize, element: Element, key: &[u8], value: &[u8]) {
+    fn push(&mut self, level: usize, element: ElementHeader, key: &[u8], value: &[u8]) {
         if self.levels[level].is_full_for(key.len() + value.len()) {
-            let next = Page {
-                follows: true,
-                ..Page::default()
+            let next = PageBuilder {
+                has_predecessor: true,
+                ..PageBuilder::default()
             };
             let page = std::mem::replace(&mut self.levels[level], next);
             self.close(level, &page);
         }
         // Branch data is small, so it is stored in the first pass too.
-        let keeps = self.layout.is_some() || level > 0 || self.is_short(level);
-        self.levels[level].push(element, key, value, keeps);
+        let stores_data = self.layout.is_some() || level > 0 || self.fits_inline(level);
+        self.levels[level].push(element, key, value, stores_data);
     }
 
     /// Returns true if the page may be stored inline in the root page, whose length then depends on
     /// it.
-    fn is_short(&self, level: usize) -> bool {
+    fn fits_inline(&self, level: usize) -> bool {
         let page = &self.levels[level];
-        !page.follows && page.data.len() == page.data_bytes && page.bytes() <= INLINE_BYTES_MAX
+        !page.has_predecessor
+            && page.data.len() == page.data_bytes
+            && page.bytes() <= INLINE_BYTES_MAX
     }
 
     /// Writes a page and adds its reference to the level above.
-    fn close(&mut self, level: usize, page: &Page) {
+    fn close(&mut self, level: usize, page: &PageBuilder) {
         let kind = if level == 0 { LEAF } else { BRANCH };
         let child = self.emit(page, kind);
         if self.levels.len() == level + 1 {
-            self.levels.push(Page::default());
+            self.levels.push(PageBuilder::default());
         }
-        let element = Element {
+        let element = ElementHeader {
             key_bytes: page.first.len(),
             value_bytes: 0,
             flags: 0,
@@ -252,9 +258,9 @@ impl Writer {
     }
 
     /// Assigns a page number, and writes the page in the second pass.
-    fn emit(&mut self, page: &Page, kind: u16) -> u64 {
+    fn emit(&mut self, page: &PageBuilder, kind: u16) -> u64 {
         let id = self.next;
-        let pages = pages_of(page.bytes());
+        let pages = page_count(page.bytes());
         self.next += pages as u64;
         if self.layout.is_some() {
             let end = self.out.len() + pages * PAGE_BYTES;
