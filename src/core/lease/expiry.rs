@@ -6,7 +6,7 @@
 //!   in `retry` exactly if it is in `revoking`;
 //! - a lease is in `checkpoints` exactly if its `checkpoint` is not `NEVER`, and never while it is
 //!   being revoked;
-//! - a lease is in `unsettled` while an offered checkpoint may still be applied.
+//! - a lease is in `pending_checkpoints` while an offered checkpoint may still be applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,30 +44,30 @@ pub enum Checkpoints {
 /// Returns the time from a renewal to the first checkpoint: three eighths of the TTL. Clients renew
 /// after a third, so a lease that is kept alive causes no log entries.
 pub fn checkpoint_timeout(ttl: i64) -> Duration {
-    (span(ttl) * 3 / 8).clamp(SECOND, CHECKPOINT_INTERVAL_MAX)
+    (ttl_duration(ttl) * 3 / 8).clamp(SECOND, CHECKPOINT_INTERVAL_MAX)
 }
 
 /// Returns the interval between checkpoints of a lease that is not renewed: an eighth of its TTL.
 pub fn checkpoint_period(ttl: i64) -> Duration {
-    (span(ttl) / 8).clamp(SECOND, CHECKPOINT_INTERVAL_MAX)
+    (ttl_duration(ttl) / 8).clamp(SECOND, CHECKPOINT_INTERVAL_MAX)
 }
 
 /// Converts a TTL in seconds to a duration.
-pub(super) fn span(ttl: i64) -> Duration {
+pub(super) fn ttl_duration(ttl: i64) -> Duration {
     let seconds = u64::try_from(ttl).expect("granted TTLs are positive");
     Duration::from_secs(seconds)
 }
 
 /// Timers of one lease. Only valid on the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Timing {
+pub(super) struct LeaseTimers {
     /// Time at which the lease expires.
     pub(super) deadline: Instant,
     /// Time of the next checkpoint, or `NEVER`.
     checkpoint: Instant,
 }
 
-impl Timing {
+impl LeaseTimers {
     /// Value on members that do not lead.
     pub(super) const NONE: Self = Self {
         deadline: NEVER,
@@ -93,7 +93,7 @@ impl Timing {
         let full_at = Instant::from_nanos(
             deadline
                 .as_nanos()
-                .saturating_sub(Instant::ZERO.after(span(ttl)).as_nanos()),
+                .saturating_sub(Instant::ZERO.after(ttl_duration(ttl)).as_nanos()),
         );
         let due = now.after(wait).max(full_at.after(checkpoint_period(ttl)));
         Self {
@@ -104,17 +104,17 @@ impl Timing {
 }
 
 /// Number of a round of offered checkpoints. Rises with each round.
-pub(super) type Round = u64;
+pub(super) type CheckpointRound = u64;
 
 /// All lease timers of a leader. Every operation costs O(log n).
 #[derive(Debug)]
-pub(super) struct Timetable {
+pub(super) struct ExpirySchedule {
     recording: Checkpoints,
     expiry: BTreeSet<(Instant, LeaseId)>,
     retry: BTreeSet<(Instant, LeaseId)>,
     revoking: BTreeMap<LeaseId, Instant>,
     checkpoints: BTreeSet<(Instant, LeaseId)>,
-    unsettled: BTreeMap<LeaseId, Round>,
+    pending_checkpoints: BTreeMap<LeaseId, CheckpointRound>,
     /// Renewals before this time count as made at this time, because the previous leader may have
     /// renewed a lease up to one election timeout after the promotion.
     floor: Instant,
@@ -124,29 +124,29 @@ pub(super) struct Timetable {
 
 /// State of a lease that a promotion reads.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Promoted {
+pub(super) struct PromotionLease {
     pub(super) id: LeaseId,
     pub(super) ttl: i64,
     /// Remaining milliseconds at the last checkpoint. Zero if there is none.
     pub(super) remaining_ms: u64,
 }
 
-impl Timetable {
+impl ExpirySchedule {
     /// Creates the timers of a new leader. Returns the timetable and each lease's timing, in the
     /// given order.
     pub(super) fn promote(
         now: Instant,
         extend: Duration,
         recording: Checkpoints,
-        leases: &[Promoted],
-    ) -> (Self, Vec<Timing>) {
+        leases: &[PromotionLease],
+    ) -> (Self, Vec<LeaseTimers>) {
         let mut order: Vec<(Instant, LeaseId, usize)> = leases
             .iter()
             .enumerate()
             .map(|(position, lease)| {
                 let rest = match lease.remaining_ms {
-                    0 if !mutant!("promotion-takes-unknown-for-over") => span(lease.ttl),
-                    _ if mutant!("promotion-starts-in-full") => span(lease.ttl),
+                    0 if !mutant!("promotion-takes-unknown-for-over") => ttl_duration(lease.ttl),
+                    _ if mutant!("promotion-starts-in-full") => ttl_duration(lease.ttl),
                     rest => Duration::from_millis(rest),
                 };
                 (now.after(rest).after(extend), lease.id, position)
@@ -159,7 +159,7 @@ impl Timetable {
                 .after(SECOND);
             order[at].0 = order[at].0.max(earliest);
         }
-        let mut timings = vec![Timing::NONE; leases.len()];
+        let mut timings = vec![LeaseTimers::NONE; leases.len()];
         for (deadline, _, position) in &order {
             let lease = &leases[*position];
             // A lease with a checkpoint was idle and is assumed to be idle still.
@@ -167,9 +167,9 @@ impl Timetable {
                 0 => checkpoint_timeout(lease.ttl),
                 _ => checkpoint_period(lease.ttl),
             };
-            timings[*position] = Timing::new(recording, now, lease.ttl, *deadline, wait);
+            timings[*position] = LeaseTimers::new(recording, now, lease.ttl, *deadline, wait);
         }
-        let timetable = Self {
+        let schedule = Self {
             recording,
             expiry: order
                 .iter()
@@ -183,48 +183,54 @@ impl Timetable {
                 .filter(|(_, timing)| timing.checkpoint != NEVER)
                 .map(|(lease, timing)| (timing.checkpoint, lease.id))
                 .collect(),
-            unsettled: BTreeMap::new(),
+            pending_checkpoints: BTreeMap::new(),
             floor: now.after(extend),
             second: now,
             offered_in_second: 0,
         };
-        (timetable, timings)
+        (schedule, timings)
     }
 
     /// Starts the timers of a new lease.
-    pub(super) fn add(&mut self, id: LeaseId, ttl: i64, now: Instant) -> Timing {
-        let (deadline, wait) = (now.after(span(ttl)), checkpoint_timeout(ttl));
-        let timing = Timing::new(self.recording, now, ttl, deadline, wait);
+    pub(super) fn add(&mut self, id: LeaseId, ttl: i64, now: Instant) -> LeaseTimers {
+        let (deadline, wait) = (now.after(ttl_duration(ttl)), checkpoint_timeout(ttl));
+        let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         let fresh = self.expiry.insert((timing.deadline, id));
-        assert!(fresh, "a lease was timed twice");
+        assert!(fresh, "a lease was scheduled twice");
         self.insert_checkpoint(id, timing);
         timing
     }
 
     /// Removes the timers of a lease.
-    pub(super) fn remove(&mut self, id: LeaseId, timing: Timing) {
-        self.unsettled.remove(&id);
+    pub(super) fn remove(&mut self, id: LeaseId, timing: LeaseTimers) {
+        self.pending_checkpoints.remove(&id);
         if let Some(slot) = self.revoking.remove(&id) {
             assert!(self.retry.remove(&(slot, id)), "a revoke had no retry");
             return;
         }
         assert!(
             self.expiry.remove(&(timing.deadline, id)),
-            "a lease had no place in the order of expiry"
+            "a lease is missing from the expiry queue"
         );
         self.checkpoints.remove(&(timing.checkpoint, id));
     }
 
     /// Restarts the time of a lease, which must not have expired.
-    pub(super) fn renew(&mut self, id: LeaseId, ttl: i64, old: Timing, now: Instant) -> Timing {
-        assert!(now < old.deadline, "a lease that ran out was renewed");
+    pub(super) fn renew(
+        &mut self,
+        id: LeaseId,
+        ttl: i64,
+        old: LeaseTimers,
+        now: Instant,
+    ) -> LeaseTimers {
+        assert!(now < old.deadline, "a lease was renewed after its deadline");
         let start = planted::renewal_start(now.max(self.floor), old.deadline);
-        let deadline = start.after(span(ttl));
+        let deadline = start.after(ttl_duration(ttl));
         let wait = checkpoint_timeout(ttl);
-        let timing = Timing::new(self.recording, now, ttl, deadline, wait);
+        let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         assert!(
             self.expiry.remove(&(old.deadline, id)),
-            "a lease had no place in the order of expiry"
+            "a lease is missing from the expiry queue"
         );
         self.expiry.insert((timing.deadline, id));
         self.checkpoints.remove(&(old.checkpoint, id));
@@ -239,20 +245,20 @@ impl Timetable {
     }
 
     /// Postpones the deadline of a lease without a renewal.
-    pub(super) fn put_off(
+    pub(super) fn postpone(
         &mut self,
         id: LeaseId,
         ttl: i64,
-        old: Timing,
+        old: LeaseTimers,
         (now, until): (Instant, Instant),
-    ) -> Timing {
+    ) -> LeaseTimers {
         if old.deadline >= until || self.revoking.contains_key(&id) {
             return old;
         }
         let wait = checkpoint_timeout(ttl);
-        let timing = Timing::new(self.recording, now, ttl, until, wait);
+        let timing = LeaseTimers::new(self.recording, now, ttl, until, wait);
         let known = self.expiry.remove(&(old.deadline, id));
-        assert!(known, "a lease had no place in the order of expiry");
+        assert!(known, "a lease is missing from the expiry queue");
         self.expiry.insert((until, id));
         self.checkpoints.remove(&(old.checkpoint, id));
         self.insert_checkpoint(id, timing);
@@ -264,7 +270,7 @@ impl Timetable {
         &mut self,
         now: Instant,
         max: usize,
-        timing: impl Fn(LeaseId) -> Timing,
+        timing: impl Fn(LeaseId) -> LeaseTimers,
     ) -> Vec<LeaseId> {
         let mut taken = Vec::new();
         let again = now.after(planted::revoke_retry(REVOKE_RETRY));
@@ -310,12 +316,12 @@ impl Timetable {
 
     /// Returns the milliseconds to record for a lease whose checkpoint was taken, or `None` if it
     /// has expired. Rounds up, so that a checkpoint never shortens a lease.
-    pub(super) fn offer(
+    pub(super) fn offer_checkpoint(
         &mut self,
         id: LeaseId,
         ttl: i64,
-        timing: &mut Timing,
-        (now, round): (Instant, Round),
+        timing: &mut LeaseTimers,
+        (now, round): (Instant, CheckpointRound),
     ) -> Option<u64> {
         assert!(timing.checkpoint <= now, "a checkpoint was taken early");
         if timing.deadline <= now {
@@ -323,12 +329,15 @@ impl Timetable {
             return None;
         }
         let wait = checkpoint_period(ttl);
-        *timing = Timing::new(self.recording, now, ttl, timing.deadline, wait);
+        *timing = LeaseTimers::new(self.recording, now, ttl, timing.deadline, wait);
         self.insert_checkpoint(id, *timing);
-        self.unsettled.insert(id, round);
+        self.pending_checkpoints.insert(id, round);
         let left = timing.deadline.since(now);
-        assert!(left < span(ttl), "a checkpoint says nothing new");
-        let left = planted::checkpoint_time(left, span(ttl));
+        assert!(
+            left < ttl_duration(ttl),
+            "a checkpoint must be below the TTL"
+        );
+        let left = planted::checkpoint_time(left, ttl_duration(ttl));
         Some(
             u64::try_from(left.as_nanos().div_ceil(1_000_000)).expect("a TTL fits in milliseconds"),
         )
@@ -336,13 +345,17 @@ impl Timetable {
 
     /// Returns true if an offered checkpoint of this lease may still be applied.
     pub(super) fn has_pending_checkpoint(&self, id: LeaseId) -> bool {
-        self.unsettled.contains_key(&id)
+        self.pending_checkpoints.contains_key(&id)
     }
 
     /// Marks the checkpoints of this lease up to `round` as applied or lost.
-    pub(super) fn settle(&mut self, id: LeaseId, round: Round) {
-        if self.unsettled.get(&id).is_some_and(|last| *last <= round) {
-            self.unsettled.remove(&id);
+    pub(super) fn resolve_checkpoints(&mut self, id: LeaseId, round: CheckpointRound) {
+        if self
+            .pending_checkpoints
+            .get(&id)
+            .is_some_and(|last| *last <= round)
+        {
+            self.pending_checkpoints.remove(&id);
         }
     }
 
@@ -367,7 +380,7 @@ impl Timetable {
     }
 
     /// Asserts that the timetable contains every lease exactly once.
-    pub(super) fn check<'a>(&self, leases: impl Iterator<Item = (&'a LeaseId, Timing)>) {
+    pub(super) fn check<'a>(&self, leases: impl Iterator<Item = (&'a LeaseId, LeaseTimers)>) {
         let (mut count, mut checkpoints) = (0, 0);
         for (id, timing) in leases {
             count += 1;
@@ -384,10 +397,10 @@ impl Timetable {
         assert_eq!(count, self.expiry.len() + self.retry.len());
         assert_eq!(self.retry.len(), self.revoking.len());
         assert_eq!(checkpoints, self.checkpoints.len());
-        assert!(self.unsettled.len() <= count);
+        assert!(self.pending_checkpoints.len() <= count);
     }
 
-    fn insert_checkpoint(&mut self, id: LeaseId, timing: Timing) {
+    fn insert_checkpoint(&mut self, id: LeaseId, timing: LeaseTimers) {
         if timing.checkpoint != NEVER {
             self.checkpoints.insert((timing.checkpoint, id));
         }

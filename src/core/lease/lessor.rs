@@ -4,7 +4,7 @@
 //! - every lease has its record in bucket `Lease`, in the batch of the command that changed it;
 //! - a key is attached to at most one lease, and only to an existing one. Keys without a lease have
 //!   no entry here;
-//! - `timetable` exists exactly while this member leads, and contains every lease.
+//! - `schedule` exists exactly while this member leads, and contains every lease.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,9 @@ use fated_proto::fated::record::EtcdLease;
 use prost::Message as _;
 
 use super::{
-    expiry::{Checkpoints, Promoted, Round, Timetable, Timing, span},
+    expiry::{
+        CheckpointRound, Checkpoints, ExpirySchedule, LeaseTimers, PromotionLease, ttl_duration,
+    },
     planted,
 };
 use crate::{
@@ -34,11 +36,11 @@ const RECORD_BYTES: usize = 24;
 /// Returns the shortest TTL that a cluster grants: one and a half election timeouts in seconds,
 /// rounded up, so that a lease outlasts a change of leader.
 pub fn minimum_ttl_seconds(election_ticks: u32, heartbeat: Duration) -> i64 {
-    let span = heartbeat
+    let ttl_duration = heartbeat
         * (u64::from(election_ticks) * 3 / 2)
             .try_into()
             .unwrap_or(u32::MAX);
-    i64::try_from(span.as_millis().div_ceil(1000)).unwrap_or(LEASE_TTL_SECONDS_MAX)
+    i64::try_from(ttl_duration.as_millis().div_ceil(1000)).unwrap_or(LEASE_TTL_SECONDS_MAX)
 }
 
 /// All leases of this member.
@@ -48,8 +50,8 @@ pub struct Lessor {
     leases: BTreeMap<LeaseId, Lease>,
     owner: BTreeMap<Bytes, LeaseId>,
     attached: BTreeSet<(LeaseId, Bytes)>,
-    timetable: Option<Timetable>,
-    round: Round,
+    schedule: Option<ExpirySchedule>,
+    round: CheckpointRound,
 }
 
 /// A lease. Kept small, because a cluster may have a million.
@@ -62,7 +64,7 @@ struct Lease {
     remaining_ms: u64,
     /// Index of the log entry that granted it.
     grant_index: LogIndex,
-    timing: Timing,
+    timing: LeaseTimers,
 }
 
 /// A single grant of a lease id, which may be granted again after the lease has ended.
@@ -103,7 +105,7 @@ pub enum Renewal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reset {
     lease: Incarnation,
-    round: Round,
+    round: CheckpointRound,
 }
 
 impl Reset {
@@ -152,7 +154,7 @@ impl Lessor {
             leases,
             owner: BTreeMap::new(),
             attached: BTreeSet::new(),
-            timetable: None,
+            schedule: None,
             round: 0,
         })
     }
@@ -201,15 +203,15 @@ impl Lessor {
             return Err(ApiError::LeaseTtlTooLarge);
         }
         if let Some(old) = self.leases.get(&id)
-            && !planted::replaces_lease(self.timetable.as_mut(), id, old.timing)
+            && !planted::replaces_lease(self.schedule.as_mut(), id, old.timing)
         {
             return Err(ApiError::LeaseExist);
         }
         // The proposer may have skipped the minimum. A lease lasts at least one second.
         let ttl = ttl.max(1);
-        let timing = match &mut self.timetable {
-            Some(timetable) => timetable.add(id, ttl, now),
-            None => Timing::NONE,
+        let timing = match &mut self.schedule {
+            Some(schedule) => schedule.add(id, ttl, now),
+            None => LeaseTimers::NONE,
         };
         let lease = Lease {
             ttl,
@@ -230,8 +232,8 @@ impl Lessor {
         id: LeaseId,
     ) -> Result<Vec<Bytes>, ApiError> {
         let lease = self.leases.remove(&id).ok_or(ApiError::LeaseNotFound)?;
-        if let Some(timetable) = &mut self.timetable {
-            timetable.remove(id, lease.timing);
+        if let Some(schedule) = &mut self.schedule {
+            schedule.remove(id, lease.timing);
         }
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
         for key in &keys {
@@ -253,7 +255,9 @@ impl Lessor {
         lease: Incarnation,
     ) -> Result<Vec<Bytes>, ApiError> {
         match self.incarnation(lease.id) {
-            Some(living) if living == lease || mutant!("new-lease-ends-for-the-old-one") => {
+            Some(live_lease)
+                if live_lease == lease || mutant!("new-lease-ends-for-the-old-one") =>
+            {
                 self.revoke(view, lease.id)
             }
             Some(_) | None => Err(ApiError::LeaseNotFound),
@@ -268,11 +272,11 @@ impl Lessor {
         Incarnation { id, grant_index }: Incarnation,
         remaining_ms: u64,
     ) {
-        let living = self.leases.get_mut(&id);
-        let Some(lease) = living.filter(|lease| lease.grant_index == grant_index) else {
+        let live_lease = self.leases.get_mut(&id);
+        let Some(lease) = live_lease.filter(|lease| lease.grant_index == grant_index) else {
             return;
         };
-        let full_ms = span(lease.ttl).as_millis();
+        let full_ms = ttl_duration(lease.ttl).as_millis();
         let remaining_ms = match u128::from(remaining_ms) < full_ms {
             true => remaining_ms,
             false => 0,
@@ -307,8 +311,8 @@ impl Lessor {
     /// Detaches a key from its lease, if it has one.
     pub fn detach(&mut self, key: &[u8]) {
         if let Some((key, id)) = self.owner.remove_entry(key) {
-            let held = self.attached.remove(&(id, key));
-            assert!(held, "a key had a lease that did not hold it");
+            let was_attached = self.attached.remove(&(id, key));
+            assert!(was_attached, "a key had a lease that did not hold it");
         }
     }
 
@@ -371,50 +375,50 @@ impl Lessor {
     /// earlier leaders. `extend` is one election timeout, the longest time for which the previous
     /// leader may have continued to renew leases.
     pub fn promote(&mut self, now: Instant, extend: Duration, checkpoints: Checkpoints) {
-        let promoted: Vec<Promoted> = self
+        let promoted: Vec<PromotionLease> = self
             .leases
             .iter()
-            .map(|(id, lease)| Promoted {
+            .map(|(id, lease)| PromotionLease {
                 id: *id,
                 ttl: lease.ttl,
                 remaining_ms: lease.remaining_ms,
             })
             .collect();
-        let (timetable, timings) = Timetable::promote(now, extend, checkpoints, &promoted);
+        let (schedule, timings) = ExpirySchedule::promote(now, extend, checkpoints, &promoted);
         for (lease, timing) in self.leases.values_mut().zip(timings) {
             lease.timing = timing;
         }
-        self.timetable = Some(timetable);
+        self.schedule = Some(schedule);
     }
 
     /// Stops expiry when this member no longer leads. Must be called before an entry of a later
     /// term is applied.
     pub fn demote(&mut self) {
-        self.timetable = None;
+        self.schedule = None;
         for lease in self.leases.values_mut() {
-            lease.timing = Timing::NONE;
+            lease.timing = LeaseTimers::NONE;
         }
     }
 
     /// Returns true if this member leads and expires leases.
     pub fn leads(&self) -> bool {
-        self.timetable.is_some()
+        self.schedule.is_some()
     }
 
     /// Renews a lease for a keep-alive request.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Result<Renewal, ApiError> {
-        if self.timetable.is_none() && mutant!("follower-answers-keep-alive") {
+        if self.schedule.is_none() && mutant!("follower-answers-keep-alive") {
             return planted::acknowledge_without_renewal(self, id);
         }
-        let timetable = self.timetable.as_mut().ok_or(ApiError::NotLeader)?;
+        let schedule = self.schedule.as_mut().ok_or(ApiError::NotLeader)?;
         let lease = self.leases.get_mut(&id).ok_or(ApiError::LeaseNotFound)?;
         if lease.timing.deadline <= now {
             return Ok(planted::late_renewal(Renewal::Expired, lease.ttl));
         }
         // The time restarts even if a reset must follow, because the request arrived before the
         // deadline.
-        lease.timing = timetable.renew(id, lease.ttl, lease.timing, now);
-        let checkpointed = lease.remaining_ms != 0 || timetable.has_pending_checkpoint(id);
+        lease.timing = schedule.renew(id, lease.ttl, lease.timing, now);
+        let checkpointed = lease.remaining_ms != 0 || schedule.has_pending_checkpoint(id);
         if checkpointed && !mutant!("renewal-leaves-the-checkpoint") {
             let grant_index = lease.grant_index;
             return Ok(Renewal::ResetFirst(Reset {
@@ -428,8 +432,8 @@ impl Lessor {
     /// Completes a renewal after its reset was applied, which settles every checkpoint offered
     /// before. Returns another reset if a checkpoint was offered in the meantime.
     pub fn finish_reset(&mut self, reset: Reset, now: Instant) -> Result<Renewal, ApiError> {
-        let timetable = self.timetable.as_mut().ok_or(ApiError::NotLeader)?;
-        timetable.settle(reset.lease.id, reset.round);
+        let schedule = self.schedule.as_mut().ok_or(ApiError::NotLeader)?;
+        schedule.resolve_checkpoints(reset.lease.id, reset.round);
         self.renew(reset.lease.id, now)
     }
 
@@ -470,24 +474,24 @@ impl Lessor {
     /// Extends the leases that expire before `before` by a period in which this member could not
     /// receive renewals.
     pub fn lengthen(&mut self, now: Instant, before: Instant, by: Duration) {
-        let timetable = self.timetable.as_ref();
-        let due = timetable.map_or_else(Vec::new, |timetable| timetable.due_before(before));
+        let schedule = self.schedule.as_ref();
+        let due = schedule.map_or_else(Vec::new, |schedule| schedule.due_before(before));
         for (deadline, id) in due {
             self.postpone_expiry(id, (now, deadline.after(by)));
         }
     }
 
     fn postpone_expiry(&mut self, id: LeaseId, at: (Instant, Instant)) {
-        if let Some(timetable) = &mut self.timetable
+        if let Some(schedule) = &mut self.schedule
             && let Some(lease) = self.leases.get_mut(&id)
         {
-            lease.timing = timetable.put_off(id, lease.ttl, lease.timing, at);
+            lease.timing = schedule.postpone(id, lease.ttl, lease.timing, at);
         }
     }
 
     /// Returns the time at which `take_expired` returns the next lease.
     pub fn next_expiry(&self) -> Option<Instant> {
-        self.timetable.as_ref()?.next_expiry()
+        self.schedule.as_ref()?.next_expiry()
     }
 
     /// Returns up to `max` expired leases in the order of their deadlines, for the caller to
@@ -495,11 +499,11 @@ impl Lessor {
     /// `REVOKE_RETRY`.
     pub fn take_expired(&mut self, now: Instant, max: usize) -> Vec<Incarnation> {
         let leases = &self.leases;
-        let lease = |id| leases.get(&id).expect("timed leases exist");
-        let Some(timetable) = &mut self.timetable else {
+        let lease = |id| leases.get(&id).expect("scheduled leases exist");
+        let Some(schedule) = &mut self.schedule else {
             return Vec::new();
         };
-        let taken = timetable.take_expired(now, max, |id| lease(id).timing);
+        let taken = schedule.take_expired(now, max, |id| lease(id).timing);
         let name = |id| Incarnation {
             id,
             grant_index: lease(id).grant_index,
@@ -509,28 +513,28 @@ impl Lessor {
 
     /// Returns the number of expired leases whose revoke is pending.
     pub fn revoking(&self) -> usize {
-        self.timetable.as_ref().map_or(0, Timetable::revoking)
+        self.schedule.as_ref().map_or(0, ExpirySchedule::revoking)
     }
 
     /// Returns the time at which `due_checkpoints` returns the next lease.
     pub fn next_checkpoint(&self) -> Option<Instant> {
-        self.timetable.as_ref()?.next_checkpoint()
+        self.schedule.as_ref()?.next_checkpoint()
     }
 
     /// Returns up to `max` leases with their remaining milliseconds, for the caller to propose as
     /// one command. The proposals must keep the order of the calls.
     pub fn due_checkpoints(&mut self, now: Instant, max: usize) -> Vec<(Incarnation, u64)> {
         let mut offered = Vec::new();
-        let Some(timetable) = &mut self.timetable else {
+        let Some(schedule) = &mut self.schedule else {
             return offered;
         };
         self.round += 1;
         while offered.len() < max
-            && let Some(id) = timetable.take_due_checkpoint(now)
+            && let Some(id) = schedule.take_due_checkpoint(now)
         {
-            let lease = self.leases.get_mut(&id).expect("timed leases exist");
+            let lease = self.leases.get_mut(&id).expect("scheduled leases exist");
             let at = (now, self.round);
-            if let Some(left) = timetable.offer(id, lease.ttl, &mut lease.timing, at) {
+            if let Some(left) = schedule.offer_checkpoint(id, lease.ttl, &mut lease.timing, at) {
                 let grant_index = lease.grant_index;
                 offered.push((Incarnation { id, grant_index }, left));
             }
@@ -548,13 +552,17 @@ impl Lessor {
         for (id, lease) in &self.leases {
             assert!(!id.is_none(), "a lease has no id");
             assert!((1..=LEASE_TTL_SECONDS_MAX).contains(&lease.ttl));
-            assert!(u128::from(lease.remaining_ms) < span(lease.ttl).as_millis());
-            if self.timetable.is_none() {
-                assert_eq!(lease.timing, Timing::NONE, "a follower times a lease");
+            assert!(u128::from(lease.remaining_ms) < ttl_duration(lease.ttl).as_millis());
+            if self.schedule.is_none() {
+                assert_eq!(
+                    lease.timing,
+                    LeaseTimers::NONE,
+                    "a follower has lease timers"
+                );
             }
         }
-        if let Some(timetable) = &self.timetable {
-            timetable.check(self.leases.iter().map(|(id, lease)| (id, lease.timing)));
+        if let Some(schedule) = &self.schedule {
+            schedule.check(self.leases.iter().map(|(id, lease)| (id, lease.timing)));
         }
     }
 }
@@ -594,7 +602,7 @@ pub fn from_etcd(key: &[u8], value: &[u8]) -> Option<(i64, Bytes)> {
             false => 0,
         },
         grant_index: LogIndex::ZERO,
-        timing: Timing::NONE,
+        timing: LeaseTimers::NONE,
     };
     let record = encode(&lease);
     let (id, _) = decode(key, &record)?;
@@ -614,12 +622,12 @@ fn decode(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
     let grant_index = u64::from_be_bytes(record[16..].try_into().ok()?);
     let valid = !id.is_none()
         && (1..=LEASE_TTL_SECONDS_MAX).contains(&ttl)
-        && u128::from(remaining_ms) < span(ttl).as_millis();
+        && u128::from(remaining_ms) < ttl_duration(ttl).as_millis();
     let lease = Lease {
         ttl,
         remaining_ms,
         grant_index: LogIndex::new(grant_index),
-        timing: Timing::NONE,
+        timing: LeaseTimers::NONE,
     };
     valid.then_some((id, lease))
 }

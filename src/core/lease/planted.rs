@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     Lessor, Renewal,
-    expiry::{Timetable, Timing},
+    expiry::{ExpirySchedule, LeaseTimers},
 };
 use crate::{
     kernel::{ApiError, Instant, LeaseId},
@@ -40,10 +40,14 @@ pub(super) fn checkpoint_time(remaining: Duration, ttl: Duration) -> Duration {
 
 /// Returns false. The bug removes the timers of an existing lease so that a grant replaces it.
 #[inline]
-pub(super) fn replaces_lease(timetable: Option<&mut Timetable>, id: LeaseId, old: Timing) -> bool {
+pub(super) fn replaces_lease(
+    schedule: Option<&mut ExpirySchedule>,
+    id: LeaseId,
+    old: LeaseTimers,
+) -> bool {
     let replaces = mutant!("living-lease-granted-again");
-    if replaces && let Some(timetable) = timetable {
-        timetable.remove(id, old);
+    if replaces && let Some(schedule) = schedule {
+        schedule.remove(id, old);
     }
     replaces
 }

@@ -185,14 +185,14 @@ fn leases_come_back_from_the_store() {
 
 #[test]
 fn damaged_records_are_an_error_and_no_panic() {
-    let mut good = [0; 24];
-    (good[7], good[15]) = (9, 1);
-    let mut spent = good;
+    let mut valid = [0; 24];
+    (valid[7], valid[15]) = (9, 1);
+    let mut spent = valid;
     (spent[7], spent[14], spent[15]) = (1, 3, 0xe8);
     let records: [(&[u8], &[u8]); 6] = [
-        (&[1], &good),
-        (&[0; 8], &good),
-        (&[1; 8], &good[..23]),
+        (&[1], &valid),
+        (&[0; 8], &valid),
+        (&[1; 8], &valid[..23]),
         (&[1; 8], &[0; 24]),
         (&[1; 8], &[0xff; 24]),
         (&[1; 8], &spent),
@@ -414,7 +414,7 @@ fn a_checkpoint_on_its_way_also_asks_for_a_reset() {
     let (mut lessor, mut view) = leader(&[80]);
     let first = lessor.due_checkpoints(at(30_000), 10);
     let Ok(Renewal::ResetFirst(one)) = lessor.renew(id(1), at(30_001)) else {
-        panic!("a renewal was answered while a checkpoint was on its way");
+        panic!("a renewal was answered while a checkpoint was in flight");
     };
     // The client stops renewing, so another checkpoint is proposed after the reset.
     let second = lessor.due_checkpoints(at(70_000), 10);
@@ -422,7 +422,7 @@ fn a_checkpoint_on_its_way_also_asks_for_a_reset() {
     lessor.checkpoint(&mut view, incarnation(1), first[0].1);
     lessor.checkpoint(&mut view, incarnation(1), 0);
     let Ok(Renewal::ResetFirst(two)) = lessor.finish_reset(one, at(70_001)) else {
-        panic!("a renewal was answered while the second checkpoint was on its way");
+        panic!("a renewal was answered while the second checkpoint was in flight");
     };
     lessor.checkpoint(&mut view, incarnation(1), second[0].1);
     lessor.checkpoint(&mut view, incarnation(1), 0);
@@ -471,10 +471,10 @@ fn a_reused_id_is_a_new_lease() {
 fn leader_changes_do_not_prevent_expiry() {
     let (mut lessor, mut view) = leader(&[80]);
     let mut now = 0;
-    let tenure = 35_000;
+    let leadership_ms = 35_000;
     for leadership in 0.. {
-        assert!(leadership < 5, "the lease does not come to its end");
-        let end = now + tenure;
+        assert!(leadership < 5, "the lease never expires");
+        let end = now + leadership_ms;
         while now < end {
             now += 500;
             for (id, left) in lessor.due_checkpoints(at(now), 10) {

@@ -16,7 +16,7 @@ const MEMBERS: usize = 3;
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
 #[derive(Clone, Debug)]
-enum Step {
+enum LeaseStep {
     Grant { id: i64, ttl: i64 },
     Revoke { id: i64 },
     Put { key: usize, id: i64 },
@@ -32,7 +32,7 @@ enum Step {
 }
 
 #[derive(Clone, Debug)]
-enum Command {
+enum LeaseCommand {
     Grant { id: LeaseId, ttl: i64 },
     Revoke { id: LeaseId },
     Expire { lease: Incarnation },
@@ -41,7 +41,7 @@ enum Command {
     Reset { reset: Reset },
 }
 
-struct Member {
+struct ModelMember {
     backend: Memory,
     view: View<Memory>,
     lessor: Lessor,
@@ -53,7 +53,7 @@ struct Member {
 }
 
 #[derive(Clone, Copy)]
-struct Naive {
+struct ModelLease {
     ttl: i64,
     /// Index of the log entry that granted it.
     grant_index: usize,
@@ -63,17 +63,17 @@ struct Naive {
     promised: u64,
 }
 
-struct World {
+struct LeaseModel {
     now: u64,
-    members: Vec<Member>,
+    members: Vec<ModelMember>,
     leader: usize,
     /// Time of the leader's promotion.
     promoted: u64,
     deposed: Option<usize>,
-    log: Vec<Command>,
+    log: Vec<LeaseCommand>,
     /// Proposed commands that are not committed.
-    in_flight: VecDeque<Command>,
-    naive: BTreeMap<LeaseId, Naive>,
+    in_flight: VecDeque<LeaseCommand>,
+    naive: BTreeMap<LeaseId, ModelLease>,
     naive_keys: BTreeMap<usize, LeaseId>,
     /// Time at which each revoke was last proposed.
     offered: BTreeMap<LeaseId, u64>,
@@ -81,7 +81,7 @@ struct World {
     expired: BTreeSet<Incarnation>,
 }
 
-impl Member {
+impl ModelMember {
     fn new(offset: u64) -> Self {
         let backend = Memory::default();
         let view = View::new(backend.clone()).unwrap();
@@ -100,10 +100,10 @@ impl Member {
         at(now + self.offset)
     }
 
-    fn apply(&mut self, command: &Command, now: u64) {
+    fn apply(&mut self, command: &LeaseCommand, now: u64) {
         let clock = self.clock(now);
         match command {
-            Command::Grant { id, ttl } => {
+            LeaseCommand::Grant { id, ttl } => {
                 let grant_index = LogIndex::new(self.applied as u64);
                 let (id, ttl) = (*id, *ttl);
                 let grant = Grant {
@@ -113,25 +113,25 @@ impl Member {
                 };
                 let _ = self.lessor.grant(&mut self.view, grant, clock);
             }
-            Command::Revoke { id } => {
+            LeaseCommand::Revoke { id } => {
                 let revoked = self.lessor.revoke(&mut self.view, *id);
                 self.revoked(*id, revoked);
             }
-            Command::Expire { lease } => {
+            LeaseCommand::Expire { lease } => {
                 let revoked = self.lessor.revoke_expired(&mut self.view, *lease);
                 self.revoked(lease.id, revoked);
             }
-            Command::Put { key, id } => {
+            LeaseCommand::Put { key, id } => {
                 if self.lessor.attach(*id, super::key(KEYS[*key])).is_ok() {
                     self.keys.insert(*key, *id);
                 }
             }
-            Command::Checkpoint { leases } => {
+            LeaseCommand::Checkpoint { leases } => {
                 for (lease, left) in leases {
                     self.lessor.checkpoint(&mut self.view, *lease, *left);
                 }
             }
-            Command::Reset { reset } => {
+            LeaseCommand::Reset { reset } => {
                 self.lessor.checkpoint(&mut self.view, reset.lease(), 0);
             }
         }
@@ -142,13 +142,13 @@ impl Member {
         let Ok(keys) = revoked else {
             return;
         };
-        let held: Vec<Bytes> = self
+        let attached_keys: Vec<Bytes> = self
             .keys
             .iter()
             .filter(|(_, owner)| **owner == id)
             .map(|(key, _)| super::key(KEYS[*key]))
             .collect();
-        assert_eq!(keys, held);
+        assert_eq!(keys, attached_keys);
         self.keys.retain(|_, owner| *owner != id);
     }
 
@@ -170,12 +170,12 @@ impl Member {
     }
 }
 
-impl World {
+impl LeaseModel {
     fn new() -> Self {
         let mut world = Self {
             now: 0,
             members: (0..MEMBERS)
-                .map(|member| Member::new(member as u64 * 777))
+                .map(|member| ModelMember::new(member as u64 * 777))
                 .collect(),
             leader: 0,
             promoted: 0,
@@ -191,35 +191,35 @@ impl World {
         world
     }
 
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &LeaseStep) {
         match *step {
-            Step::Grant { id, ttl } => self.propose(Command::Grant {
+            LeaseStep::Grant { id, ttl } => self.propose(LeaseCommand::Grant {
                 id: super::id(id),
                 ttl,
             }),
-            Step::Revoke { id } => self.propose(Command::Revoke { id: super::id(id) }),
-            Step::Put { key, id } => self.propose(Command::Put {
+            LeaseStep::Revoke { id } => self.propose(LeaseCommand::Revoke { id: super::id(id) }),
+            LeaseStep::Put { key, id } => self.propose(LeaseCommand::Put {
                 key,
                 id: super::id(id),
             }),
-            Step::Renew { id } => self.renew(super::id(id)),
-            Step::RenewAtDeposed { id } => self.renew_at_deposed(super::id(id)),
-            Step::Advance { ms } => self.advance(ms),
-            Step::Commit { count } => (0..count).for_each(|_| self.commit_one()),
-            Step::Lose { position } => drop(self.in_flight.remove(position)),
-            Step::ChangeLeader { to, survive } => self.change_leader(to, survive),
-            Step::Follow { member } => self.follow(member),
-            Step::Flush { member } => self.members[member].flush(),
-            Step::Restart { member } if member != self.leader => {
+            LeaseStep::Renew { id } => self.renew(super::id(id)),
+            LeaseStep::RenewAtDeposed { id } => self.renew_at_deposed(super::id(id)),
+            LeaseStep::Advance { ms } => self.advance(ms),
+            LeaseStep::Commit { count } => (0..count).for_each(|_| self.commit_one()),
+            LeaseStep::Lose { position } => drop(self.in_flight.remove(position)),
+            LeaseStep::ChangeLeader { to, survive } => self.change_leader(to, survive),
+            LeaseStep::Follow { member } => self.follow(member),
+            LeaseStep::Flush { member } => self.members[member].flush(),
+            LeaseStep::Restart { member } if member != self.leader => {
                 self.members[member].restart();
                 self.deposed = self.deposed.filter(|deposed| *deposed != member);
             }
-            Step::Restart { .. } => {}
+            LeaseStep::Restart { .. } => {}
         }
         self.check();
     }
 
-    fn propose(&mut self, command: Command) {
+    fn propose(&mut self, command: LeaseCommand) {
         self.in_flight.push_back(command);
     }
 
@@ -227,7 +227,7 @@ impl World {
         self.members[self.leader].clock(self.now)
     }
 
-    fn answered(&mut self, id: LeaseId, outcome: Result<Renewal, ApiError>) {
+    fn on_reply(&mut self, id: LeaseId, outcome: Result<Renewal, ApiError>) {
         let floor = self.promoted + EXTEND.as_millis() as u64;
         let Ok(outcome) = outcome else {
             assert!(!self.naive.contains_key(&id));
@@ -240,22 +240,22 @@ impl World {
         }
         match outcome {
             Renewal::Renewed { ttl } => {
-                assert!(runs, "a lease that ran out was renewed");
+                assert!(runs, "a lease was renewed after its deadline");
                 assert_eq!(ttl, naive.ttl);
                 naive.promised = naive.promised.max(self.now + ttl as u64 * 1000);
             }
             Renewal::ResetFirst(reset) => {
                 assert!(runs);
-                self.propose(Command::Reset { reset });
+                self.propose(LeaseCommand::Reset { reset });
             }
-            Renewal::Expired => assert!(!runs, "a living lease was called expired"),
+            Renewal::Expired => assert!(!runs, "a live lease was reported as expired"),
         }
     }
 
     fn renew(&mut self, id: LeaseId) {
         let clock = self.clock();
         let outcome = self.members[self.leader].lessor.renew(id, clock);
-        self.answered(id, outcome);
+        self.on_reply(id, outcome);
     }
 
     /// Renews a lease at a deposed leader that has not received the new term. The response promises
@@ -278,7 +278,7 @@ impl World {
             !self.expired.contains(&renewed),
             "an expired lease was renewed"
         );
-        if let Some(naive) = self.living(renewed) {
+        if let Some(naive) = self.live_lease(renewed) {
             assert_eq!(ttl, naive.ttl);
             naive.promised = naive.promised.max(now + ttl as u64 * 1000);
         }
@@ -296,7 +296,7 @@ impl World {
             assert!(*left < naive.ttl as u64 * 1000);
         }
         if !leases.is_empty() {
-            self.propose(Command::Checkpoint { leases });
+            self.propose(LeaseCommand::Checkpoint { leases });
         }
         self.expire();
     }
@@ -318,10 +318,13 @@ impl World {
         assert_eq!(taken_set, expected);
         for lease in taken {
             let naive = &self.naive[&lease.id];
-            assert!(naive.promised <= now, "a promise was broken");
+            assert!(
+                naive.promised <= now,
+                "a lease expired before its acknowledged TTL"
+            );
             assert_eq!(naive.grant_index as u64, lease.grant_index.get());
             self.offered.insert(lease.id, now);
-            self.propose(Command::Expire { lease });
+            self.propose(LeaseCommand::Expire { lease });
         }
     }
 
@@ -332,19 +335,19 @@ impl World {
         self.record(&command);
         self.log.push(command.clone());
         self.follow(self.leader);
-        if let Command::Reset { reset } = command {
+        if let LeaseCommand::Reset { reset } = command {
             let clock = self.clock();
             let outcome = self.members[self.leader].lessor.finish_reset(reset, clock);
-            self.answered(reset.lease().id, outcome);
+            self.on_reply(reset.lease().id, outcome);
         }
     }
 
     /// Applies a committed command to the model.
-    fn record(&mut self, command: &Command) {
+    fn record(&mut self, command: &LeaseCommand) {
         match command {
-            Command::Grant { id, ttl } => {
+            LeaseCommand::Grant { id, ttl } => {
                 let deadline = self.now + *ttl as u64 * 1000;
-                let naive = Naive {
+                let naive = ModelLease {
                     ttl: *ttl,
                     grant_index: self.log.len(),
                     checkpoint: 0,
@@ -353,35 +356,35 @@ impl World {
                 };
                 self.naive.entry(*id).or_insert(naive);
             }
-            Command::Revoke { id } => self.end(*id),
-            Command::Expire { lease } => {
-                if let Some(naive) = self.living(*lease) {
+            LeaseCommand::Revoke { id } => self.end(*id),
+            LeaseCommand::Expire { lease } => {
+                if let Some(naive) = self.live_lease(*lease) {
                     assert!(naive.promised <= self.now, "a lease ended early");
                     self.expired.insert(*lease);
                     self.end(lease.id);
                 }
             }
-            Command::Put { key, id } => {
+            LeaseCommand::Put { key, id } => {
                 if self.naive.contains_key(id) {
                     self.naive_keys.insert(*key, *id);
                 }
             }
-            Command::Checkpoint { leases } => {
+            LeaseCommand::Checkpoint { leases } => {
                 for (lease, left) in leases {
-                    if let Some(naive) = self.living(*lease) {
+                    if let Some(naive) = self.live_lease(*lease) {
                         naive.checkpoint = *left;
                     }
                 }
             }
-            Command::Reset { reset } => {
-                if let Some(naive) = self.living(reset.lease()) {
+            LeaseCommand::Reset { reset } => {
+                if let Some(naive) = self.live_lease(reset.lease()) {
                     naive.checkpoint = 0;
                 }
             }
         }
     }
 
-    fn living(&mut self, lease: Incarnation) -> Option<&mut Naive> {
+    fn live_lease(&mut self, lease: Incarnation) -> Option<&mut ModelLease> {
         let naive = self.naive.get_mut(&lease.id)?;
         (naive.grant_index as u64 == lease.grant_index.get()).then_some(naive)
     }
@@ -394,7 +397,7 @@ impl World {
 
     /// Changes the leader. A prefix of the proposed commands is committed and the rest is lost.
     fn change_leader(&mut self, to: usize, survive: usize) {
-        let survivors: Vec<Command> = self.in_flight.drain(..).take(survive).collect();
+        let survivors: Vec<LeaseCommand> = self.in_flight.drain(..).take(survive).collect();
         for command in survivors {
             self.record(&command);
             self.log.push(command);
@@ -457,7 +460,10 @@ impl World {
         }
         let lessor = &self.members[self.leader].lessor;
         for (id, naive) in &self.naive {
-            assert!(naive.promised <= naive.deadline, "a promise will be broken");
+            assert!(
+                naive.promised <= naive.deadline,
+                "a deadline is before the acknowledged TTL"
+            );
             let left = lessor.time_to_live(*id, self.clock()).unwrap();
             let expected = naive.deadline.saturating_sub(self.now) / 1000;
             assert_eq!(left.remaining, expected as i64);
@@ -484,23 +490,23 @@ impl World {
     }
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn steps() -> impl Strategy<Value = LeaseStep> {
     let id = 1..4i64;
     let member = 0..MEMBERS;
     prop_oneof![
-        2 => (id.clone(), 1..20i64).prop_map(|(id, ttl)| Step::Grant { id, ttl }),
-        1 => id.clone().prop_map(|id| Step::Revoke { id }),
-        3 => (0..KEYS.len(), id.clone()).prop_map(|(key, id)| Step::Put { key, id }),
-        6 => id.clone().prop_map(|id| Step::Renew { id }),
-        2 => id.prop_map(|id| Step::RenewAtDeposed { id }),
-        8 => (0..4000u64).prop_map(|ms| Step::Advance { ms }),
-        8 => (1..4usize).prop_map(|count| Step::Commit { count }),
-        1 => (0..3usize).prop_map(|position| Step::Lose { position }),
+        2 => (id.clone(), 1..20i64).prop_map(|(id, ttl)| LeaseStep::Grant { id, ttl }),
+        1 => id.clone().prop_map(|id| LeaseStep::Revoke { id }),
+        3 => (0..KEYS.len(), id.clone()).prop_map(|(key, id)| LeaseStep::Put { key, id }),
+        6 => id.clone().prop_map(|id| LeaseStep::Renew { id }),
+        2 => id.prop_map(|id| LeaseStep::RenewAtDeposed { id }),
+        8 => (0..4000u64).prop_map(|ms| LeaseStep::Advance { ms }),
+        8 => (1..4usize).prop_map(|count| LeaseStep::Commit { count }),
+        1 => (0..3usize).prop_map(|position| LeaseStep::Lose { position }),
         1 => (member.clone(), 0..4usize)
-            .prop_map(|(to, survive)| Step::ChangeLeader { to, survive }),
-        1 => member.clone().prop_map(|member| Step::Follow { member }),
-        1 => member.clone().prop_map(|member| Step::Flush { member }),
-        1 => member.prop_map(|member| Step::Restart { member }),
+            .prop_map(|(to, survive)| LeaseStep::ChangeLeader { to, survive }),
+        1 => member.clone().prop_map(|member| LeaseStep::Follow { member }),
+        1 => member.clone().prop_map(|member| LeaseStep::Flush { member }),
+        1 => member.prop_map(|member| LeaseStep::Restart { member }),
     ]
 }
 
@@ -508,15 +514,15 @@ fn steps() -> impl Strategy<Value = Step> {
 /// count for a new lease with the same id, which may have a shorter TTL.
 #[test]
 fn a_stale_renewal_applies_only_to_its_grant() {
-    let mut world = World::new();
+    let mut world = LeaseModel::new();
     let steps = [
-        Step::Grant { id: 2, ttl: 19 },
-        Step::Commit { count: 1 },
-        Step::ChangeLeader { to: 1, survive: 0 },
-        Step::Revoke { id: 2 },
-        Step::Grant { id: 2, ttl: 3 },
-        Step::Commit { count: 2 },
-        Step::RenewAtDeposed { id: 2 },
+        LeaseStep::Grant { id: 2, ttl: 19 },
+        LeaseStep::Commit { count: 1 },
+        LeaseStep::ChangeLeader { to: 1, survive: 0 },
+        LeaseStep::Revoke { id: 2 },
+        LeaseStep::Grant { id: 2, ttl: 3 },
+        LeaseStep::Commit { count: 2 },
+        LeaseStep::RenewAtDeposed { id: 2 },
     ];
     for step in &steps {
         world.step(step);
@@ -529,7 +535,7 @@ proptest! {
 
     #[test]
     fn no_lease_ends_before_its_reported_ttl(steps in prop::collection::vec(steps(), 1..150)) {
-        let mut world = World::new();
+        let mut world = LeaseModel::new();
         for step in &steps {
             world.step(step);
         }
