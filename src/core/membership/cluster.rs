@@ -40,12 +40,12 @@ pub struct Cluster {
     unacknowledged: BTreeMap<MemberId, LogIndex>,
     version: Option<Version>,
     downgrade: Option<Version>,
-    joint: Joint,
+    joint: JointState,
 }
 
 /// State of a joint configuration that the members' own flags do not contain.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-struct Joint {
+struct JointState {
     voters_outgoing: BTreeSet<MemberId>,
     /// Invariant: all have the learner flag.
     learners_next: BTreeSet<MemberId>,
@@ -77,7 +77,7 @@ impl Cluster {
             id: setting(view, CLUSTER_ID, decode_cluster_id)?.unwrap_or_default(),
             version: setting(view, CLUSTER_VERSION, decode_version)?,
             downgrade: setting(view, DOWNGRADE, decode_version)?,
-            joint: setting(view, JOINT, Joint::decode)?.unwrap_or_default(),
+            joint: setting(view, JOINT, JointState::decode)?.unwrap_or_default(),
             members,
             removed,
             unacknowledged,
@@ -98,7 +98,7 @@ impl Cluster {
     ) -> Result<(), String> {
         assert!(*self == Self::default(), "the cluster has members already");
         let count = members.len();
-        let begun = Self {
+        let bootstrapped = Self {
             id,
             members: members
                 .into_iter()
@@ -106,16 +106,18 @@ impl Cluster {
                 .collect(),
             ..Self::default()
         };
-        if begun.members.is_empty() || begun.members.len() != count {
+        if bootstrapped.members.is_empty() || bootstrapped.members.len() != count {
             return Err("the cluster has no members, or two of the same id".into());
         }
-        if let Some(text) = begun.contradiction() {
+        if let Some(text) = bootstrapped.contradiction() {
             return Err(text);
         }
         let raw = Bytes::copy_from_slice(&id.get().to_be_bytes());
         view.put(Bucket::Cluster, Bytes::from_static(CLUSTER_ID), raw);
-        begun.members().for_each(|member| store(view, member));
-        *self = begun;
+        bootstrapped
+            .members()
+            .for_each(|member| store(view, member));
+        *self = bootstrapped;
         Ok(())
     }
 
@@ -337,8 +339,8 @@ impl Cluster {
         self.change(view, id, |member| member.learner = false)?;
         let others: Vec<MemberId> = self.members.keys().copied().collect();
         for other in others.into_iter().filter(|other| *other != id) {
-            let listens = self.get(other).is_some_and(|member| member.learner);
-            if !(listens && mutant!("forced-keeps-learners")) {
+            let is_learner = self.get(other).is_some_and(|member| member.learner);
+            if !(is_learner && mutant!("forced-keeps-learners")) {
                 self.apply_remove(view, other)?;
             }
         }
@@ -387,14 +389,14 @@ impl Cluster {
     /// Stores raft's configuration after a change. Only a joint configuration is stored. Otherwise
     /// it must match the members' flags, which is asserted.
     pub fn set_conf_state<B: Backend>(&mut self, view: &mut View<B>, conf: &ConfState) {
-        let joint = Joint {
+        let joint = JointState {
             voters_outgoing: conf.voters_outgoing.clone(),
             learners_next: conf.learners_next.clone(),
             auto_leave: conf.auto_leave,
         };
         if joint != self.joint {
             let name = Bytes::from_static(JOINT);
-            match joint == Joint::default() {
+            match joint == JointState::default() {
                 true if mutant!("joint-returns-with-a-restart") => {}
                 true => view.delete(Bucket::Cluster, name),
                 false => view.put(Bucket::Cluster, name, joint.encode()),
@@ -458,7 +460,7 @@ impl Cluster {
             return Some("the cluster has no id".into());
         }
         if self.voters().next().is_none() {
-            return Some("no member votes".into());
+            return Some("the cluster has no voter".into());
         }
         let mut urls = BTreeMap::new();
         for member in self.members() {
@@ -477,10 +479,10 @@ impl Cluster {
                 }
             }
         }
-        let listens = |id: &MemberId| self.get(*id).is_some_and(|member| member.learner);
-        match self.joint.learners_next.iter().all(listens) {
+        let is_learner = |id: &MemberId| self.get(*id).is_some_and(|member| member.learner);
+        match self.joint.learners_next.iter().all(is_learner) {
             true => None,
-            false => Some("a voter is to become a learner, and is none by its flag".into()),
+            false => Some("a demoted voter lacks the learner flag".into()),
         }
     }
 
@@ -527,7 +529,7 @@ impl Cluster {
     }
 }
 
-impl Joint {
+impl JointState {
     fn encode(&self) -> Bytes {
         let raw = |ids: &BTreeSet<MemberId>| ids.iter().map(|id| id.get()).collect();
         let message = peer::ConfState {

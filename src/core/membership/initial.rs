@@ -52,7 +52,7 @@ impl fmt::Display for BootstrapError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Empty => f.write_str(
-                "initial cluster unset; name every first member in --initial-cluster, \
+                "initial cluster unset; list every initial member in --initial-cluster, \
                  as in a=http://10.0.0.1:2380,b=http://10.0.0.2:2380",
             ),
             Self::NotAPair(part) => write!(
@@ -96,7 +96,7 @@ impl fmt::Display for BootstrapError {
             ),
             Self::BadId(name) => write!(
                 f,
-                "the peer URLs of member {name:?} do not make an id of its own; change them or \
+                "the peer URLs of member {name:?} do not yield a unique id; change them or \
                  the --initial-cluster-token"
             ),
             Self::CountDiffers { local, existing } => write!(

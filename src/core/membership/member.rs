@@ -76,7 +76,7 @@ pub fn member_id(peer_urls: &[String], token: &str, unix_seconds: Option<u64>) -
     if let Some(seconds) = unix_seconds {
         hash.update(seconds.to_string());
     }
-    MemberId::new(first_eight(hash))
+    MemberId::new(hash_prefix(hash))
 }
 
 /// Returns the id of a cluster: SHA-1 over the sorted big-endian ids of its initial members.
@@ -87,7 +87,7 @@ pub fn cluster_id(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
     for id in ids {
         hash.update(id.get().to_be_bytes());
     }
-    ClusterId::new(first_eight(hash))
+    ClusterId::new(hash_prefix(hash))
 }
 
 /// Backup that a cluster is restored from.
@@ -111,7 +111,7 @@ pub fn restored_cluster_id(initial: ClusterId, backup: &Backup) -> ClusterId {
     for part in [initial.get(), backup.digest, backup.saved_from.get()] {
         hash.update(part.to_be_bytes());
     }
-    planted::restored_id(ClusterId::new(first_eight(hash)), initial)
+    planted::restored_id(ClusterId::new(hash_prefix(hash)), initial)
 }
 
 pub(super) fn encode_id(id: MemberId) -> Bytes {
@@ -123,7 +123,7 @@ pub(super) fn decode_id(key: &[u8]) -> Option<MemberId> {
     (id != 0).then(|| MemberId::new(id))
 }
 
-fn first_eight(hash: Sha1) -> u64 {
+fn hash_prefix(hash: Sha1) -> u64 {
     let digest = hash.finalize();
     let prefix = digest[..8].try_into().expect("SHA-1 gives twenty bytes");
     u64::from_be_bytes(prefix)

@@ -78,8 +78,8 @@ mod ids {
     #[test]
     fn member_ids_depend_on_time_but_not_url_order() {
         let urls = ["http://b:1".to_string(), "http://a:1".to_string()];
-        let turned = [urls[1].clone(), urls[0].clone()];
-        assert_eq!(member_id(&urls, "t", None), member_id(&turned, "t", None));
+        let reversed = [urls[1].clone(), urls[0].clone()];
+        assert_eq!(member_id(&urls, "t", None), member_id(&reversed, "t", None));
         let (early, late) = (member_id(&urls, "", Some(1)), member_id(&urls, "", Some(2)));
         assert_ne!(early, late);
         // Time is appended as decimal digits, after the token.
@@ -168,16 +168,16 @@ mod begin {
 
     #[test]
     fn bootstrap_rejects_inconsistent_members() {
-        let good = member(1, "http://a:1", false);
+        let valid = member(1, "http://a:1", false);
         let sets = [
             vec![],
             vec![member(1, "http://a:1", true)],
             vec![member(0, "http://a:1", false)],
-            vec![good.clone(), member(1, "http://b:1", false)],
-            vec![good.clone(), member(2, "http://a:1", false)],
+            vec![valid.clone(), member(1, "http://b:1", false)],
+            vec![valid.clone(), member(2, "http://a:1", false)],
             vec![Member {
                 peer_urls: vec![],
-                ..good.clone()
+                ..valid.clone()
             }],
         ];
         for set in sets {
@@ -188,7 +188,7 @@ mod begin {
             assert!(view.cut().is_none(), "something was written");
         }
         let mut view = View::new(Memory::default()).unwrap();
-        let refused = Cluster::default().bootstrap(&mut view, ClusterId::ZERO, vec![good]);
+        let refused = Cluster::default().bootstrap(&mut view, ClusterId::ZERO, vec![valid]);
         assert!(refused.is_err());
     }
 }
@@ -263,8 +263,8 @@ fn removal_is_final_and_keeps_the_last_voter() {
         cluster.apply_remove(view, id(2)),
         Err(ApiError::MemberNotFound)
     );
-    let gone = cluster.publish(view, id(2), "b".into(), vec![]);
-    assert_eq!(gone, Err(ApiError::MemberNotFound));
+    let unknown = cluster.publish(view, id(2), "b".into(), vec![]);
+    assert_eq!(unknown, Err(ApiError::MemberNotFound));
     let last = cluster.apply_remove(view, id(1));
     assert_eq!(last, Err(ApiError::MemberNotEnoughStarted));
     cluster
@@ -338,15 +338,15 @@ fn a_conflicting_raft_configuration_panics() {
 
 #[test]
 fn damaged_records_are_an_error_and_no_panic() {
-    let good = member(5, "http://e:1", false);
-    let twin = member(5, "http://a:1", false);
+    let valid = member(5, "http://e:1", false);
+    let same_url = member(5, "http://a:1", false);
     let key = Bytes::copy_from_slice(&5u64.to_be_bytes());
     let records: [(Bucket, &[u8], Bytes); 8] = [
-        (Bucket::Members, &[1, 2], good.encode()),
-        (Bucket::Members, &[0; 8], good.encode()),
-        (Bucket::Members, &[1; 8], good.encode()),
+        (Bucket::Members, &[1, 2], valid.encode()),
+        (Bucket::Members, &[0; 8], valid.encode()),
+        (Bucket::Members, &[1; 8], valid.encode()),
         (Bucket::Members, &key, Bytes::from_static(&[0xff])),
-        (Bucket::Members, &key, twin.encode()),
+        (Bucket::Members, &key, same_url.encode()),
         (Bucket::MembersRemoved, &1u64.to_be_bytes(), Bytes::new()),
         (Bucket::Cluster, b"clusterVersion", Bytes::from_static(b"3")),
         (Bucket::Cluster, b"clusterId", Bytes::from_static(b"1")),
@@ -360,7 +360,7 @@ fn damaged_records_are_an_error_and_no_panic() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum MembershipStep {
     Add(u64, u8, bool),
     Remove(u64),
     Update(u64, u8),
@@ -370,18 +370,18 @@ enum Step {
     Restart,
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn steps() -> impl Strategy<Value = MembershipStep> {
     let id = 1..7u64;
     let url = 0..6u8;
     prop_oneof![
         4 => (id.clone(), url.clone(), any::<bool>())
-            .prop_map(|(id, url, learner)| Step::Add(id, url, learner)),
-        2 => id.clone().prop_map(Step::Remove),
-        2 => (id.clone(), url.clone()).prop_map(|(id, url)| Step::Update(id, url)),
-        2 => id.clone().prop_map(Step::Promote),
-        1 => (id, url).prop_map(|(id, url)| Step::Publish(id, url)),
-        1 => (0..9u32).prop_map(Step::Version),
-        1 => Just(Step::Restart),
+            .prop_map(|(id, url, learner)| MembershipStep::Add(id, url, learner)),
+        2 => id.clone().prop_map(MembershipStep::Remove),
+        2 => (id.clone(), url.clone()).prop_map(|(id, url)| MembershipStep::Update(id, url)),
+        2 => id.clone().prop_map(MembershipStep::Promote),
+        1 => (id, url).prop_map(|(id, url)| MembershipStep::Publish(id, url)),
+        1 => (0..9u32).prop_map(MembershipStep::Version),
+        1 => Just(MembershipStep::Restart),
     ]
 }
 
@@ -391,13 +391,13 @@ fn url(number: u8) -> String {
 
 /// Model of the membership rules with plain sets.
 #[derive(Default)]
-struct Model {
+struct MembershipModel {
     urls: BTreeMap<u64, u8>,
     learners: BTreeSet<u64>,
     removed: BTreeSet<u64>,
 }
 
-impl Model {
+impl MembershipModel {
     fn free(&self, number: u8, except: u64) -> bool {
         let others = |(id, taken): (&u64, &u8)| *taken != number || *id == except;
         self.urls.iter().all(others)
@@ -409,9 +409,9 @@ impl Model {
     }
 
     /// Returns true if the step is allowed, and then applies it to the model.
-    fn step(&mut self, step: &Step) -> bool {
+    fn step(&mut self, step: &MembershipStep) -> bool {
         match *step {
-            Step::Add(id, number, learner) => {
+            MembershipStep::Add(id, number, learner) => {
                 let unused = !self.urls.contains_key(&id) && !self.removed.contains(&id);
                 let allowed = unused && self.free(number, 0);
                 if allowed {
@@ -422,7 +422,7 @@ impl Model {
                 }
                 allowed
             }
-            Step::Remove(id) => {
+            MembershipStep::Remove(id) => {
                 let allowed = self.learners.contains(&id)
                     || (self.urls.contains_key(&id) && self.voters().len() > 1);
                 if allowed {
@@ -432,38 +432,38 @@ impl Model {
                 }
                 allowed
             }
-            Step::Update(id, number) => {
+            MembershipStep::Update(id, number) => {
                 let allowed = self.urls.contains_key(&id) && self.free(number, id);
                 if allowed {
                     self.urls.insert(id, number);
                 }
                 allowed
             }
-            Step::Promote(id) => self.learners.remove(&id),
-            Step::Publish(id, _) => self.urls.contains_key(&id),
-            Step::Version(_) | Step::Restart => true,
+            MembershipStep::Promote(id) => self.learners.remove(&id),
+            MembershipStep::Publish(id, _) => self.urls.contains_key(&id),
+            MembershipStep::Version(_) | MembershipStep::Restart => true,
         }
     }
 }
 
-fn step(cluster: &mut Cluster, view: &mut View<Memory>, step: &Step) -> bool {
+fn step(cluster: &mut Cluster, view: &mut View<Memory>, step: &MembershipStep) -> bool {
     match *step {
-        Step::Add(raw, number, learner) => cluster
+        MembershipStep::Add(raw, number, learner) => cluster
             .apply_add(view, member(raw, &url(number), learner))
             .is_ok(),
-        Step::Remove(raw) => cluster.apply_remove(view, id(raw)).is_ok(),
-        Step::Update(raw, number) => cluster
+        MembershipStep::Remove(raw) => cluster.apply_remove(view, id(raw)).is_ok(),
+        MembershipStep::Update(raw, number) => cluster
             .apply_update(view, id(raw), vec![url(number)])
             .is_ok(),
-        Step::Promote(raw) => cluster.apply_promote(view, id(raw)).is_ok(),
-        Step::Publish(raw, number) => cluster
+        MembershipStep::Promote(raw) => cluster.apply_promote(view, id(raw)).is_ok(),
+        MembershipStep::Publish(raw, number) => cluster
             .publish(view, id(raw), "n".into(), vec![url(number)])
             .is_ok(),
-        Step::Version(minor) => {
+        MembershipStep::Version(minor) => {
             cluster.set_cluster_version(view, Version::new(3, minor, 1));
             cluster.cluster_version() == Some(Version::new(3, minor, 0))
         }
-        Step::Restart => {
+        MembershipStep::Restart => {
             let backend = view.backend().clone();
             if let Some(batch) = view.cut() {
                 backend.commit(&batch).unwrap();
@@ -490,7 +490,7 @@ proptest! {
         let mut cluster = Cluster::default();
         let first = member(1, &url(0), false);
         cluster.bootstrap(&mut view, ClusterId::new(7), vec![first]).unwrap();
-        let mut model = Model::default();
+        let mut model = MembershipModel::default();
         model.urls.insert(1, 0);
         for each in &steps {
             let allowed = model.step(each);

@@ -156,8 +156,8 @@ mod tests {
 
     #[test]
     fn a_target_is_named_with_or_without_patch() {
-        for good in ["3.6", "3.6.0", "3.6.9"] {
-            assert_eq!(Version::parse_target(good), Ok(v("3.6.0")), "{good}");
+        for valid in ["3.6", "3.6.0", "3.6.9"] {
+            assert_eq!(Version::parse_target(valid), Ok(v("3.6.0")), "{valid}");
         }
         for bad in ["", "3", "v3.6", "3.6.", "3.6.0.0", "three"] {
             assert!(Version::parse_target(bad).is_err(), "{bad}");
