@@ -33,7 +33,7 @@ use super::{
     files::compaction_record,
     index::Index,
     key::Key,
-    key_index::Walk,
+    key_index::CompactionWalk,
     revision::{RecordKey, Revision},
     store::Store,
 };
@@ -63,16 +63,16 @@ pub enum CompactError {
 
 /// Ratio of the records a slice may collect to those it may remove. Collecting is cheaper, because
 /// it writes nothing.
-const GATHER_TIMES: usize = 4;
+const COLLECT_RATIO: usize = 4;
 
 /// Maximum number of collected records. Small in tests, so that small histories reach it.
-const GATHERED_MAX: usize = match cfg!(test) {
+const COLLECTED_MAX: usize = match cfg!(test) {
     true => 8,
     false => limits::COMPACTION_GATHERED_MAX,
 };
 
 /// Number of records that a walk samples to estimate the total.
-const SAMPLE: usize = match cfg!(test) {
+const SAMPLE_RECORDS: usize = match cfg!(test) {
     true => 4,
     false => 2048,
 };
@@ -84,7 +84,7 @@ const WALKS_MAX: usize = 64;
 
 /// Running compaction, made up of one or more walks over the index.
 #[derive(Debug)]
-pub(super) struct Pass {
+pub(super) struct CompactionPass {
     target: i64,
     /// Last revision covered by this walk. Records of later revisions that the sample has collected
     /// wait for a later walk.
@@ -95,21 +95,21 @@ pub(super) struct Pass {
     /// Collected records that are not removed yet.
     due: BTreeSet<RecordKey>,
     /// Number of collected records beyond the limit.
-    parked: usize,
-    phase: Phase,
+    deferred: usize,
+    phase: CompactionPhase,
 }
 
 /// Phase of a pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum CompactionPhase {
     /// Samples records to determine the limit of the walk.
     Sampling,
     /// Collects records until there are enough.
-    Gathering,
+    Collecting,
     /// Removes the collected records. The index has more after the cursor.
     Removing,
     /// Removes the last collected records of the walk.
-    Ending,
+    Finishing,
 }
 
 /// Limits of one slice.
@@ -149,7 +149,7 @@ impl Store {
         if revision > self.revision {
             return Err(CompactError::FutureRevision);
         }
-        assert!(revision >= 0, "-1, never compacted, is the lowest bound");
+        assert!(revision >= 0, "the compact revision must not be negative");
         if self.pass.is_none() {
             self.hash_before_removal(revision, self.compacted);
         }
@@ -169,7 +169,7 @@ impl Store {
             more: false,
             quarters: 0,
         };
-        let looked_at = max.records.saturating_mul(GATHER_TIMES);
+        let looked_at = max.records.saturating_mul(COLLECT_RATIO);
         if self.continue_hash(view, looked_at) {
             sliced.more = true;
             return sliced;
@@ -178,8 +178,8 @@ impl Store {
             return sliced;
         };
         sliced.more = true;
-        pass.look(&mut self.index, looked_at);
-        if pass.phase == Phase::Sampling || pass.phase == Phase::Gathering {
+        pass.scan_index(&mut self.index, looked_at);
+        if pass.phase == CompactionPhase::Sampling || pass.phase == CompactionPhase::Collecting {
             return sliced;
         }
         let mut before = None;
@@ -195,7 +195,7 @@ impl Store {
             view.delete(Bucket::Key, record.encode().to_bytes());
         }
         let target = pass.target;
-        if !pass.ends() {
+        if !pass.finish_phase() {
             return sliced;
         }
         assert!(target > self.finished, "a finished compaction ran again");
@@ -209,7 +209,7 @@ impl Store {
 
     /// Returns true if an accepted compaction waits for the end of the running one.
     pub fn compaction_waits(&self) -> bool {
-        let running = |pass: &Pass| pass.target < self.compacted;
+        let running = |pass: &CompactionPass| pass.target < self.compacted;
         self.pass.as_ref().is_some_and(running)
     }
 
@@ -227,7 +227,7 @@ impl Store {
 
     /// Returns the records that the running pass has collected and not removed yet.
     #[cfg(test)]
-    pub(super) fn gathered(&self) -> BTreeSet<RecordKey> {
+    pub(super) fn collected_records(&self) -> BTreeSet<RecordKey> {
         let pass = self.pass.as_ref();
         pass.map_or_else(BTreeSet::new, |pass| pass.due.clone())
     }
@@ -235,28 +235,29 @@ impl Store {
     /// Starts a pass for the latest accepted compaction if one is needed and none is running.
     pub(super) fn start_pass(&mut self) {
         if self.pass.is_none() && self.finished < self.compacted {
-            self.pass = Some(Pass {
+            self.pass = Some(CompactionPass {
                 target: self.compacted,
                 limit: self.compacted,
                 walks: 0,
                 cursor: None,
                 due: BTreeSet::new(),
-                parked: 0,
-                phase: Phase::Sampling,
+                deferred: 0,
+                phase: CompactionPhase::Sampling,
             });
         }
     }
 }
 
-impl Pass {
+impl CompactionPass {
     /// Samples or collects records, depending on the phase.
-    fn look(&mut self, index: &mut Index, records_max: usize) {
+    fn scan_index(&mut self, index: &mut Index, records_max: usize) {
         match self.phase {
-            Phase::Sampling => {
-                self.sample(index, records_max.min(bound!("compaction sample", SAMPLE)))
-            }
-            Phase::Gathering => drop(self.gather(index, records_max)),
-            Phase::Removing | Phase::Ending => {}
+            CompactionPhase::Sampling => self.sample(
+                index,
+                records_max.min(bound!("compaction sample", SAMPLE_RECORDS)),
+            ),
+            CompactionPhase::Collecting => drop(self.collect_records(index, records_max)),
+            CompactionPhase::Removing | CompactionPhase::Finishing => {}
         }
     }
 
@@ -264,30 +265,33 @@ impl Pass {
     fn sample(&mut self, index: &mut Index, records_max: usize) {
         self.walks += 1;
         self.limit = self.target;
-        self.parked = self.due.len();
+        self.deferred = self.due.len();
         let keys = index.len();
-        let found = self.gather(index, records_max);
-        let aim = gathered_max() / 4 * 3;
-        self.parked = 0;
+        let found = self.collect_records(index, records_max);
+        let target_records = collected_max() / 4 * 3;
+        self.deferred = 0;
         let records = found.records.len();
         let all = records.saturating_mul(keys) / found.keys.max(1);
-        if self.phase != Phase::Gathering || self.walks > WALKS_MAX || all <= aim {
+        if self.phase != CompactionPhase::Collecting
+            || self.walks > WALKS_MAX
+            || all <= target_records
+        {
             return;
         }
         let mut mains = found.records;
         mains.sort_unstable();
         // The sample is small, so the product does not overflow.
-        let share = (records * aim / all).max(records / SHARE_MIN);
+        let share = (records * target_records / all).max(records / SHARE_MIN);
         if let Some(limit) = mains.get(share) {
             self.limit = *limit;
             let beyond = RecordKey::put(Revision::new(limit.saturating_add(1), 0));
-            self.parked = self.due.range(beyond..).count();
+            self.deferred = self.due.range(beyond..).count();
         }
     }
 
     /// Moves at most `records_max` records from the index to the collected ones.
-    fn gather(&mut self, index: &mut Index, records_max: usize) -> Found {
-        let walk = Walk {
+    fn collect_records(&mut self, index: &mut Index, records_max: usize) -> CollectResult {
+        let walk = CompactionWalk {
             target: self.target,
             limit: self.limit,
         };
@@ -298,11 +302,11 @@ impl Pass {
             records.push(record.revision.main);
         });
         self.phase = match visited.more {
-            false => Phase::Ending,
-            true if due.len() - self.parked >= gathered_max() => Phase::Removing,
-            true => Phase::Gathering,
+            false => CompactionPhase::Finishing,
+            true if due.len() - self.deferred >= collected_max() => CompactionPhase::Removing,
+            true => CompactionPhase::Collecting,
         };
-        Found {
+        CollectResult {
             records,
             keys: visited.keys,
         }
@@ -319,30 +323,30 @@ impl Pass {
 
     /// Returns true if the pass is complete. Otherwise switches to the next phase if the collected
     /// records of this walk are removed.
-    fn ends(&mut self) -> bool {
+    fn finish_phase(&mut self) -> bool {
         let first = self.due.first();
         if first.is_some_and(|record| record.revision.main <= self.limit) {
             return false;
         }
         match self.phase {
-            Phase::Ending if self.limit == self.target => return true,
-            Phase::Ending => {
+            CompactionPhase::Finishing if self.limit == self.target => return true,
+            CompactionPhase::Finishing => {
                 self.cursor = None;
-                self.phase = Phase::Sampling;
+                self.phase = CompactionPhase::Sampling;
             }
-            Phase::Removing => self.phase = Phase::Gathering,
-            Phase::Sampling | Phase::Gathering => {}
+            CompactionPhase::Removing => self.phase = CompactionPhase::Collecting,
+            CompactionPhase::Sampling | CompactionPhase::Collecting => {}
         }
         false
     }
 }
 
-fn gathered_max() -> usize {
-    bound!("compaction gathered", GATHERED_MAX)
+fn collected_max() -> usize {
+    bound!("compaction gathered", COLLECTED_MAX)
 }
 
 /// Result of one collection step.
-struct Found {
+struct CollectResult {
     /// Main revisions of the collected records.
     records: Vec<i64>,
     /// Number of keys that were fully processed.

@@ -16,7 +16,7 @@ use crate::{
 
 /// Summary of a record.
 #[derive(Clone, Copy, Debug)]
-pub struct Outline {
+pub struct RecordSummary {
     /// Main revision of the record.
     pub revision: i64,
     /// Whether the record is a tombstone.
@@ -26,13 +26,13 @@ pub struct Outline {
 }
 
 /// Summarizes a record of any store file, including those written by etcd.
-pub fn outline(key: &[u8], record: &[u8]) -> Result<Outline, DiskError> {
+pub fn outline(key: &[u8], record: &[u8]) -> Result<RecordSummary, DiskError> {
     let RecordKey {
         revision,
         tombstone,
     } = RecordKey::decode(key)?;
     let key = record::header(record)?.key;
-    Ok(Outline {
+    Ok(RecordSummary {
         revision: revision.main,
         is_deletion: tombstone,
         key: (!key.is_empty()).then(|| {

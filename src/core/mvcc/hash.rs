@@ -46,13 +46,13 @@ const BYTES_MAX: usize = 64 << 20;
 /// Size in bytes after which a slice ends.
 const SLICE_BYTES: usize = 1 << 20;
 /// Number of compaction hashes that are kept, as in etcd.
-const KEPT_MAX: usize = 10;
+const HASHES_MAX: usize = 10;
 
 /// `HashKV` computation in progress. Valid only for the store on which it was started.
 #[derive(Clone, Debug)]
 pub struct HashKv {
     /// Requested revision, or zero for the current one at the time of the request.
-    asked: i64,
+    requested: i64,
     revision: i64,
     /// Compact revision used for the hash.
     compacted: i64,
@@ -63,7 +63,7 @@ pub struct HashKv {
     /// Checksum without the first rule. Not used once a key that exists at the hashed revision was
     /// found.
     lenient: u32,
-    living: bool,
+    has_live_key: bool,
     /// Raised revision if it is not hashed yet.
     raised: Option<i64>,
     /// Number of records read so far.
@@ -102,7 +102,12 @@ impl Store {
         // A requested revision of zero means the current one, so there is no hash for a compaction
         // at zero.
         if revision > 0 && self.index.len() <= RECORDS_MAX {
-            self.hashing = Some(HashKv::under(self, compacted_before, revision, revision));
+            self.hashing = Some(HashKv::with_compaction(
+                self,
+                compacted_before,
+                revision,
+                revision,
+            ));
         }
     }
 
@@ -124,7 +129,7 @@ impl Store {
             }
             Ok(Some(result)) => {
                 self.hashed.push_back(result);
-                if self.hashed.len() > KEPT_MAX {
+                if self.hashed.len() > HASHES_MAX {
                     self.hashed.pop_front();
                 }
             }
@@ -142,34 +147,42 @@ impl Store {
     }
 
     /// Returns the compact revision used to hash this revision now.
-    fn compact_revision_for_hash(&self, asked: i64) -> i64 {
-        let own = self.hashing.as_ref().filter(|own| own.revision == asked);
+    fn compact_revision_for_hash(&self, requested: i64) -> i64 {
+        let own = self
+            .hashing
+            .as_ref()
+            .filter(|own| own.revision == requested);
         own.map_or(self.compacted, |own| own.compacted)
     }
 }
 
 impl HashKv {
-    fn new(store: &Store, asked: i64, revision: i64) -> Result<Self, ReadError> {
+    fn new(store: &Store, requested: i64, revision: i64) -> Result<Self, ReadError> {
         // Like etcd, accepts a negative revision. No record is that old, so the history is empty.
-        let under = store.compact_revision_for_hash(asked);
-        if revision > 0 && revision < under && store.hashed(asked).is_none() {
+        let with_compaction = store.compact_revision_for_hash(requested);
+        if revision > 0 && revision < with_compaction && store.hashed(requested).is_none() {
             return Err(ReadError::Compacted);
         }
-        Ok(Self::under(store, under, asked, revision))
+        Ok(Self::with_compaction(
+            store,
+            with_compaction,
+            requested,
+            revision,
+        ))
     }
 
-    fn under(store: &Store, compacted: i64, asked: i64, revision: i64) -> Self {
+    fn with_compaction(store: &Store, compacted: i64, requested: i64, revision: i64) -> Self {
         let seed = crc32c::crc32c(Bucket::Key.name().as_bytes());
         let raised = Some(store.raised).filter(|raised| (1..=revision).contains(raised));
         Self {
-            asked,
+            requested,
             revision,
             compacted,
             next: Revision::default(),
             strict: seed,
             lenient: seed,
             // etcd treats a raised revision as the state of a key that is never deleted.
-            living: raised.is_some(),
+            has_live_key: raised.is_some(),
             raised,
             records: 0,
             bytes: 0,
@@ -184,11 +197,11 @@ impl HashKv {
         records_max: usize,
     ) -> Result<Option<HashResult>, ReadError> {
         assert!(!store.writing, "a hash within a write transaction");
-        if let Some(hashed) = store.hashed(self.asked) {
+        if let Some(hashed) = store.hashed(self.requested) {
             return Ok(Some(hashed));
         }
-        if store.compact_revision_for_hash(self.asked) != self.compacted {
-            *self = Self::new(store, self.asked, self.revision)?;
+        if store.compact_revision_for_hash(self.requested) != self.compacted {
+            *self = Self::new(store, self.requested, self.revision)?;
         }
         self.advance(store, view, (records_max, SLICE_BYTES))
     }
@@ -201,7 +214,7 @@ impl HashKv {
         view: &View<B>,
         (records_max, bytes_max): (usize, usize),
     ) -> Result<Option<HashResult>, ReadError> {
-        assert!(records_max > 0, "a slice that may do nothing never ends");
+        assert!(records_max > 0, "the slice limit must be positive");
         if self.revision < 0 {
             return Ok(Some(self.result()));
         }
@@ -244,18 +257,18 @@ impl HashKv {
         if record.tombstone && old {
             return Ok(());
         }
-        if !old && (record.tombstone || self.living) {
+        if !old && (record.tombstone || self.has_live_key) {
             self.feed(key, value, true);
             return Ok(());
         }
         let owner = record::header(value)?.key;
-        let lives = store
+        let is_live = store
             .index
             .at(owner, self.revision)
             .is_some_and(|meta| meta.revision() == at);
-        self.living |= lives;
-        if old && !lives && !mutant!("hash-counts-what-compaction-removes") {
-            if !self.living && store.index.keeps(owner, at, self.compacted) {
+        self.has_live_key |= is_live;
+        if old && !is_live && !mutant!("hash-counts-what-compaction-removes") {
+            if !self.has_live_key && store.index.keeps(owner, at, self.compacted) {
                 self.feed(key, value, false);
             }
             return Ok(());
@@ -277,7 +290,7 @@ impl HashKv {
         if strict {
             self.strict = add(self.strict, key, value);
         }
-        if !self.living {
+        if !self.has_live_key {
             self.lenient = add(self.lenient, key, value);
         }
     }
@@ -285,7 +298,7 @@ impl HashKv {
     fn result(&mut self) -> HashResult {
         self.feed_raised(i64::MAX);
         HashResult {
-            hash: if self.living {
+            hash: if self.has_live_key {
                 self.strict
             } else {
                 self.lenient

@@ -74,7 +74,7 @@ impl Store {
                 next: from,
             });
         }
-        let mut replay = Replay::new(query, to + 1);
+        let mut replay = HistoryScan::new(query, to + 1);
         let mut failed = None;
         let (first, end) = (Revision::floor(from), Revision::floor(to + 1));
         let range = (first.as_slice(), Some(end.as_slice()));
@@ -87,14 +87,14 @@ impl Store {
         match failed {
             Some(error) => Err(error.into()),
             None => {
-                assert!(replay.history.next > from, "every call makes way");
+                assert!(replay.history.next > from, "every call must make progress");
                 Ok(replay.history)
             }
         }
     }
 }
 
-struct Replay<'a> {
+struct HistoryScan<'a> {
     range: KeyRange<'a>,
     revisions_max: usize,
     bytes_max: usize,
@@ -104,7 +104,7 @@ struct Replay<'a> {
     bytes: usize,
 }
 
-impl<'a> Replay<'a> {
+impl<'a> HistoryScan<'a> {
     fn new(query: &HistoryQuery<'a>, end: i64) -> Self {
         Self {
             range: KeyRange::new(query.key, query.range_end),

@@ -9,9 +9,9 @@ use std::ops::ControlFlow;
 use super::key_index::Dump;
 use super::{
     key::{Key, KeyRange},
-    key_index::{KeyIndex, KeyMeta, RestoredPut, Walk},
+    key_index::{CompactionWalk, KeyIndex, KeyMeta, RestoredPut},
     revision::{RecordKey, Revision},
-    tree::{Span, Tree},
+    tree::{KeySpan, Tree},
 };
 
 /// Number of keys that a compaction slice may visit for each record it may collect. Visiting a key
@@ -20,7 +20,7 @@ const VISITS_PER_REMOVAL: usize = 16;
 
 /// Result of one slice of a compaction walk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Visited {
+pub(super) struct WalkProgress {
     /// Number of keys that were fully processed.
     pub keys: usize,
     /// Whether more keys have to be visited.
@@ -60,7 +60,7 @@ impl Index {
                 }
                 return;
             }
-            KeyRange::Span { from, to } => Span {
+            KeyRange::Span { from, to } => KeySpan {
                 from: Some(from),
                 to,
             },
@@ -79,7 +79,7 @@ impl Index {
             KeyRange::Span { from, to } if to.is_some_and(|to| to <= from) => 0,
             KeyRange::Span { from, to } => {
                 let from = Some(from);
-                self.keys.count(Span { from, to }, main)
+                self.keys.count(KeySpan { from, to }, main)
             }
         }
     }
@@ -88,7 +88,7 @@ impl Index {
     pub fn put(&mut self, key: &[u8], at: Revision, lease: i64) -> KeyMeta {
         let again = |entry: &mut KeyIndex| entry.put(at, lease);
         let first = || KeyIndex::created(at, lease);
-        let meta = self.keys.enter(key, at.main, again, first);
+        let meta = self.keys.upsert(key, at.main, again, first);
         meta.unwrap_or_else(|| {
             let meta = first().latest();
             meta.expect("a key that was just put exists")
@@ -98,7 +98,7 @@ impl Index {
     /// Adds a tombstone. The key must exist.
     pub fn delete(&mut self, key: &[u8], at: Revision) {
         let deleted = self.keys.change(key, at.main, |entry| entry.delete(at));
-        deleted.expect("only keys the index has shown are deleted");
+        deleted.expect("a deleted key must be in the index");
     }
 
     /// Adds a stored record. Records must be added in revision order. `None` is a tombstone.
@@ -106,7 +106,7 @@ impl Index {
     pub fn restore(&mut self, key: &[u8], at: Revision, put: Option<RestoredPut>) -> bool {
         let again = |entry: &mut KeyIndex| entry.restore(at, put);
         let first = || KeyIndex::restored(at, put);
-        self.keys.enter(key, at.main, again, first).unwrap_or(true)
+        self.keys.upsert(key, at.main, again, first).unwrap_or(true)
     }
 
     /// Runs one slice of a compaction walk: continues after `cursor`, advances it, and removes at
@@ -114,11 +114,11 @@ impl Index {
     pub fn compact(
         &mut self,
         cursor: &mut Option<Key>,
-        walk: Walk,
+        walk: CompactionWalk,
         records_max: usize,
         mut remove: impl FnMut(RecordKey),
-    ) -> Visited {
-        assert!(records_max > 0, "a slice that may do nothing never ends");
+    ) -> WalkProgress {
+        assert!(records_max > 0, "the slice limit must be positive");
         let mut budget = records_max;
         let visits = records_max.saturating_mul(VISITS_PER_REMOVAL);
         let mut keys = 0;
@@ -143,7 +143,7 @@ impl Index {
         for key in emptied {
             self.keys.remove(key.as_slice());
         }
-        Visited { keys, more }
+        WalkProgress { keys, more }
     }
 
     /// Returns true if a compaction at `target` keeps the record. Records missing from the index
@@ -163,7 +163,7 @@ impl Index {
     #[cfg(test)]
     pub fn dump(&self) -> Vec<(Key, Dump)> {
         let mut all = Vec::new();
-        let everything = Span {
+        let everything = KeySpan {
             from: None,
             to: None,
         };

@@ -19,7 +19,7 @@ use super::{
 use crate::mutant;
 
 const _: () = assert!(size_of::<KeyIndex>() == 24);
-const _: () = assert!(size_of::<Change>() == 16);
+const _: () = assert!(size_of::<KeyChange>() == 16);
 
 /// Changes of one key with the metadata after each.
 #[cfg(test)]
@@ -28,7 +28,7 @@ pub(super) type Dump = Vec<(RecordKey, Option<KeyMeta>)>;
 /// Parameters of a compaction walk. It removes the records that a compaction at `target` does not
 /// keep, up to the revision `limit`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Walk {
+pub(super) struct CompactionWalk {
     pub target: i64,
     pub limit: i64,
 }
@@ -51,25 +51,26 @@ pub struct KeyMeta {
 /// History of one key.
 #[derive(Clone, Debug)]
 pub(super) enum KeyIndex {
-    /// Single put. `place` and `version` have 32 bits. A put that does not fit is stored as `Many`.
+    /// Single put. `sub_revision` and `version` have 32 bits. A put that does not fit is stored as
+    /// `Many`.
     One {
         main: i64,
         created: i64,
-        place: PutSubRevision,
+        sub_revision: PutSubRevision,
         version: NonZeroU32,
     },
     /// Any other history.
-    Many(Box<Changes>),
+    Many(Box<KeyHistory>),
 }
 
 /// History stored as lists.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Changes {
+pub(super) struct KeyHistory {
     /// Metadata after the last change. `None` if the key is deleted or there is no change.
     latest: Option<KeyMeta>,
     /// Revision of the last change. Meaningless if there is no change.
     last: Revision,
-    changes: VecDeque<Change>,
+    changes: VecDeque<KeyChange>,
     /// Number of changes removed by compactions. The position of a change is `dropped` plus its
     /// index in `changes` and never changes.
     dropped: u64,
@@ -79,7 +80,7 @@ pub(super) struct Changes {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Change {
+struct KeyChange {
     main: i64,
     sub: u32,
     tombstone: bool,
@@ -146,18 +147,18 @@ impl KeyIndex {
     /// Returns a history that begins with a stored record. `None` is a tombstone.
     pub fn restored(at: Revision, put: Option<RestoredPut>) -> Self {
         if let Some(put) = put
-            && let Some(place) = PutSubRevision::new(at.sub, put.has_lease)
+            && let Some(sub_revision) = PutSubRevision::new(at.sub, put.has_lease)
             && let Ok(version) = u32::try_from(put.version)
             && let Some(version) = NonZeroU32::new(version)
         {
             return Self::One {
                 main: at.main,
                 created: put.created,
-                place,
+                sub_revision,
                 version,
             };
         }
-        let mut history = Changes::default();
+        let mut history = KeyHistory::default();
         let (created, version) = put.map_or((0, 0), |put| (put.created, put.version));
         history.generations.push_back(Generation {
             start: 0,
@@ -165,8 +166,8 @@ impl KeyIndex {
             version,
         });
         history.add(match put {
-            Some(put) => Change::put(at, put.has_lease),
-            None => Change::tombstone(at),
+            Some(put) => KeyChange::put(at, put.has_lease),
+            None => KeyChange::tombstone(at),
         });
         Self::Many(Box::new(history))
     }
@@ -176,7 +177,7 @@ impl KeyIndex {
         match self {
             Self::One { main: at, .. } => (*at <= main).then(|| self.latest()).flatten(),
             Self::Many(history) if history.last.main <= main => history.latest,
-            Self::Many(history) => history.meta(history.upto(main).checked_sub(1)?),
+            Self::Many(history) => history.meta(history.count_up_to(main).checked_sub(1)?),
         }
     }
 
@@ -186,14 +187,14 @@ impl KeyIndex {
             Self::One {
                 main,
                 created,
-                place,
+                sub_revision,
                 version,
             } => Some(KeyMeta {
                 create: *created,
                 modified: *main,
-                sub: place.sub(),
+                sub: sub_revision.sub(),
                 version: i64::from(version.get()),
-                has_lease: place.has_lease(),
+                has_lease: sub_revision.has_lease(),
             }),
             Self::Many(history) => history.latest,
         }
@@ -201,14 +202,14 @@ impl KeyIndex {
 
     /// Adds a put and returns the new metadata of the key. Lease 0 means no lease.
     pub fn put(&mut self, at: Revision, lease: i64) -> KeyMeta {
-        self.push(Change::put(at, lease != 0));
+        self.push(KeyChange::put(at, lease != 0));
         self.latest().expect("a key that was just put exists")
     }
 
     /// Adds a tombstone. The key must exist.
     pub fn delete(&mut self, at: Revision) {
         assert!(self.latest().is_some(), "a tombstone on a missing key");
-        self.push(Change::tombstone(at));
+        self.push(KeyChange::tombstone(at));
     }
 
     /// Adds a stored record. Returns false if it is not newer than all earlier ones or contradicts
@@ -219,13 +220,13 @@ impl KeyIndex {
         }
         match put {
             Some(put) => {
-                self.push(Change::put(at, put.has_lease));
+                self.push(KeyChange::put(at, put.has_lease));
                 let now = self.latest().expect("a key that was just put exists");
                 (now.create, now.version) == (put.created, put.version)
             }
             // Consecutive tombstones are never written, but they do not contradict each other.
             None => {
-                self.push(Change::tombstone(at));
+                self.push(KeyChange::tombstone(at));
                 true
             }
         }
@@ -239,23 +240,25 @@ impl KeyIndex {
     /// tombstone or the key changed at the target revision.
     pub fn compact(
         &mut self,
-        walk: Walk,
+        walk: CompactionWalk,
         budget: &mut usize,
         mut remove: impl FnMut(RecordKey),
     ) -> bool {
         let Self::Many(history) = self else {
             return true;
         };
-        let mut doomed = history.doomed(walk.target).min(history.upto(walk.limit));
-        while doomed > 0 && *budget > 0 {
+        let mut obsolete = history
+            .obsolete(walk.target)
+            .min(history.count_up_to(walk.limit));
+        while obsolete > 0 && *budget > 0 {
             remove(history.pop_front());
-            doomed -= 1;
+            obsolete -= 1;
             *budget -= 1;
         }
-        if doomed == 0 {
+        if obsolete == 0 {
             self.shrink();
         }
-        doomed == 0
+        obsolete == 0
     }
 
     /// Returns true if a compaction at `target` keeps the record of this revision.
@@ -273,13 +276,15 @@ impl KeyIndex {
 
     fn last_revision(&self) -> Revision {
         match self {
-            Self::One { main, place, .. } => Revision::new(*main, place.sub()),
+            Self::One {
+                main, sub_revision, ..
+            } => Revision::new(*main, sub_revision.sub()),
             Self::Many(history) if history.changes.is_empty() => Revision::default(),
             Self::Many(history) => history.last,
         }
     }
 
-    fn push(&mut self, change: Change) {
+    fn push(&mut self, change: KeyChange) {
         assert!(
             change.revision() > self.last_revision(),
             "a key's revisions rise"
@@ -287,18 +292,18 @@ impl KeyIndex {
         if let Self::One {
             main,
             created,
-            place,
+            sub_revision,
             version,
         } = *self
         {
-            let mut history = Changes::default();
+            let mut history = KeyHistory::default();
             history.generations.push_back(Generation {
                 start: 0,
                 created,
                 version: i64::from(version.get()),
             });
-            let at = Revision::new(main, place.sub());
-            history.add(Change::put(at, place.has_lease()));
+            let at = Revision::new(main, sub_revision.sub());
+            history.add(KeyChange::put(at, sub_revision.has_lease()));
             *self = Self::Many(Box::new(history));
         }
         let Self::Many(history) = self else {
@@ -347,7 +352,7 @@ impl KeyIndex {
     }
 }
 
-impl Change {
+impl KeyChange {
     fn put(at: Revision, has_lease: bool) -> Self {
         Self {
             main: at.main,
@@ -376,19 +381,19 @@ impl Change {
     }
 }
 
-impl Changes {
+impl KeyHistory {
     /// Returns the number of changes up to a main revision.
-    fn upto(&self, main: i64) -> usize {
+    fn count_up_to(&self, main: i64) -> usize {
         self.changes.partition_point(|change| change.main <= main)
     }
 
     /// Returns the metadata after a change, or `None` if it is a tombstone.
-    fn meta(&self, place: usize) -> Option<KeyMeta> {
-        let change = self.changes.get(place)?;
+    fn meta(&self, sub_revision: usize) -> Option<KeyMeta> {
+        let change = self.changes.get(sub_revision)?;
         if change.tombstone {
             return None;
         }
-        let position = self.dropped + place as u64;
+        let position = self.dropped + sub_revision as u64;
         let count = self
             .generations
             .partition_point(|generation| generation.start <= position);
@@ -403,7 +408,7 @@ impl Changes {
         })
     }
 
-    fn push(&mut self, change: Change) {
+    fn push(&mut self, change: KeyChange) {
         if self.latest.is_none() {
             let (mut created, mut version) = match change.tombstone {
                 true => (0, 0),
@@ -421,7 +426,7 @@ impl Changes {
     }
 
     /// Adds a change to the last generation.
-    fn add(&mut self, change: Change) {
+    fn add(&mut self, change: KeyChange) {
         self.changes.push_back(change);
         self.latest = match self.latest {
             _ if change.tombstone => None,
@@ -439,7 +444,7 @@ impl Changes {
     }
 
     /// Returns the number of changes that a compaction removes, counted from the oldest.
-    fn doomed(&self, target: i64) -> usize {
+    fn obsolete(&self, target: i64) -> usize {
         let older = self.changes.partition_point(|change| change.main < target);
         let next = self
             .changes
@@ -449,10 +454,7 @@ impl Changes {
         if next.is_some_and(|change| planted::drops_target_change(change.tombstone, remaining)) {
             return older + 1;
         }
-        let superseded = self
-            .changes
-            .get(older)
-            .is_some_and(|change| change.main == target);
+        let superseded = next.is_some();
         match older.checked_sub(1) {
             Some(last)
                 if !superseded

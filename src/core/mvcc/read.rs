@@ -8,7 +8,7 @@ use super::{
     key::KeyRange,
     key_index::KeyMeta,
     planted,
-    read_many::{self, Wanted},
+    read_many::{self, RecordLookup},
     record,
     revision::RecordKey,
     store::Store,
@@ -118,19 +118,19 @@ impl Store {
         } else {
             query.limit
         };
-        let (mut wanted, mut more) = (Vec::new(), false);
+        let (mut lookups, mut more) = (Vec::new(), false);
         self.index.visit(range, at, |key, meta| {
-            if wanted.len() == limit {
+            if lookups.len() == limit {
                 more = true;
                 return ControlFlow::Break(());
             }
-            wanted.push(Wanted { key, meta });
+            lookups.push(RecordLookup { key, meta });
             ControlFlow::Continue(())
         });
-        result.kvs = match (query.keys_only, &wanted[..]) {
-            (true, _) => read_many::read_keys(view, &wanted)?,
+        result.kvs = match (query.keys_only, &lookups[..]) {
+            (true, _) => read_many::read_keys(view, &lookups)?,
             (false, [one]) => vec![fetch(view, one.key, one.meta)?],
-            (false, _) => read_many::read(view, &wanted)?,
+            (false, _) => read_many::read(view, &lookups)?,
         };
         result.count = match more && !query.uncounted {
             true => self.index.count(range, at),
@@ -167,9 +167,9 @@ pub(super) fn fetch<B: Backend>(
     let revision = meta.revision();
     let stored = RecordKey::put(revision).encode();
     let Some(bytes) = view.get(Bucket::Key, stored.as_slice())? else {
-        return Err(read_many::gone(revision));
+        return Err(read_many::missing_record_error(revision));
     };
-    Wanted { key, meta }.check(&bytes)?;
+    RecordLookup { key, meta }.check(&bytes)?;
     record::decode(bytes)
 }
 

@@ -15,7 +15,7 @@ use prost::encoding::{self, WireType};
 
 use super::{
     key_index::KeyMeta,
-    record::{self, Header},
+    record::{self, RecordHeader},
     revision::{RecordKey, Revision, corrupt},
     store::after,
     writer,
@@ -35,16 +35,16 @@ const SCAN_RECORDS_MIN: usize = 4;
 const SKIPPED_RECORDS_MAX: usize = 8;
 
 /// Maximum number of records read together. Limits the memory for their sorted revisions.
-pub(super) const TOGETHER_MAX: usize = 1000;
+pub(super) const BATCH_RECORDS_MAX: usize = 1000;
 
 /// Key with the metadata of the record to read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted<'i> {
+pub(super) struct RecordLookup<'i> {
     pub key: &'i [u8],
     pub meta: KeyMeta,
 }
 
-impl Wanted<'_> {
+impl RecordLookup<'_> {
     /// Appends the encoded `KeyValue` without its value.
     fn encode_without_value(&self, lease: i64, out: &mut Vec<u8>) {
         encoding::encode_key(1, WireType::LengthDelimited, out);
@@ -64,24 +64,24 @@ impl Wanted<'_> {
     }
 
     /// Returns the header of a record, or an error if the record does not match the index entry.
-    pub fn check<'r>(&self, stored: &'r [u8]) -> Result<Header<'r>, DiskError> {
+    pub fn check<'r>(&self, stored: &'r [u8]) -> Result<RecordHeader<'r>, DiskError> {
         let header = record::header(stored)?;
-        let told = (header.created, header.modified, header.version);
+        let actual = (header.created, header.modified, header.version);
         let known = (self.meta.create, self.meta.modified, self.meta.version);
-        match told == known && compare(header.key, self.key).is_eq() {
+        match actual == known && compare(header.key, self.key).is_eq() {
             true => Ok(header),
-            false => Err(of_another(self.meta.revision())),
+            false => Err(mismatch_error(self.meta.revision())),
         }
     }
 }
 
-/// Reads the records in the given order. Up to `TOGETHER_MAX` records share one buffer.
+/// Reads the records in the given order. Up to `BATCH_RECORDS_MAX` records share one buffer.
 pub(super) fn read<B: Backend>(
     view: &View<B>,
-    wanted: &[Wanted<'_>],
+    requested: &[RecordLookup<'_>],
 ) -> Result<Vec<KeyValue>, DiskError> {
-    let mut parts = Vec::with_capacity(wanted.len().div_ceil(TOGETHER_MAX));
-    for some in wanted.chunks(TOGETHER_MAX) {
+    let mut parts = Vec::with_capacity(requested.len().div_ceil(BATCH_RECORDS_MAX));
+    for some in requested.chunks(BATCH_RECORDS_MAX) {
         let (part, _) = append(some, &find(view, some)?, usize::MAX)?;
         parts.push(part.into());
     }
@@ -91,7 +91,7 @@ pub(super) fn read<B: Backend>(
 /// Encodes records as part of a response until it has `bytes_max` bytes. Returns the part and the
 /// number of its records.
 pub(super) fn append(
-    wanted: &[Wanted<'_>],
+    requested: &[RecordLookup<'_>],
     stored: &[&[u8]],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
@@ -101,8 +101,8 @@ pub(super) fn append(
         taken += 1;
     }
     let mut part = Vec::with_capacity(bytes);
-    for (wanted, stored) in wanted.iter().zip(stored).take(taken) {
-        wanted.check(stored)?;
+    for (requested, stored) in requested.iter().zip(stored).take(taken) {
+        requested.check(stored)?;
         EncodedRange::append(&mut part, writer::plain(stored));
     }
     Ok((part, taken))
@@ -111,10 +111,10 @@ pub(super) fn append(
 /// Returns keys without their values, in the order given.
 pub(super) fn read_keys<B: Backend>(
     view: &View<B>,
-    wanted: &[Wanted<'_>],
+    requested: &[RecordLookup<'_>],
 ) -> Result<Vec<KeyValue>, DiskError> {
-    let mut parts = Vec::with_capacity(wanted.len().div_ceil(TOGETHER_MAX));
-    for some in wanted.chunks(TOGETHER_MAX) {
+    let mut parts = Vec::with_capacity(requested.len().div_ceil(BATCH_RECORDS_MAX));
+    for some in requested.chunks(BATCH_RECORDS_MAX) {
         let (part, _) = append_keys(view, some, usize::MAX)?;
         parts.push(part.into());
     }
@@ -128,27 +128,28 @@ pub(super) fn read_keys<B: Backend>(
 /// read, and a range of keys without leases needs no access to the backend.
 pub(super) fn append_keys<B: Backend>(
     view: &View<B>,
-    wanted: &[Wanted<'_>],
+    requested: &[RecordLookup<'_>],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
-    let has_lease =
-        |wanted: &&Wanted<'_>| wanted.meta.has_lease && !mutant!("keys-only-range-without-leases");
-    let leased: Vec<Wanted<'_>> = wanted.iter().filter(has_lease).copied().collect();
+    let has_lease = |requested: &&RecordLookup<'_>| {
+        requested.meta.has_lease && !mutant!("keys-only-range-without-leases")
+    };
+    let leased: Vec<RecordLookup<'_>> = requested.iter().filter(has_lease).copied().collect();
     let mut records = find(view, &leased)?.into_iter();
     let (mut part, mut record, mut taken) = (Vec::new(), Vec::new(), 0);
-    for wanted in wanted {
+    for requested in requested {
         if part.len() >= bytes_max {
             break;
         }
-        let lease = match has_lease(&wanted) {
+        let lease = match has_lease(&requested) {
             true => {
                 let stored = records.next().expect("find returns a record for each key");
-                wanted.check(stored)?.lease
+                requested.check(stored)?.lease
             }
             false => 0,
         };
         record.clear();
-        wanted.encode_without_value(lease, &mut record);
+        requested.encode_without_value(lease, &mut record);
         EncodedRange::append(&mut part, &record);
         taken += 1;
     }
@@ -158,12 +159,12 @@ pub(super) fn append_keys<B: Backend>(
 /// Returns references to the stored records in the given order.
 pub(super) fn find<'v, B: Backend>(
     view: &'v View<B>,
-    wanted: &[Wanted<'_>],
+    requested: &[RecordLookup<'_>],
 ) -> Result<Vec<&'v [u8]>, DiskError> {
-    let mut order: Vec<RequestedRecord> = wanted
+    let mut order: Vec<RequestedRecord> = requested
         .iter()
         .enumerate()
-        .map(|(place, wanted)| (wanted.meta.revision(), place))
+        .map(|(place, requested)| (requested.meta.revision(), place))
         .collect();
     order.sort_unstable();
     let mut found: Vec<&[u8]> = vec![&[]; order.len()];
@@ -173,11 +174,11 @@ pub(super) fn find<'v, B: Backend>(
         if run < SCAN_RECORDS_MIN {
             let key = RecordKey::put(*revision).encode();
             let stored = view.find(Bucket::Key, key.as_slice())?;
-            found[*place] = stored.ok_or_else(|| gone(*revision))?;
+            found[*place] = stored.ok_or_else(|| missing_record_error(*revision))?;
             rest = behind;
         } else {
-            let met = walk(view, &rest[..run], &mut found)?;
-            rest = &rest[met..];
+            let scanned = walk(view, &rest[..run], &mut found)?;
+            rest = &rest[scanned..];
         }
     }
     Ok(found)
@@ -204,7 +205,7 @@ fn walk<'v, B: Backend>(
     let (first, last) = (run[0].0, run[run.len() - 1].0);
     let from = RecordKey::put(first).encode();
     let to = RecordKey::put(after(last)).encode();
-    let (mut met, mut passed, mut next) = (0, 0, from);
+    let (mut scanned, mut passed, mut next) = (0, 0, from);
     view.range(
         Bucket::Key,
         from.as_slice(),
@@ -218,10 +219,10 @@ fn walk<'v, B: Backend>(
                 }
             }
             Ordering::Equal => {
-                found[run[met].1] = value;
-                met += 1;
+                found[run[scanned].1] = value;
+                scanned += 1;
                 passed = 0;
-                match run.get(met) {
+                match run.get(scanned) {
                     Some((revision, _)) => {
                         next = RecordKey::put(*revision).encode();
                         ControlFlow::Continue(())
@@ -232,18 +233,18 @@ fn walk<'v, B: Backend>(
             Ordering::Greater => ControlFlow::Break(()),
         },
     )?;
-    match met {
-        0 => Err(gone(first)),
-        _ => Ok(met),
+    match scanned {
+        0 => Err(missing_record_error(first)),
+        _ => Ok(scanned),
     }
 }
 
 /// Returns the error for a missing record. The index was built from the records, so this is
 /// corruption.
-pub(super) fn gone(revision: Revision) -> DiskError {
-    corrupt(format!("record of {revision:?} is gone"))
+pub(super) fn missing_record_error(revision: Revision) -> DiskError {
+    corrupt(format!("record of {revision:?} is missing"))
 }
 
-fn of_another(revision: Revision) -> DiskError {
-    corrupt(format!("record of {revision:?} is another's"))
+fn mismatch_error(revision: Revision) -> DiskError {
+    corrupt(format!("record of {revision:?} does not match the index"))
 }

@@ -16,7 +16,7 @@ use crate::kernel::DiskError;
 
 /// Record without its value, for the index and filters. The value is skipped and not copied.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(super) struct Header<'a> {
+pub(super) struct RecordHeader<'a> {
     /// Key of the record.
     pub key: &'a [u8],
     /// Create revision.
@@ -30,9 +30,9 @@ pub(super) struct Header<'a> {
 }
 
 /// Size of a chunk in bytes.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// Size in bytes above which a record gets a separate allocation.
-const SHARED_BYTES_MAX: usize = PIECE_BYTES / 16;
+const SHARED_BYTES_MAX: usize = CHUNK_BYTES / 16;
 
 /// Allocates encoded records from shared chunks. A chunk is freed together with its last record.
 /// The records of a batch are written and freed together, so separate allocations would only cause
@@ -52,7 +52,7 @@ impl RecordBuffer {
             return (Bytes::copy_from_slice(at), encode(writer, kv));
         }
         if self.rest.capacity() < at.len() + record_bytes {
-            self.rest = BytesMut::with_capacity(PIECE_BYTES);
+            self.rest = BytesMut::with_capacity(CHUNK_BYTES);
         }
         self.rest.extend_from_slice(at);
         self.rest.extend_from_slice(writer);
@@ -81,16 +81,16 @@ pub(super) fn encode_tombstone(writer: &[u8], key: &Bytes) -> Bytes {
 
 /// Decodes a whole record. Key and value share the memory of `record`.
 pub(super) fn decode(record: Bytes) -> Result<KeyValue, DiskError> {
-    KeyValue::decode(record).map_err(broken)
+    KeyValue::decode(record).map_err(decode_error)
 }
 
 /// Decodes a record without its value.
-pub(super) fn header(record: &[u8]) -> Result<Header<'_>, DiskError> {
-    parse(writer::plain(record)).map_err(broken)
+pub(super) fn header(record: &[u8]) -> Result<RecordHeader<'_>, DiskError> {
+    parse(writer::plain(record)).map_err(decode_error)
 }
 
-fn parse(mut rest: &[u8]) -> Result<Header<'_>, DecodeError> {
-    let mut header = Header::default();
+fn parse(mut rest: &[u8]) -> Result<RecordHeader<'_>, DecodeError> {
+    let mut header = RecordHeader::default();
     while let [tag, behind @ ..] = rest {
         // Fast path for fields with a one-byte tag and a short encoding. Everything else uses the
         // general decoder.
@@ -162,10 +162,10 @@ fn short_varint(bytes: &[u8]) -> Option<(i64, &[u8])> {
 
 /// Returns the general decoder's error for an invalid record.
 fn invalid_record_error() -> DecodeError {
-    decode_varint(&mut &[0x80u8][..]).expect_err("a varint that never ends")
+    decode_varint(&mut &[0x80u8][..]).expect_err("unterminated varint")
 }
 
-fn broken(error: DecodeError) -> DiskError {
+fn decode_error(error: DecodeError) -> DiskError {
     corrupt(format!("key-value record does not decode: {error}"))
 }
 

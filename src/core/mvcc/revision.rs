@@ -86,7 +86,7 @@ impl RecordKey {
 
     /// Decodes a record key. Returns a corruption error if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, DiskError> {
-        Self::parse(bytes).ok_or_else(|| corrupt(format!("record key {bytes:?} is no revision")))
+        Self::parse(bytes).ok_or_else(|| corrupt(format!("record key {bytes:?} is not a revision")))
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
@@ -164,9 +164,9 @@ mod tests {
 
     #[test]
     fn damaged_keys_are_corruption() {
-        let good = RecordKey::tombstone(Revision::new(5, 1)).encode();
+        let valid = RecordKey::tombstone(Revision::new(5, 1)).encode();
         for (at, byte) in [(0, 0x80), (8, b'-'), (9, 1), (17, b'x')] {
-            let mut bytes = good.as_slice().to_vec();
+            let mut bytes = valid.as_slice().to_vec();
             bytes[at] = byte;
             let error = RecordKey::decode(&bytes).expect_err("one byte is wrong");
             assert_eq!(error.kind, DiskErrorKind::Corrupt);

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    compact::{FINISHED_KEY, Pass, RAISED_KEY, SCHEDULED_KEY},
+    compact::{CompactionPass, FINISHED_KEY, RAISED_KEY, SCHEDULED_KEY},
     files::compaction_of,
     hash::{HashKv, HashResult},
     index::Index,
@@ -40,7 +40,7 @@ pub struct Store {
     /// Revision to which the cluster was raised by a restore, or -1.
     pub(super) raised: i64,
     /// Running compaction. Present exactly while `finished < compacted`.
-    pub(super) pass: Option<Pass>,
+    pub(super) pass: Option<CompactionPass>,
     /// `HashKV` value that the running compaction computes before it removes records.
     pub(super) hashing: Option<HashKv>,
     /// `HashKV` values computed by the last compactions, oldest first.
@@ -69,7 +69,7 @@ impl Store {
     ) -> Result<(Self, BTreeMap<Bytes, i64>), DiskError> {
         let scheduled = read_revision(view, SCHEDULED_KEY)?;
         let finished = read_revision(view, FINISHED_KEY)?;
-        let mut loader = Loader::default();
+        let mut loader = IndexLoader::default();
         let mut failed = None;
         view.range(
             Bucket::Key,
@@ -137,7 +137,7 @@ impl Store {
         assert!(self.revision >= 1, "the revision starts at one");
         assert!(
             self.compacted <= self.revision,
-            "the future cannot be compacted"
+            "the compact revision exceeds the current revision"
         );
         assert!(
             self.finished <= self.compacted,
@@ -161,13 +161,13 @@ fn read_revision<B: Backend>(view: &View<B>, key: &[u8]) -> Result<i64, DiskErro
 }
 
 #[derive(Default)]
-struct Loader {
+struct IndexLoader {
     index: Index,
     last: i64,
     leases: BTreeMap<Bytes, i64>,
 }
 
-impl Loader {
+impl IndexLoader {
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), DiskError> {
         let RecordKey {
             revision,
@@ -200,12 +200,12 @@ impl Loader {
         }
         self.last = revision.main;
         if tombstone || header.lease != 0 || !mutant!("restart-brings-an-old-lease-back") {
-            self.note_lease(header.key, header.lease);
+            self.record_lease(header.key, header.lease);
         }
         Ok(())
     }
 
-    fn note_lease(&mut self, key: &[u8], lease: i64) {
+    fn record_lease(&mut self, key: &[u8], lease: i64) {
         if lease == 0 {
             self.leases.remove(key);
         } else {

@@ -28,12 +28,12 @@ const NODE_MIN: usize = NODE_MAX / 4;
 /// Map from keys to their histories.
 #[derive(Clone, Debug)]
 pub(super) struct Tree {
-    root: Node,
+    root: TreeNode,
     len: usize,
 }
 
 #[derive(Clone, Debug)]
-enum Node {
+enum TreeNode {
     Leaf(Vec<(Key, KeyIndex)>),
     Branch(Vec<Child>),
 }
@@ -41,15 +41,15 @@ enum Node {
 #[derive(Clone, Debug)]
 struct Child {
     first: Key,
-    sum: Sum,
-    node: Node,
+    summary: NodeSummary,
+    node: TreeNode,
 }
 
 /// Summary of the keys of a node.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-struct Sum {
+struct NodeSummary {
     /// Number of keys that currently exist.
-    exist: u64,
+    live_keys: u64,
     /// Main revision of the last change of any of the keys, including keys that were moved or
     /// removed since.
     changed: i64,
@@ -59,16 +59,16 @@ struct Sum {
 #[derive(Debug)]
 struct InsertResult<R> {
     /// Result of the change, or `None` for a new entry.
-    answer: Option<R>,
+    output: Option<R>,
     /// Change of the number of existing keys.
-    rise: i64,
+    live_delta: i64,
     /// New right neighbour if the node was split.
     right: Option<Child>,
 }
 
 /// Keys from `from` up to but excluding `to`. `None` means no bound.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Span<'a> {
+pub(super) struct KeySpan<'a> {
     pub from: Option<&'a [u8]>,
     pub to: Option<&'a [u8]>,
 }
@@ -76,7 +76,7 @@ pub(super) struct Span<'a> {
 impl Default for Tree {
     fn default() -> Self {
         Self {
-            root: Node::Leaf(Vec::new()),
+            root: TreeNode::Leaf(Vec::new()),
             len: 0,
         }
     }
@@ -93,11 +93,11 @@ impl Tree {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Leaf(entries) => {
-                    let (key, entry) = &entries[place(entries, key).ok()?];
+                TreeNode::Leaf(entries) => {
+                    let (key, entry) = &entries[find_position(entries, key).ok()?];
                     return Some((key, entry));
                 }
-                Node::Branch(children) => node = &children[child_of(children, key)].node,
+                TreeNode::Branch(children) => node = &children[child_index(children, key)].node,
             }
         }
     }
@@ -109,44 +109,44 @@ impl Tree {
         at: i64,
         change: impl FnOnce(&mut KeyIndex) -> R,
     ) -> Option<R> {
-        self.root.change(key, at, change).map(|(answer, _)| answer)
+        self.root.change(key, at, change).map(|(output, _)| output)
     }
 
     /// Changes the entry of a key at a main revision, or adds one. Returns the result of the
     /// change, or `None` if an entry was added.
-    pub fn enter<R>(
+    pub fn upsert<R>(
         &mut self,
         key: &[u8],
         at: i64,
         change: impl FnOnce(&mut KeyIndex) -> R,
         make: impl FnOnce() -> KeyIndex,
     ) -> Option<R> {
-        let entered = self.root.enter(key, at, true, change, make);
-        self.len += usize::from(entered.answer.is_none());
+        let entered = self.root.upsert(key, at, true, change, make);
+        self.len += usize::from(entered.output.is_none());
         if let Some(right) = entered.right {
-            let left = std::mem::replace(&mut self.root, Node::Branch(Vec::new()));
-            let left = Child::of(left, right.sum.changed);
-            self.root = Node::Branch(vec![left, right]);
+            let left = std::mem::replace(&mut self.root, TreeNode::Branch(Vec::new()));
+            let left = Child::new(left, right.summary.changed);
+            self.root = TreeNode::Branch(vec![left, right]);
         }
-        entered.answer
+        entered.output
     }
 
     /// Removes the entry of a key that does not exist any more.
     pub fn remove(&mut self, key: &[u8]) {
         self.len -= usize::from(self.root.remove(key));
-        while let Node::Branch(children) = &mut self.root
+        while let TreeNode::Branch(children) = &mut self.root
             && children.len() <= 1
         {
             self.root = children
                 .pop()
-                .map_or_else(|| Node::Leaf(Vec::new()), |only| only.node);
+                .map_or_else(|| TreeNode::Leaf(Vec::new()), |only| only.node);
         }
     }
 
     /// Visits the entries of a span in key order.
     pub fn visit<'t>(
         &'t self,
-        span: Span<'_>,
+        span: KeySpan<'_>,
         mut visit: impl FnMut(&'t Key, &'t KeyIndex) -> ControlFlow<()>,
     ) {
         // The result only indicates an early stop, which the caller has requested.
@@ -165,12 +165,12 @@ impl Tree {
     }
 
     /// Returns the number of keys of a span that existed at a main revision.
-    pub fn count(&self, span: Span<'_>, main: i64) -> u64 {
+    pub fn count(&self, span: KeySpan<'_>, main: i64) -> u64 {
         self.root.count(span, main)
     }
 }
 
-impl Node {
+impl TreeNode {
     /// Changes an entry. Returns the result and the change of the number of existing keys.
     fn change<R>(
         &mut self,
@@ -180,27 +180,27 @@ impl Node {
     ) -> Option<(R, i64)> {
         match self {
             Self::Leaf(entries) => {
-                let place = place(entries, key).ok()?;
-                let entry = &mut entries[place].1;
+                let find_position = find_position(entries, key).ok()?;
+                let entry = &mut entries[find_position].1;
                 let before = exists(entry);
-                let answer = change(entry);
-                Some((answer, exists(entry) - before))
+                let output = change(entry);
+                Some((output, exists(entry) - before))
             }
             Self::Branch(children) => {
-                let place = child_of(children, key);
-                let child = &mut children[place];
-                let (answer, rise) = child.node.change(key, at, change)?;
-                let exist = child.sum.exist.checked_add_signed(rise);
-                child.sum.exist = exist.expect("no fewer than none exist");
-                child.sum.changed = child.sum.changed.max(at);
-                Some((answer, rise))
+                let find_position = child_index(children, key);
+                let child = &mut children[find_position];
+                let (output, live_delta) = child.node.change(key, at, change)?;
+                let live_keys = child.summary.live_keys.checked_add_signed(live_delta);
+                child.summary.live_keys = live_keys.expect("the number of keys is not negative");
+                child.summary.changed = child.summary.changed.max(at);
+                Some((output, live_delta))
             }
         }
     }
 
     /// Changes or adds an entry. `last` is true if no node follows this one. New keys are then
     /// likely to arrive in order, so a split leaves the full node full.
-    fn enter<R>(
+    fn upsert<R>(
         &mut self,
         key: &[u8],
         at: i64,
@@ -209,46 +209,49 @@ impl Node {
         make: impl FnOnce() -> KeyIndex,
     ) -> InsertResult<R> {
         match self {
-            Self::Leaf(entries) => match place_in_order(entries, key, last) {
-                Ok(place) => {
-                    let entry = &mut entries[place].1;
+            Self::Leaf(entries) => match position_in_order(entries, key, last) {
+                Ok(find_position) => {
+                    let entry = &mut entries[find_position].1;
                     let before = exists(entry);
-                    let answer = Some(change(entry));
-                    let rise = exists(entry) - before;
+                    let output = Some(change(entry));
+                    let live_delta = exists(entry) - before;
                     InsertResult {
-                        answer,
-                        rise,
+                        output,
+                        live_delta,
                         right: None,
                     }
                 }
-                Err(place) => {
+                Err(find_position) => {
                     let entry = make();
-                    let rise = exists(&entry);
-                    let right = add(entries, place, (Key::from(key), entry), last);
+                    let live_delta = exists(&entry);
+                    let right = add(entries, find_position, (Key::from(key), entry), last);
                     InsertResult {
-                        answer: None,
-                        rise,
-                        right: right.map(|right| Child::of(Self::Leaf(right), at)),
+                        output: None,
+                        live_delta,
+                        right: right.map(|right| Child::new(Self::Leaf(right), at)),
                     }
                 }
             },
             Self::Branch(children) => {
-                let place = child_in_order(children, key, last);
-                let is_last = last && place + 1 == children.len();
-                let child = &mut children[place];
-                if place == 0 && compare(key, child.first.as_slice()).is_lt() {
+                let find_position = child_in_order(children, key, last);
+                let is_last = last && find_position + 1 == children.len();
+                let child = &mut children[find_position];
+                if find_position == 0 && compare(key, child.first.as_slice()).is_lt() {
                     child.first = Key::from(key);
                 }
-                let mut entered = child.node.enter(key, at, is_last, change, make);
-                let exist = child.sum.exist.checked_add_signed(entered.rise);
-                child.sum.exist = exist.expect("no fewer than none exist");
-                child.sum.changed = child.sum.changed.max(at);
+                let mut entered = child.node.upsert(key, at, is_last, change, make);
+                let live_keys = child
+                    .summary
+                    .live_keys
+                    .checked_add_signed(entered.live_delta);
+                child.summary.live_keys = live_keys.expect("the number of keys is not negative");
+                child.summary.changed = child.summary.changed.max(at);
                 if let Some(mut added) = entered.right.take() {
                     // The revision of the last change holds for both halves.
-                    added.sum.changed = child.sum.changed;
-                    child.sum.exist -= added.sum.exist;
-                    let right = add(children, place + 1, added, last);
-                    entered.right = right.map(|right| Child::of(Self::Branch(right), at));
+                    added.summary.changed = child.summary.changed;
+                    child.summary.live_keys -= added.summary.live_keys;
+                    let right = add(children, find_position + 1, added, last);
+                    entered.right = right.map(|right| Child::new(Self::Branch(right), at));
                 }
                 entered
             }
@@ -259,19 +262,19 @@ impl Node {
     fn remove(&mut self, key: &[u8]) -> bool {
         match self {
             Self::Leaf(entries) => {
-                let Ok(place) = place(entries, key) else {
+                let Ok(find_position) = find_position(entries, key) else {
                     return false;
                 };
-                let (_, entry) = entries.remove(place);
-                assert_eq!(exists(&entry), 0, "an entry of a key that exists");
-                give_back(entries);
+                let (_, entry) = entries.remove(find_position);
+                assert_eq!(exists(&entry), 0, "the entry of a live key was removed");
+                shrink_node(entries);
                 true
             }
             Self::Branch(children) => {
-                let place = child_of(children, key);
-                let removed = children[place].node.remove(key);
+                let find_position = child_index(children, key);
+                let removed = children[find_position].node.remove(key);
                 if removed {
-                    settle(children, place);
+                    rebalance(children, find_position);
                 }
                 removed
             }
@@ -298,18 +301,18 @@ impl Node {
 
     fn visit<'t>(
         &'t self,
-        span: Span<'_>,
+        span: KeySpan<'_>,
         visit: &mut impl FnMut(&'t Key, &'t KeyIndex) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
             Self::Leaf(entries) => {
-                let (start, end) = span.of(entries);
+                let (start, end) = span.bounds_in(entries);
                 for (key, entry) in &entries[start..end] {
                     visit(key, entry)?;
                 }
             }
             Self::Branch(children) => {
-                let start = span.from.map_or(0, |from| child_of(children, from));
+                let start = span.from.map_or(0, |from| child_index(children, from));
                 for child in &children[start..] {
                     if span.ends_before(&child.first) {
                         break;
@@ -335,7 +338,7 @@ impl Node {
                 }
             }
             Self::Branch(children) => {
-                let start = after.map_or(0, |after| child_of(children, after.as_slice()));
+                let start = after.map_or(0, |after| child_index(children, after.as_slice()));
                 for child in &mut children[start..] {
                     child.node.visit_mut(after, visit)?;
                 }
@@ -344,35 +347,35 @@ impl Node {
         ControlFlow::Continue(())
     }
 
-    fn count(&self, span: Span<'_>, main: i64) -> u64 {
+    fn count(&self, span: KeySpan<'_>, main: i64) -> u64 {
         match self {
             Self::Leaf(entries) => {
-                let (start, end) = span.of(entries);
-                let exist = entries[start..end]
+                let (start, end) = span.bounds_in(entries);
+                let live_keys = entries[start..end]
                     .iter()
                     .filter(|(_, entry)| entry.at(main).is_some());
-                exist.count() as u64
+                live_keys.count() as u64
             }
             Self::Branch(children) => {
-                let start = span.from.map_or(0, |from| child_of(children, from));
+                let start = span.from.map_or(0, |from| child_index(children, from));
                 let mut count = 0;
-                for (place, child) in children.iter().enumerate().skip(start) {
+                for (find_position, child) in children.iter().enumerate().skip(start) {
                     if span.ends_before(&child.first) {
                         break;
                     }
-                    let within = Span {
+                    let within = KeySpan {
                         from: span.from.filter(|from| child.first.as_slice() < *from),
-                        to: match children.get(place + 1) {
+                        to: match children.get(find_position + 1) {
                             Some(next) => span.to.filter(|to| *to < next.first.as_slice()),
                             None => span.to,
                         },
                     };
                     let whole = within.from.is_none() && within.to.is_none();
-                    let next = child.sum.changed == main.saturating_add(1);
-                    let known = child.sum.changed <= main
+                    let next = child.summary.changed == main.saturating_add(1);
+                    let known = child.summary.changed <= main
                         || (next && mutant!("count-includes-the-next-revision"));
                     count += match whole && known {
-                        true => child.sum.exist,
+                        true => child.summary.live_keys,
                         false => child.node.count(within, main),
                     };
                 }
@@ -381,13 +384,13 @@ impl Node {
         }
     }
 
-    fn exist(&self) -> u64 {
+    fn live_keys(&self) -> u64 {
         match self {
             Self::Leaf(entries) => {
-                let exist = entries.iter().map(|(_, entry)| exists(entry));
-                exist.sum::<i64>().unsigned_abs()
+                let live_keys = entries.iter().map(|(_, entry)| exists(entry));
+                live_keys.sum::<i64>().unsigned_abs()
             }
-            Self::Branch(children) => children.iter().map(|child| child.sum.exist).sum(),
+            Self::Branch(children) => children.iter().map(|child| child.summary.live_keys).sum(),
         }
     }
 }
@@ -395,23 +398,23 @@ impl Node {
 impl Child {
     /// Creates a child from a node that is not empty. `changed` is the main revision of its last
     /// change.
-    fn of(node: Node, changed: i64) -> Self {
+    fn new(node: TreeNode, changed: i64) -> Self {
         let first = match &node {
-            Node::Leaf(entries) => entries[0].0.clone(),
-            Node::Branch(children) => children[0].first.clone(),
+            TreeNode::Leaf(entries) => entries[0].0.clone(),
+            TreeNode::Branch(children) => children[0].first.clone(),
         };
-        let exist = node.exist();
+        let live_keys = node.live_keys();
         Self {
             first,
-            sum: Sum { exist, changed },
+            summary: NodeSummary { live_keys, changed },
             node,
         }
     }
 }
 
-impl Span<'_> {
+impl KeySpan<'_> {
     /// Returns the range of entries of a leaf that the span covers.
-    fn of(&self, entries: &[(Key, KeyIndex)]) -> (usize, usize) {
+    fn bounds_in(&self, entries: &[(Key, KeyIndex)]) -> (usize, usize) {
         let before =
             |bound| entries.partition_point(|(key, _)| compare(key.as_slice(), bound).is_lt());
         let start = self.from.map_or(0, before);
@@ -428,51 +431,51 @@ fn exists(entry: &KeyIndex) -> i64 {
     i64::from(entry.latest().is_some())
 }
 
-fn place(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
+fn find_position(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
     entries.binary_search_by(|(at, _)| compare(at.as_slice(), key))
 }
 
-/// Like `place`, but first compares with the last entry at the end of the tree, because new keys
-/// are likely to arrive in order.
-fn place_in_order(entries: &[(Key, KeyIndex)], key: &[u8], last: bool) -> Result<usize, usize> {
+/// Like `find_position`, but first compares with the last entry at the end of the tree, because new
+/// keys are likely to arrive in order.
+fn position_in_order(entries: &[(Key, KeyIndex)], key: &[u8], last: bool) -> Result<usize, usize> {
     match entries.last() {
         Some((end, _)) if last && compare(end.as_slice(), key).is_lt() => Err(entries.len()),
-        Some(_) | None => place(entries, key),
+        Some(_) | None => find_position(entries, key),
     }
 }
 
 /// Returns the index of the child whose key range contains the key.
-fn child_of(children: &[Child], key: &[u8]) -> usize {
+fn child_index(children: &[Child], key: &[u8]) -> usize {
     let behind = children.partition_point(|child| compare(child.first.as_slice(), key).is_le());
     behind.saturating_sub(1)
 }
 
-/// Like `child_of`, but first compares with the last child at the end of the tree, because new keys
-/// are likely to arrive in order.
+/// Like `child_index`, but first compares with the last child at the end of the tree, because new
+/// keys are likely to arrive in order.
 fn child_in_order(children: &[Child], key: &[u8], last: bool) -> usize {
     match children.last() {
         Some(end) if last && compare(end.first.as_slice(), key).is_le() => children.len() - 1,
-        Some(_) | None => child_of(children, key),
+        Some(_) | None => child_index(children, key),
     }
 }
 
 /// Inserts an item. Returns the new right neighbour if the node was split.
-fn add<T>(items: &mut Vec<T>, place: usize, item: T, last: bool) -> Option<Vec<T>> {
-    let mut right = split(items, place, last);
-    match (&mut right, place.checked_sub(items.len())) {
+fn add<T>(items: &mut Vec<T>, find_position: usize, item: T, last: bool) -> Option<Vec<T>> {
+    let mut right = split(items, find_position, last);
+    match (&mut right, find_position.checked_sub(items.len())) {
         (Some(right), Some(behind)) => right.insert(behind, item),
-        (Some(_) | None, _) => items.insert(place, item),
+        (Some(_) | None, _) => items.insert(find_position, item),
     }
     right
 }
 
 /// Splits a full node before an insertion and returns the right half. Returns `None` if the node is
 /// not full.
-fn split<T>(items: &mut Vec<T>, place: usize, last: bool) -> Option<Vec<T>> {
+fn split<T>(items: &mut Vec<T>, find_position: usize, last: bool) -> Option<Vec<T>> {
     if items.len() < NODE_MAX {
         return None;
     }
-    let at = match (place == items.len(), last) {
+    let at = match (find_position == items.len(), last) {
         (true, true) => items.len(),
         // More keys may arrive in order here, but others follow this node.
         (true, false) => items.len() * 3 / 4,
@@ -484,32 +487,32 @@ fn split<T>(items: &mut Vec<T>, place: usize, last: bool) -> Option<Vec<T>> {
 }
 
 /// Removes a child that became empty, or merges it with a neighbour if it became too small.
-fn settle(children: &mut Vec<Child>, place: usize) {
-    let len = children[place].node.len();
+fn rebalance(children: &mut Vec<Child>, find_position: usize) {
+    let len = children[find_position].node.len();
     if len == 0 {
-        children.remove(place);
+        children.remove(find_position);
     } else if len < NODE_MIN {
-        let left = match place + 1 < children.len() {
-            true => place,
-            false => place.saturating_sub(1),
+        let left = match find_position + 1 < children.len() {
+            true => find_position,
+            false => find_position.saturating_sub(1),
         };
-        let together = children[left..]
+        let merged_len = children[left..]
             .iter()
             .take(2)
             .map(|child| child.node.len());
-        if left + 1 < children.len() && together.sum::<usize>() <= NODE_MAX / 2 {
+        if left + 1 < children.len() && merged_len.sum::<usize>() <= NODE_MAX / 2 {
             let right = children.remove(left + 1);
             let child = &mut children[left];
             child.node.join(right.node);
-            child.sum.exist += right.sum.exist;
-            child.sum.changed = child.sum.changed.max(right.sum.changed);
+            child.summary.live_keys += right.summary.live_keys;
+            child.summary.changed = child.summary.changed.max(right.summary.changed);
         }
     }
-    give_back(children);
+    shrink_node(children);
 }
 
 /// Releases unused capacity of a node.
-fn give_back<T>(items: &mut Vec<T>) {
+fn shrink_node<T>(items: &mut Vec<T>) {
     if items.capacity() > 4 + 4 * items.len() {
         items.shrink_to(2 * items.len());
     }

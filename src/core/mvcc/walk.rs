@@ -12,7 +12,7 @@ use super::{
     key::KeyRange,
     planted,
     read::{RangeQuery, ReadError},
-    read_many::{self, Wanted},
+    read_many::{self, RecordLookup},
     store::Store,
 };
 use crate::backend::{Backend, View};
@@ -85,7 +85,7 @@ impl Store {
     ) -> Result<Walked, ReadError> {
         let mut walk = self.walk_seen_at(query, current)?;
         let part = Part {
-            keys_max: read_many::TOGETHER_MAX,
+            keys_max: read_many::BATCH_RECORDS_MAX,
             bytes_max: usize::MAX,
         };
         while walk.step(self, view, part)? {}
@@ -144,7 +144,7 @@ impl RangeWalk {
         view: &View<B>,
         part: Part,
     ) -> Result<bool, ReadError> {
-        assert!(part.keys_max > 0, "a part that may read nothing never ends");
+        assert!(part.keys_max > 0, "the part limits must be positive");
         let next = self.last.take().map(|mut last| {
             last.push(0);
             last
@@ -154,25 +154,27 @@ impl RangeWalk {
             0 => usize::MAX,
             limit => limit - self.records,
         };
-        let (mut wanted, mut more) = (Vec::new(), false);
+        let (mut lookups, mut more) = (Vec::new(), false);
         let at = planted::walk_revision(self.at, self.current, store.revision);
         store.index.visit(range, at, |key, meta| {
-            if wanted.len() == left {
+            if lookups.len() == left {
                 return ControlFlow::Break(());
             }
-            if wanted.len() == part.keys_max {
+            if lookups.len() == part.keys_max {
                 more = true;
                 return ControlFlow::Break(());
             }
-            wanted.push(Wanted { key, meta });
+            lookups.push(RecordLookup { key, meta });
             ControlFlow::Continue(())
         });
         let (bytes, taken) = match self.keys_only {
-            true => read_many::append_keys(view, &wanted, part.bytes_max)?,
-            false => read_many::append(&wanted, &read_many::find(view, &wanted)?, part.bytes_max)?,
+            true => read_many::append_keys(view, &lookups, part.bytes_max)?,
+            false => {
+                read_many::append(&lookups, &read_many::find(view, &lookups)?, part.bytes_max)?
+            }
         };
-        more |= taken < wanted.len();
-        self.last = taken.checked_sub(1).map(|last| wanted[last].key.to_vec());
+        more |= taken < lookups.len();
+        self.last = taken.checked_sub(1).map(|last| lookups[last].key.to_vec());
         self.records += taken;
         if taken > 0 {
             self.bytes += bytes.capacity();

@@ -58,10 +58,7 @@ impl Store {
 impl<B: Backend> WriteTxn<'_, B> {
     /// Sets a key, which must not be empty.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
-        assert!(
-            !key.is_empty(),
-            "an empty key is refused before it gets here"
-        );
+        assert!(!key.is_empty(), "the key must not be empty");
         let at = self.next();
         let meta = self.store.index.put(&key, at, lease);
         let kv = KeyValue {

@@ -47,12 +47,12 @@ fn split(mut behind: &[u8]) -> Option<(&[u8], &[u8])> {
     behind.split_at_checked(usize::try_from(len).ok()?)
 }
 
-fn of(stored: &[u8]) -> Result<Option<Writer>, DiskError> {
+fn decode_writer(stored: &[u8]) -> Result<Option<Writer>, DiskError> {
     let [TAG, behind @ ..] = stored else {
         return Ok(None);
     };
     let writer = split(behind).and_then(|(writer, _)| prost::Message::decode(writer).ok());
-    let damaged = || corrupt("who wrote a record does not decode".to_owned());
+    let damaged = || corrupt("cannot decode the writer of a record".to_owned());
     writer.map(Some).ok_or_else(damaged)
 }
 
@@ -115,8 +115,8 @@ impl Store {
         if let Some(error) = failed {
             return Err(error.into());
         }
-        let gone = found.changes.is_empty() && !found.more;
-        match gone && at < self.compacted {
+        let is_removed = found.changes.is_empty() && !found.more;
+        match is_removed && at < self.compacted {
             true => Err(ReadError::Compacted),
             false => Ok(found),
         }
@@ -141,7 +141,7 @@ impl Store {
         // Records that a compaction will remove are skipped, whatever its progress.
         if revision.main >= self.compacted || is_state() {
             if found.changes.is_empty() {
-                found.writer = of(stored)?;
+                found.writer = decode_writer(stored)?;
             }
             let kind = match tombstone {
                 true => EventType::Delete,

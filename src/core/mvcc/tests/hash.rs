@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::{
     super::{FINISHED_KEY, HashKv, HashResult, RAISED_KEY, ReadError, SCHEDULED_KEY, Store},
-    model::{Model, Op},
-    random::{World, txn_strategy},
+    model::{Op, StoreModel},
+    random::{StoreFixture, txn_strategy},
 };
 use crate::backend::{Backend, Bucket, Memory, View, WriteBatch};
 
@@ -22,9 +22,9 @@ pub fn hash(store: &Store, view: &View<Memory>, revision: i64, slice: usize) -> 
 }
 
 /// Computes the hash by definition from the model's log.
-pub fn naive_hash(model: &Model, revision: i64) -> HashResult {
+pub fn naive_hash(model: &StoreModel, revision: i64) -> HashResult {
     let mut bytes = b"key".to_vec();
-    let someone_lives = !model.at(revision).is_empty();
+    let has_live_keys = !model.at(revision).is_empty();
     for main in 1..=revision {
         for (sub, event) in model.log[main as usize].iter().enumerate() {
             let kv = event.kv.as_ref().unwrap();
@@ -34,7 +34,7 @@ pub fn naive_hash(model: &Model, revision: i64) -> HashResult {
                 .all(|later| later.kv.as_ref().unwrap().key != kv.key);
             let lives_at = |at: i64| put && last_of_key && model.at(at).get(&kv.key) == Some(kv);
             if main <= model.compacted {
-                let counts = if someone_lives {
+                let counts = if has_live_keys {
                     lives_at(revision)
                 } else {
                     put && (main == model.compacted || lives_at(model.compacted))
@@ -123,7 +123,7 @@ fn etcd_key(number: i64) -> &'static [u8] {
     }
 }
 
-fn etcd_puts(world: &mut World, from: i64, to: i64) {
+fn etcd_puts(world: &mut StoreFixture, from: i64, to: i64) {
     for i in from..=to {
         let op = Op::Put(etcd_key(i).into(), i.to_string().into(), 0);
         world.txn(&[op]);
@@ -146,7 +146,7 @@ fn known_answers_of_etcd_within_the_history() {
         (1226296507, 390, 461),
         (2503661030, 461, 532),
     ];
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for (round, expected) in (0..).zip(answers) {
         let start = round * 71;
         etcd_puts(&mut world, start, start + 71);
@@ -165,7 +165,7 @@ fn known_answers_of_etcd_at_the_present() {
         (1566261620, 217, 289),
         (2037173024, 289, 361),
     ];
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for (round, expected) in (0..).zip(answers) {
         let start = round * 71;
         etcd_puts(&mut world, start, start + 71);
@@ -174,19 +174,19 @@ fn known_answers_of_etcd_at_the_present() {
     }
 }
 
-fn check_answer(world: &mut World, at: i64, expected: (u32, i64, i64), finish: bool) {
-    let said = |world: &World| hash(&world.store, &world.view, at, 10);
+fn check_answer(world: &mut StoreFixture, at: i64, expected: (u32, i64, i64), finish: bool) {
+    let reported_hash = |world: &StoreFixture| hash(&world.store, &world.view, at, 10);
     let expected = HashResult {
         hash: expected.0,
         compact_revision: expected.1,
         hash_revision: expected.2,
     };
-    assert_eq!(said(world), expected);
+    assert_eq!(reported_hash(world), expected);
     assert_eq!(naive_hash(&world.model, at), expected);
     world.compact(at);
-    assert_eq!(said(world), world.hash_of(at));
+    assert_eq!(reported_hash(world), world.hash_of(at));
     while world.slice(5) && finish {}
-    assert_eq!(said(world), world.hash_of(at));
+    assert_eq!(reported_hash(world), world.hash_of(at));
 }
 
 // Goal: the hash of a revision does not change when the history is compacted up to it, at any point
@@ -194,14 +194,14 @@ fn check_answer(world: &mut World, at: i64, expected: (u32, i64, i64), finish: b
 // before each compaction, and computes a new one after each of its slices.
 #[test]
 fn a_compaction_changes_nothing_about_its_own_revision() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     let mut known = Vec::new();
     for round in 0..12i64 {
         etcd_puts(&mut world, round * 9, round * 9 + 8);
         let at = world.model.revision() - 3;
         let before = naive_hash(&world.model, at);
-        let mut begun = world.store.hash_kv(at).unwrap();
-        assert_eq!(begun.step(&world.store, &world.view, 2), Ok(None));
+        let mut task = world.store.hash_kv(at).unwrap();
+        assert_eq!(task.step(&world.store, &world.view, 2), Ok(None));
         world.compact(at);
         loop {
             assert_eq!(hash(&world.store, &world.view, at, 2), before);
@@ -209,7 +209,7 @@ fn a_compaction_changes_nothing_about_its_own_revision() {
                 break;
             }
         }
-        let answer = begun.step(&world.store, &world.view, 1);
+        let answer = task.step(&world.store, &world.view, 1);
         assert_eq!(answer, Ok(Some(before)));
         assert_eq!(hash(&world.store, &world.view, 0, 9).compact_revision, at);
         known.push((at, before));
@@ -225,7 +225,7 @@ fn a_compaction_changes_nothing_about_its_own_revision() {
 // Goal: a compaction does not hash a long history. `HashKV` then uses the new compact revision.
 #[test]
 fn a_long_history_is_hashed_under_its_own_compaction() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     etcd_puts(&mut world, 1, 1100);
     let at = world.model.revision();
     world.store.compact(&mut world.view, at).unwrap();
@@ -237,7 +237,7 @@ fn a_long_history_is_hashed_under_its_own_compaction() {
 
 #[test]
 fn revisions_out_of_reach_are_refused() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for i in 0..9u8 {
         world.txn(&[Op::Put(Bytes::from(vec![b'a' + i % 2]), Bytes::new(), 0)]);
     }
@@ -253,15 +253,15 @@ fn revisions_out_of_reach_are_refused() {
 // Goal: a compaction accepted during a hash leads to a correct result or an error, never to a mixed
 // result.
 #[test]
-fn a_compaction_restarts_a_running_hash() {
-    let mut world = World::new();
+fn a_compaction_restarts_a_task() {
+    let mut world = StoreFixture::new();
     for i in 0..20u8 {
         world.txn(&[Op::Put(Bytes::from(vec![b'a' + i % 3]), Bytes::new(), 0)]);
     }
     let mut reachable = world.store.hash_kv(15).unwrap();
     let mut lost = world.store.hash_kv(9).unwrap();
-    for begun in [&mut reachable, &mut lost] {
-        assert_eq!(begun.step(&world.store, &world.view, 4), Ok(None));
+    for task in [&mut reachable, &mut lost] {
+        assert_eq!(task.step(&world.store, &world.view, 4), Ok(None));
     }
     world.compact(12);
     while world.slice(3) {}
@@ -288,7 +288,7 @@ proptest! {
         at in any::<prop::sample::Index>(),
         slice in 1..5usize,
     ) {
-        let mut world = World::new();
+        let mut world = StoreFixture::new();
         for txn in &txns {
             world.txn(txn);
         }
@@ -298,11 +298,11 @@ proptest! {
         let last = world.model.revision();
         loop {
             for revision in target.max(1)..=last {
-                let mut begun = world.store.hash_kv(revision).unwrap();
-                let early = begun.step(&world.store, &world.view, slice).unwrap();
+                let mut task = world.store.hash_kv(revision).unwrap();
+                let early = task.step(&world.store, &world.view, slice).unwrap();
                 world.txn(&late);
                 let answer = early.unwrap_or_else(|| loop {
-                    if let Some(answer) = begun.step(&world.store, &world.view, slice).unwrap() {
+                    if let Some(answer) = task.step(&world.store, &world.view, slice).unwrap() {
                         break answer;
                     }
                 });
@@ -328,9 +328,9 @@ fn a_raised_revision_is_hashed() {
     memory.commit(&batch).unwrap();
     let view = View::new(memory).unwrap();
     let store = Store::load(&view).unwrap();
-    let alone = crc(&[&b"key"[..], &record(11)].concat());
-    assert_eq!(hash(&store, &view, 0, 1).hash, alone);
-    let mut world = World::new();
+    let single_record = crc(&[&b"key"[..], &record(11)].concat());
+    assert_eq!(hash(&store, &view, 0, 1).hash, single_record);
+    let mut world = StoreFixture::new();
     world.txn(&[Op::Put(Bytes::from_static(b"a"), Bytes::new(), 0)]);
     world.store.raised = 1;
     let put = [&record(2)[..], b"\x0a\x01a", &[0x10, 2, 0x18, 2, 0x20, 1]].concat();

@@ -7,7 +7,7 @@ use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::super::{KeyRange, RangeQuery, RangeResult, ReadError};
 
-pub type State = BTreeMap<Bytes, KeyValue>;
+pub type KeySpace = BTreeMap<Bytes, KeyValue>;
 
 /// Operation of a transaction.
 #[derive(Clone, Debug)]
@@ -18,17 +18,17 @@ pub enum Op {
 
 /// States by revision. Revisions 0 and 1 are empty.
 #[derive(Clone, Debug)]
-pub struct Model {
-    pub states: Vec<State>,
+pub struct StoreModel {
+    pub states: Vec<KeySpace>,
     /// Changes by revision, in order.
     pub log: Vec<Vec<Event>>,
     pub compacted: i64,
 }
 
-impl Model {
+impl StoreModel {
     pub fn new() -> Self {
         Self {
-            states: vec![State::new(); 2],
+            states: vec![KeySpace::new(); 2],
             log: vec![Vec::new(); 2],
             compacted: -1,
         }
@@ -39,11 +39,11 @@ impl Model {
     }
 
     /// Returns the state at a revision.
-    pub fn at(&self, revision: i64) -> &State {
+    pub fn at(&self, revision: i64) -> &KeySpace {
         &self.states[revision as usize]
     }
 
-    pub fn now(&self) -> &State {
+    pub fn now(&self) -> &KeySpace {
         self.states.last().unwrap()
     }
 
@@ -78,7 +78,7 @@ impl Model {
 }
 
 /// Returns the result of a query on one state.
-pub fn range_of(state: &State, query: &RangeQuery<'_>, revision: i64) -> RangeResult {
+pub fn range_of(state: &KeySpace, query: &RangeQuery<'_>, revision: i64) -> RangeResult {
     let range = KeyRange::new(query.key, query.range_end);
     let inside: Vec<&KeyValue> = state
         .values()
@@ -108,7 +108,7 @@ pub fn range_of(state: &State, query: &RangeQuery<'_>, revision: i64) -> RangeRe
 }
 
 /// Applies one operation. Also used to predict the reads within a transaction.
-pub fn apply(op: &Op, revision: i64, state: &mut State, events: &mut Vec<Event>) {
+pub fn apply(op: &Op, revision: i64, state: &mut KeySpace, events: &mut Vec<Event>) {
     match op {
         Op::Put(key, value, lease) => {
             let old = state.get(key);

@@ -6,11 +6,16 @@ use proptest::{collection::vec, prelude::*};
 use super::{
     super::{PrefixCount, PrefixQuery},
     model::Op,
-    random::World,
+    random::StoreFixture,
 };
 
 /// Merges the results of all slices, as a client does.
-fn counted(world: &World, prefix: &[u8], delimiter: &[u8], keys_max: usize) -> Vec<PrefixCount> {
+fn counted(
+    world: &StoreFixture,
+    prefix: &[u8],
+    delimiter: &[u8],
+    keys_max: usize,
+) -> Vec<PrefixCount> {
     let mut whole: Vec<PrefixCount> = Vec::new();
     let mut from = Bytes::new();
     loop {
@@ -37,7 +42,7 @@ fn counted(world: &World, prefix: &[u8], delimiter: &[u8], keys_max: usize) -> V
     }
 }
 
-fn naive(world: &World, prefix: &str, delimiter: &str) -> Vec<(String, u64, u64)> {
+fn naive(world: &StoreFixture, prefix: &str, delimiter: &str) -> Vec<(String, u64, u64)> {
     let mut counts: Vec<(String, u64, u64)> = Vec::new();
     for (key, found) in world.model.now() {
         let key = std::str::from_utf8(key).unwrap();
@@ -65,7 +70,7 @@ proptest! {
         delimiter in prop::sample::select(vec!["/", "b", "a/"]),
         keys_max in 1..9usize,
     ) {
-        let mut world = World::new();
+        let mut world = StoreFixture::new();
         for (key, deletes) in ops {
             let key = Bytes::from(key);
             world.txn(&[match deletes {
@@ -76,7 +81,7 @@ proptest! {
         let found = counted(&world, prefix.as_bytes(), delimiter.as_bytes(), keys_max);
         let found: Vec<_> = found
             .iter()
-            .map(|it| (String::from_utf8(it.prefix.to_vec()).unwrap(), it.keys, it.writes))
+            .map(|item| (String::from_utf8(item.prefix.to_vec()).unwrap(), item.keys, item.writes))
             .collect();
         prop_assert_eq!(found, naive(&world, &prefix, delimiter));
     }
@@ -84,7 +89,7 @@ proptest! {
 
 #[test]
 fn prefix_sizes_are_sampled() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for number in 0..600 {
         world.txn(&[Op::Put(format!("a/{number:03}").into(), "12345".into(), 0)]);
     }

@@ -14,7 +14,7 @@ use super::{
         revision::{RecordKey, Revision},
     },
     hash::{hash, naive_hash},
-    model::{Model, Op, State, apply, range_of},
+    model::{KeySpace, Op, StoreModel, apply, range_of},
 };
 use crate::{
     backend::{Backend, Memory, View},
@@ -22,20 +22,20 @@ use crate::{
 };
 
 /// Store on an in-memory backend, with its model and the state of the model at each batch.
-pub struct World {
+pub struct StoreFixture {
     pub store: Store,
     pub view: View<Memory>,
-    pub model: Model,
+    pub model: StoreModel,
     backend: Memory,
-    durable: Model,
+    durable: StoreModel,
     /// Expected `HashKV` values of compacted revisions: those before the compaction.
     hashed: BTreeMap<i64, HashResult>,
-    in_flight: Vec<(Arc<WriteBatch>, Model)>,
+    in_flight: Vec<(Arc<WriteBatch>, StoreModel)>,
 }
 
 /// Query without a revision.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct QuerySpec {
     key: Bytes,
     range_end: Bytes,
     limit: usize,
@@ -43,16 +43,16 @@ pub struct Ask {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
-    Txn(Vec<Op>, Ask),
+enum StoreStep {
+    Txn(Vec<Op>, QuerySpec),
     Compact(Index),
     Slice(usize),
     Cut,
     Commit,
     Reload,
     Crash,
-    Range(Ask, Index),
-    History(Ask, [Index; 2], usize),
+    Range(QuerySpec, Index),
+    History(QuerySpec, [Index; 2], usize),
     Hash(Index, usize),
 }
 
@@ -65,33 +65,33 @@ fn writer_of(revision: i64) -> Option<Writer> {
     })
 }
 
-impl World {
+impl StoreFixture {
     pub fn new() -> Self {
         let backend = Memory::default();
         let view = View::new(backend.clone()).unwrap();
         Self {
             store: Store::load(&view).unwrap(),
             view,
-            model: Model::new(),
+            model: StoreModel::new(),
             backend,
-            durable: Model::new(),
+            durable: StoreModel::new(),
             hashed: BTreeMap::new(),
             in_flight: Vec::new(),
         }
     }
 
     pub fn txn(&mut self, ops: &[Op]) {
-        let ask = Ask {
+        let spec = QuerySpec {
             key: Bytes::from_static(b"a"),
             range_end: Bytes::from_static(b"\0"),
             limit: 0,
             shape: 0,
         };
-        self.txn_with_queries(ops, &ask);
+        self.txn_with_queries(ops, &spec);
     }
 
     /// Runs a transaction, and runs the query after each of its operations.
-    fn txn_with_queries(&mut self, ops: &[Op], ask: &Ask) {
+    fn txn_with_queries(&mut self, ops: &[Op], spec: &QuerySpec) {
         let next = self.model.revision() + 1;
         let mut state = self.model.now().clone();
         let mut events = Vec::new();
@@ -112,10 +112,10 @@ impl World {
             }
             apply(op, next, &mut state, &mut events);
             let seen = next - i64::from(events.is_empty());
-            let query = ask.query(0);
+            let query = spec.query(0);
             let expected = range_of(&state, &query, seen);
             assert_eq!(txn.range(&query), Ok(expected));
-            assert_eq!(txn.get(&ask.key), Ok(state.get(&ask.key).cloned()));
+            assert_eq!(txn.get(&spec.key), Ok(state.get(&spec.key).cloned()));
             assert_eq!(txn.revision_seen(), seen);
         }
         let committed = txn.finish();
@@ -190,29 +190,29 @@ impl World {
         self.store = Store::load(&self.view).unwrap();
     }
 
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &StoreStep) {
         match step {
-            Step::Txn(ops, ask) => self.txn_with_queries(ops, ask),
-            Step::Compact(at) => self.compact(self.some_revision(at)),
-            Step::Slice(records_max) => {
+            StoreStep::Txn(ops, spec) => self.txn_with_queries(ops, spec),
+            StoreStep::Compact(at) => self.compact(self.some_revision(at)),
+            StoreStep::Slice(records_max) => {
                 self.slice(*records_max);
             }
-            Step::Cut => self.cut(),
-            Step::Commit => self.commit(),
-            Step::Reload => {
+            StoreStep::Cut => self.cut(),
+            StoreStep::Commit => self.commit(),
+            StoreStep::Reload => {
                 self.hashed.clear();
                 self.store = Store::load(&self.view).unwrap();
             }
-            Step::Crash => self.crash(),
-            Step::Range(ask, at) => {
-                self.check_range(ask, self.some_revision(at));
+            StoreStep::Crash => self.crash(),
+            StoreStep::Range(spec, at) => {
+                self.check_range(spec, self.some_revision(at));
                 self.check_written(self.some_revision(at));
             }
-            Step::History(ask, ends, max) => {
+            StoreStep::History(spec, ends, max) => {
                 let [from, to] = ends.each_ref().map(|end| self.some_revision(end));
-                self.check_history(ask, from, to, *max);
+                self.check_history(spec, from, to, *max);
             }
-            Step::Hash(at, slice) => {
+            StoreStep::Hash(at, slice) => {
                 let at = self.some_revision(at);
                 if at >= self.model.compacted.max(1) && at <= self.model.revision() {
                     let answer = hash(&self.store, &self.view, at, *slice);
@@ -227,8 +227,8 @@ impl World {
         index.index(self.model.states.len() + 3) as i64 - 1
     }
 
-    fn check_range(&self, ask: &Ask, at: i64) {
-        let query = ask.query(at);
+    fn check_range(&self, spec: &QuerySpec, at: i64) {
+        let query = spec.query(at);
         let expected = self.model.range(&query);
         assert_eq!(self.store.range(&self.view, &query), expected);
         let counted = self.store.count(query.key, query.range_end, query.revision);
@@ -244,23 +244,23 @@ impl World {
             ..RangeQuery::default()
         };
         let expected = self.model.range(&one).map(|mut result| result.kvs.pop());
-        let got = self.store.get(&self.view, query.key, query.revision);
-        assert_eq!(got, expected);
+        let fetched = self.store.get(&self.view, query.key, query.revision);
+        assert_eq!(fetched, expected);
     }
 
-    fn check_written(&self, asked: i64) {
+    fn check_written(&self, requested: i64) {
         let (now, compacted) = (self.model.revision(), self.model.compacted);
-        let at = if asked <= 0 { now } else { asked };
-        let told = self.store.written(&self.view, asked);
+        let at = if requested <= 0 { now } else { requested };
+        let actual = self.store.written(&self.view, requested);
         if at > now {
-            return assert_eq!(told, Err(ReadError::FutureRevision));
+            return assert_eq!(actual, Err(ReadError::FutureRevision));
         }
         let events = &self.model.log[at as usize];
         let counts = |(sub, event): (usize, &Event)| {
             let kv = event.kv.as_ref().unwrap();
             let is_state = || {
                 let mut later = events[sub + 1..].iter();
-                later.all(|it| it.kv.as_ref().unwrap().key != kv.key)
+                later.all(|item| item.kv.as_ref().unwrap().key != kv.key)
                     && self.model.at(compacted).get(&kv.key) == Some(kv)
             };
             let counts = at >= compacted || is_state();
@@ -268,28 +268,31 @@ impl World {
         };
         let expected: Vec<_> = events.iter().enumerate().filter_map(counts).collect();
         if expected.is_empty() && at < compacted {
-            return assert_eq!(told, Err(ReadError::Compacted));
+            return assert_eq!(actual, Err(ReadError::Compacted));
         }
-        let told = told.unwrap();
-        let changes: Vec<_> = told
+        let actual = actual.unwrap();
+        let changes: Vec<_> = actual
             .changes
             .into_iter()
-            .map(|it| (it.r#type, it.key))
+            .map(|item| (item.r#type, item.key))
             .collect();
-        assert_eq!((told.revision, told.more, &changes), (at, false, &expected));
+        assert_eq!(
+            (actual.revision, actual.more, &changes),
+            (at, false, &expected)
+        );
         if !changes.is_empty() {
-            assert_eq!(told.writer, writer_of(at));
+            assert_eq!(actual.writer, writer_of(at));
         }
     }
 
-    fn check_history(&self, ask: &Ask, from: i64, to: i64, revisions_max: usize) {
+    fn check_history(&self, spec: &QuerySpec, from: i64, to: i64, revisions_max: usize) {
         let mut query = HistoryQuery {
             from,
             to,
-            key: &ask.key,
-            range_end: &ask.range_end,
+            key: &spec.key,
+            range_end: &spec.range_end,
             revisions_max,
-            bytes_max: if ask.limit == 0 { 20 } else { usize::MAX },
+            bytes_max: if spec.limit == 0 { 20 } else { usize::MAX },
         };
         if query.from.max(1) < self.model.compacted {
             let refused = self.store.history(&self.view, &query);
@@ -297,19 +300,19 @@ impl World {
             return;
         }
         let expected = self.naive_history(&query);
-        let mut told = Vec::new();
+        let mut actual = Vec::new();
         loop {
             let part = self.store.history(&self.view, &query).unwrap();
             assert!(part.events.len() <= revisions_max.max(1));
             let inside = |main: i64| main >= query.from && main < part.next;
             assert!(part.events.iter().all(|(main, _)| inside(*main)));
-            told.extend(part.events);
+            actual.extend(part.events);
             query.from = part.next;
             if part.next > query.to.min(self.model.revision()) {
                 break;
             }
         }
-        assert_eq!(told, expected);
+        assert_eq!(actual, expected);
     }
 
     fn naive_history(&self, query: &HistoryQuery<'_>) -> Vec<(i64, Vec<Event>)> {
@@ -333,14 +336,18 @@ impl World {
         assert_eq!(self.store.compact_revision(), self.model.compacted);
         let (again, leases) = Store::load_with_leases(&self.view).unwrap();
         let mut found = again.index.dump();
-        let gathered = self.store.gathered();
+        let collected_records = self.store.collected_records();
         for (_, changes) in &mut found {
-            changes.retain(|(record, _)| !gathered.contains(record));
+            changes.retain(|(record, _)| !collected_records.contains(record));
         }
         found.retain(|(_, changes)| !changes.is_empty());
         assert_eq!(found, self.store.index.dump());
         let records = self.records();
-        assert!(gathered.iter().all(|record| records.contains(record)));
+        assert!(
+            collected_records
+                .iter()
+                .all(|record| records.contains(record))
+        );
         assert_eq!(again.revision(), self.store.revision());
         assert_eq!(again.compact_revision(), self.store.compact_revision());
         let expected = self.model.now().values().filter(|kv| kv.lease != 0);
@@ -371,8 +378,8 @@ impl World {
             for (sub, event) in (0..).zip(events) {
                 let kv = event.kv.as_ref().unwrap();
                 let tombstone = kv.create_revision == 0;
-                let lives = || self.model.at(compacted).get(&kv.key) == Some(kv);
-                if main >= compacted || (!tombstone && lives()) {
+                let is_live = || self.model.at(compacted).get(&kv.key) == Some(kv);
+                if main >= compacted || (!tombstone && is_live()) {
                     kept.push(RecordKey {
                         revision: Revision::new(main, sub),
                         tombstone,
@@ -384,7 +391,7 @@ impl World {
     }
 }
 
-impl Ask {
+impl QuerySpec {
     fn query(&self, revision: i64) -> RangeQuery<'_> {
         RangeQuery {
             key: &self.key,
@@ -427,8 +434,8 @@ pub fn txn_strategy() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op(), 0..4)
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
-    (key(), range_end(), 0..4usize, 0..4u8).prop_map(|(key, range_end, limit, shape)| Ask {
+fn query_spec() -> impl Strategy<Value = QuerySpec> {
+    (key(), range_end(), 0..4usize, 0..4u8).prop_map(|(key, range_end, limit, shape)| QuerySpec {
         key,
         range_end,
         limit,
@@ -436,19 +443,19 @@ fn ask() -> impl Strategy<Value = Ask> {
     })
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = StoreStep> {
     prop_oneof![
-        10 => (txn_strategy(), ask()).prop_map(|(ops, ask)| Step::Txn(ops, ask)),
-        2 => any::<Index>().prop_map(Step::Compact),
-        4 => (1..4usize).prop_map(Step::Slice),
-        2 => Just(Step::Cut),
-        2 => Just(Step::Commit),
-        1 => Just(Step::Reload),
-        1 => Just(Step::Crash),
-        4 => (ask(), any::<Index>()).prop_map(|(ask, at)| Step::Range(ask, at)),
-        3 => (ask(), any::<[Index; 2]>(), 0..4usize)
-            .prop_map(|(ask, ends, max)| Step::History(ask, ends, max)),
-        2 => (any::<Index>(), 1..6usize).prop_map(|(at, slice)| Step::Hash(at, slice)),
+        10 => (txn_strategy(), query_spec()).prop_map(|(ops, spec)| StoreStep::Txn(ops, spec)),
+        2 => any::<Index>().prop_map(StoreStep::Compact),
+        4 => (1..4usize).prop_map(StoreStep::Slice),
+        2 => Just(StoreStep::Cut),
+        2 => Just(StoreStep::Commit),
+        1 => Just(StoreStep::Reload),
+        1 => Just(StoreStep::Crash),
+        4 => (query_spec(), any::<Index>()).prop_map(|(spec, at)| StoreStep::Range(spec, at)),
+        3 => (query_spec(), any::<[Index; 2]>(), 0..4usize)
+            .prop_map(|(spec, ends, max)| StoreStep::History(spec, ends, max)),
+        2 => (any::<Index>(), 1..6usize).prop_map(|(at, slice)| StoreStep::Hash(at, slice)),
     ]
 }
 
@@ -459,7 +466,7 @@ proptest! {
     // exactly the expected records remain.
     #[test]
     fn the_store_is_the_model(steps in prop::collection::vec(step(), 1..80)) {
-        let mut world = World::new();
+        let mut world = StoreFixture::new();
         for step in &steps {
             world.step(step);
             world.check();
@@ -480,7 +487,7 @@ proptest! {
         at in any::<Index>(),
         crashes in prop::collection::vec((1..4usize, any::<bool>()), 0..12),
     ) {
-        let [mut whole, mut torn] = [World::new(), World::new()];
+        let [mut whole, mut torn] = [StoreFixture::new(), StoreFixture::new()];
         for world in [&mut whole, &mut torn] {
             for txn in &txns {
                 world.txn(txn);
@@ -519,7 +526,7 @@ proptest! {
         at in any::<Index>(),
         byte in any::<u8>(),
     ) {
-        let mut world = World::new();
+        let mut world = StoreFixture::new();
         for txn in &txns {
             world.txn(txn);
         }
@@ -539,6 +546,6 @@ proptest! {
 
 #[test]
 fn the_models_first_states_are_empty() {
-    assert_eq!(Model::new().states, [State::new(), State::new()]);
-    assert_eq!(Model::new().revision(), 1);
+    assert_eq!(StoreModel::new().states, [KeySpace::new(), KeySpace::new()]);
+    assert_eq!(StoreModel::new().revision(), 1);
 }

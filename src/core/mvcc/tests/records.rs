@@ -7,11 +7,11 @@ use super::{
     super::{
         RangeQuery,
         key_index::KeyMeta,
-        read_many::{self, Wanted},
+        read_many::{self, RecordLookup},
         walk::Walked,
     },
     model::Op,
-    random::World,
+    random::StoreFixture,
 };
 use crate::{
     backend::Backend,
@@ -39,7 +39,7 @@ fn decoded(walked: Walked) -> Vec<KeyValue> {
     EncodedRange::records(walked.parts)
 }
 
-fn batch(world: &mut World) {
+fn batch(world: &mut StoreFixture) {
     let Some(batch) = world.view.cut() else {
         return;
     };
@@ -55,7 +55,7 @@ fn batch(world: &mut World) {
 // single reads.
 #[test]
 fn batch_reads_equal_single_reads() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for step in 0..400 {
         match step {
             0..120 => world.txn(&[put(step, step)]),
@@ -104,7 +104,7 @@ fn batch_reads_equal_single_reads() {
 // a missing and a foreign record alone and at the beginning, middle and end of a range.
 #[test]
 fn a_record_that_is_not_there_is_damage() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for number in 0..20 {
         world.txn(&[put(number, number)]);
     }
@@ -116,24 +116,24 @@ fn a_record_that_is_not_there_is_damage() {
         has_lease: false,
     };
     let names: Vec<String> = (0..20).map(name).collect();
-    let wanted = |from: usize, to: usize| {
-        let known = |number: usize| Wanted {
+    let lookups = |from: usize, to: usize| {
+        let known = |number: usize| RecordLookup {
             key: names[number].as_bytes(),
             meta: meta(2 + number as i64),
         };
         (from..to).map(known).collect::<Vec<_>>()
     };
     assert_eq!(
-        read_many::read(&world.view, &wanted(0, 20)).unwrap().len(),
+        read_many::read(&world.view, &lookups(0, 20)).unwrap().len(),
         20
     );
     for (from, to) in [(0, 1), (0, 20), (3, 9)] {
         for wrong in [from, (from + to) / 2, to - 1] {
-            let mut missing = wanted(from, to);
+            let mut missing = lookups(from, to);
             missing[wrong - from].meta.sub = 1;
-            let mut another = wanted(from, to);
-            another[wrong - from].key = b"else";
-            for harmed in [missing, another] {
+            let mut mismatched = lookups(from, to);
+            mismatched[wrong - from].key = b"else";
+            for harmed in [missing, mismatched] {
                 let error = read_many::read(&world.view, &harmed).unwrap_err();
                 assert_eq!(error.kind, DiskErrorKind::Corrupt);
             }

@@ -9,7 +9,7 @@ use super::{
         revision::{RecordKey, Revision},
     },
     model::Op,
-    random::World,
+    random::StoreFixture,
 };
 use crate::kernel::{Bucket, DiskErrorKind};
 
@@ -34,7 +34,7 @@ fn everything(from: i64) -> HistoryQuery<'static> {
 
 #[test]
 fn an_empty_store_is_at_revision_one_and_never_compacted() {
-    let world = World::new();
+    let world = StoreFixture::new();
     assert_eq!(world.store.revision(), 1);
     assert_eq!(world.store.compact_revision(), -1);
     assert_eq!(
@@ -50,7 +50,7 @@ fn an_empty_store_is_at_revision_one_and_never_compacted() {
 // etcd bugs 18089 and 19179: a watch that starts at the compact revision needs the tombstone there.
 #[test]
 fn a_tombstone_at_the_compact_revision_is_replayed() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     world.txn(&[put("a")]);
     world.txn(&[delete("a")]);
     world.compact(3);
@@ -71,7 +71,7 @@ fn a_tombstone_at_the_compact_revision_is_replayed() {
 #[test]
 fn the_revision_is_never_below_a_compaction() {
     for changes in [&[&b"scheduledCompactRev"[..]][..], &[b"finishedCompactRev"]] {
-        let mut world = World::new();
+        let mut world = StoreFixture::new();
         world.txn(&[put("a")]);
         for change in changes {
             let value = Revision::floor(9).to_bytes();
@@ -88,7 +88,7 @@ fn the_revision_is_never_below_a_compaction() {
 // revision.
 #[test]
 fn a_key_reborn_within_one_transaction_survives_compaction() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     world.txn(&[put("a")]);
     world.txn(&[delete("a"), put("a")]);
     world.compact(3);
@@ -100,7 +100,7 @@ fn a_key_reborn_within_one_transaction_survives_compaction() {
 // A compaction accepted while another one is running does not restart it. Both finish.
 #[test]
 fn compactions_finish_despite_new_ones() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for i in 0..40u8 {
         world.txn(&[Op::Put(Bytes::from(vec![b'a' + i % 8]), Bytes::new(), 0)]);
     }
@@ -120,7 +120,7 @@ fn compactions_finish_despite_new_ones() {
 // A long history of a single key is also compacted in slices.
 #[test]
 fn one_key_with_a_long_history_is_compacted_in_slices() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for _ in 0..100 {
         world.txn(&[put("a")]);
     }
@@ -140,7 +140,7 @@ fn one_key_with_a_long_history_is_compacted_in_slices() {
 #[test]
 fn compaction_removes_old_records_first() {
     const KEYS: usize = 10;
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for _ in 0..8 {
         for key in 0..KEYS as u8 {
             world.txn(&[Op::Put(Bytes::from(vec![key]), Bytes::new(), 0)]);
@@ -148,13 +148,13 @@ fn compaction_removes_old_records_first() {
     }
     let all = world.records();
     world.compact(world.store.revision());
-    let doomed = &all[..all.len() - KEYS];
+    let obsolete = &all[..all.len() - KEYS];
     loop {
         let more = world.slice(1);
         let left = world.records();
         let is_left = |record: &&RecordKey| left.contains(record);
-        let last_gone = doomed.iter().rposition(|record| !left.contains(record));
-        let first_left = doomed.iter().position(|record| is_left(&record));
+        let last_gone = obsolete.iter().rposition(|record| !left.contains(record));
+        let first_left = obsolete.iter().position(|record| is_left(&record));
         let Some((last_gone, first_left)) = last_gone.zip(first_left) else {
             if more {
                 continue;
@@ -166,13 +166,13 @@ fn compaction_removes_old_records_first() {
             "{last_gone} went before {first_left}"
         );
     }
-    assert_eq!(world.records(), all[doomed.len()..]);
+    assert_eq!(world.records(), all[obsolete.len()..]);
 }
 
 // The number of visited keys limits a slice, even if no records are removed.
 #[test]
 fn a_slice_is_bounded_by_the_keys_it_looks_at() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     for i in 0..100u8 {
         world.txn(&[Op::Put(Bytes::from(vec![i]), Bytes::new(), 0)]);
     }
@@ -188,7 +188,7 @@ fn a_slice_is_bounded_by_the_keys_it_looks_at() {
 // A history scan is limited even if no record matches.
 #[test]
 fn a_scan_without_matches_is_bounded() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     let mut txn = world.store.write(&mut world.view);
     for i in 0..11_000u32 {
         txn.put(Bytes::from(i.to_be_bytes().to_vec()), Bytes::new(), 0);
@@ -212,7 +212,7 @@ fn a_scan_without_matches_is_bounded() {
 #[test]
 #[should_panic(expected = "a write transaction was not finished")]
 fn an_unfinished_txn_panics_at_the_next_one() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     let mut txn = world.store.write(&mut world.view);
     txn.put(Bytes::from_static(b"a"), Bytes::new(), 0);
     drop(txn);
@@ -222,7 +222,7 @@ fn an_unfinished_txn_panics_at_the_next_one() {
 // Contradicting records are reported as corruption when the store is loaded.
 #[test]
 fn contradicting_records_are_corruption() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     world.txn(&[put("a")]);
     world.txn(&[put("a")]);
     let [first, second] = world.records()[..] else {

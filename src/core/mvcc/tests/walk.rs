@@ -6,7 +6,7 @@ use fated_proto::etcdserverpb::RangeResponse;
 use super::{
     super::{Part, RangeQuery, RangeResult},
     model::Op,
-    random::World,
+    random::StoreFixture,
 };
 use crate::kernel::EncodedRange;
 
@@ -28,7 +28,7 @@ fn all_parts_of_a_walk_have_one_revision() {
         (30, false, 4, 20),
         (31, true, 1000, usize::MAX),
     ] {
-        let mut world = World::new();
+        let mut world = StoreFixture::new();
         (0..30).for_each(|number| {
             world.txn(&[put(number)]);
         });
@@ -80,7 +80,7 @@ fn all_parts_of_a_walk_have_one_revision() {
 
 #[test]
 fn walks_of_unreadable_revisions_are_rejected() {
-    let mut world = World::new();
+    let mut world = StoreFixture::new();
     (0..3).for_each(|number| {
         world.txn(&[put(number)]);
     });

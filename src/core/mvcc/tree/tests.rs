@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::mvcc::{key_index::Walk, revision::Revision};
+use crate::mvcc::{key_index::CompactionWalk, revision::Revision};
 
 impl Tree {
     /// Asserts every invariant.
@@ -17,7 +17,7 @@ impl Tree {
     }
 }
 
-impl Node {
+impl TreeNode {
     /// Checks a node and adds its keys to `keys`. Returns its depth and the number of existing
     /// keys.
     fn check<'t>(&'t self, keys: &mut Vec<&'t [u8]>) -> (usize, u64) {
@@ -25,60 +25,63 @@ impl Node {
             Self::Leaf(entries) => {
                 keys.extend(entries.iter().map(|(key, _)| key.as_slice()));
                 assert!(entries.len() <= NODE_MAX);
-                (0, self.exist())
+                (0, self.live_keys())
             }
             Self::Branch(children) => {
                 assert!((1..=NODE_MAX).contains(&children.len()));
                 let mut depths = Vec::new();
                 for child in children {
                     let before = keys.len();
-                    let (depth, exist) = child.node.check(keys);
+                    let (depth, live_keys) = child.node.check(keys);
                     assert!(keys.len() > before, "no node is empty");
                     assert!(child.first.as_slice() <= keys[before]);
                     assert!(before == 0 || keys[before - 1] < child.first.as_slice());
-                    assert_eq!(child.sum.exist, exist, "a sum is what its node holds");
+                    assert_eq!(
+                        child.summary.live_keys, live_keys,
+                        "a summary must match its node"
+                    );
                     depths.push(depth);
                 }
                 assert!(depths.iter().all(|depth| *depth == depths[0]));
-                (depths[0] + 1, self.exist())
+                (depths[0] + 1, self.live_keys())
             }
         }
     }
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum TreeStep {
     Put(u8),
     Delete(u8),
     Compact,
     Count(u8, u8, u8),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = TreeStep> {
     prop_oneof![
-        6 => any::<u8>().prop_map(Step::Put),
-        5 => any::<u8>().prop_map(Step::Delete),
-        1 => Just(Step::Compact),
-        3 => any::<(u8, u8, u8)>().prop_map(|(from, to, back)| Step::Count(from, to, back)),
+        6 => any::<u8>().prop_map(TreeStep::Put),
+        5 => any::<u8>().prop_map(TreeStep::Delete),
+        1 => Just(TreeStep::Compact),
+        3 => any::<(u8, u8, u8)>().prop_map(|(from, to, back)| TreeStep::Count(from, to, back)),
     ]
 }
 
 #[derive(Default)]
-struct Pair {
+struct TreeWithModel {
     tree: Tree,
     model: BTreeMap<u8, KeyIndex>,
     revision: i64,
     compacted: i64,
 }
 
-impl Pair {
+impl TreeWithModel {
     fn put(&mut self, key: u8) {
         self.revision += 1;
         let at = Revision::new(self.revision, 0);
         let created = || KeyIndex::created(at, 0);
         let changed = self
             .tree
-            .enter(&[key], at.main, |entry| entry.put(at, 0), created);
+            .upsert(&[key], at.main, |entry| entry.put(at, 0), created);
         assert_eq!(changed.is_some(), self.model.contains_key(&key));
         let entry = self.model.entry(key);
         entry
@@ -107,7 +110,7 @@ impl Pair {
         self.compacted = self.revision;
         let mut emptied = Vec::new();
         let mut budget = usize::MAX;
-        let walk = Walk {
+        let walk = CompactionWalk {
             target: self.compacted,
             limit: self.compacted,
         };
@@ -127,19 +130,19 @@ impl Pair {
     fn count(&self, from: u8, to: u8, back: u8) {
         let main = (self.revision - i64::from(back)).max(self.compacted);
         let model = self.model.iter();
-        let exist =
+        let live_keys =
             model.filter(|(key, entry)| (from..to).contains(*key) && entry.at(main).is_some());
-        let span = Span {
+        let span = KeySpan {
             from: Some(&[from]),
             to: Some(&[to]),
         };
-        let to_the_end = Span { to: None, ..span };
+        let to_the_end = KeySpan { to: None, ..span };
         if from < to {
-            assert_eq!(self.tree.count(span, main), exist.count() as u64);
+            assert_eq!(self.tree.count(span, main), live_keys.count() as u64);
         }
         let model = self.model.range(from..);
-        let exist = model.filter(|(_, entry)| entry.at(main).is_some()).count();
-        assert_eq!(self.tree.count(to_the_end, main), exist as u64);
+        let live_keys = model.filter(|(_, entry)| entry.at(main).is_some()).count();
+        assert_eq!(self.tree.count(to_the_end, main), live_keys as u64);
         let mut seen = Vec::new();
         self.tree.visit(span, |key, _| {
             seen.push(key.as_slice()[0]);
@@ -157,13 +160,13 @@ proptest! {
     /// again.
     #[test]
     fn the_tree_equals_a_standard_map(steps in prop::collection::vec(step(), 0..400)) {
-        let mut pair = Pair::default();
+        let mut pair = TreeWithModel::default();
         for step in steps {
             match step {
-                Step::Put(key) => pair.put(key),
-                Step::Delete(key) => pair.delete(key),
-                Step::Compact => pair.compact(),
-                Step::Count(from, to, back) => pair.count(from, to, back),
+                TreeStep::Put(key) => pair.put(key),
+                TreeStep::Delete(key) => pair.delete(key),
+                TreeStep::Compact => pair.compact(),
+                TreeStep::Count(from, to, back) => pair.count(from, to, back),
             }
             pair.tree.check();
             prop_assert_eq!(pair.tree.len(), pair.model.len());
@@ -183,12 +186,12 @@ fn keys_in_order_fill_the_leaves() {
     for number in 0..64_i64 {
         let at = Revision::new(number + 1, 0);
         let key = number.to_be_bytes();
-        let again = tree.enter(&key, at.main, |_| (), || KeyIndex::created(at, 0));
+        let again = tree.upsert(&key, at.main, |_| (), || KeyIndex::created(at, 0));
         assert_eq!(again, None);
         tree.check();
     }
     let mut node = &tree.root;
-    while let Node::Branch(children) = node {
+    while let TreeNode::Branch(children) = node {
         assert_eq!(children.len(), NODE_MAX);
         node = &children[0].node;
     }
