@@ -231,18 +231,18 @@ impl ConfState {
     /// Returns true if the configuration satisfies the module's invariants. One received from the
     /// network may not.
     pub fn is_sound(&self) -> bool {
-        let apart = self.voters.is_disjoint(&self.learners)
+        let disjoint = self.voters.is_disjoint(&self.learners)
             && self.voters_outgoing.is_disjoint(&self.learners);
         let leaving = self.learners_next.is_subset(&self.voters_outgoing)
             && self.learners_next.is_disjoint(&self.voters);
-        apart && leaving && (self.is_joint() || !self.auto_leave)
+        disjoint && leaving && (self.is_joint() || !self.auto_leave)
     }
 
     /// Asserts the module's invariants.
     pub fn check(&self) {
         assert!(
             self.is_sound(),
-            "a configuration contradicts itself: {self:?}"
+            "the raft configuration is inconsistent: {self:?}"
         );
     }
 
@@ -406,7 +406,7 @@ mod tests {
                 let Ok(next) = conf.changed(change) else { continue };
                 next.check();
                 prop_assert!(!next.voters.is_empty());
-                prop_assert!(quorums_meet(&conf, &next), "{:?} -> {:?}", conf, next);
+                prop_assert!(quorums_intersect(&conf, &next), "{:?} -> {:?}", conf, next);
                 // Entering and leaving a joint configuration must equal the changes applied to
                 // plain sets.
                 if next.is_joint() && !conf.is_joint() {
@@ -441,7 +441,7 @@ mod tests {
 
     /// Returns true if no two disjoint sets of members win a vote in one configuration each. Tries
     /// every split of the members.
-    fn quorums_meet(a: &ConfState, b: &ConfState) -> bool {
+    fn quorums_intersect(a: &ConfState, b: &ConfState) -> bool {
         use super::super::quorum::{VoteResult, vote};
         (0u32..1 << 6).all(|side| {
             let yes = |id: MemberId| Some(side & (1 << id.get()) != 0);

@@ -55,11 +55,14 @@ impl Config {
 
     /// Asserts the invariants the core relies on. The command line rejects invalid values earlier.
     pub fn check(&self) {
-        assert!(!self.id.is_zero(), "member id zero means nobody");
-        assert!(self.heartbeat_ticks > 0, "heartbeats need an interval");
+        assert!(!self.id.is_zero(), "the member id must not be zero");
+        assert!(
+            self.heartbeat_ticks > 0,
+            "the heartbeat interval must be positive"
+        );
         assert!(
             self.election_ticks > self.heartbeat_ticks,
-            "an election timeout must outlast a heartbeat"
+            "an election timeout must exceed the heartbeat interval"
         );
         assert!(
             self.inflight_appends_max > 0,

@@ -17,10 +17,10 @@ use super::{
 };
 
 /// Limit of terms and indexes. A message with a higher value is invalid.
-pub(super) const NUMBER_MAX: u64 = 1 << 62;
+pub(super) const TERM_OR_INDEX_MAX: u64 = 1 << 62;
 
 /// Returns true if the entries follow `prev` without gaps and without decreasing terms.
-fn is_run(prev: EntryId, entries: &[Entry]) -> bool {
+fn is_contiguous(prev: EntryId, entries: &[Entry]) -> bool {
     let mut before = prev;
     entries.iter().all(|entry| {
         let gap = before.index.get().checked_add(1) != Some(entry.id.index.get());
@@ -62,7 +62,7 @@ impl Raft {
 
     /// Sets the current election timeout in ticks. For tests.
     pub fn set_randomized_election_timeout(&mut self, ticks: u32) {
-        assert!(ticks > 0, "a timer needs an interval");
+        assert!(ticks > 0, "the election timeout must be positive");
         self.election_timeout = ticks;
     }
 
@@ -110,20 +110,20 @@ impl Raft {
     /// accepted, because the configuration of this member may be outdated.
     pub(super) fn is_well_formed(&self, message: &Message) -> bool {
         let addressed = message.to == self.config.id && message.from != self.config.id;
-        let sane = |id: EntryId| id.index.get() < NUMBER_MAX && id.term <= message.term;
-        let body_sane = match &message.body {
+        let sane = |id: EntryId| id.index.get() < TERM_OR_INDEX_MAX && id.term <= message.term;
+        let body_valid = match &message.body {
             Body::PreVote { last } | Body::Vote { last, .. } => sane(*last),
             Body::Append { prev, entries, .. } => {
                 let rooted = prev.index.is_zero() == prev.term.is_zero();
                 sane(*prev)
                     && rooted
-                    && is_run(*prev, entries)
+                    && is_contiguous(*prev, entries)
                     && entries.iter().all(|e| sane(e.id))
             }
             Body::AppendReply { matched } => sane(*matched),
             Body::PreVoteReply { commit, .. } | Body::VoteReply { commit, .. } => sane(*commit),
             Body::AppendReject { rejected, hint } => {
-                rejected.get() < NUMBER_MAX && hint.index.get() < NUMBER_MAX
+                rejected.get() < TERM_OR_INDEX_MAX && hint.index.get() < TERM_OR_INDEX_MAX
             }
             Body::Heartbeat { .. }
             | Body::HeartbeatReply { .. }
@@ -133,8 +133,8 @@ impl Raft {
             | Body::TransferLeader { .. }
             | Body::TimeoutNow => true,
         };
-        let term_sane = !message.term.is_zero() && message.term.get() < NUMBER_MAX;
-        addressed && !message.from.is_zero() && term_sane && body_sane
+        let term_valid = !message.term.is_zero() && message.term.get() < TERM_OR_INDEX_MAX;
+        addressed && !message.from.is_zero() && term_valid && body_valid
     }
 
     /// Handles the term of a message from a later term. In most cases this member enters that term.
@@ -243,10 +243,10 @@ impl Raft {
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: MemberId, term: Term, granted: bool) {
-        let of_this = !granted || term == self.term.next();
+        let is_current = !granted || term == self.term.next();
         let late = self.role == Role::Candidate && term == self.term;
         let counts_late = late && mutant!("pre-vote-counts-as-vote");
-        if (self.role == Role::PreCandidate && of_this) || counts_late {
+        if (self.role == Role::PreCandidate && is_current) || counts_late {
             self.votes.entry(from).or_insert(granted);
             self.check_vote_result();
         }
@@ -269,8 +269,11 @@ impl Raft {
     }
 
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<MemberId>) {
-        assert!(term >= self.term, "terms never go back");
-        assert!(leader != Some(self.config.id), "a follower follows another");
+        assert!(term >= self.term, "the term must not decrease");
+        assert!(
+            leader != Some(self.config.id),
+            "a follower cannot be its own leader"
+        );
         self.enter_term(term);
         self.role = Role::Follower;
         self.leader = leader;
@@ -295,7 +298,7 @@ impl Raft {
         self.draw_election_timeout();
         let last = self.log.last();
         self.request = Some((self.term.next(), Body::PreVote { last }));
-        self.ask_voters();
+        self.send_vote_requests();
         self.check_vote_result();
     }
 
@@ -307,7 +310,7 @@ impl Raft {
         let last = self.log.last();
         let transfer = reason == Campaign::Transfer;
         self.request = Some((self.term, Body::Vote { last, transfer }));
-        self.ask_voters();
+        self.send_vote_requests();
         self.check_vote_result();
     }
 
@@ -316,12 +319,12 @@ impl Raft {
     /// would only accumulate behind the write, so none are sent.
     fn resend_vote_requests(&mut self) {
         if !self.stalled && !mutant!("votes-asked-for-once") {
-            self.ask_voters();
+            self.send_vote_requests();
         }
     }
 
     /// Sends the vote request to the voters that have not replied.
-    fn ask_voters(&mut self) {
+    fn send_vote_requests(&mut self) {
         let Some((term, body)) = self.request.clone() else {
             return;
         };
@@ -348,7 +351,10 @@ impl Raft {
     }
 
     fn become_leader(&mut self) {
-        assert!(self.role == Role::Candidate, "leaders were candidates");
+        assert!(
+            self.role == Role::Candidate,
+            "only a candidate can become leader"
+        );
         assert!(
             self.vote == Some(self.config.id),
             "a candidate votes for itself"
@@ -421,11 +427,11 @@ impl Raft {
     fn is_quorum_active(&mut self) -> bool {
         let own = self.config.id;
         let active = |id| {
-            let heard = self
+            let active_voters = self
                 .progress
                 .get(&id)
                 .is_some_and(|peer| peer.recent_active);
-            Some(id == own || heard)
+            Some(id == own || active_voters)
         };
         let result = quorum::vote(&self.conf, active);
         for (&id, progress) in &mut self.progress {

@@ -8,7 +8,7 @@ use crate::{
     mutant,
 };
 
-use super::{Body, Entry, Raft, ReadState, Role, SnapshotMeta, election::NUMBER_MAX};
+use super::{Body, Entry, Raft, ReadState, Role, SnapshotMeta, election::TERM_OR_INDEX_MAX};
 
 impl Raft {
     /// Handles a staged snapshot up to `meta.id`, sent by `from` as leader of `term`. Returns true
@@ -16,13 +16,13 @@ impl Raft {
     /// false if the snapshot is invalid, outdated or not needed. If it is not needed, the sender
     /// receives this member's commit index.
     pub fn restore(&mut self, meta: SnapshotMeta, from: MemberId, term: Term) -> bool {
-        let nonsense = from == self.config.id
+        let is_invalid = from == self.config.id
             || !meta.conf_state.is_sound()
             || meta.conf_state.voters.is_empty()
             || meta.id.term > term
             || meta.id.term.is_zero()
-            || term.get().max(meta.id.index.get()) >= NUMBER_MAX;
-        if nonsense || term < self.term {
+            || term.get().max(meta.id.index.get()) >= TERM_OR_INDEX_MAX;
+        if is_invalid || term < self.term {
             return false;
         }
         if term > self.term {
@@ -32,8 +32,8 @@ impl Raft {
             return false;
         }
         let known = meta.id.index <= self.log.committed();
-        let needless = known || self.log.contains(meta.id);
-        if needless && !mutant!("stale-image-installed") {
+        let is_redundant = known || self.log.contains(meta.id);
+        if is_redundant && !mutant!("stale-image-installed") {
             // The log already contains the snapshot's last entry. Only the commit index may
             // advance.
             self.log.commit_to(meta.id.index);
@@ -72,7 +72,7 @@ impl Raft {
             self.log.commit_to(commit.min(matched.index));
             self.acknowledge(from, matched);
         } else {
-            let hint = self.log.agreement_hint(prev.index, prev.term);
+            let hint = self.log.conflict_hint(prev.index, prev.term);
             let rejected = prev.index;
             self.send(from, Body::AppendReject { rejected, hint });
         }

@@ -15,18 +15,18 @@ const BOOTS_MAX: usize = 8;
 
 /// Forwards that a leader has accepted in its term.
 #[derive(Clone, Debug, Default)]
-pub struct Forwards {
-    seen: BTreeMap<MemberId, VecDeque<(u64, Window)>>,
+pub struct ForwardFilter {
+    seen: BTreeMap<MemberId, VecDeque<(u64, SequenceWindow)>>,
 }
 
 /// Latest sequence numbers of one boot. Bit `i` is set if `highest - i` was accepted.
 #[derive(Clone, Copy, Debug, Default)]
-struct Window {
+struct SequenceWindow {
     highest: u64,
     bits: u64,
 }
 
-impl Forwards {
+impl ForwardFilter {
     /// Returns true if the forward is new, and records it.
     pub fn accept(&mut self, from: MemberId, boot: u64, sequence: u64) -> bool {
         let boots = self.seen.entry(from).or_default();
@@ -36,7 +36,7 @@ impl Forwards {
         if boots.len() == BOOTS_MAX {
             boots.pop_front();
         }
-        let mut window = Window::default();
+        let mut window = SequenceWindow::default();
         let new = window.accept(sequence);
         boots.push_back((boot, window));
         new
@@ -48,7 +48,7 @@ impl Forwards {
     }
 }
 
-impl Window {
+impl SequenceWindow {
     fn accept(&mut self, sequence: u64) -> bool {
         if sequence > self.highest {
             let step = u32::try_from(sequence - self.highest).unwrap_or(u32::MAX);
@@ -77,7 +77,7 @@ mod tests {
         fn no_forwarded_proposal_is_accepted_twice(
             numbers in prop::collection::vec((1u64..3, 1u64..200), 0..200),
         ) {
-            let mut forwards = Forwards::default();
+            let mut forwards = ForwardFilter::default();
             let mut taken = BTreeSet::new();
             for (boot, number) in numbers {
                 let newest = taken.range((boot, 0)..=(boot, u64::MAX)).next_back().copied();

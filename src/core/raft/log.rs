@@ -29,12 +29,12 @@ pub fn entry_bytes(entry: &Entry) -> usize {
 
 /// Retained part of the log.
 #[derive(Clone, Debug)]
-pub struct Log {
+pub struct RaftLog {
     /// Id of the entry just before the first retained one.
     first: EntryId,
     /// Retained entries. Entry `i` has index `first.index + 1 + i`, and terms never decrease.
     entries: VecDeque<Entry>,
-    writes: VecDeque<Write>,
+    writes: VecDeque<PendingLogWrite>,
     committed: LogIndex,
     durable: LogIndex,
     taken: LogIndex,
@@ -44,7 +44,7 @@ pub struct Log {
 
 /// Pending write: entries of one term that the owner has to write and has not reported as durable.
 #[derive(Clone, Copy, Debug)]
-struct Write {
+struct PendingLogWrite {
     term: Term,
     from: LogIndex,
     to: LogIndex,
@@ -52,7 +52,7 @@ struct Write {
     intact: LogIndex,
 }
 
-impl Log {
+impl RaftLog {
     /// Creates a log whose entries are all durable.
     pub fn new(first: EntryId, entries: Vec<Entry>, applied: LogIndex) -> Self {
         let mut before = first;
@@ -138,7 +138,7 @@ impl Log {
     /// Returns entries in `from..=to`, up to about `bytes_max` bytes but at least one entry if the
     /// range is not empty.
     pub fn slice(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<Entry> {
-        assert!(from > self.first.index, "compacted entries were asked for");
+        assert!(from > self.first.index, "compacted entries were requested");
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
             let before = bytes;
@@ -160,14 +160,20 @@ impl Log {
             entry.id.index == last.index.next(),
             "the log grows without gaps"
         );
-        assert!(entry.id.term >= last.term, "terms in the log never fall");
+        assert!(entry.id.term >= last.term, "log terms must not decrease");
         self.entries.push_back(entry);
     }
 
     /// Removes all entries from `index` on.
     pub fn truncate(&mut self, index: LogIndex) {
-        assert!(index > self.committed, "a committed entry never goes away");
-        assert!(index > self.applying, "an applied entry never goes away");
+        assert!(
+            index > self.committed,
+            "a committed entry must not be truncated"
+        );
+        assert!(
+            index > self.applying,
+            "an applied entry must not be truncated"
+        );
         let keep = index.prev();
         let kept = usize::try_from(self.first.index.distance_to(keep)).expect("fits in memory");
         self.entries.truncate(kept);
@@ -187,7 +193,7 @@ impl Log {
         let entries = self.slice(self.taken.next(), last, usize::MAX);
         for run in entries.chunk_by(|a, b| a.id.term == b.id.term) {
             let to = run[run.len() - 1].id.index;
-            self.writes.push_back(Write {
+            self.writes.push_back(PendingLogWrite {
                 term: run[0].id.term,
                 from: run[0].id.index,
                 to,
@@ -204,12 +210,13 @@ impl Log {
     pub fn on_durable(&mut self, id: EntryId) -> bool {
         let before = self.durable;
         // If two writes contain the entry, only the earlier one is known to be complete.
-        let holds =
-            |write: &Write| write.term == id.term && write.from <= id.index && id.index <= write.to;
+        let holds = |write: &PendingLogWrite| {
+            write.term == id.term && write.from <= id.index && id.index <= write.to
+        };
         let Some(position) = self.writes.iter().position(holds) else {
             return false;
         };
-        let intact = |write: &Write| planted::durable_end(write.intact, write.to);
+        let intact = |write: &PendingLogWrite| planted::durable_end(write.intact, write.to);
         for write in self.writes.drain(..position) {
             self.durable = self.durable.max(intact(&write).min(write.to));
         }
@@ -260,7 +267,7 @@ impl Log {
     pub fn on_applied(&mut self, index: LogIndex) {
         assert!(
             index <= self.applying,
-            "applied what was never handed out for it"
+            "applied an entry that take_apply has not returned"
         );
         self.applied = self.applied.max(index);
     }
@@ -269,7 +276,7 @@ impl Log {
     pub fn compact(&mut self, upto: LogIndex) {
         assert!(
             upto <= self.applied,
-            "only applied entries may be forgotten"
+            "only applied entries may be compacted"
         );
         if upto <= self.first.index {
             return;
@@ -283,7 +290,7 @@ impl Log {
     pub fn restart_after(&mut self, id: EntryId) {
         assert!(
             id.index > self.committed,
-            "a snapshot never takes back a commit"
+            "a snapshot must not lower the commit index"
         );
         self.entries.clear();
         self.writes.clear();
@@ -297,7 +304,7 @@ impl Log {
 
     /// Returns the highest entry at or below `index` whose term does not exceed `term`. The logs
     /// cannot match above it. Terms never decrease, so a binary search finds it.
-    pub fn agreement_hint(&self, index: LogIndex, term: Term) -> EntryId {
+    pub fn conflict_hint(&self, index: LogIndex, term: Term) -> EntryId {
         let index = index.min(self.last().index);
         if index <= self.first.index {
             return self.first;
@@ -335,7 +342,7 @@ impl Log {
 
     fn slot(&self, index: LogIndex) -> usize {
         let offset = self.first.index.next().distance_to(index);
-        usize::try_from(offset).expect("a log in memory fits in memory")
+        usize::try_from(offset).expect("a log offset fits in usize")
     }
 }
 
@@ -357,9 +364,9 @@ mod tests {
         }
     }
 
-    fn log(terms: &[u64]) -> Log {
+    fn log(terms: &[u64]) -> RaftLog {
         let entries = (1..).zip(terms).map(|(i, &t)| entry(t, i)).collect();
-        Log::new(EntryId::ZERO, entries, LogIndex::ZERO)
+        RaftLog::new(EntryId::ZERO, entries, LogIndex::ZERO)
     }
 
     #[test]
@@ -380,7 +387,7 @@ mod tests {
         );
         assert_eq!(log.durable(), LogIndex::new(1));
         assert!(!log.on_durable(id(2, 2)), "the second one, too");
-        assert!(log.on_durable(id(1, 2)), "this is the write that stands");
+        assert!(log.on_durable(id(1, 2)), "this write was not overwritten");
         assert_eq!(log.durable(), LogIndex::new(2));
         assert!(log.on_durable(id(3, 3)));
         assert_eq!(log.durable(), LogIndex::new(3));
@@ -465,7 +472,7 @@ mod tests {
     #[test]
     fn hints_skip_conflicting_terms() {
         let log = log(&[1, 1, 2, 2, 5, 5]);
-        let hint = |index, term| log.agreement_hint(LogIndex::new(index), Term::new(term));
+        let hint = |index, term| log.conflict_hint(LogIndex::new(index), Term::new(term));
         assert_eq!(hint(9, 9), id(5, 6));
         assert_eq!(hint(6, 4), id(2, 4));
         assert_eq!(hint(3, 4), id(2, 3));

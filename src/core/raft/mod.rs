@@ -48,11 +48,11 @@ pub use message::{Body, Message};
 pub use output::{Output, ProposeError, ReadState, Role, RoleChange};
 pub use progress::{ProgressState, ProgressView};
 
-use forward::Forwards;
+use forward::ForwardFilter;
 use inflights::Inflights;
-use log::Log;
+use log::RaftLog;
 use progress::Progress;
-use read_index::Reads;
+use read_index::ReadIndexQueue;
 
 /// Raft state machine of one member.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ pub struct Raft {
     vote: Option<MemberId>,
     role: Role,
     leader: Option<MemberId>,
-    log: Log,
+    log: RaftLog,
     conf: ConfState,
     /// Whether `force_new_cluster` made this member the only voter and the corresponding
     /// configuration change is not applied yet.
@@ -91,14 +91,14 @@ pub struct Raft {
     progress: BTreeMap<MemberId, Progress>,
     transferee: Option<MemberId>,
     /// Whether `TimeoutNow` was sent to the transferee.
-    transferee_told: bool,
+    timeout_now_sent: bool,
     /// Index of the latest configuration change entry. The next change is accepted only after this
     /// entry is applied.
     pending_conf: LogIndex,
     /// Data bytes of entries of the current term above the commit index.
     uncommitted_bytes: usize,
-    reads: Reads,
-    forwards: Forwards,
+    reads: ReadIndexQueue,
+    forwards: ForwardFilter,
     /// Whether the leader has to check its peers for appends to send.
     sends_due: bool,
 
@@ -108,7 +108,7 @@ pub struct Raft {
     outbound_sequence: u64,
 
     emitted: HardState,
-    told: RoleChange,
+    reported_role: RoleChange,
     output: Output,
 }
 
@@ -117,7 +117,7 @@ impl Raft {
     pub fn new(config: Config, recovered: Recovered, mut entropy: Entropy) -> Self {
         config.check();
         recovered.conf_state.check();
-        let mut log = Log::new(recovered.first, recovered.entries, recovered.applied);
+        let mut log = RaftLog::new(recovered.first, recovered.entries, recovered.applied);
         log.commit_to(recovered.hard_state.commit);
         // After a crash, the log may hold entries of a term whose hard state was not written. In
         // that case the member has not voted in that term.
@@ -147,17 +147,17 @@ impl Raft {
             term_durable: false,
             progress: BTreeMap::new(),
             transferee: None,
-            transferee_told: false,
+            timeout_now_sent: false,
             pending_conf: LogIndex::ZERO,
             uncommitted_bytes: 0,
-            reads: Reads::default(),
-            forwards: Forwards::default(),
+            reads: ReadIndexQueue::default(),
+            forwards: ForwardFilter::default(),
             sends_due: false,
             outbound: Vec::new(),
             outbound_bytes: 0,
             outbound_sequence: 0,
             emitted: recovered.hard_state,
-            told: RoleChange {
+            reported_role: RoleChange {
                 role: Role::Follower,
                 term: hard_state.term,
                 leader: None,
@@ -262,7 +262,7 @@ impl Raft {
             || self.log.taken() < self.log.last().index
             || self.log.has_apply()
             || self.hard_state_changed()
-            || self.role_now() != self.told
+            || self.current_role() != self.reported_role
             || !self.output.is_empty()
     }
 
@@ -274,18 +274,18 @@ impl Raft {
             self.flush_reads();
         }
         self.output.append = self.log.take_writes();
-        let commit_rides = !self.output.append.is_empty() || self.output.install.is_some();
+        let piggybacks_commit = !self.output.append.is_empty() || self.output.install.is_some();
         let commit_moved = self.log.committed() != self.emitted.commit;
-        if self.hard_state_changed() || (commit_rides && commit_moved) {
+        if self.hard_state_changed() || (piggybacks_commit && commit_moved) {
             self.emitted = self.hard_state();
-            if commit_rides || !mutant!("hard-state-unwritten") {
+            if piggybacks_commit || !mutant!("hard-state-unwritten") {
                 self.output.hard_state = Some(self.emitted);
             }
         }
         self.output.apply = self.log.take_apply(self.config.apply_bytes_max);
-        let now = self.role_now();
-        if now != self.told {
-            self.told = now;
+        let now = self.current_role();
+        if now != self.reported_role {
+            self.reported_role = now;
             self.output.role = Some(now);
         }
         std::mem::take(&mut self.output)
@@ -394,10 +394,10 @@ impl Raft {
             self.log.last().term <= self.term,
             "the log is ahead of the term"
         );
-        assert!(self.emitted.term <= self.term, "the term went back");
+        assert!(self.emitted.term <= self.term, "the term decreased");
         assert!(
             (self.role == Role::Leader) == (self.leader == Some(self.config.id)),
-            "a leader, and only a leader, follows itself"
+            "the role and the known leader are inconsistent"
         );
         assert!(self.transferee.is_none() || self.role == Role::Leader);
         match self.role {
@@ -438,7 +438,7 @@ impl Raft {
         (self.term, self.vote) != (self.emitted.term, self.emitted.vote)
     }
 
-    fn role_now(&self) -> RoleChange {
+    fn current_role(&self) -> RoleChange {
         RoleChange {
             role: self.role,
             term: self.term,
@@ -458,8 +458,8 @@ impl Raft {
     }
 
     fn send_in_term(&mut self, to: MemberId, term: Term, body: Body) {
-        assert!(to != self.config.id, "a member does not write to itself");
-        let promise = match body {
+        assert!(to != self.config.id, "a member must not send to itself");
+        let needs_durability = match body {
             Body::Vote { .. } | Body::VoteReply { .. } => !mutant!("vote-before-sync"),
             Body::PreVoteReply { .. } | Body::AppendReply { .. } | Body::AppendReject { .. } => {
                 true
@@ -480,7 +480,7 @@ impl Raft {
             term,
             body,
         };
-        if promise {
+        if needs_durability {
             self.output.after_append.push(message);
         } else {
             self.output.messages.push(message);

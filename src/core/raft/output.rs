@@ -106,7 +106,7 @@ impl fmt::Display for ProposeError {
             Self::NoLeader => "no leader is known",
             Self::Transferring => "leadership is being transferred",
             Self::Overloaded => "too many uncommitted bytes",
-            Self::Changing => "another change of the configuration is not through yet",
+            Self::Changing => "another configuration change is in progress",
         })
     }
 }

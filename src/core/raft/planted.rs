@@ -1,6 +1,6 @@
 //! Planted bugs that need code of their own. Without the feature `planted` they have no effect.
 
-use super::{ConfState, Raft, ReadState, quorum::majority_reached, read_index::Reads};
+use super::{ConfState, Raft, ReadState, quorum::majority_reached, read_index::ReadIndexQueue};
 use crate::{
     kernel::{LogIndex, MemberId, ReadId},
     mutant,
@@ -40,7 +40,7 @@ pub(super) fn acknowledged_index(matched: LogIndex, next: LogIndex) -> LogIndex 
 
 /// Returns false. The bug adds the waiting reads to a round whose replies may predate them.
 #[inline]
-pub(super) fn join_running_round(reads: &mut Reads, index: LogIndex) -> bool {
+pub(super) fn join_running_round(reads: &mut ReadIndexQueue, index: LogIndex) -> bool {
     if mutant!("read-joins-running-round")
         && let Some(round) = reads.rounds.back_mut()
     {

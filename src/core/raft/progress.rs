@@ -105,7 +105,7 @@ impl Progress {
     }
 
     /// Returns true if the next append may carry entries.
-    pub fn takes_entries(&self) -> bool {
+    pub fn can_send_entries(&self) -> bool {
         match self.state {
             ProgressState::Probe => true,
             ProgressState::Replicate => !self.inflights.is_full(),
@@ -116,8 +116,8 @@ impl Progress {
     /// Returns true if an append without entries should be sent.
     pub fn needs_empty_append(&self, committed: LogIndex) -> bool {
         // A follower cannot commit beyond the entries it has received.
-        let news = committed > self.sent_commit && self.sent_commit < self.next.prev();
-        self.ping || news
+        let advanced = committed > self.sent_commit && self.sent_commit < self.next.prev();
+        self.ping || advanced
     }
 
     /// Records a sent append.
@@ -128,13 +128,13 @@ impl Progress {
             ProgressState::Probe => self.paused = true,
             ProgressState::Replicate => {
                 if let Some(last) = last {
-                    assert!(last >= self.next, "an append must move the stream on");
+                    assert!(last >= self.next, "an append must advance the next index");
                     self.next = last.next();
                     self.inflights.add(last, bytes);
                 }
                 self.paused = self.inflights.is_full();
             }
-            ProgressState::Snapshot => unreachable!("nothing is sent beside a snapshot"),
+            ProgressState::Snapshot => unreachable!("an append was sent in state Snapshot"),
         }
     }
 
@@ -158,13 +158,13 @@ impl Progress {
 
     /// Records that the member's log is durable up to `index`. Returns true if `matched` advanced.
     pub fn advance(&mut self, index: LogIndex) -> bool {
-        let news = index > self.matched;
-        if news {
+        let advanced = index > self.matched;
+        if advanced {
             self.matched = index;
             self.paused = false;
         }
         self.next = self.next.max(self.matched.next());
-        news
+        advanced
     }
 
     /// Removes the appends up to `index` from the window.
@@ -245,7 +245,7 @@ impl Progress {
         if self.state != ProgressState::Replicate {
             assert!(
                 self.inflights.count() == 0,
-                "only a stream has appends on the way"
+                "appends are in flight outside state Replicate"
             );
         }
     }

@@ -13,7 +13,7 @@ use crate::{
 
 use super::{
     Body, ConfChange, ConfState, Entry, EntryKind, LEAVE_JOINT, ProposeError, Raft, Role,
-    log::ENTRY_OVERHEAD_BYTES, planted, progress::Progress, read_index::Read,
+    log::ENTRY_OVERHEAD_BYTES, planted, progress::Progress, read_index::ReadIndexRequest,
 };
 use crate::kernel::EntryId;
 
@@ -79,7 +79,7 @@ impl Raft {
     pub fn read_index(&mut self, id: ReadId) -> Result<(), ProposeError> {
         let (boot, from) = (self.boot, self.config.id);
         match (self.role, self.leader) {
-            (Role::Leader, _) => self.reads.add(Read { from, boot, id }),
+            (Role::Leader, _) => self.reads.add(ReadIndexRequest { from, boot, id }),
             (_, Some(_)) if mutant!("follower-reads-own-commit") => planted::read_locally(self, id),
             (_, Some(leader)) => self.send(leader, Body::ReadIndex { boot, id }),
             (_, None) => return Err(ProposeError::NoLeader),
@@ -107,7 +107,7 @@ impl Raft {
             return;
         }
         self.election_elapsed = 0;
-        (self.transferee, self.transferee_told) = (Some(to), false);
+        (self.transferee, self.timeout_now_sent) = (Some(to), false);
         self.sends_due = true;
         self.finish_transfer(to);
     }
@@ -121,7 +121,7 @@ impl Raft {
         {
             // The timeout restarts only with the first `TimeoutNow`. Proposals remain rejected,
             // because entries appended now would prevent the transferee from winning.
-            if !std::mem::replace(&mut self.transferee_told, true) {
+            if !std::mem::replace(&mut self.timeout_now_sent, true) {
                 self.election_elapsed = 0;
             }
             self.send(peer, Body::TimeoutNow);
@@ -169,7 +169,7 @@ impl Raft {
 
     pub(super) fn on_read_index(&mut self, from: MemberId, boot: u64, id: ReadId) {
         if self.role == Role::Leader {
-            self.reads.add(Read { from, boot, id });
+            self.reads.add(ReadIndexRequest { from, boot, id });
         }
     }
 
@@ -204,11 +204,11 @@ impl Raft {
     /// change is pending.
     pub(super) fn maybe_leave_joint(&mut self) {
         let applied = self.pending_conf <= self.log.applied() && self.transferee.is_none();
-        let of_another = || self.log.term_at(self.pending_conf) != Some(self.term);
+        let is_inherited = || self.log.term_at(self.pending_conf) != Some(self.term);
         if self.role == Role::Leader
             && self.conf.auto_leave
             && applied
-            && !(of_another() && mutant!("joint-outlives-its-leader"))
+            && !(is_inherited() && mutant!("joint-outlives-its-leader"))
         {
             // This entry is exempt from the limit of uncommitted bytes.
             self.append_entry(EntryKind::ConfChange, Bytes::from_static(LEAVE_JOINT));
@@ -224,7 +224,7 @@ impl Raft {
         if kind == EntryKind::ConfChange {
             assert!(
                 self.pending_conf <= self.log.applied() || mutant!("second-change-let-in"),
-                "a change was admitted beside another"
+                "two configuration changes are pending"
             );
             self.pending_conf = id.index;
         }

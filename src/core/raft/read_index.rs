@@ -19,7 +19,7 @@ pub const READS_MAX: usize = 1 << 18;
 
 /// Read index request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Read {
+pub struct ReadIndexRequest {
     /// Member that will serve the read.
     pub from: MemberId,
     /// Boot number of that member.
@@ -30,26 +30,26 @@ pub struct Read {
 
 /// Unconfirmed reads of a leader.
 #[derive(Clone, Debug, Default)]
-pub struct Reads {
+pub struct ReadIndexQueue {
     /// Number of the latest round. Kept when the role changes, so that no number is reused.
     round: u64,
-    pub(super) waiting: Vec<Read>,
-    pub(super) rounds: VecDeque<Round>,
+    pub(super) waiting: Vec<ReadIndexRequest>,
+    pub(super) rounds: VecDeque<ReadRound>,
     count: usize,
 }
 
 /// Reads confirmed by the same heartbeat round.
 #[derive(Clone, Debug)]
-pub struct Round {
+pub struct ReadRound {
     /// Number of the round.
     pub number: u64,
     /// Commit index when the round began.
     pub index: LogIndex,
     /// Reads to confirm.
-    pub reads: Vec<Read>,
+    pub reads: Vec<ReadIndexRequest>,
 }
 
-impl Reads {
+impl ReadIndexQueue {
     /// Returns the number of the latest round.
     pub fn round(&self) -> u64 {
         self.round
@@ -61,7 +61,7 @@ impl Reads {
     }
 
     /// Adds a read to the next round, or drops it if `READS_MAX` reads are pending.
-    pub fn add(&mut self, read: Read) {
+    pub fn add(&mut self, read: ReadIndexRequest) {
         if self.count < READS_MAX {
             self.waiting.push(read);
             self.count += 1;
@@ -72,7 +72,7 @@ impl Reads {
     pub fn begin(&mut self, index: LogIndex) -> u64 {
         assert!(self.is_ready(), "a round needs reads and space");
         self.round += 1;
-        self.rounds.push_back(Round {
+        self.rounds.push_back(ReadRound {
             number: self.round,
             index,
             reads: std::mem::take(&mut self.waiting),
@@ -81,7 +81,7 @@ impl Reads {
     }
 
     /// Removes and returns the oldest round if `confirmed` covers it.
-    pub fn take_confirmed(&mut self, confirmed: u64) -> Option<Round> {
+    pub fn take_confirmed(&mut self, confirmed: u64) -> Option<ReadRound> {
         if self.rounds.front()?.number > confirmed {
             return None;
         }
@@ -113,12 +113,12 @@ mod tests {
 
     #[test]
     fn rounds_never_repeat_and_share_waiting_reads() {
-        let read = |id| Read {
+        let read = |id| ReadIndexRequest {
             from: MemberId::new(1),
             boot: 0,
             id: ReadId::new(id),
         };
-        let mut reads = Reads::default();
+        let mut reads = ReadIndexQueue::default();
         reads.add(read(1));
         reads.add(read(2));
         let first = reads.begin(LogIndex::new(5));

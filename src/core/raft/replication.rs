@@ -16,7 +16,7 @@ use super::{
     planted,
     progress::Progress,
     quorum,
-    read_index::{Read, Round},
+    read_index::{ReadIndexRequest, ReadRound},
 };
 
 impl Raft {
@@ -54,8 +54,8 @@ impl Raft {
         progress.recent_active = true;
         // Entries below `first` are committed and equal on all members. Above it, the terms must
         // match.
-        let ours = matched.index < first || term == Some(matched.term);
-        if matched.index > last || !ours {
+        let matches_log = matched.index < first || term == Some(matched.term);
+        if matched.index > last || !matches_log {
             return;
         }
         let arrived = planted::acknowledged_index(matched.index, progress.next);
@@ -80,7 +80,7 @@ impl Raft {
     pub(super) fn on_append_reject(&mut self, from: MemberId, rejected: LogIndex, hint: EntryId) {
         // At or below the hint, the logs can match only at entries whose term does not exceed the
         // hint's.
-        let agreed = self.log.agreement_hint(hint.index, hint.term);
+        let agreed = self.log.conflict_hint(hint.index, hint.term);
         let Some(progress) = self.peer_mut(from) else {
             return;
         };
@@ -108,13 +108,13 @@ impl Raft {
             return;
         };
         progress.recent_active = true;
-        let asks = progress.on_heartbeat_reply(last);
+        let needs_append = progress.on_heartbeat_reply(last);
         // Ignores a round number that this leader has not used yet.
         if round <= newest && round > progress.read_round {
             progress.read_round = round;
             self.confirm_reads();
         }
-        self.sends_due |= asks;
+        self.sends_due |= needs_append;
     }
 
     pub(super) fn send_timer_heartbeats(&mut self) {
@@ -128,7 +128,10 @@ impl Raft {
     /// earlier terms are not committed by counting replies (Raft thesis, 3.6.2), only together with
     /// an entry of the current term.
     pub(super) fn maybe_commit(&mut self) {
-        assert!(self.role == Role::Leader, "only leaders count");
+        assert!(
+            self.role == Role::Leader,
+            "only a leader computes the commit index"
+        );
         let matched = |id| {
             let progress = self.progress.get(&id);
             progress.map_or(0, |progress| progress.matched.get())
@@ -163,8 +166,9 @@ impl Raft {
     /// current only after an entry of its own term is committed (Raft thesis, 6.4).
     pub(super) fn reads_ready(&self) -> bool {
         let committed_term = self.log.term_at(self.log.committed());
-        let knows = committed_term == Some(self.term) || mutant!("read-before-own-commit");
-        self.reads.is_ready() && knows
+        let committed_in_term =
+            committed_term == Some(self.term) || mutant!("read-before-own-commit");
+        self.reads.is_ready() && committed_in_term
     }
 
     pub(super) fn flush_reads(&mut self) {
@@ -197,10 +201,13 @@ impl Raft {
         }
     }
 
-    fn reply_to_reads(&mut self, round: Round) {
+    fn reply_to_reads(&mut self, round: ReadRound) {
         let index = round.index;
-        assert!(index <= self.log.committed(), "a read of the future");
-        for Read { from, boot, id } in round.reads {
+        assert!(
+            index <= self.log.committed(),
+            "a read index exceeds the commit index"
+        );
+        for ReadIndexRequest { from, boot, id } in round.reads {
             if from == self.config.id {
                 self.output.read_states.push(ReadState { id, index });
             } else {
@@ -231,7 +238,7 @@ impl Raft {
                 self.request_snapshot(to, progress);
                 return;
             };
-            let has_entries = progress.takes_entries() && progress.next <= last;
+            let has_entries = progress.can_send_entries() && progress.next <= last;
             if !has_entries && !progress.needs_empty_append(commit) {
                 return;
             }
