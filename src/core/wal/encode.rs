@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::{
     FIRST_SEGMENT, Format, Outline, Position, Record, Recovered, SECTOR_BYTES, SEGMENT_BYTES_MIN,
-    frame::{self, HEADER_BYTES, Place},
+    frame::{self, FramePosition, HEADER_BYTES},
     outline::SnapshotKind,
     planted,
     record::SegmentHeader,
@@ -31,24 +31,24 @@ const CARRY_BYTES: u64 = 256;
 
 /// Encoder at the end of the log.
 ///
-/// Invariant: `place` is the position at which the records in `buffer` will be written.
+/// Invariant: `cursor` is the position at which the records in `buffer` will be written.
 #[derive(Debug)]
 pub struct Encoder {
     cluster: ClusterId,
     member: MemberId,
     segment_bytes: u64,
     outline: Outline,
-    place: Place,
+    cursor: FramePosition,
     /// Unfinished write: space for its header, then records.
     buffer: Vec<u8>,
     /// Complete writes that the caller has not taken yet.
     sealed: Vec<SegmentWrite>,
     /// Prepared or requested segments after the current one.
-    spares: BTreeMap<SegmentId, Spare>,
+    spares: BTreeMap<SegmentId, SpareSegment>,
     /// Last log entry before each segment that contains writes.
     table: BTreeMap<SegmentId, EntryId>,
-    in_flight: Option<Extent>,
-    durable: Extent,
+    in_flight: Option<LogExtent>,
+    durable: LogExtent,
 }
 
 /// Write to one position in one segment.
@@ -72,14 +72,14 @@ pub struct Prepare {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Spare {
+struct SpareSegment {
     bytes: u64,
     ready: bool,
 }
 
 /// End of the log and latest snapshot record, used to remove segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Extent {
+struct LogExtent {
     segment: SegmentId,
     snapshot: LogIndex,
 }
@@ -90,7 +90,7 @@ impl Encoder {
         // The initial position is a full segment before the first one, so the first record starts a
         // new segment.
         let segment = FIRST_SEGMENT.prev();
-        let place = Place {
+        let cursor = FramePosition {
             segment,
             offset: 0,
             capacity: 0,
@@ -102,13 +102,13 @@ impl Encoder {
             member,
             segment_bytes: checked_segment_bytes(segment_bytes),
             outline: Outline::default(),
-            place,
+            cursor,
             buffer: Vec::new(),
             sealed: Vec::new(),
             spares: BTreeMap::new(),
             table: BTreeMap::new(),
             in_flight: None,
-            durable: Extent { segment, snapshot },
+            durable: LogExtent { segment, snapshot },
         }
     }
 
@@ -124,7 +124,7 @@ impl Encoder {
             .map(|(segment, bytes)| {
                 (
                     *segment,
-                    Spare {
+                    SpareSegment {
                         bytes: *bytes,
                         ready,
                     },
@@ -138,7 +138,7 @@ impl Encoder {
             bytes: Bytes::from(vec![
                 0;
                 usize::try_from(torn.bytes_cut)
-                    .expect("it was in memory")
+                    .expect("the length fits in usize")
             ]),
         });
         Self {
@@ -146,14 +146,14 @@ impl Encoder {
             member,
             segment_bytes: checked_segment_bytes(segment_bytes),
             outline: resume.outline.clone(),
-            place: resume.place,
+            cursor: resume.cursor,
             buffer: Vec::new(),
             sealed: zeros.collect(),
             spares,
             table: resume.table.clone(),
             in_flight: None,
-            durable: Extent {
-                segment: resume.place.segment,
+            durable: LogExtent {
+                segment: resume.cursor.segment,
                 snapshot: resume.outline.snapshot_index(),
             },
         }
@@ -163,7 +163,7 @@ impl Encoder {
     /// `upcoming` bytes of records would not fit. Returns each request once. The caller confirms it
     /// with [`Self::on_prepared`].
     pub fn take_prepare(&mut self, upcoming: u64) -> Option<Prepare> {
-        let segment = self.place.segment.next();
+        let segment = self.cursor.segment.next();
         let bytes = if self.fits_current(upcoming) {
             self.segment_bytes
         } else {
@@ -176,7 +176,7 @@ impl Encoder {
             return None;
         }
         let ready = false;
-        self.spares.insert(segment, Spare { bytes, ready });
+        self.spares.insert(segment, SpareSegment { bytes, ready });
         Some(Prepare { segment, bytes })
     }
 
@@ -185,7 +185,7 @@ impl Encoder {
         let spare = self
             .spares
             .get_mut(&segment)
-            .expect("only what was asked for is prepared");
+            .expect("a prepared segment was requested");
         assert!(!spare.ready, "a segment was prepared twice");
         spare.ready = true;
     }
@@ -196,7 +196,7 @@ impl Encoder {
         self.fits_current(upcoming)
             || self
                 .spares
-                .get(&self.place.segment.next())
+                .get(&self.cursor.segment.next())
                 .is_some_and(|spare| {
                     let needed = self.spare_bytes_needed(upcoming);
                     let waits = spare.bytes == needed && mutant!("record-that-just-fits-waits");
@@ -207,7 +207,7 @@ impl Encoder {
     /// Reserves buffer space for `upcoming` bytes of records in one allocation.
     pub fn expect(&mut self, upcoming: u64) {
         let bytes = usize::try_from(upcoming.min(limits::WAL_WRITE_BYTES_MAX as u64));
-        let bytes = bytes.expect("a bound of what is in memory");
+        let bytes = bytes.expect("the write limit fits in usize");
         if self.buffer.is_empty() && bytes > 0 {
             self.buffer
                 .reserve(frame::write_bytes(bytes as u64) as usize);
@@ -225,11 +225,11 @@ impl Encoder {
             );
         }
         let kind = match record {
-            Record::Snapshot(snapshot) => self.outline.kind_of(snapshot),
-            Record::Entry(_) | Record::HardState(_) | Record::Format(_) => SnapshotKind::Inside,
+            Record::Snapshot(snapshot) => self.outline.snapshot_kind(snapshot),
+            Record::Entry(_) | Record::HardState(_) | Record::Format(_) => SnapshotKind::WithinLog,
         };
         if let Err(contradiction) = self.outline.admit(record) {
-            panic!("the log must not say this: {contradiction}");
+            panic!("the record contradicts the log: {contradiction}");
         }
         if self.buffer.is_empty() {
             self.buffer.extend_from_slice(&[0; HEADER_BYTES]);
@@ -257,13 +257,13 @@ impl Encoder {
     pub fn take_writes(&mut self) -> Vec<SegmentWrite> {
         assert!(
             self.in_flight.is_none(),
-            "a second batch beside one in flight"
+            "another batch is already in flight"
         );
         self.seal();
         let writes = mem::take(&mut self.sealed);
         if !writes.is_empty() {
-            self.in_flight = Some(Extent {
-                segment: self.place.segment,
+            self.in_flight = Some(LogExtent {
+                segment: self.cursor.segment,
                 snapshot: self.outline.snapshot_index(),
             });
         }
@@ -302,40 +302,40 @@ impl Encoder {
     /// Returns the position of the next write.
     pub fn position(&self) -> Position {
         Position {
-            segment: self.place.segment,
-            offset: self.place.offset,
+            segment: self.cursor.segment,
+            offset: self.cursor.offset,
         }
     }
 
     /// Asserts the encoder's invariants.
     pub fn check(&self) {
         assert!(
-            self.place.offset <= self.place.capacity,
-            "the log leaves its segment"
+            self.cursor.offset <= self.cursor.capacity,
+            "the write position is beyond the segment"
         );
         assert!(
-            self.place.offset.is_multiple_of(SECTOR_BYTES),
+            self.cursor.offset.is_multiple_of(SECTOR_BYTES),
             "the log ends inside a sector"
         );
         assert!(
-            self.durable.segment <= self.place.segment,
+            self.durable.segment <= self.cursor.segment,
             "durable before it was written"
         );
         assert!(
             self.durable.snapshot <= self.outline.snapshot_index(),
-            "durable before it was known"
+            "the durable snapshot is ahead of the log"
         );
         assert!(
             self.spares
                 .keys()
-                .all(|segment| *segment > self.place.segment),
+                .all(|segment| *segment > self.cursor.segment),
             "a spare segment is in use"
         );
     }
 
     fn fits_current(&self, upcoming: u64) -> bool {
         let filled = self.buffer.len().saturating_sub(HEADER_BYTES) as u64;
-        frame::write_bytes(filled + upcoming) <= self.place.capacity - self.place.offset
+        frame::write_bytes(filled + upcoming) <= self.cursor.capacity - self.cursor.offset
     }
 
     fn spare_bytes_needed(&self, upcoming: u64) -> u64 {
@@ -348,17 +348,17 @@ impl Encoder {
 
     fn rotate(&mut self) {
         self.seal();
-        let segment = self.place.segment.next();
+        let segment = self.cursor.segment.next();
         let spare = self.spares.remove(&segment);
         let spare = spare
             .filter(|spare| spare.ready)
             .expect("the next segment is prepared");
         self.table.insert(segment, self.outline.last());
-        self.place = Place {
+        self.cursor = FramePosition {
             segment,
             offset: 0,
             capacity: spare.bytes,
-            chain: self.place.chain,
+            chain: self.cursor.chain,
         };
         self.buffer.extend_from_slice(&[0; HEADER_BYTES]);
         let header = SegmentHeader {
@@ -369,13 +369,13 @@ impl Encoder {
         };
         header.encode(&mut self.buffer);
         let hard_state = Record::HardState(self.outline.hard_state());
-        hard_state.encode(SnapshotKind::Inside, &mut self.buffer);
+        hard_state.encode(SnapshotKind::WithinLog, &mut self.buffer);
         assert!(
             self.buffer.len() - HEADER_BYTES <= CARRY_BYTES as usize,
-            "the carry outgrew its space"
+            "the repeated records exceed their reserved space"
         );
         if let Some(snapshot) = self.outline.snapshot() {
-            Record::Snapshot(snapshot).encode(SnapshotKind::Inside, &mut self.buffer);
+            Record::Snapshot(snapshot).encode(SnapshotKind::WithinLog, &mut self.buffer);
         }
     }
 
@@ -384,13 +384,13 @@ impl Encoder {
             return;
         }
         let mut bytes = mem::take(&mut self.buffer);
-        let next = frame::seal(&mut bytes, self.place);
+        let next = frame::seal(&mut bytes, self.cursor);
         self.sealed.push(SegmentWrite {
-            segment: self.place.segment,
-            offset: self.place.offset,
+            segment: self.cursor.segment,
+            offset: self.cursor.offset,
             bytes: Bytes::from(bytes),
         });
-        self.place = next;
+        self.cursor = next;
     }
 }
 

@@ -81,9 +81,7 @@ impl fmt::Display for Finding {
             Self::ContentDamaged => {
                 f.write_str("a complete write whose content does not match its checksum")
             }
-            Self::WriteIncomplete => {
-                f.write_str("an incomplete write although the log goes on behind it")
-            }
+            Self::WriteIncomplete => f.write_str("an incomplete write followed by more data"),
             Self::Misplaced { segment, offset } => write!(
                 f,
                 "a write that belongs to file {}, offset {offset}",
@@ -95,7 +93,10 @@ impl fmt::Display for Finding {
                  {expected:08x}, so part of the log is missing, older or foreign"
             ),
             Self::FileShort { found, expected } => {
-                write!(f, "the file has {found} bytes and was made with {expected}")
+                write!(
+                    f,
+                    "the file has {found} bytes but was created with {expected}"
+                )
             }
             Self::FileMissing => f.write_str("the file is missing"),
             Self::RecordUnreadable(what) => write!(f, "an intact write with {what}"),

@@ -10,7 +10,7 @@ use super::{LogFault, Recovery, parse_segment_name};
 use crate::kernel::{DiskError, SegmentId};
 
 /// File name suffix of an unfinished segment.
-const UNFINISHED: &str = ".tmp";
+const UNFINISHED_SUFFIX: &str = ".tmp";
 
 /// Access to the log directory during a restart. In production this is the file system, in
 /// simulation a disk with injected faults.
@@ -45,7 +45,7 @@ pub trait LogFiles {
 
 /// Returns the file name of a segment until it is complete.
 pub fn unfinished_name(name: &str) -> String {
-    format!("{name}{UNFINISHED}")
+    format!("{name}{UNFINISHED_SUFFIX}")
 }
 
 /// Removes unfinished segments and syncs the directory. The sync is needed because a process that
@@ -53,7 +53,7 @@ pub fn unfinished_name(name: &str) -> String {
 /// of power can remove.
 pub fn remove_unfinished<F: LogFiles>(files: &mut F) -> Result<(), F::Stop> {
     for name in files.names()? {
-        if name.ends_with(UNFINISHED) {
+        if name.ends_with(UNFINISHED_SUFFIX) {
             files.remove(&name)?;
         }
     }
@@ -93,6 +93,6 @@ pub fn read_log<F: LogFiles>(files: &mut F) -> Result<Recovery, F::Stop> {
 /// a segment only after all earlier writes are durable. Segments after the returned one may hold a
 /// torn write without its header, or the rest of a write that was being zeroed.
 pub(super) fn first_non_durable_segment(segments: &[(SegmentId, bool)]) -> Option<SegmentId> {
-    let begun = segments.iter().rfind(|(_, begun)| *begun);
-    begun.or(segments.first()).map(|(segment, _)| *segment)
+    let in_use = segments.iter().rfind(|(_, in_use)| *in_use);
+    in_use.or(segments.first()).map(|(segment, _)| *segment)
 }

@@ -14,7 +14,7 @@ const _: () = assert!(HEADER_BYTES < SECTOR, "a header lies in one sector");
 
 /// Position of a write and checksum of the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Place {
+pub(super) struct FramePosition {
     pub segment: SegmentId,
     pub offset: u64,
     /// Segment size in bytes.
@@ -25,9 +25,12 @@ pub(super) struct Place {
 
 /// Data found at a position in a segment.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Reading<'a> {
+pub(super) enum FrameRead<'a> {
     /// Complete write, and the position of the next one.
-    Write { records: &'a [u8], next: Place },
+    Write {
+        records: &'a [u8],
+        next: FramePosition,
+    },
     /// Only zeros up to the end of the segment.
     End,
     /// Incomplete last write. Only zeros follow after `end`.
@@ -43,34 +46,34 @@ pub(super) fn write_bytes(record_bytes: u64) -> u64 {
 
 /// Completes a write. The buffer holds space for the header, followed by the records. Returns the
 /// position of the next write.
-pub(super) fn seal(buffer: &mut Vec<u8>, place: Place) -> Place {
+pub(super) fn seal(buffer: &mut Vec<u8>, cursor: FramePosition) -> FramePosition {
     assert!(buffer.len() > HEADER_BYTES, "a write without records");
     assert!(
-        place.offset.is_multiple_of(SECTOR_BYTES),
+        cursor.offset.is_multiple_of(SECTOR_BYTES),
         "a write inside a sector"
     );
     let length = buffer.len() - HEADER_BYTES;
     buffer.extend_from_slice(&TRAILER);
     buffer.resize(buffer.len().next_multiple_of(SECTOR), 0);
-    let end = place.offset + buffer.len() as u64;
-    assert!(end <= place.capacity, "a write beyond its segment");
+    let end = cursor.offset + buffer.len() as u64;
+    assert!(end <= cursor.capacity, "a write beyond its segment");
 
-    let header = Header {
-        content: checksum(place.chain, &buffer[HEADER_BYTES..]),
-        previous: place.chain,
-        segment: place.segment,
-        offset: place.offset,
-        capacity: place.capacity,
+    let header = FrameHeader {
+        content: checksum(cursor.chain, &buffer[HEADER_BYTES..]),
+        previous: cursor.chain,
+        segment: cursor.segment,
+        offset: cursor.offset,
+        capacity: cursor.capacity,
         length: u32::try_from(length).expect("limits keep a write below 4 GiB"),
         // The first sector contains the magic number and cannot be blank.
         blanks: blank_sectors(&buffer[SECTOR..]),
     };
     let chain = header.encode(buffer);
-    debug_assert_eq!(Header::decode(buffer), Some((header, chain)));
-    Place {
+    debug_assert_eq!(FrameHeader::decode(buffer), Some((header, chain)));
+    FramePosition {
         offset: end,
         chain,
-        ..place
+        ..cursor
     }
 }
 
@@ -81,22 +84,22 @@ pub(super) fn read(
     segment: SegmentId,
     offset: u64,
     chain: Option<u32>,
-) -> Reading<'_> {
+) -> FrameRead<'_> {
     let Some(rest) = usize::try_from(offset).ok().and_then(|at| bytes.get(at..)) else {
-        return Reading::End;
+        return FrameRead::End;
     };
     if is_blank(rest) {
-        return Reading::End;
+        return FrameRead::End;
     }
-    let torn = || Reading::Torn {
+    let torn = || FrameRead::Torn {
         end: offset + written_bytes(rest),
     };
-    let Some((header, own)) = Header::decode(rest) else {
+    let Some((header, own)) = FrameHeader::decode(rest) else {
         return if rest.len() < SECTOR {
-            Reading::Fault(Finding::HeaderDamaged)
+            FrameRead::Fault(Finding::HeaderDamaged)
         } else if is_blank(&rest[..SECTOR]) {
             if later_header(rest, segment, offset) {
-                Reading::Fault(Finding::WriteIncomplete)
+                FrameRead::Fault(Finding::WriteIncomplete)
             } else {
                 torn()
             }
@@ -104,30 +107,30 @@ pub(super) fn read(
             // The header is incomplete, and no record of this write reached the disk.
             torn()
         } else {
-            Reading::Fault(Finding::HeaderDamaged)
+            FrameRead::Fault(Finding::HeaderDamaged)
         };
     };
     if let Some(finding) = header.position_error(bytes.len() as u64, segment, offset, chain) {
-        return Reading::Fault(finding);
+        return FrameRead::Fault(finding);
     }
     let (write, behind) = rest.split_at(header.write_bytes());
     let whole = checksum(header.previous, &write[HEADER_BYTES..]) == header.content;
     if whole || mutant!("torn-write-accepted") {
         let records = &write[HEADER_BYTES..HEADER_BYTES + header.length as usize];
-        let next = Place {
+        let next = FramePosition {
             segment,
             offset: offset + write.len() as u64,
             capacity: header.capacity,
             chain: own,
         };
-        return Reading::Write { records, next };
+        return FrameRead::Write { records, next };
     }
     let unfinished = header.is_unfinished(write);
     match (unfinished, is_blank(behind)) {
         (true, true) => torn(),
         (_, _) if mutant!("damage-cut-as-torn") => torn(),
-        (true, false) => Reading::Fault(Finding::WriteIncomplete),
-        (false, _) => Reading::Fault(Finding::ContentDamaged),
+        (true, false) => FrameRead::Fault(Finding::WriteIncomplete),
+        (false, _) => FrameRead::Fault(Finding::ContentDamaged),
     }
 }
 
@@ -159,7 +162,7 @@ fn later_header(rest: &[u8], segment: SegmentId, offset: u64) -> bool {
     (offset..)
         .step_by(SECTOR)
         .zip(rest.chunks(SECTOR))
-        .filter_map(|(at, sector)| Some((at, Header::decode(sector)?.0)))
+        .filter_map(|(at, sector)| Some((at, FrameHeader::decode(sector)?.0)))
         .any(|(at, header)| header.segment == segment && header.offset == at)
 }
 
@@ -170,7 +173,7 @@ fn checksum(seed: u32, bytes: &[u8]) -> u32 {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Header {
+struct FrameHeader {
     content: u32,
     previous: u32,
     segment: SegmentId,
@@ -180,7 +183,7 @@ struct Header {
     blanks: u32,
 }
 
-impl Header {
+impl FrameHeader {
     /// Writes the header into the first bytes and returns its checksum.
     fn encode(&self, bytes: &mut [u8]) -> u32 {
         bytes[0..4].copy_from_slice(&MAGIC);

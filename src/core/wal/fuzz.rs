@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     Encoder, FIRST_SEGMENT, Format, Record, Recovery, SEGMENT_BYTES_MIN,
-    frame::{self, HEADER_BYTES, Place},
+    frame::{self, FramePosition, HEADER_BYTES},
     outline::SnapshotKind,
     record::SegmentHeader,
 };
@@ -47,7 +47,7 @@ fn sealed(mut writes: &[u8]) -> Vec<u8> {
     let lengths = parts
         .iter()
         .map(|part| frame::write_bytes(part.len() as u64));
-    let mut place = Place {
+    let mut cursor = FramePosition {
         segment: FIRST_SEGMENT,
         offset: 0,
         capacity: lengths.sum(),
@@ -57,7 +57,7 @@ fn sealed(mut writes: &[u8]) -> Vec<u8> {
     for records in parts {
         let mut write = vec![0; HEADER_BYTES];
         write.extend_from_slice(records);
-        place = frame::seal(&mut write, place);
+        cursor = frame::seal(&mut write, cursor);
         segment.extend_from_slice(&write);
     }
     segment
@@ -86,7 +86,7 @@ pub fn samples() -> Vec<Vec<u8>> {
         Record::HardState(&HardState { term, vote, commit }),
         Record::Format(Format::Users),
     ] {
-        record.encode(SnapshotKind::Inside, &mut second);
+        record.encode(SnapshotKind::WithinLog, &mut second);
     }
     let mut writes = Vec::new();
     for records in [first, second] {

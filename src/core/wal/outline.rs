@@ -29,9 +29,9 @@ pub struct Outline {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SnapshotKind {
     /// The log contains the snapshot's last entry and is unchanged.
-    Inside,
+    WithinLog,
     /// The snapshot replaces the whole log.
-    Instead,
+    ReplacesLog,
 }
 
 /// Reason why a record cannot follow the earlier ones.
@@ -80,7 +80,9 @@ impl Outline {
                 }
             }
             Record::HardState(hard_state) => self.admit_hard_state(hard_state)?,
-            Record::Snapshot(snapshot) => self.admit_snapshot(snapshot, self.kind_of(snapshot))?,
+            Record::Snapshot(snapshot) => {
+                self.admit_snapshot(snapshot, self.snapshot_kind(snapshot))?
+            }
             Record::Format(format) => self.admit_format(format),
         }
         assert!(
@@ -103,16 +105,18 @@ impl Outline {
         self.check_snapshot(snapshot.id)?;
         let commit = self.hard_state.commit;
         match kind {
-            SnapshotKind::Inside if self.kind_of(snapshot) == SnapshotKind::Instead => {
+            SnapshotKind::WithinLog
+                if self.snapshot_kind(snapshot) == SnapshotKind::ReplacesLog =>
+            {
                 let (last, snapshot) = (self.last, snapshot.id);
                 return Err(Contradiction::SnapshotOutside { last, snapshot });
             }
-            SnapshotKind::Inside => (),
-            SnapshotKind::Instead if snapshot.id.index <= commit => {
+            SnapshotKind::WithinLog => (),
+            SnapshotKind::ReplacesLog if snapshot.id.index <= commit => {
                 let snapshot = snapshot.id;
                 return Err(Contradiction::SnapshotDropsCommitted { commit, snapshot });
             }
-            SnapshotKind::Instead => {
+            SnapshotKind::ReplacesLog => {
                 self.first = snapshot.id;
                 self.last = snapshot.id;
                 self.terms.clear();
@@ -129,12 +133,12 @@ impl Outline {
 
     /// Returns the effect of a new snapshot record on the log. A record before `first` does not
     /// change the log.
-    pub(super) fn kind_of(&self, snapshot: &SnapshotMeta) -> SnapshotKind {
+    pub(super) fn snapshot_kind(&self, snapshot: &SnapshotMeta) -> SnapshotKind {
         let older = snapshot.id.index < self.first.index;
         if older || self.term_at(snapshot.id.index) == Some(snapshot.id.term) {
-            SnapshotKind::Inside
+            SnapshotKind::WithinLog
         } else {
-            SnapshotKind::Instead
+            SnapshotKind::ReplacesLog
         }
     }
 
@@ -200,7 +204,7 @@ impl Outline {
     pub(super) fn raise(&mut self, term: Term, commit: LogIndex) {
         assert!(
             commit <= self.last.index,
-            "a commit index beyond the log was proved"
+            "the recovered commit index is beyond the log"
         );
         if term > self.hard_state.term {
             // A vote is durable before the reply is sent, so the member has not voted in that term.
@@ -311,11 +315,7 @@ impl fmt::Display for Contradiction {
                 write!(f, "the vote changes within term {}", found.term)
             }
             Self::CommitBeyondEnd { last, commit } => {
-                write!(
-                    f,
-                    "commit {commit} lies behind the last entry {}",
-                    name(last)
-                )
+                write!(f, "commit {commit} is beyond the last entry {}", name(last))
             }
             Self::SnapshotBack { before, found } => write!(
                 f,

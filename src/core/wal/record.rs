@@ -41,7 +41,7 @@ pub enum Format {
 }
 
 impl Format {
-    fn of(number: u32) -> Result<Self, Finding> {
+    fn from_number(number: u32) -> Result<Self, Finding> {
         [Self::First, Self::Users, Self::Writers]
             .into_iter()
             .find(|known| *known as u32 == number)
@@ -86,8 +86,8 @@ impl Record<'_> {
             }
             Self::Snapshot(snapshot) => {
                 let number = match kind {
-                    SnapshotKind::Inside => KIND_SNAPSHOT,
-                    SnapshotKind::Instead => KIND_REPLACE,
+                    SnapshotKind::WithinLog => KIND_SNAPSHOT,
+                    SnapshotKind::ReplacesLog => KIND_REPLACE,
                 };
                 encode_body(number, &snapshot_to_wire(snapshot).encode_to_vec(), buffer);
             }
@@ -123,7 +123,7 @@ impl SegmentHeader {
 
 /// Decoded record.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Decoded {
+pub(super) enum DecodedRecord {
     Header(SegmentHeader),
     Entry(Entry),
     HardState(HardState),
@@ -132,11 +132,11 @@ pub(super) enum Decoded {
 }
 
 /// Decodes the first record of a write and removes it from `records`.
-pub(super) fn decode(records: &mut &[u8]) -> Result<Decoded, Finding> {
+pub(super) fn decode(records: &mut &[u8]) -> Result<DecodedRecord, Finding> {
     let unreadable = Finding::RecordUnreadable;
     let (header, rest) = records
         .split_at_checked(RECORD_HEADER_BYTES)
-        .ok_or(unreadable("half a record"))?;
+        .ok_or(unreadable("a truncated record"))?;
     let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
     let (body, rest) = length
         .checked_next_multiple_of(RECORD_ALIGN)
@@ -148,13 +148,15 @@ pub(super) fn decode(records: &mut &[u8]) -> Result<Decoded, Finding> {
         KIND_ENTRY => decode_entry(header[5], body),
         KIND_HEADER => decode_header(body),
         KIND_HARD_STATE => wire::HardState::decode(body)
-            .map(|wire| Decoded::HardState(hard_state_from_wire(&wire)))
+            .map(|wire| DecodedRecord::HardState(hard_state_from_wire(&wire)))
             .map_err(|_| unreadable("a hard state that cannot be decoded")),
-        KIND_SNAPSHOT => decode_snapshot(body, SnapshotKind::Inside),
-        KIND_REPLACE => decode_snapshot(body, SnapshotKind::Instead),
+        KIND_SNAPSHOT => decode_snapshot(body, SnapshotKind::WithinLog),
+        KIND_REPLACE => decode_snapshot(body, SnapshotKind::ReplacesLog),
         KIND_FORMAT => match body.try_into() {
-            Ok(number) => Format::of(u32::from_le_bytes(number)).map(Decoded::Format),
-            Err(_) => Err(unreadable("a format that is no number")),
+            Ok(number) => {
+                Format::from_number(u32::from_le_bytes(number)).map(DecodedRecord::Format)
+            }
+            Err(_) => Err(unreadable("an invalid format number")),
         },
         _ => Err(unreadable("a record of unknown kind")),
     }
@@ -189,12 +191,13 @@ fn pad(length: usize, buffer: &mut Vec<u8>) {
 
 /// Decodes an entry and copies its data. A slice of the segment would avoid the copy, but a key
 /// kept in the index would then keep the whole segment of 8 MiB in memory.
-fn decode_entry(kind: u8, body: &[u8]) -> Result<Decoded, Finding> {
+fn decode_entry(kind: u8, body: &[u8]) -> Result<DecodedRecord, Finding> {
     let Some((fixed, data)) = body.split_first_chunk::<ENTRY_FIXED_BYTES>() else {
         return Err(Finding::RecordUnreadable("an entry without term and index"));
     };
     let (term, index) = fixed.split_at(8);
-    let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("half of sixteen"));
+    let number =
+        |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("the slice has eight bytes"));
     let kinds = [EntryKind::Normal, EntryKind::ConfChange, EntryKind::Auth];
     let Some(kind) = kinds.into_iter().find(|known| *known as u8 == kind) else {
         return Err(Finding::RecordUnreadable("an entry of unknown kind"));
@@ -205,23 +208,23 @@ fn decode_entry(kind: u8, body: &[u8]) -> Result<Decoded, Finding> {
             "an entry with an impossible index",
         ));
     }
-    Ok(Decoded::Entry(Entry {
+    Ok(DecodedRecord::Entry(Entry {
         id: EntryId::new(Term::new(number(term)), LogIndex::new(index)),
         kind,
         data: Bytes::copy_from_slice(data),
     }))
 }
 
-fn decode_header(body: &[u8]) -> Result<Decoded, Finding> {
+fn decode_header(body: &[u8]) -> Result<DecodedRecord, Finding> {
     let header = wire::SegmentHeader::decode(body)
         .map_err(|_| Finding::RecordUnreadable("a segment header that cannot be decoded"))?;
-    let format = Format::of(header.format)?;
+    let format = Format::from_number(header.format)?;
     if header.previous_index == u64::MAX {
         return Err(Finding::RecordUnreadable(
             "a segment header with an impossible index",
         ));
     }
-    Ok(Decoded::Header(SegmentHeader {
+    Ok(DecodedRecord::Header(SegmentHeader {
         format,
         cluster: ClusterId::new(header.cluster_id),
         member: MemberId::new(header.member_id),
@@ -232,11 +235,11 @@ fn decode_header(body: &[u8]) -> Result<Decoded, Finding> {
     }))
 }
 
-fn decode_snapshot(body: &[u8], kind: SnapshotKind) -> Result<Decoded, Finding> {
+fn decode_snapshot(body: &[u8], kind: SnapshotKind) -> Result<DecodedRecord, Finding> {
     wire::SnapshotRecord::decode(body)
         .ok()
         .filter(|wire| wire.index < u64::MAX)
-        .map(|wire| Decoded::Snapshot(snapshot_from_wire(&wire), kind))
+        .map(|wire| DecodedRecord::Snapshot(snapshot_from_wire(&wire), kind))
         .ok_or(Finding::RecordUnreadable(
             "a snapshot record that cannot be decoded",
         ))

@@ -12,10 +12,10 @@ use std::{collections::BTreeMap, fmt};
 
 use super::{
     Contradiction, FIRST_SEGMENT, Finding, LogFault, Outline, Record, SECTOR_BYTES,
-    frame::{self, Place, Reading},
+    frame::{self, FramePosition, FrameRead},
     outline::SnapshotKind,
     planted,
-    record::{self, Decoded, SegmentHeader},
+    record::{self, DecodedRecord, SegmentHeader},
     segment_name,
 };
 use crate::{
@@ -33,12 +33,12 @@ pub struct Recovery {
     entries: Vec<Entry>,
     table: BTreeMap<SegmentId, EntryId>,
     /// Position after the last complete write. `None` before the first complete write.
-    place: Option<Place>,
+    cursor: Option<FramePosition>,
     torn: Option<TornTail>,
     /// Sizes of the segments after the end of the log. None of them contains a complete write.
     spares: BTreeMap<SegmentId, u64>,
     /// Segment that was read last.
-    fed: Option<SegmentId>,
+    last_segment: Option<SegmentId>,
     /// Last missing segment before the valid ones.
     missing: Option<SegmentId>,
 }
@@ -58,7 +58,7 @@ pub struct Recovered {
     pub entries: Vec<Entry>,
     /// Torn tail that was dropped. The caller should log it.
     pub torn: Option<TornTail>,
-    pub(super) resume: Resume,
+    pub(super) resume: ResumeState,
 }
 
 /// Incomplete write. It was never acknowledged.
@@ -74,8 +74,8 @@ pub struct TornTail {
 
 /// State from which an encoder continues the log.
 #[derive(Clone, Debug)]
-pub(super) struct Resume {
-    pub place: Place,
+pub(super) struct ResumeState {
+    pub cursor: FramePosition,
     pub outline: Outline,
     pub table: BTreeMap<SegmentId, EntryId>,
     pub spares: BTreeMap<SegmentId, u64>,
@@ -90,8 +90,14 @@ impl Recovery {
     /// Reads the next segment. Segments must be passed in the order of their ids. After an error,
     /// no further segment may be passed.
     pub fn feed(&mut self, segment: SegmentId, bytes: &[u8]) -> Result<(), LogFault> {
-        assert!(Some(segment) > self.fed, "segments are fed in order");
-        let before = self.fed.replace(segment).unwrap_or(FIRST_SEGMENT.prev());
+        assert!(
+            Some(segment) > self.last_segment,
+            "segments are fed in order"
+        );
+        let before = self
+            .last_segment
+            .replace(segment)
+            .unwrap_or(FIRST_SEGMENT.prev());
         if !self.spares.is_empty() || self.torn.is_some() {
             return self.feed_after_end(segment, bytes);
         }
@@ -100,16 +106,16 @@ impl Recovery {
         }
         let mut offset = 0;
         loop {
-            let chain = self.place.map(|place| place.chain);
+            let chain = self.cursor.map(|cursor| cursor.chain);
             match frame::read(bytes, segment, offset, chain) {
-                Reading::Write { records, next } => {
-                    self.take_records(segment, offset, records)?;
+                FrameRead::Write { records, next } => {
+                    self.replay_records(segment, offset, records)?;
                     assert!(next.offset > offset, "a write without length");
                     offset = next.offset;
-                    self.place = Some(next);
+                    self.cursor = Some(next);
                 }
-                Reading::End => break,
-                Reading::Torn { end } => {
+                FrameRead::End => break,
+                FrameRead::Torn { end } => {
                     assert!(end > offset, "a torn write without bytes");
                     self.torn = Some(TornTail {
                         segment,
@@ -118,7 +124,7 @@ impl Recovery {
                     });
                     break;
                 }
-                Reading::Fault(finding) => return Err(fault(segment, offset, finding)),
+                FrameRead::Fault(finding) => return Err(fault(segment, offset, finding)),
             }
         }
         if offset == 0 {
@@ -137,20 +143,20 @@ impl Recovery {
     /// Ends the recovery and compares the log with the last entry applied to the backend. Returns
     /// `None` if the log was never written, as after a crash during the first start of a member.
     pub fn finish(mut self, backend: EntryId) -> Result<Option<Recovered>, LogFault> {
-        let at = Place {
+        let at = FramePosition {
             segment: FIRST_SEGMENT,
             offset: 0,
             capacity: 0,
             chain: 0,
         };
-        let place = self.place.unwrap_or(at);
-        let refuse = |finding| Err(fault(place.segment, place.offset, finding));
+        let cursor = self.cursor.unwrap_or(at);
+        let refuse = |finding| Err(fault(cursor.segment, cursor.offset, finding));
         if let Some(missing) = self.missing {
             // Also applies if `first` is zero. In that case no complete write follows the gap.
             let first = self.outline.first().index;
             let refused =
                 first == self.outline.snapshot_index() && mutant!("log-behind-an-image-refused");
-            if self.place.is_none() || first > self.outline.snapshot_index() || refused {
+            if self.cursor.is_none() || first > self.outline.snapshot_index() || refused {
                 return Err(fault(missing, 0, Finding::FileMissing));
             }
         }
@@ -169,15 +175,15 @@ impl Recovery {
             let log = EntryId::new(term, backend.index);
             return refuse(Finding::BackendDiffers { backend, log });
         }
-        let Some((header, place)) = self.identity.zip(self.place) else {
+        let Some((header, cursor)) = self.identity.zip(self.cursor) else {
             return Ok(None);
         };
         let proved = backend.index.max(self.outline.snapshot_index());
         self.outline.raise(last.term, proved);
-        Ok(Some(self.recovered(header, place)))
+        Ok(Some(self.recovered(header, cursor)))
     }
 
-    fn recovered(self, header: (ClusterId, MemberId), place: Place) -> Recovered {
+    fn recovered(self, header: (ClusterId, MemberId), cursor: FramePosition) -> Recovered {
         let (first, last) = (self.outline.first(), self.outline.last());
         let count = self.entries.len() as u64;
         assert!(
@@ -195,8 +201,8 @@ impl Recovery {
             first,
             entries: self.entries,
             torn: self.torn,
-            resume: Resume {
-                place,
+            resume: ResumeState {
+                cursor,
                 outline: self.outline,
                 table: self.table,
                 spares: self.spares,
@@ -212,7 +218,7 @@ impl Recovery {
             let (segment, offset) = match (&self.torn, self.spares.first_key_value()) {
                 (Some(torn), _) => (torn.segment, torn.offset),
                 (None, Some((spare, _))) => (*spare, 0),
-                (None, None) => unreachable!("the end was seen"),
+                (None, None) => unreachable!("the end of the log was found"),
             };
             return Err(fault(segment, offset, Finding::WriteIncomplete));
         }
@@ -225,10 +231,10 @@ impl Recovery {
         self.outline = Outline::default();
         self.entries.clear();
         self.table.clear();
-        self.place = None;
+        self.cursor = None;
     }
 
-    fn take_records(
+    fn replay_records(
         &mut self,
         segment: SegmentId,
         offset: u64,
@@ -238,32 +244,32 @@ impl Recovery {
         let mut at_start = offset == 0;
         while !records.is_empty() || at_start {
             let decoded = record::decode(&mut records).map_err(refuse)?;
-            let is_header = matches!(decoded, Decoded::Header(_));
+            let is_header = matches!(decoded, DecodedRecord::Header(_));
             if is_header != at_start {
                 let what = "a segment header elsewhere than at the beginning of the segment";
                 return Err(refuse(Finding::RecordUnreadable(what)));
             }
             at_start = false;
             let taken = match decoded {
-                Decoded::Header(header) => self.take_header(segment, header),
-                Decoded::Entry(entry) => self.take_entry(entry),
-                Decoded::HardState(hard_state) => self.admit(Record::HardState(&hard_state)),
-                Decoded::Snapshot(snapshot, kind) => self.take_snapshot(&snapshot, kind),
-                Decoded::Format(format) => self.admit(Record::Format(format)),
+                DecodedRecord::Header(header) => self.replay_header(segment, header),
+                DecodedRecord::Entry(entry) => self.replay_entry(entry),
+                DecodedRecord::HardState(hard_state) => self.admit(Record::HardState(&hard_state)),
+                DecodedRecord::Snapshot(snapshot, kind) => self.replay_snapshot(&snapshot, kind),
+                DecodedRecord::Format(format) => self.admit(Record::Format(format)),
             };
             taken.map_err(refuse)?;
         }
         Ok(())
     }
 
-    fn take_header(&mut self, segment: SegmentId, header: SegmentHeader) -> Result<(), Finding> {
+    fn replay_header(&mut self, segment: SegmentId, header: SegmentHeader) -> Result<(), Finding> {
         let found = (header.cluster, header.member);
         let expected = *self.identity.get_or_insert(found);
         if found != expected {
             return Err(Finding::Foreign { expected, found });
         }
         let (last, previous) = (self.outline.last(), header.previous);
-        if self.place.is_none() {
+        if self.cursor.is_none() {
             self.outline = Outline::new(previous);
         } else if previous != last {
             let contradiction = Contradiction::SegmentElsewhere { last, previous };
@@ -274,7 +280,7 @@ impl Recovery {
         Ok(())
     }
 
-    fn take_entry(&mut self, entry: Entry) -> Result<(), Finding> {
+    fn replay_entry(&mut self, entry: Entry) -> Result<(), Finding> {
         if planted::skips_overwrite(entry.id.index, &self.outline) {
             return Ok(());
         }
@@ -290,7 +296,7 @@ impl Recovery {
         Ok(())
     }
 
-    fn take_snapshot(
+    fn replay_snapshot(
         &mut self,
         snapshot: &SnapshotMeta,
         kind: SnapshotKind,
@@ -299,8 +305,8 @@ impl Recovery {
             .admit_snapshot(snapshot, kind)
             .map_err(Finding::Contradiction)?;
         match kind {
-            SnapshotKind::Inside => (),
-            SnapshotKind::Instead => self.entries.clear(),
+            SnapshotKind::WithinLog => (),
+            SnapshotKind::ReplacesLog => self.entries.clear(),
         }
         Ok(())
     }

@@ -12,13 +12,13 @@ fn only_earlier_segments_are_assumed_durable() {
     use super::files::first_non_durable_segment;
     use crate::kernel::SegmentId;
 
-    let from = |begun: &[bool]| {
-        let segments = (7..).map(SegmentId::new).zip(begun.iter().copied());
+    let from = |in_use: &[bool]| {
+        let segments = (7..).map(SegmentId::new).zip(in_use.iter().copied());
         first_non_durable_segment(&segments.collect::<Vec<_>>()).map(SegmentId::get)
     };
     assert_eq!(from(&[]), None);
     assert_eq!(from(&[true]), Some(7));
     assert_eq!(from(&[true, true, false]), Some(8));
     assert_eq!(from(&[true, false, true]), Some(9));
-    assert_eq!(from(&[false, false]), Some(7), "nothing was ever whole");
+    assert_eq!(from(&[false, false]), Some(7), "no write was ever complete");
 }

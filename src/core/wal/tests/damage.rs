@@ -7,7 +7,7 @@ use std::panic::catch_unwind;
 
 use proptest::prelude::*;
 
-use super::disk::{Disk, Log, MEMBER, entry, hard_state, id, snapshot};
+use super::disk::{MEMBER, TestDisk, TestLog, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{ClusterId, EntryId, MemberId, SegmentId},
     raft::{Entry, HardState},
@@ -17,9 +17,9 @@ use crate::{
 const SECTOR: usize = SECTOR_BYTES as usize;
 
 /// Returns a log of three segments. The last write has five sectors, two of them blank by content.
-fn sample() -> Log {
-    let mut log = Log::create(4096);
-    let batch = |log: &mut Log, from: u64, to: u64, bytes: usize| {
+fn sample() -> TestLog {
+    let mut log = TestLog::create(4096);
+    let batch = |log: &mut TestLog, from: u64, to: u64, bytes: usize| {
         let entries: Vec<Entry> = (from..to)
             .map(|index| entry(2, index, vec![index as u8; bytes]))
             .collect();
@@ -38,8 +38,8 @@ fn sample() -> Log {
     batch(&mut log, 21, 23, 20);
     log.batch(&[Record::Snapshot(&snapshot(2, 13))]);
     batch(&mut log, 23, 24, 20);
-    let hollow = [vec![1; 600], vec![0; 1100], vec![2; 400]].concat();
-    log.batch(&[Record::Entry(&entry(2, 24, hollow))]);
+    let with_zero_sector = [vec![1; 600], vec![0; 1100], vec![2; 400]].concat();
+    log.batch(&[Record::Entry(&entry(2, 24, with_zero_sector))]);
     assert_eq!(log.disk.0.len(), 4, "three with writes and a spare one");
     assert_eq!(log.writes.len(), 12, "one batch is split by a rotation");
     log
@@ -56,7 +56,7 @@ fn content(recovered: &Recovered) -> (HardState, Vec<Entry>, EntryId, EntryId) {
     )
 }
 
-fn last_write(log: &Log) -> (Disk, SegmentWrite) {
+fn last_write(log: &TestLog) -> (TestDisk, SegmentWrite) {
     log.writes.last().expect("writes").clone()
 }
 
@@ -84,7 +84,9 @@ fn every_cut_of_a_file_is_refused() {
             disk.0.get_mut(segment).unwrap().truncate(length);
             let verdict = disk.recover(EntryId::ZERO);
             if *segment > last.segment {
-                let recovered = verdict.expect("a spare half made").expect("a log");
+                let recovered = verdict
+                    .expect("an incomplete spare segment")
+                    .expect("a log");
                 assert_eq!(content(&recovered), whole, "spare cut to {length}");
             } else if *segment == last.segment && length == 0 {
                 // An empty file may also result from a crash during its creation, so this
@@ -200,7 +202,7 @@ fn a_partial_last_write_is_a_torn_tail() {
         let expected = before
             .recover(EntryId::ZERO)
             .expect("sound")
-            .map(|it| content(&it));
+            .map(|item| content(&item));
         for subset in 0..1_u32 << sectors {
             let mut disk = before.clone();
             let base = write.offset as usize;
@@ -211,7 +213,7 @@ fn a_partial_last_write_is_a_torn_tail() {
             }
             let recovered = disk
                 .recover(EntryId::ZERO)
-                .expect("a crash is no reason to refuse");
+                .expect("recovery succeeds after a crash");
             let mut whole = before.clone();
             whole.write(write);
             if disk == whole {
@@ -235,7 +237,7 @@ fn a_partial_last_write_is_a_torn_tail() {
     }
 }
 
-fn repair_and_append(disk: &Disk, recovered: &Recovered) {
+fn repair_and_append(disk: &TestDisk, recovered: &Recovered) {
     let mut encoder = Encoder::resume(recovered, 4096);
     let last = recovered
         .entries
@@ -279,7 +281,7 @@ fn repair_and_append(disk: &Disk, recovered: &Recovered) {
 fn lost_swapped_stale_and_foreign_files_are_refused() {
     let log = sample();
     let segment = SegmentId::new;
-    let refusal = |disk: &Disk| disk.recover(EntryId::ZERO).expect_err("refused").finding;
+    let refusal = |disk: &TestDisk| disk.recover(EntryId::ZERO).expect_err("refused").finding;
 
     let mut lost = log.disk.clone();
     lost.0.remove(&segment(2));
@@ -304,7 +306,7 @@ fn lost_swapped_stale_and_foreign_files_are_refused() {
     assert!(matches!(refusal(&stale), Finding::ChainBroken { .. }));
 
     let other = |cluster: u64, member: u64| {
-        let mut other = Log::create(4096);
+        let mut other = TestLog::create(4096);
         let ids = (ClusterId::new(cluster), MemberId::new(member));
         other.encoder = Encoder::create(ids.0, ids.1, 4096);
         other
@@ -336,7 +338,7 @@ fn lost_swapped_stale_and_foreign_files_are_refused() {
 
 #[test]
 fn a_gap_requires_a_later_snapshot_record() {
-    let mut log = Log::create(4096);
+    let mut log = TestLog::create(4096);
     for index in 1..=40 {
         log.batch(&[Record::Entry(&entry(1, index, vec![1; 300]))]);
     }
@@ -368,11 +370,11 @@ fn the_backend_must_fit_the_log() {
     assert!(log.disk.recover(id(2, 24)).is_ok());
     assert!(matches!(refusal(id(2, 25)), Finding::BackendAhead { .. }));
     assert!(matches!(refusal(id(1, 24)), Finding::BackendDiffers { .. }));
-    let empty = Disk::default();
+    let empty = TestDisk::default();
     assert!(empty.recover(EntryId::ZERO).unwrap().is_none());
     assert!(empty.recover(id(1, 1)).is_err());
 
-    let mut restored = Log::create(4096);
+    let mut restored = TestLog::create(4096);
     restored.batch(&[Record::Snapshot(&snapshot(3, 50))]);
     let behind = restored.disk.recover(id(2, 49)).expect_err("refused");
     assert!(matches!(behind.finding, Finding::BackendBehind { .. }));
@@ -401,7 +403,7 @@ fn a_fault_names_file_offset_and_remedy() {
 
 #[test]
 fn the_encoder_rejects_unrecoverable_records() {
-    let wrong: [fn(&mut Log); 6] = [
+    let wrong: [fn(&mut TestLog); 6] = [
         |log| log.batch(&[Record::Entry(&entry(2, 26, "gap"))]),
         |log| log.batch(&[Record::Entry(&entry(2, 13, "below commit"))]),
         |log| log.batch(&[Record::Entry(&entry(1, 25, "lower term"))]),
@@ -425,7 +427,7 @@ proptest! {
         at in 0_usize..12_000,
         backend in 0_u64..30,
     ) {
-        let mut disk = Disk::default();
+        let mut disk = TestDisk::default();
         disk.0.insert(FIRST_SEGMENT, noise.clone());
         let _ = disk.recover(id(2, backend));
         let mut disk = sample().disk;
@@ -456,15 +458,15 @@ proptest! {
             buffer[at] ^= mask;
         }
         buffer.extend_from_slice(&noise);
-        let place = frame::Place {
+        let cursor = frame::FramePosition {
             segment: FIRST_SEGMENT,
             offset: 0,
             capacity: 4096,
             chain: 0,
         };
-        frame::seal(&mut buffer, place);
+        frame::seal(&mut buffer, cursor);
         buffer.resize(4096, 0);
-        let mut disk = Disk::default();
+        let mut disk = TestDisk::default();
         disk.0.insert(FIRST_SEGMENT, buffer);
         let verdict = disk.recover(EntryId::ZERO);
         prop_assert!(keep_header || verdict.is_err(), "noise is no segment header");

@@ -15,9 +15,9 @@ pub const MEMBER: MemberId = MemberId::new(0x3e);
 
 /// Segments by id.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Disk(pub BTreeMap<SegmentId, Vec<u8>>);
+pub struct TestDisk(pub BTreeMap<SegmentId, Vec<u8>>);
 
-impl Disk {
+impl TestDisk {
     pub fn write(&mut self, write: &SegmentWrite) {
         let file = self
             .0
@@ -42,17 +42,17 @@ impl Disk {
 }
 
 /// Log on an in-memory disk. Each batch fulfils the duties of the encoder's caller.
-pub struct Log {
-    pub disk: Disk,
+pub struct TestLog {
+    pub disk: TestDisk,
     pub encoder: Encoder,
     /// Every write in order, with the content of the disk before it.
-    pub writes: Vec<(Disk, SegmentWrite)>,
+    pub writes: Vec<(TestDisk, SegmentWrite)>,
 }
 
-impl Log {
+impl TestLog {
     pub fn create(segment_bytes: u64) -> Self {
         Self {
-            disk: Disk::default(),
+            disk: TestDisk::default(),
             encoder: Encoder::create(CLUSTER, MEMBER, segment_bytes),
             writes: Vec::new(),
         }

@@ -7,7 +7,7 @@ use std::mem;
 
 use proptest::prelude::*;
 
-use super::disk::{CLUSTER, Disk, MEMBER, entry, hard_state, id, snapshot};
+use super::disk::{CLUSTER, MEMBER, TestDisk, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{EntryId, LogIndex},
     raft::{Entry, EntryKind, HardState, SnapshotMeta},
@@ -18,12 +18,12 @@ const SEGMENT_BYTES: u64 = 4096;
 
 /// Random step. The numbers select among the operations that are valid at that point.
 #[derive(Clone, Debug)]
-enum Step {
+enum WalStep {
     Append { count: u64, bytes: usize },
     Overwrite { back: u64, bytes: usize },
     HardState { commit: u64, vote: u64 },
     SnapshotInside { index: u64 },
-    SnapshotInstead { forward: u64 },
+    ReplacingSnapshot { forward: u64 },
     Users { entry: bool },
     Writers,
     Flush,
@@ -31,27 +31,28 @@ enum Step {
     Crash { whole: usize, sectors: u64 },
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = WalStep> {
     let bytes = || prop_oneof![9 => 0_usize..700, 1 => 3000_usize..9000];
     prop_oneof![
-        6 => (1_u64..6, bytes()).prop_map(|(count, bytes)| Step::Append { count, bytes }),
-        2 => (0_u64..8, bytes()).prop_map(|(back, bytes)| Step::Overwrite { back, bytes }),
-        3 => (any::<u64>(), 0_u64..4).prop_map(|(commit, vote)| Step::HardState { commit, vote }),
-        2 => any::<u64>().prop_map(|index| Step::SnapshotInside { index }),
-        1 => (0_u64..9).prop_map(|forward| Step::SnapshotInstead { forward }),
-        1 => any::<bool>().prop_map(|entry| Step::Users { entry }),
-        1 => Just(Step::Writers),
-        5 => Just(Step::Flush),
+        6 => (1_u64..6, bytes()).prop_map(|(count, bytes)| WalStep::Append { count, bytes }),
+        2 => (0_u64..8, bytes()).prop_map(|(back, bytes)| WalStep::Overwrite { back, bytes }),
+        3 => (any::<u64>(), 0_u64..4)
+            .prop_map(|(commit, vote)| WalStep::HardState { commit, vote }),
+        2 => any::<u64>().prop_map(|index| WalStep::SnapshotInside { index }),
+        1 => (0_u64..9).prop_map(|forward| WalStep::ReplacingSnapshot { forward }),
+        1 => any::<bool>().prop_map(|entry| WalStep::Users { entry }),
+        1 => Just(WalStep::Writers),
+        5 => Just(WalStep::Flush),
         2 => (any::<u64>(), any::<u64>())
-            .prop_map(|(keep_after, survive)| Step::Remove { keep_after, survive }),
+            .prop_map(|(keep_after, survive)| WalStep::Remove { keep_after, survive }),
         2 => (0_usize..3, prop_oneof![any::<u64>(), Just(0), Just(u64::MAX)])
-            .prop_map(|(whole, sectors)| Step::Crash { whole, sectors }),
+            .prop_map(|(whole, sectors)| WalStep::Crash { whole, sectors }),
     ]
 }
 
 /// Simple model of the log: all entries since the last snapshot that replaced it.
 #[derive(Clone, Default, Debug)]
-struct Model {
+struct WalModel {
     base: EntryId,
     entries: Vec<Entry>,
     hard_state: HardState,
@@ -59,7 +60,7 @@ struct Model {
     format: Format,
 }
 
-impl Model {
+impl WalModel {
     fn last(&self) -> EntryId {
         self.entries.last().map_or(self.base, |entry| entry.id)
     }
@@ -110,44 +111,44 @@ impl Model {
     }
 }
 
-struct World {
-    disk: Disk,
+struct WalFixture {
+    disk: TestDisk,
     encoder: Encoder,
-    model: Model,
+    model: WalModel,
     /// Model at the last durable batch and after each later record.
-    candidates: Vec<Model>,
+    candidates: Vec<WalModel>,
     term: u64,
     /// Highest `keep_after` for which segments were removed.
     given_up: u64,
 }
 
-impl World {
+impl WalFixture {
     fn new() -> Self {
         Self {
-            disk: Disk::default(),
+            disk: TestDisk::default(),
             encoder: Encoder::create(CLUSTER, MEMBER, SEGMENT_BYTES),
-            model: Model::default(),
-            candidates: vec![Model::default()],
+            model: WalModel::default(),
+            candidates: vec![WalModel::default()],
             term: 1,
             given_up: 0,
         }
     }
 
-    fn take(&mut self, step: &Step) {
+    fn take(&mut self, step: &WalStep) {
         let (last, committed) = (self.model.last().index.get(), self.model.committed());
         match *step {
-            Step::Append { count, bytes } => self.append_from(last + 1, count, bytes),
-            Step::Overwrite { back, bytes } => {
+            WalStep::Append { count, bytes } => self.append_from(last + 1, count, bytes),
+            WalStep::Overwrite { back, bytes } => {
                 self.term += 1;
                 self.append_from((last + 1).saturating_sub(back).max(committed + 1), 1, bytes);
             }
-            Step::HardState { commit, vote } => {
+            WalStep::HardState { commit, vote } => {
                 let commit = committed + commit % (last - committed + 1);
                 self.term += 1;
                 let state = hard_state(self.term, vote, commit);
                 self.record(Record::HardState(&state));
             }
-            Step::SnapshotInside { index } => {
+            WalStep::SnapshotInside { index } => {
                 let index = committed + index % (last - committed + 1);
                 let at = self.model.id_at(index);
                 let older = self
@@ -159,28 +160,28 @@ impl World {
                     self.record(Record::Snapshot(&snapshot(at.term.get(), at.index.get())));
                 }
             }
-            Step::SnapshotInstead { forward } => {
+            WalStep::ReplacingSnapshot { forward } => {
                 self.term += 1;
                 self.record(Record::Snapshot(&snapshot(
                     self.term,
                     committed + 1 + forward,
                 )));
             }
-            Step::Users { entry: true } => {
+            WalStep::Users { entry: true } => {
                 let kind = EntryKind::Auth;
                 self.record(Record::Entry(&Entry {
                     kind,
                     ..entry(self.term, last + 1, "")
                 }));
             }
-            Step::Users { entry: false } => self.record(Record::Format(Format::Users)),
-            Step::Writers => self.record(Record::Format(Format::Writers)),
-            Step::Flush => self.flush(),
-            Step::Remove {
+            WalStep::Users { entry: false } => self.record(Record::Format(Format::Users)),
+            WalStep::Writers => self.record(Record::Format(Format::Writers)),
+            WalStep::Flush => self.flush(),
+            WalStep::Remove {
                 keep_after,
                 survive,
             } => self.remove(keep_after % (last + 1), survive),
-            Step::Crash { whole, sectors } => self.crash(whole, sectors),
+            WalStep::Crash { whole, sectors } => self.crash(whole, sectors),
         }
         self.encoder.check();
     }
@@ -198,8 +199,8 @@ impl World {
             let bytes = vec![0; prepare.bytes as usize];
             if let Some(old) = self.disk.0.insert(prepare.segment, bytes) {
                 let first = frame::read(&old, prepare.segment, 0, None);
-                let used = matches!(first, frame::Reading::Write { .. });
-                assert!(!used, "a segment in use was made anew");
+                let used = matches!(first, frame::FrameRead::Write { .. });
+                assert!(!used, "a segment in use was recreated");
             }
             self.encoder.on_prepared(prepare.segment);
         }
@@ -278,14 +279,14 @@ impl World {
         for (segment, bytes) in &self.disk.0 {
             recovery
                 .feed(*segment, bytes)
-                .expect("a crash is no reason to refuse");
+                .expect("recovery succeeds after a crash");
         }
         let backend = recovery
             .snapshot()
             .map_or(EntryId::ZERO, |snapshot| snapshot.id);
         let recovered = recovery
             .finish(backend)
-            .expect("a crash is no reason to refuse");
+            .expect("recovery succeeds after a crash");
         let Some(recovered) = recovered else {
             assert_eq!(
                 self.candidates[0].last(),
@@ -311,7 +312,7 @@ impl World {
         let bound = self.given_up.max(model.base.index.get());
         assert!(
             recovered.first.index.get() <= bound,
-            "entries that were wanted are gone"
+            "retained entries are missing"
         );
         self.model = model.restarted();
         self.candidates = vec![self.model.clone()];
@@ -324,11 +325,11 @@ proptest! {
 
     #[test]
     fn recovery_equals_the_model_log(steps in prop::collection::vec(step(), 1..80)) {
-        let mut world = World::new();
+        let mut world = WalFixture::new();
         steps.iter().for_each(|step| world.take(step));
         world.flush();
         world.restart(true);
-        world.take(&Step::Append { count: 3, bytes: 100 });
+        world.take(&WalStep::Append { count: 3, bytes: 100 });
         world.flush();
         world.restart(true);
     }
@@ -338,9 +339,9 @@ proptest! {
 /// history with fixed steps that checks the result of each.
 #[test]
 fn segments_are_removed_after_a_durable_snapshot() {
-    let mut world = World::new();
+    let mut world = WalFixture::new();
     for _ in 0..30 {
-        world.take(&Step::Append {
+        world.take(&WalStep::Append {
             count: 1,
             bytes: 900,
         });
@@ -374,8 +375,8 @@ fn segments_are_removed_after_a_durable_snapshot() {
 
 #[test]
 fn an_overwrite_of_removed_segments_is_recovered() {
-    let mut world = World::new();
-    world.take(&Step::Append {
+    let mut world = WalFixture::new();
+    world.take(&WalStep::Append {
         count: 10,
         bytes: 900,
     });
