@@ -23,10 +23,10 @@ use crate::{
 const HEADER_FILL_BYTES: usize = 3 * 11;
 /// Memory of a pending response and of each of its events, in bytes. Rounded up, so that windows do
 /// not depend on the platform.
-const RESPONSE_HELD_BYTES: usize = 256;
-const EVENT_HELD_BYTES: usize = 384;
-const _: () = assert!(size_of::<rpc::WatchResponse>() <= RESPONSE_HELD_BYTES);
-const _: () = assert!(size_of::<Event>() <= EVENT_HELD_BYTES);
+const RESPONSE_OVERHEAD_BYTES: usize = 256;
+const EVENT_OVERHEAD_BYTES: usize = 384;
+const _: () = assert!(size_of::<rpc::WatchResponse>() <= RESPONSE_OVERHEAD_BYTES);
+const _: () = assert!(size_of::<Event>() <= EVENT_OVERHEAD_BYTES);
 /// Field number of `WatchResponse.watch_id`.
 const WATCH_ID_TAG: u32 = 2;
 /// Field number of `WatchResponse.events`.
@@ -34,14 +34,14 @@ const EVENTS_TAG: u32 = 11;
 
 /// Events in revision order, with and without the previous value.
 #[derive(Debug)]
-pub(super) struct Batch {
-    items: Vec<Item>,
-    shared: Option<KnownResponse>,
+pub(super) struct EventBatch {
+    items: Vec<BatchEvent>,
+    shared: Option<CachedResponse>,
 }
 
 /// Response that was last built for several watches.
 #[derive(Debug)]
-struct KnownResponse {
+struct CachedResponse {
     positions: Vec<usize>,
     prev_kv: bool,
     response: Arc<rpc::WatchResponse>,
@@ -51,7 +51,7 @@ struct KnownResponse {
 
 /// Event of a batch.
 #[derive(Debug)]
-pub(super) struct Item {
+pub(super) struct BatchEvent {
     /// Revision of the event.
     pub revision: i64,
     /// Event without the previous value.
@@ -61,16 +61,16 @@ pub(super) struct Item {
     with_prev: Option<(Event, usize)>,
 }
 
-impl Batch {
+impl EventBatch {
     /// Creates a batch from the events of whole revisions, in order.
     pub fn new<'a>(revisions: impl Iterator<Item = (i64, &'a [Event])>) -> Self {
-        let mut items: Vec<Item> = Vec::new();
+        let mut items: Vec<BatchEvent> = Vec::new();
         for (revision, events) in revisions {
             assert!(
                 items.last().is_none_or(|last| last.revision < revision),
                 "revisions in order"
             );
-            items.extend(events.iter().map(|event| Item::new(revision, event)));
+            items.extend(events.iter().map(|event| BatchEvent::new(revision, event)));
         }
         Self {
             items,
@@ -79,7 +79,7 @@ impl Batch {
     }
 
     /// Returns the events.
-    pub fn items(&self) -> &[Item] {
+    pub fn items(&self) -> &[BatchEvent] {
         &self.items
     }
 
@@ -114,9 +114,9 @@ impl Batch {
         store: &dyn History,
     ) -> Result<Option<(Arc<rpc::WatchResponse>, u64)>, DiskError> {
         let known = self.shared.as_ref().is_some_and(|known| {
-            let flavour =
+            let same_options =
                 known.prev_kv == watcher.prev_kv || mutant!("watch-gets-anothers-flavour");
-            flavour && known.positions == positions
+            same_options && known.positions == positions
         });
         if !known {
             let events = self.take(positions, watcher, store)?;
@@ -127,14 +127,14 @@ impl Batch {
             };
             let bytes = bytes + response.encoded_len() + HEADER_FILL_BYTES;
             response.events = events.into_iter().map(|(event, _)| event).collect();
-            self.shared = Some(KnownResponse {
+            self.shared = Some(CachedResponse {
                 positions: positions.to_vec(),
                 prev_kv: watcher.prev_kv,
                 response: Arc::new(response),
                 bytes,
             });
         }
-        let known = self.shared.as_ref().expect("it was just made");
+        let known = self.shared.as_ref().expect("the value was set above");
         let bytes = known.bytes
             + match id.get() {
                 0 => 0, // protobuf omits zero values
@@ -147,9 +147,9 @@ impl Batch {
     }
 }
 
-impl Item {
+impl BatchEvent {
     fn new(revision: i64, event: &Event) -> Self {
-        let kv = event.kv.as_ref().expect("an event names its key");
+        let kv = event.kv.as_ref().expect("an event has a key");
         assert_eq!(
             kv.mod_revision, revision,
             "an event belongs to its revision"
@@ -169,12 +169,12 @@ impl Item {
 
     /// Returns the key of the event.
     pub fn key(&self) -> &[u8] {
-        &self.event.kv.as_ref().expect("an event names its key").key
+        &self.event.kv.as_ref().expect("an event has a key").key
     }
 
     fn with_prev(&mut self, store: &dyn History) -> Result<&(Event, usize), DiskError> {
         if self.with_prev.is_none() {
-            let kv = self.event.kv.as_ref().expect("an event names its key");
+            let kv = self.event.kv.as_ref().expect("an event has a key");
             let created =
                 self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision;
             let mut event = self.event.clone();
@@ -185,7 +185,7 @@ impl Item {
             let bytes = encoded_len(EVENTS_TAG, &event);
             self.with_prev = Some((event, bytes));
         }
-        Ok(self.with_prev.as_ref().expect("it was just made"))
+        Ok(self.with_prev.as_ref().expect("the value was set above"))
     }
 }
 
@@ -197,8 +197,8 @@ pub(super) fn response_bytes(response: &rpc::WatchResponse) -> u64 {
 
 /// Returns the memory that a response takes in addition to its encoded size. The values are shared,
 /// but this response may hold the last reference.
-pub(super) fn held_bytes(response: &rpc::WatchResponse) -> u64 {
-    (RESPONSE_HELD_BYTES + response.events.len() * EVENT_HELD_BYTES) as u64
+pub(super) fn overhead_bytes(response: &rpc::WatchResponse) -> u64 {
+    (RESPONSE_OVERHEAD_BYTES + response.events.len() * EVENT_OVERHEAD_BYTES) as u64
 }
 
 /// Returns the responses with these events for one watch: one response, or several smaller than

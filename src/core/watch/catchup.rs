@@ -10,21 +10,21 @@ use std::cmp::max;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::batch::Batch;
+use super::batch::EventBatch;
 use super::hub::Hub;
-use super::stream::Control;
-use super::watcher::{End, Position, Span, WatchKey};
+use super::stream::ControlResponse;
+use super::watcher::{End, WatchKey, WatchPosition, WatchSpan};
 use super::{History, planted};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
 
 /// Window of history, in memory for one slice.
-struct Window {
+struct HistoryWindow {
     /// First revision of the window.
     from: i64,
     /// First revision after the window.
     end: i64,
-    batch: Batch,
+    batch: EventBatch,
     /// Positions in the batch, sorted by key and then by revision.
     by_key: Vec<usize>,
 }
@@ -36,17 +36,17 @@ impl Hub {
         self.compact_revision = max(self.compact_revision, store.compact_revision());
         let picked = self.pick();
         let mut skipped = BTreeMap::new();
-        let mut window: Option<Window> = None;
-        let mut looked_at = 0;
+        let mut window: Option<HistoryWindow> = None;
+        let mut examined = 0;
         for watch in &picked {
-            let (next, blocked) = self.standing(*watch);
+            let (next, blocked) = self.catch_up_state(*watch);
             let refused =
                 next == self.compact_revision && mutant!("watch-at-the-compact-revision-refused");
             if !blocked && (next < self.compact_revision || refused) {
                 self.cancel_compacted(*watch);
                 continue;
             }
-            if blocked || looked_at >= self.settings.catchup_events {
+            if blocked || examined >= self.settings.catchup_events {
                 skipped.entry(watch.stream).or_insert(watch.id);
                 continue;
             }
@@ -55,22 +55,22 @@ impl Hub {
                 none => none.insert(self.read_window(next, store)?),
             };
             if (window.from..window.end).contains(&next) {
-                looked_at += self.serve(*watch, next, window, store)?;
+                examined += self.serve(*watch, next, window, store)?;
             } else {
                 skipped.entry(watch.stream).or_insert(watch.id);
             }
         }
-        self.advance_catch_up_turn(&picked, &skipped);
+        self.advance_catch_up_cursors(&picked, &skipped);
         Ok(self.wants_catch_up())
     }
 
-    /// Returns the watches to visit. Begins with the stream at `turn`, and in each stream at its
-    /// cursor.
+    /// Returns the watches to visit. Begins with the stream at `next_stream`, and in each stream at
+    /// its cursor.
     fn pick(&self) -> Vec<WatchKey> {
         let turns = self
             .ready
-            .range(self.turn..)
-            .chain(self.ready.range(..self.turn));
+            .range(self.next_stream..)
+            .chain(self.ready.range(..self.next_stream));
         let mut picked = Vec::new();
         for stream in turns {
             let found = &self.streams[stream];
@@ -89,11 +89,13 @@ impl Hub {
     }
 
     /// Returns the next revision of a picked watch, and whether its stream was blocked since.
-    fn standing(&self, watch: WatchKey) -> (i64, bool) {
+    fn catch_up_state(&self, watch: WatchKey) -> (i64, bool) {
         let stream = &self.streams[&watch.stream];
         match stream.watches[&watch.id].position {
-            Position::Synced { .. } => unreachable!("a watch is picked once, while it is behind"),
-            Position::Behind { next } => (
+            WatchPosition::Synced { .. } => {
+                unreachable!("a watch is picked once, while it is behind")
+            }
+            WatchPosition::Behind { next } => (
                 planted::next_revision(next, self.compact_revision),
                 stream.is_blocked(),
             ),
@@ -102,22 +104,25 @@ impl Hub {
 
     fn cancel_compacted(&mut self, watch: WatchKey) {
         let dropped = self.drop_watch(watch);
-        assert!(dropped, "the watch was just looked at");
+        assert!(dropped, "the selected watch exists");
         if let Some(stream) = self.streams.get_mut(&watch.stream) {
             stream.ended.insert(watch.id);
         }
-        let answer = Control::Compacted {
+        let answer = ControlResponse::Compacted {
             id: watch.id,
             compact_revision: self.compact_revision,
         };
-        self.answer(watch.stream, answer);
+        self.respond(watch.stream, answer);
     }
 
-    fn read_window(&self, from: i64, store: &dyn History) -> Result<Window, DiskError> {
-        assert!(from <= self.revision, "only the past is read again");
+    fn read_window(&self, from: i64, store: &dyn History) -> Result<HistoryWindow, DiskError> {
+        assert!(
+            from <= self.revision,
+            "catch-up must not start after the hub's revision"
+        );
         assert!(
             from >= self.compact_revision,
-            "what was compacted is not read"
+            "catch-up must not read compacted revisions"
         );
         let (revisions_max, bytes_max) =
             (self.settings.catchup_revisions, self.settings.catchup_bytes);
@@ -125,9 +130,9 @@ impl Hub {
         assert!(end > from, "reading history makes progress");
         assert!(
             end <= self.revision + 1,
-            "the store reads no further than asked"
+            "the store reads no further than requested"
         );
-        let batch = Batch::new(
+        let batch = EventBatch::new(
             revisions
                 .iter()
                 .map(|(revision, events)| (*revision, &events[..])),
@@ -137,7 +142,7 @@ impl Hub {
         assert!(items.last().is_none_or(|last| last.revision < end));
         let mut by_key: Vec<usize> = (0..items.len()).collect();
         by_key.sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
-        Ok(Window {
+        Ok(HistoryWindow {
             from,
             end,
             batch,
@@ -151,17 +156,17 @@ impl Hub {
         &mut self,
         watch: WatchKey,
         next: i64,
-        window: &mut Window,
+        window: &mut HistoryWindow,
         store: &dyn History,
     ) -> Result<usize, DiskError> {
         let watcher = &self.streams[&watch.stream].watches[&watch.id];
         let items = window.batch.items();
         let mut positions = window.positions(&watcher.span);
-        let looked_at = positions.len();
+        let examined = positions.len();
         positions.retain(|position| {
             let item = &items[*position];
             let from = next + i64::from(mutant!("catch-up-skips-its-first-revision"));
-            item.revision >= from && watcher.wants(&item.event)
+            item.revision >= from && watcher.matches(&item.event)
         });
         let idle = positions.is_empty() && mutant!("synced-after-an-empty-window");
         if !positions.is_empty() {
@@ -170,22 +175,25 @@ impl Hub {
         let stream = self
             .streams
             .get_mut(&watch.stream)
-            .expect("it was looked up");
-        let watcher = stream.watches.get_mut(&watch.id).expect("it was looked up");
+            .expect("the entry was found above");
+        let watcher = stream
+            .watches
+            .get_mut(&watch.id)
+            .expect("the entry was found above");
         if window.end > self.revision || idle {
-            watcher.position = Position::Synced { from: window.end };
+            watcher.position = WatchPosition::Synced { from: window.end };
             stream.behind.remove(&watch.id);
             self.synced.insert(&watcher.span, watch);
             self.caught_up += 1;
         } else {
-            watcher.position = Position::Behind { next: window.end };
+            watcher.position = WatchPosition::Behind { next: window.end };
         }
-        self.settle(watch.stream);
-        Ok(looked_at)
+        self.update_ready(watch.stream);
+        Ok(examined)
     }
 
     /// Advances the cursor of each visited stream, and the stream with which the next slice begins.
-    fn advance_catch_up_turn(
+    fn advance_catch_up_cursors(
         &mut self,
         picked: &[WatchKey],
         skipped: &BTreeMap<StreamId, WatchId>,
@@ -207,17 +215,17 @@ impl Hub {
         let others = picked.iter().map(|watch| watch.stream);
         let mut others = others.filter(|stream| *stream != first.stream);
         let unserved = others.find(|stream| skipped.contains_key(stream));
-        self.turn = unserved.unwrap_or_else(|| last.stream.next());
+        self.next_stream = unserved.unwrap_or_else(|| last.stream.next());
     }
 }
 
-impl Window {
+impl HistoryWindow {
     /// Returns the positions of the events on these keys, in revision order.
-    fn positions(&self, span: &Span) -> Vec<usize> {
+    fn positions(&self, span: &WatchSpan) -> Vec<usize> {
         let key = |position: &usize| self.batch.items()[*position].key();
         let (start, end) = match span {
-            Span::Key(key) => (key, Bound::Included(key)),
-            Span::Range { start, end } => match end {
+            WatchSpan::Key(key) => (key, Bound::Included(key)),
+            WatchSpan::Range { start, end } => match end {
                 End::Key(end) => (start, Bound::Excluded(end)),
                 End::Infinite => (start, Bound::Unbounded),
             },

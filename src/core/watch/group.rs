@@ -6,32 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::interval::Intervals;
-use super::watcher::{Span, WatchKey};
+use super::interval::IntervalTree;
+use super::watcher::{WatchKey, WatchSpan};
 
 /// Index of watches. Single keys are in an ordered map, ranges in an interval tree.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct WatcherGroup {
     keys: BTreeMap<Bytes, BTreeSet<WatchKey>>,
-    ranges: Intervals,
+    ranges: IntervalTree,
 }
 
-impl Group {
+impl WatcherGroup {
     /// Adds a watch, which must not be in the group.
-    pub fn insert(&mut self, span: &Span, watch: WatchKey) {
+    pub fn insert(&mut self, span: &WatchSpan, watch: WatchKey) {
         match span {
-            Span::Key(key) => {
+            WatchSpan::Key(key) => {
                 let added = self.keys.entry(key.clone()).or_default().insert(watch);
                 assert!(added, "a watch is added once");
             }
-            Span::Range { start, end } => self.ranges.insert(start, end, watch),
+            WatchSpan::Range { start, end } => self.ranges.insert(start, end, watch),
         }
     }
 
     /// Removes a watch, which must be in the group.
-    pub fn remove(&mut self, span: &Span, watch: WatchKey) {
+    pub fn remove(&mut self, span: &WatchSpan, watch: WatchKey) {
         match span {
-            Span::Key(key) => {
+            WatchSpan::Key(key) => {
                 let watches = self
                     .keys
                     .get_mut(key)
@@ -41,16 +41,16 @@ impl Group {
                     self.keys.remove(key);
                 }
             }
-            Span::Range { start, end } => self.ranges.remove(start, end, watch),
+            WatchSpan::Range { start, end } => self.ranges.remove(start, end, watch),
         }
     }
 
-    /// Calls `told` once for each watch on the key.
-    pub fn visit(&self, key: &[u8], told: &mut dyn FnMut(WatchKey)) {
+    /// Calls `on_match` once for each watch on the key.
+    pub fn visit(&self, key: &[u8], on_match: &mut dyn FnMut(WatchKey)) {
         if let Some(watches) = self.keys.get(key) {
-            watches.iter().for_each(|watch| told(*watch));
+            watches.iter().for_each(|watch| on_match(*watch));
         }
-        self.ranges.visit(key, told);
+        self.ranges.visit(key, on_match);
     }
 
     /// Asserts the invariants of the structure. Returns the number of watches.

@@ -19,11 +19,11 @@ use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion
 
 use super::{
     History, Settings,
-    batch::{Batch, responses},
-    group::Group,
+    batch::{EventBatch, responses},
+    group::WatcherGroup,
     planted,
-    stream::{Control, Output, Refusal, Stream},
-    watcher::{Position, Span, WatchKey, Watcher},
+    stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
+    watcher::{WatchKey, WatchPosition, WatchSpan, Watcher},
 };
 use crate::{
     bound,
@@ -41,12 +41,12 @@ pub struct Hub {
     /// Last revision that was sent to the synced watches.
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
-    pub(super) streams: BTreeMap<StreamId, Stream>,
-    pub(super) synced: Group,
+    pub(super) streams: BTreeMap<StreamId, HubStream>,
+    pub(super) synced: WatcherGroup,
     pub(super) ready: BTreeSet<StreamId>,
     /// Stream with which the next catch-up slice begins.
-    pub(super) turn: StreamId,
-    pub(super) output: Output,
+    pub(super) next_stream: StreamId,
+    pub(super) output: HubOutput,
     pub(super) events_sent: u64,
     pub(super) caught_up: u64,
     fell_behind: u64,
@@ -85,10 +85,10 @@ impl Hub {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
             streams: BTreeMap::new(),
-            synced: Group::default(),
+            synced: WatcherGroup::default(),
             ready: BTreeSet::new(),
-            turn: StreamId::ZERO,
-            output: Output::default(),
+            next_stream: StreamId::ZERO,
+            output: HubOutput::default(),
             events_sent: 0,
             caught_up: 0,
             fell_behind: 0,
@@ -106,7 +106,7 @@ impl Hub {
         entropy: &mut Entropy,
     ) {
         let tick_at = self.next_tick(now, entropy);
-        let opened = Stream::new(stream, credentials.require_leader, tick_at);
+        let opened = HubStream::new(stream, credentials.require_leader, tick_at);
         let replaced = self.streams.insert(stream, opened);
         assert!(replaced.is_none(), "a stream is opened once");
         self.ticks.insert((tick_at, stream));
@@ -120,7 +120,7 @@ impl Hub {
         };
         self.output.in_flight -= closed.in_flight();
         for (id, watcher) in &closed.watches {
-            self.forget(WatchKey { stream, id: *id }, watcher);
+            self.unindex_watch(WatchKey { stream, id: *id }, watcher);
         }
         let ticked = self.ticks.remove(&(closed.tick_at, stream));
         assert!(ticked, "every stream has its tick");
@@ -151,13 +151,13 @@ impl Hub {
                     || self.drop_watch(key)
                     || self.drop_ended(key)
                 {
-                    self.answer(stream, Control::Canceled { id, revision });
+                    self.respond(stream, ControlResponse::Canceled { id, revision });
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) if mutant!("progress-of-the-store") => {
-                self.answer(stream, planted::unchecked_progress(revision));
+                self.respond(stream, planted::unchecked_progress(revision));
             }
-            Some(RequestUnion::ProgressRequest(_)) => self.answer_progress_request(stream),
+            Some(RequestUnion::ProgressRequest(_)) => self.on_progress_request(stream),
             // Like etcd, ignores requests of an unknown kind.
             None => {}
         }
@@ -167,7 +167,7 @@ impl Hub {
     pub fn credit(&mut self, stream: StreamId, bytes: u64) {
         if let Some(found) = self.streams.get_mut(&stream) {
             found.credit(bytes, &self.settings, &mut self.output);
-            self.settle(stream);
+            self.update_ready(stream);
         }
     }
 
@@ -193,7 +193,7 @@ impl Hub {
         if self.streams.is_empty() {
             return Ok(());
         }
-        let mut batch = Batch::new([(revision, events)].into_iter());
+        let mut batch = EventBatch::new([(revision, events)].into_iter());
         let mut hits = Vec::new();
         for (position, item) in batch.items().iter().enumerate() {
             self.synced
@@ -217,7 +217,7 @@ impl Hub {
         let compacted = store.compact_revision();
         assert!(
             compacted >= self.compact_revision,
-            "compaction never goes back"
+            "the compact revision must not decrease"
         );
         self.compact_revision = compacted;
     }
@@ -242,7 +242,7 @@ impl Hub {
         self.compact_revision = max(self.compact_revision, store.compact_revision());
         for (stream, found) in &mut self.streams {
             for (id, watcher) in &mut found.watches {
-                let Position::Synced { from } = watcher.position else {
+                let WatchPosition::Synced { from } = watcher.position else {
                     continue;
                 };
                 let next = match from > old || mutant!("watch-starts-over-after-an-image") {
@@ -255,7 +255,7 @@ impl Hub {
                         id: *id,
                     };
                     self.synced.remove(&watcher.span, watch);
-                    watcher.position = Position::Behind { next };
+                    watcher.position = WatchPosition::Behind { next };
                     found.behind.insert(*id);
                     self.set_back += 1;
                 }
@@ -285,7 +285,7 @@ impl Hub {
             let found = self
                 .streams
                 .get_mut(&stream)
-                .expect("ticks name open streams");
+                .expect("ticks refer to open streams");
             found.tick_at = tick_at;
             self.tick(stream);
         }
@@ -301,12 +301,12 @@ impl Hub {
 
     /// Ends the streams that require a leader. Called when there has been no leader for too long.
     pub fn no_leader(&mut self) {
-        let wanting = self
+        let affected = self
             .streams
             .iter()
             .filter(|(_, stream)| stream.require_leader && !mutant!("stream-outlives-its-leader"));
-        let wanting: Vec<StreamId> = wanting.map(|(stream, _)| *stream).collect();
-        wanting
+        let affected: Vec<StreamId> = affected.map(|(stream, _)| *stream).collect();
+        affected
             .into_iter()
             .for_each(|stream| self.end(stream, ApiError::NoLeader));
     }
@@ -339,7 +339,7 @@ impl Hub {
         streams.fold(zero, |sum, stream| Counters {
             watchers: sum.watchers + stream.watches.len(),
             watchers_behind: sum.watchers_behind + stream.behind.len(),
-            answers_waiting: sum.answers_waiting + stream.waiting_answers(),
+            answers_waiting: sum.answers_waiting + stream.pending_responses(),
             ..sum
         })
     }
@@ -362,8 +362,11 @@ impl Hub {
             assert!(self.ticks.contains(&(stream.tick_at, *id)));
         }
         assert!(self.ready.iter().all(|id| self.streams.contains_key(id)));
-        let in_flight = self.streams.values().map(Stream::in_flight).sum::<u64>();
-        assert_eq!(in_flight, self.output.in_flight, "bytes belong to a stream");
+        let in_flight = self.streams.values().map(HubStream::in_flight).sum::<u64>();
+        assert_eq!(
+            in_flight, self.output.in_flight,
+            "in-flight bytes must equal the sum over all streams"
+        );
     }
 
     fn create(
@@ -373,19 +376,19 @@ impl Hub {
         permitted: Result<(), ApiError>,
         revision: i64,
     ) {
-        let answer = match self.admit(stream, request, permitted) {
+        let respond = match self.admit(stream, request, permitted) {
             Ok((id, span)) => {
-                self.answer(stream, Control::Created { id, revision });
+                self.respond(stream, ControlResponse::Created { id, revision });
                 // The stream may just have ended because of too many pending responses.
                 if self.streams.contains_key(&stream) {
                     self.add(WatchKey { stream, id }, request, span, revision);
-                    self.settle(stream);
+                    self.update_ready(stream);
                 }
                 return;
             }
-            Err(reason) => Control::Refused { reason, revision },
+            Err(reason) => ControlResponse::Refused { reason, revision },
         };
-        self.answer(stream, answer);
+        self.respond(stream, respond);
     }
 
     /// Validates a create request, in the same order as etcd.
@@ -394,22 +397,23 @@ impl Hub {
         stream: StreamId,
         request: &rpc::WatchCreateRequest,
         permitted: Result<(), ApiError>,
-    ) -> Result<(WatchId, Span), Refusal> {
+    ) -> Result<(WatchId, WatchSpan), CreateRejection> {
         if request.start_revision < 0 {
-            return Err(Refusal::NegativeStart);
+            return Err(CreateRejection::NegativeStart);
         }
-        permitted.map_err(Refusal::NotPermitted)?;
-        let span = Span::parse(&request.key, &request.range_end).ok_or(Refusal::EmptyRange)?;
+        permitted.map_err(CreateRejection::NotPermitted)?;
+        let span = WatchSpan::parse(&request.key, &request.range_end)
+            .ok_or(CreateRejection::EmptyRange)?;
         let stream = self
             .streams
             .get_mut(&stream)
-            .expect("the caller looked it up");
+            .expect("the caller checked that the entry exists");
         if stream.watches.len() + stream.ended.len() >= bound!(limits::WATCHES_PER_STREAM_MAX)
             || stream.key_bytes + span.bytes() > self.settings.key_bytes_max
         {
-            return Err(Refusal::TooMany);
+            return Err(CreateRejection::TooMany);
         }
-        let id = stream.name(WatchId::new(request.watch_id))?;
+        let id = stream.allocate_id(WatchId::new(request.watch_id))?;
         Ok((id, span))
     }
 
@@ -418,42 +422,42 @@ impl Hub {
         &mut self,
         watch: WatchKey,
         request: &rpc::WatchCreateRequest,
-        span: Span,
+        span: WatchSpan,
         revision: i64,
     ) {
         assert!(
             revision >= self.revision,
-            "an answer is never older than the hub"
+            "a response is never older than the hub"
         );
         let start = request.start_revision;
-        let (position, reach) = if start == 0 {
-            (Position::Synced { from: revision + 1 }, revision)
+        let (position, progress_floor) = if start == 0 {
+            (WatchPosition::Synced { from: revision + 1 }, revision)
         } else if start > self.revision
             || (start == self.revision && mutant!("watch-from-now-takes-now-for-past"))
         {
-            (Position::Synced { from: start }, start)
+            (WatchPosition::Synced { from: start }, start)
         } else {
             let next = planted::start_revision(start, self.compact_revision);
-            (Position::Behind { next }, start)
+            (WatchPosition::Behind { next }, start)
         };
         let stream = self
             .streams
             .get_mut(&watch.stream)
-            .expect("the caller looked it up");
+            .expect("the caller checked that the entry exists");
         match position {
-            Position::Synced { .. } => self.synced.insert(&span, watch),
-            Position::Behind { .. } => {
+            WatchPosition::Synced { .. } => self.synced.insert(&span, watch),
+            WatchPosition::Behind { .. } => {
                 stream.behind.insert(watch.id);
             }
         }
-        if reach > self.revision {
-            stream.waiting.insert((reach, watch.id));
+        if progress_floor > self.revision {
+            stream.waiting.insert((progress_floor, watch.id));
         }
         if request.progress_notify {
             stream.notified.insert(watch.id);
         }
         stream.key_bytes += span.bytes();
-        let watcher = Watcher::new(request, span, position, reach);
+        let watcher = Watcher::new(request, span, position, progress_floor);
         let replaced = stream.watches.insert(watch.id, watcher);
         assert!(replaced.is_none(), "the id was free");
     }
@@ -469,9 +473,9 @@ impl Hub {
         };
         stream.behind.remove(&watch.id);
         stream.notified.remove(&watch.id);
-        stream.waiting.remove(&(watcher.reach, watch.id));
+        stream.waiting.remove(&(watcher.progress_floor, watch.id));
         stream.key_bytes -= watcher.span.bytes();
-        self.forget(watch, &watcher);
+        self.unindex_watch(watch, &watcher);
         true
     }
 
@@ -481,10 +485,10 @@ impl Hub {
         stream.is_some_and(|stream| stream.ended.remove(&watch.id))
     }
 
-    fn forget(&mut self, watch: WatchKey, watcher: &Watcher) {
+    fn unindex_watch(&mut self, watch: WatchKey, watcher: &Watcher) {
         match watcher.position {
-            Position::Synced { .. } => self.synced.remove(&watcher.span, watch),
-            Position::Behind { .. } => {}
+            WatchPosition::Synced { .. } => self.synced.remove(&watcher.span, watch),
+            WatchPosition::Behind { .. } => {}
         }
     }
 
@@ -493,30 +497,30 @@ impl Hub {
     fn deliver(
         &mut self,
         watch: WatchKey,
-        batch: &mut Batch,
+        batch: &mut EventBatch,
         (positions, many): (&mut Vec<usize>, bool),
         store: &dyn History,
     ) -> Result<(), DiskError> {
         let stream = self
             .streams
             .get_mut(&watch.stream)
-            .expect("the group names open streams");
+            .expect("the group refers to open streams");
         let blocked = stream.is_blocked();
         let watcher = stream
             .watches
             .get_mut(&watch.id)
-            .expect("the group names watches");
-        let Position::Synced { from } = watcher.position else {
+            .expect("the group refers to watches");
+        let WatchPosition::Synced { from } = watcher.position else {
             unreachable!("the group holds synced watches");
         };
-        positions.retain(|position| watcher.wants(&batch.items()[*position].event));
+        positions.retain(|position| watcher.matches(&batch.items()[*position].event));
         let early = from > self.revision && !mutant!("future-watch-hears-the-present");
         if early || positions.is_empty() || (blocked && mutant!("blocked-watch-loses-events")) {
             return Ok(());
         }
         if blocked {
             self.synced.remove(&watcher.span, watch);
-            watcher.position = Position::Behind {
+            watcher.position = WatchPosition::Behind {
                 next: self.revision,
             };
             stream.behind.insert(watch.id);
@@ -524,20 +528,22 @@ impl Hub {
             return Ok(());
         }
         if many {
-            let like = (watch.id, &*watcher);
+            let recipient = (watch.id, &*watcher);
             let limit = self.settings.fragment_bytes;
-            if let Some(response) = batch.shared(like, positions, self.revision, limit, store)? {
+            if let Some(response) =
+                batch.shared(recipient, positions, self.revision, limit, store)?
+            {
                 watcher.busy = true;
                 self.events_sent += positions.len() as u64;
                 stream.send_shared(watch.id, response, &self.settings, &mut self.output);
                 if stream.is_blocked() {
-                    self.settle(watch.stream);
+                    self.update_ready(watch.stream);
                 }
                 return Ok(());
             }
         }
         self.send_events(watch, batch, positions, store)?;
-        self.settle(watch.stream);
+        self.update_ready(watch.stream);
         Ok(())
     }
 
@@ -545,19 +551,19 @@ impl Hub {
     pub(super) fn send_events(
         &mut self,
         watch: WatchKey,
-        batch: &mut Batch,
+        batch: &mut EventBatch,
         positions: &[usize],
         store: &dyn History,
     ) -> Result<(), DiskError> {
         let stream = self
             .streams
             .get_mut(&watch.stream)
-            .expect("the caller looked it up");
+            .expect("the caller checked that the entry exists");
         assert!(!stream.is_blocked(), "a blocked stream gets no events");
         let watcher = stream
             .watches
             .get_mut(&watch.id)
-            .expect("the caller looked it up");
+            .expect("the caller checked that the entry exists");
         watcher.busy = true;
         let fragment_bytes = watcher.fragment.then_some(self.settings.fragment_bytes);
         let events = batch.take(positions, watcher, store)?;
@@ -569,28 +575,28 @@ impl Hub {
     }
 
     /// Sends or queues a response. Ends the stream if too many are queued.
-    pub(super) fn answer(&mut self, stream: StreamId, control: Control) {
+    pub(super) fn respond(&mut self, stream: StreamId, control: ControlResponse) {
         let found = self
             .streams
             .get_mut(&stream)
-            .expect("the caller looked it up");
-        match found.answer(control, &self.settings, &mut self.output) {
-            Ok(()) => self.settle(stream),
+            .expect("the caller checked that the entry exists");
+        match found.respond(control, &self.settings, &mut self.output) {
+            Ok(()) => self.update_ready(stream),
             Err(error) => self.end(stream, error),
         }
     }
 
     /// Replies to a progress request once for the whole stream. Like etcd, ignores the request if a
     /// watch is behind or has not reached its start, or if the stream has no watches.
-    fn answer_progress_request(&mut self, stream: StreamId) {
+    fn on_progress_request(&mut self, stream: StreamId) {
         let revision = self.revision;
         let found = self
             .streams
             .get_mut(&stream)
-            .expect("the caller looked it up");
-        if found.may_tell_progress(revision) {
+            .expect("the caller checked that the entry exists");
+        if found.can_report_progress(revision) {
             let id = WatchId::STREAM;
-            self.answer(stream, Control::Progress { id, revision });
+            self.respond(stream, ControlResponse::Progress { id, revision });
         }
     }
 
@@ -599,21 +605,21 @@ impl Hub {
         let found = self
             .streams
             .get_mut(&stream)
-            .expect("ticks name open streams");
-        let mut told = Vec::new();
+            .expect("ticks refer to open streams");
+        let mut recipients = Vec::new();
         for id in &found.notified {
-            let watcher = found.watches.get_mut(id).expect("lists name watches");
-            if !mem::replace(&mut watcher.busy, false) && watcher.may_tell_progress(revision) {
-                told.push(*id);
+            let watcher = found.watches.get_mut(id).expect("lists refer to watches");
+            if !mem::replace(&mut watcher.busy, false) && watcher.can_report_progress(revision) {
+                recipients.push(*id);
             }
         }
-        for id in told {
+        for id in recipients {
             let found = self
                 .streams
                 .get(&stream)
                 .expect("progress never ends a stream");
             if !found.is_blocked() {
-                self.answer(stream, Control::Progress { id, revision });
+                self.respond(stream, ControlResponse::Progress { id, revision });
             }
         }
     }
@@ -624,8 +630,8 @@ impl Hub {
     }
 
     /// Updates `ready` after a change of a stream.
-    pub(super) fn settle(&mut self, stream: StreamId) {
-        if self.streams.get(&stream).is_some_and(Stream::is_ready) {
+    pub(super) fn update_ready(&mut self, stream: StreamId) {
+        if self.streams.get(&stream).is_some_and(HubStream::is_ready) {
             self.ready.insert(stream);
         } else {
             self.ready.remove(&stream);

@@ -3,7 +3,7 @@
 //!
 //! Invariants: the tree is sorted by (start, end). Each node has at least one watch. The heights of
 //! two siblings differ by at most one, so the depth is at most about 1.44 times the binary
-//! logarithm of the number of ranges. `reach` is the furthest end in the subtree.
+//! logarithm of the number of ranges. `end_max` is the furthest end in the subtree.
 
 use std::cmp::{Ordering, max};
 use std::collections::BTreeSet;
@@ -16,24 +16,24 @@ use super::watcher::{End, WatchKey};
 
 /// Interval tree of watches.
 #[derive(Debug, Default)]
-pub(super) struct Intervals {
+pub(super) struct IntervalTree {
     root: Tree,
 }
 
-type Tree = Option<Box<Node>>;
+type Tree = Option<Box<IntervalNode>>;
 
 #[derive(Debug)]
-struct Node {
+struct IntervalNode {
     start: Bytes,
     end: End,
     watches: BTreeSet<WatchKey>,
-    reach: End,
+    end_max: End,
     height: u8,
     left: Tree,
     right: Tree,
 }
 
-impl Intervals {
+impl IntervalTree {
     /// Adds a watch on `[start, end)`.
     pub fn insert(&mut self, start: &Bytes, end: &End, watch: WatchKey) {
         self.root = Some(insert(self.root.take(), start, end, watch));
@@ -44,9 +44,9 @@ impl Intervals {
         self.root = remove(self.root.take(), start, end, watch);
     }
 
-    /// Calls `told` for each watch whose range contains the key.
-    pub fn visit(&self, key: &[u8], told: &mut dyn FnMut(WatchKey)) {
-        visit(self.root.as_deref(), key, told);
+    /// Calls `on_match` for each watch whose range contains the key.
+    pub fn visit(&self, key: &[u8], on_match: &mut dyn FnMut(WatchKey)) {
+        visit(self.root.as_deref(), key, on_match);
     }
 
     /// Asserts order, balance and reach. Returns the number of watches.
@@ -55,13 +55,13 @@ impl Intervals {
     }
 }
 
-impl Node {
+impl IntervalNode {
     fn leaf(start: &Bytes, end: &End, watch: WatchKey) -> Box<Self> {
         Box::new(Self {
             start: start.clone(),
             end: end.clone(),
             watches: BTreeSet::from([watch]),
-            reach: end.clone(),
+            end_max: end.clone(),
             height: 1,
             left: None,
             right: None,
@@ -75,8 +75,8 @@ impl Node {
     fn update(&mut self) {
         self.height = 1 + max(height(&self.left), height(&self.right));
         let below = [&self.left, &self.right].into_iter().flatten();
-        let reach = below.map(|node| &node.reach).fold(&self.end, max);
-        self.reach = reach.clone();
+        let end_max = below.map(|node| &node.end_max).fold(&self.end, max);
+        self.end_max = end_max.clone();
     }
 }
 
@@ -84,9 +84,9 @@ fn height(tree: &Tree) -> u8 {
     tree.as_ref().map_or(0, |node| node.height)
 }
 
-fn insert(tree: Tree, start: &Bytes, end: &End, watch: WatchKey) -> Box<Node> {
+fn insert(tree: Tree, start: &Bytes, end: &End, watch: WatchKey) -> Box<IntervalNode> {
     let Some(mut node) = tree else {
-        return Node::leaf(start, end, watch);
+        return IntervalNode::leaf(start, end, watch);
     };
     match node.order(start, end) {
         Ordering::Less => node.left = Some(insert(node.left.take(), start, end, watch)),
@@ -124,7 +124,7 @@ fn join(left: Tree, right: Tree) -> Tree {
     Some(balance(root))
 }
 
-fn take_first(mut node: Box<Node>) -> (Box<Node>, Tree) {
+fn take_first(mut node: Box<IntervalNode>) -> (Box<IntervalNode>, Tree) {
     match node.left.take() {
         None => {
             let rest = node.right.take();
@@ -139,26 +139,37 @@ fn take_first(mut node: Box<Node>) -> (Box<Node>, Tree) {
 }
 
 /// Restores the balance of a node whose children may differ by two levels.
-fn balance(mut node: Box<Node>) -> Box<Node> {
+fn balance(mut node: Box<IntervalNode>) -> Box<IntervalNode> {
     let (left, right) = (height(&node.left), height(&node.right));
     if left > right + 1 {
         let child = node.left.take().expect("the higher side is not empty");
-        let bent = height(&child.left) < height(&child.right);
-        node.left = Some(if bent { rotate_left(child) } else { child });
+        let needs_double_rotation = height(&child.left) < height(&child.right);
+        node.left = Some(if needs_double_rotation {
+            rotate_left(child)
+        } else {
+            child
+        });
         return rotate_right(node);
     }
     if right > left + 1 {
         let child = node.right.take().expect("the higher side is not empty");
-        let bent = height(&child.right) < height(&child.left);
-        node.right = Some(if bent { rotate_right(child) } else { child });
+        let needs_double_rotation = height(&child.right) < height(&child.left);
+        node.right = Some(if needs_double_rotation {
+            rotate_right(child)
+        } else {
+            child
+        });
         return rotate_left(node);
     }
     node.update();
     node
 }
 
-fn rotate_left(mut node: Box<Node>) -> Box<Node> {
-    let mut top = node.right.take().expect("a left turn needs a right child");
+fn rotate_left(mut node: Box<IntervalNode>) -> Box<IntervalNode> {
+    let mut top = node
+        .right
+        .take()
+        .expect("a left rotation needs a right child");
     node.right = top.left.take();
     node.update();
     top.left = Some(node);
@@ -166,8 +177,11 @@ fn rotate_left(mut node: Box<Node>) -> Box<Node> {
     top
 }
 
-fn rotate_right(mut node: Box<Node>) -> Box<Node> {
-    let mut top = node.left.take().expect("a right turn needs a left child");
+fn rotate_right(mut node: Box<IntervalNode>) -> Box<IntervalNode> {
+    let mut top = node
+        .left
+        .take()
+        .expect("a right rotation needs a left child");
     node.left = top.right.take();
     node.update();
     top.right = Some(node);
@@ -175,21 +189,21 @@ fn rotate_right(mut node: Box<Node>) -> Box<Node> {
     top
 }
 
-fn visit(tree: Option<&Node>, key: &[u8], told: &mut dyn FnMut(WatchKey)) {
-    let Some(node) = tree.filter(|node| node.reach.is_after(key)) else {
+fn visit(tree: Option<&IntervalNode>, key: &[u8], on_match: &mut dyn FnMut(WatchKey)) {
+    let Some(node) = tree.filter(|node| node.end_max.is_after(key)) else {
         return;
     };
-    visit(node.left.as_deref(), key, told);
+    visit(node.left.as_deref(), key, on_match);
     if node.start[..] <= *key {
         let passed = node.start[..] == *key && mutant!("range-watch-misses-its-first-key");
         if node.end.is_after(key) && !passed {
-            node.watches.iter().for_each(|watch| told(*watch));
+            node.watches.iter().for_each(|watch| on_match(*watch));
         }
-        visit(node.right.as_deref(), key, told);
+        visit(node.right.as_deref(), key, on_match);
     }
 }
 
-fn check(tree: Option<&Node>) -> usize {
+fn check(tree: Option<&IntervalNode>) -> usize {
     let Some(node) = tree else { return 0 };
     let (left, right) = (node.left.as_deref(), node.right.as_deref());
     assert!(
@@ -201,8 +215,8 @@ fn check(tree: Option<&Node>) -> usize {
     assert!(!node.watches.is_empty(), "an empty range is removed");
     let below = [left, right].into_iter().flatten();
     assert_eq!(
-        &node.reach,
-        below.map(|child| &child.reach).fold(&node.end, max)
+        &node.end_max,
+        below.map(|child| &child.end_max).fold(&node.end, max)
     );
     node.watches.len() + check(left) + check(right)
 }
@@ -232,7 +246,7 @@ mod tests {
     /// the depth after a thousand insertions.
     #[test]
     fn ordered_insertion_stays_flat() {
-        let mut tree = Intervals::default();
+        let mut tree = IntervalTree::default();
         for id in 0..1000_i64 {
             let start = Bytes::copy_from_slice(&id.to_be_bytes());
             tree.insert(&start, &End::Infinite, watch(id));
@@ -250,7 +264,7 @@ mod tests {
         fn finds_what_a_scan_finds(
             steps in prop::collection::vec((0..12_u8, 0..12_u8, 0..4_i64), 0..80),
         ) {
-            let mut tree = Intervals::default();
+            let mut tree = IntervalTree::default();
             let mut naive = BTreeSet::new();
             for (low, high, id) in steps {
                 let (start, end) = (Bytes::copy_from_slice(&[low]), end(high));

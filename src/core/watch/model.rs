@@ -14,13 +14,13 @@ use crate::kernel::{ApiError, DiskError, StreamId, StreamItem};
 
 /// Log of all events. Compaction only forbids access to old revisions.
 #[derive(Clone, Default, Debug)]
-pub struct Log {
+pub struct EventLog {
     revisions: Vec<Vec<Event>>,
     live: BTreeMap<Bytes, KeyValue>,
     pub compacted: i64,
 }
 
-impl Log {
+impl EventLog {
     /// Applies one transaction and returns true if it changed something. Deleting a missing key
     /// does nothing. A transaction without changes creates no revision.
     pub fn write(&mut self, puts: &[&str], deletes: &[&str]) -> bool {
@@ -66,7 +66,7 @@ impl Log {
     }
 }
 
-impl History for Log {
+impl History for EventLog {
     fn revision(&self) -> i64 {
         self.revisions.len() as i64 + 1
     }
@@ -116,7 +116,7 @@ fn event(kind: EventType, kv: KeyValue) -> Event {
 }
 
 pub fn kv(event: &Event) -> &KeyValue {
-    event.kv.as_ref().expect("events name their key")
+    event.kv.as_ref().expect("an event has a key")
 }
 
 fn lowest(request: &rpc::WatchCreateRequest) -> &[u8] {
@@ -129,7 +129,7 @@ fn lowest(request: &rpc::WatchCreateRequest) -> &[u8] {
 
 /// State of one watch on the client.
 #[derive(Debug)]
-struct Seen {
+struct ClientWatch {
     request: rpc::WatchCreateRequest,
     /// Position in the log up to which the watch has received its events: revision and index.
     cursor: (i64, usize),
@@ -139,7 +139,7 @@ struct Seen {
     progress: i64,
 }
 
-impl Seen {
+impl ClientWatch {
     fn new(request: rpc::WatchCreateRequest, created: i64) -> Self {
         let start = match request.start_revision {
             0 => created + 1,
@@ -153,7 +153,7 @@ impl Seen {
         }
     }
 
-    fn wants(&self, event: &Event) -> bool {
+    fn matches(&self, event: &Event) -> bool {
         let request = &self.request;
         let low = lowest(request);
         let key = &kv(event).key[..];
@@ -166,14 +166,14 @@ impl Seen {
     }
 
     /// Returns the next expected event and the position after it in the log.
-    fn expected<'a>(&self, log: &'a Log) -> Option<(&'a Event, (i64, usize))> {
+    fn expected<'a>(&self, log: &'a EventLog) -> Option<(&'a Event, (i64, usize))> {
         let (mut revision, mut index) = self.cursor;
         revision = revision.max(2);
         while revision <= History::revision(log) {
             let events = log.events_at(revision);
             if let Some(event) = events.get(index) {
                 index += 1;
-                if self.wants(event) {
+                if self.matches(event) {
                     return Some((event, (revision, index)));
                 }
             } else {
@@ -183,7 +183,7 @@ impl Seen {
         None
     }
 
-    fn on_events(&mut self, response: &rpc::WatchResponse, log: &Log) {
+    fn on_events(&mut self, response: &rpc::WatchResponse, log: &EventLog) {
         let mut last = 0;
         for event in &response.events {
             let (expected, cursor) = self.expected(log).expect("an event that happened");
@@ -213,11 +213,11 @@ impl Seen {
         assert!(self.open || next.is_none_or(|next| next > last), "atomic");
         assert!(
             !self.open || self.request.fragment,
-            "split only when asked for"
+            "fragments must be requested"
         );
     }
 
-    fn on_progress(&mut self, revision: i64, log: &Log) {
+    fn on_progress(&mut self, revision: i64, log: &EventLog) {
         let next = self.expected(log).map(|(event, _)| kv(event).mod_revision);
         assert!(
             next.is_none_or(|next| next > revision),
@@ -232,7 +232,7 @@ impl Seen {
         self.progress = revision;
     }
 
-    fn on_compacted(&self, compact_revision: i64, log: &Log) {
+    fn on_compacted(&self, compact_revision: i64, log: &EventLog) {
         assert_eq!(compact_revision, log.compacted);
         assert!(
             self.cursor.0 < compact_revision,
@@ -245,8 +245,8 @@ impl Seen {
 
 /// State of one stream on the client.
 #[derive(Default, Debug)]
-pub struct Client {
-    seen: BTreeMap<i64, Seen>,
+pub struct ModelClient {
+    seen: BTreeMap<i64, ClientWatch>,
     /// Watches cancelled by a compaction and not yet by the client. Their ids are still in use.
     ended: BTreeSet<i64>,
     creates: VecDeque<rpc::WatchCreateRequest>,
@@ -254,15 +254,15 @@ pub struct Client {
     pub in_flight: u64,
     /// Whether the client has to consume data before more is sent.
     blocked: bool,
-    pub progress_answers: usize,
+    pub progress_responses: usize,
 }
 
-impl Client {
+impl ModelClient {
     pub fn watches(&self) -> Vec<i64> {
         self.seen.keys().copied().collect()
     }
 
-    pub fn asks(&mut self, request: rpc::WatchCreateRequest) {
+    pub fn on_request(&mut self, request: rpc::WatchCreateRequest) {
         self.creates.push_back(request);
     }
 
@@ -277,18 +277,18 @@ impl Client {
     }
 
     /// Returns true if every watch has received all its events.
-    pub fn is_complete(&self, log: &Log) -> bool {
+    pub fn is_complete(&self, log: &EventLog) -> bool {
         self.creates.is_empty() && self.seen.values().all(|seen| seen.expected(log).is_none())
     }
 
     /// Returns true if a progress request must get a reply once all events were sent.
-    pub fn can_progress(&self, log: &Log) -> bool {
-        let reached = |seen: &Seen| seen.request.start_revision <= History::revision(log);
+    pub fn can_progress(&self, log: &EventLog) -> bool {
+        let reached = |seen: &ClientWatch| seen.request.start_revision <= History::revision(log);
         !self.seen.is_empty() && self.seen.values().all(reached)
     }
 
     /// Consumes at most `bytes` and returns the number of bytes consumed.
-    pub fn takes(&mut self, bytes: u64, others: u64, settings: &Settings) -> u64 {
+    pub fn consume(&mut self, bytes: u64, others: u64, settings: &Settings) -> u64 {
         let bytes = bytes.min(self.in_flight);
         self.in_flight -= bytes;
         self.blocked &= self.in_flight > settings.window(self.in_flight + others) / 2;
@@ -300,7 +300,7 @@ impl Client {
         response: &rpc::WatchResponse,
         bytes: u64,
         others: u64,
-        log: &Log,
+        log: &EventLog,
         settings: &Settings,
     ) {
         let revision = response.header.expect("every response has one").revision;
@@ -312,7 +312,7 @@ impl Client {
         self.in_flight += bytes;
         self.blocked |= self.in_flight >= settings.window(self.in_flight + others);
         let size = response.encoded_len() as u64;
-        let wire = bytes - super::batch::held_bytes(response);
+        let wire = bytes - super::batch::overhead_bytes(response);
         assert!(
             size <= wire && wire <= size + 40,
             "{size} bytes, not {wire}"
@@ -367,7 +367,7 @@ impl Client {
             return;
         }
         assert!(request.watch_id == 0 || request.watch_id == response.watch_id);
-        let seen = Seen::new(request, revision);
+        let seen = ClientWatch::new(request, revision);
         assert!(
             self.seen.insert(response.watch_id, seen).is_none()
                 && !self.ended.contains(&response.watch_id),
@@ -375,13 +375,16 @@ impl Client {
         );
     }
 
-    fn on_progress(&mut self, id: i64, revision: i64, log: &Log) {
+    fn on_progress(&mut self, id: i64, revision: i64, log: &EventLog) {
         if id == -1 {
-            assert!(!self.seen.is_empty(), "progress of nothing");
+            assert!(
+                !self.seen.is_empty(),
+                "progress on a stream without watches"
+            );
             self.seen
                 .values_mut()
                 .for_each(|seen| seen.on_progress(revision, log));
-            self.progress_answers += 1;
+            self.progress_responses += 1;
         } else {
             let seen = self.seen.get_mut(&id).expect("progress after created");
             assert!(seen.request.progress_notify);
@@ -392,9 +395,9 @@ impl Client {
 
 /// Passes the output to the clients and removes streams that ended.
 pub fn check(
-    clients: &mut BTreeMap<StreamId, Client>,
+    clients: &mut BTreeMap<StreamId, ModelClient>,
     output: Vec<(StreamId, StreamItem)>,
-    log: &Log,
+    log: &EventLog,
     settings: &Settings,
 ) {
     let mut ended = BTreeSet::new();
@@ -406,7 +409,7 @@ pub fn check(
             .expect("output for open streams only");
         let others = all - client.in_flight;
         match item.single() {
-            StreamItem::Shared { .. } => unreachable!("it was made one of its own"),
+            StreamItem::Shared { .. } => unreachable!("shared responses were converted above"),
             StreamItem::Watch { response, bytes } => {
                 client.on_response(&response, bytes, others, log, settings);
             }

@@ -1,6 +1,6 @@
 //! Planted bugs that need code of their own. Without the feature `planted` they have no effect.
 
-use super::stream::Control;
+use super::stream::ControlResponse;
 use crate::{kernel::WatchId, mutant};
 
 /// Returns `limit`. The bug sends each event in a separate response.
@@ -23,9 +23,9 @@ pub(super) fn next_revision(next: i64, compacted: i64) -> i64 {
 
 /// Returns a progress response for a stream whose watches may be behind.
 #[inline]
-pub(super) fn unchecked_progress(revision: i64) -> Control {
+pub(super) fn unchecked_progress(revision: i64) -> ControlResponse {
     let id = WatchId::STREAM;
-    Control::Progress { id, revision }
+    ControlResponse::Progress { id, revision }
 }
 
 /// Returns `start`. The bug starts one revision earlier.

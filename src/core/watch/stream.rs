@@ -12,8 +12,8 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{
     Settings,
-    batch::{header, held_bytes, response_bytes},
-    watcher::{Position, Watcher},
+    batch::{header, overhead_bytes, response_bytes},
+    watcher::{WatchPosition, Watcher},
 };
 use crate::{
     kernel::{ApiError, Instant, StreamId, StreamItem, WatchId},
@@ -22,7 +22,7 @@ use crate::{
 
 /// Output of the hub.
 #[derive(Default, Debug)]
-pub(super) struct Output {
+pub(super) struct HubOutput {
     /// Items to send, in order.
     pub items: Vec<(StreamId, StreamItem)>,
     /// Unacknowledged bytes of all streams.
@@ -31,7 +31,7 @@ pub(super) struct Output {
 
 /// State of a client stream.
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct HubStream {
     /// Watches of the stream.
     pub watches: BTreeMap<WatchId, Watcher>,
     /// Ids of watches that were cancelled by a compaction. As in etcd, each id is in use until the
@@ -41,8 +41,8 @@ pub(super) struct Stream {
     pub behind: BTreeSet<WatchId>,
     /// Watches with progress notifications.
     pub notified: BTreeSet<WatchId>,
-    /// Watches that have not reached their start, sorted by `Watcher::reach`. Outdated entries are
-    /// removed when progress is checked.
+    /// Watches that have not reached their start, sorted by `Watcher::progress_floor`. Outdated
+    /// entries are removed when progress is checked.
     pub waiting: BTreeSet<(i64, WatchId)>,
     /// Watch id at which the next catch-up slice begins.
     pub cursor: WatchId,
@@ -56,16 +56,19 @@ pub(super) struct Stream {
     next_id: i64,
     in_flight: u64,
     blocked: bool,
-    control: VecDeque<Control>,
+    control: VecDeque<ControlResponse>,
 }
 
 /// Response without events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Control {
+pub(super) enum ControlResponse {
     /// A watch was created.
     Created { id: WatchId, revision: i64 },
     /// A watch could not be created.
-    Refused { reason: Refusal, revision: i64 },
+    Refused {
+        reason: CreateRejection,
+        revision: i64,
+    },
     /// A watch was cancelled by its client.
     Canceled { id: WatchId, revision: i64 },
     /// A watch was cancelled because the revision it needs was compacted.
@@ -76,7 +79,7 @@ pub(super) enum Control {
 
 /// Reason why a watch cannot be created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Refusal {
+pub(super) enum CreateRejection {
     /// The start revision is negative.
     NegativeStart,
     /// The user has no permission to read the range.
@@ -89,19 +92,23 @@ pub(super) enum Refusal {
     TooMany,
 }
 
-impl Refusal {
+impl CreateRejection {
     /// Returns etcd's text for the reason. Only permission errors contain the gRPC code.
     fn text(self) -> String {
         match self {
             Self::NegativeStart => ApiError::Compacted.text().to_owned(),
             Self::NotPermitted(error) => {
-                let told = match error {
+                let reported = match error {
                     ApiError::InvalidAuthToken
                     | ApiError::AuthOldRevision
                     | ApiError::UserEmpty => error,
                     _ => ApiError::PermissionDenied,
                 };
-                format!("rpc error: code = {:?} desc = {}", told.code(), told.text())
+                format!(
+                    "rpc error: code = {:?} desc = {}",
+                    reported.code(),
+                    reported.text()
+                )
             }
             Self::EmptyRange => "mvcc: watcher range is empty".to_owned(),
             Self::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream".to_owned(),
@@ -110,7 +117,7 @@ impl Refusal {
     }
 }
 
-impl Control {
+impl ControlResponse {
     fn response(self) -> rpc::WatchResponse {
         let none = rpc::WatchResponse::default();
         match self {
@@ -164,7 +171,7 @@ impl Control {
     }
 }
 
-impl Stream {
+impl HubStream {
     /// Creates a stream without watches.
     pub fn new(id: StreamId, require_leader: bool, tick_at: Instant) -> Self {
         Self {
@@ -187,10 +194,12 @@ impl Stream {
 
     /// Returns the id of a new watch: the one chosen by the client, or the next free one if that is
     /// zero.
-    pub fn name(&mut self, wanted: WatchId) -> Result<WatchId, Refusal> {
-        if wanted.get() != 0 {
-            let taken = self.is_taken(wanted);
-            return (!taken).then_some(wanted).ok_or(Refusal::DuplicateId);
+    pub fn allocate_id(&mut self, requested: WatchId) -> Result<WatchId, CreateRejection> {
+        if requested.get() != 0 {
+            let taken = self.is_taken(requested);
+            return (!taken)
+                .then_some(requested)
+                .ok_or(CreateRejection::DuplicateId);
         }
         while self.is_taken(WatchId::new(self.next_id)) {
             self.next_id += 1;
@@ -220,7 +229,7 @@ impl Stream {
     }
 
     /// Returns the number of pending responses.
-    pub fn waiting_answers(&self) -> usize {
+    pub fn pending_responses(&self) -> usize {
         self.control.len()
     }
 
@@ -231,9 +240,9 @@ impl Stream {
         response: rpc::WatchResponse,
         bytes: u64,
         settings: &Settings,
-        output: &mut Output,
+        output: &mut HubOutput,
     ) {
-        let bytes = bytes + held_bytes(&response);
+        let bytes = bytes + overhead_bytes(&response);
         self.count(bytes, settings, output);
         let response = Box::new(response);
         let item = StreamItem::Watch { response, bytes };
@@ -246,9 +255,9 @@ impl Stream {
         watch: WatchId,
         (response, bytes): (Arc<rpc::WatchResponse>, u64),
         settings: &Settings,
-        output: &mut Output,
+        output: &mut HubOutput,
     ) {
-        let bytes = bytes + held_bytes(&response);
+        let bytes = bytes + overhead_bytes(&response);
         self.count(bytes, settings, output);
         let item = StreamItem::Shared {
             watch,
@@ -258,7 +267,7 @@ impl Stream {
         output.items.push((self.id, item));
     }
 
-    fn count(&mut self, bytes: u64, settings: &Settings, output: &mut Output) {
+    fn count(&mut self, bytes: u64, settings: &Settings, output: &mut HubOutput) {
         self.in_flight += bytes;
         output.in_flight += bytes;
         self.blocked |= self.in_flight >= settings.window(output.in_flight);
@@ -266,11 +275,11 @@ impl Stream {
 
     /// Sends a response, or queues it while the stream is blocked. Returns an error if too many are
     /// queued.
-    pub fn answer(
+    pub fn respond(
         &mut self,
-        control: Control,
+        control: ControlResponse,
         settings: &Settings,
-        output: &mut Output,
+        output: &mut HubOutput,
     ) -> Result<(), ApiError> {
         if !self.blocked {
             self.send_control(control, settings, output);
@@ -291,7 +300,7 @@ impl Stream {
 
     /// Records that the client has consumed `bytes`, and sends pending responses if the window
     /// permits.
-    pub fn credit(&mut self, bytes: u64, settings: &Settings, output: &mut Output) {
+    pub fn credit(&mut self, bytes: u64, settings: &Settings, output: &mut HubOutput) {
         let taken = bytes.min(self.in_flight);
         self.in_flight -= taken;
         output.in_flight -= taken;
@@ -310,36 +319,36 @@ impl Stream {
 
     /// Returns true if the stream has watches and all of them have received all events up to the
     /// revision.
-    pub fn may_tell_progress(&mut self, revision: i64) -> bool {
-        while let Some((reach, id)) = self.waiting.first().copied() {
-            if reach > revision && !mutant!("progress-before-the-start") {
+    pub fn can_report_progress(&mut self, revision: i64) -> bool {
+        while let Some((progress_floor, id)) = self.waiting.first().copied() {
+            if progress_floor > revision && !mutant!("progress-before-the-start") {
                 return false;
             }
-            self.waiting.remove(&(reach, id));
+            self.waiting.remove(&(progress_floor, id));
         }
-        let told = self.behind.is_empty() || mutant!("progress-while-behind");
-        !self.watches.is_empty() && told
+        let synced = self.behind.is_empty() || mutant!("progress-while-behind");
+        !self.watches.is_empty() && synced
     }
 
     /// Asserts the invariants of the stream.
     pub fn check(&self, revision: i64) {
         assert!(
             self.ended.iter().all(|id| !self.watches.contains_key(id)),
-            "an id stands for one watch"
+            "watch ids must be unique"
         );
         assert!(
             self.blocked || self.control.is_empty(),
-            "answers wait only for a reason"
+            "only a blocked stream queues responses"
         );
         let mut key_bytes = 0;
         for (id, watcher) in &self.watches {
             let next = match watcher.position {
-                Position::Synced { .. } => None,
-                Position::Behind { next } => Some(next),
+                WatchPosition::Synced { .. } => None,
+                WatchPosition::Behind { next } => Some(next),
             };
             assert!(
                 next.is_none_or(|next| next <= revision),
-                "only the past is read again"
+                "catch-up must not start after the hub's revision"
             );
             assert_eq!(next.is_some(), self.behind.contains(id));
             assert_eq!(watcher.progress_notify, self.notified.contains(id));
@@ -351,12 +360,17 @@ impl Stream {
         for id in listed {
             assert!(
                 self.watches.contains_key(id),
-                "lists name watches that exist"
+                "lists refer to watches that exist"
             );
         }
     }
 
-    fn send_control(&mut self, control: Control, settings: &Settings, output: &mut Output) {
+    fn send_control(
+        &mut self,
+        control: ControlResponse,
+        settings: &Settings,
+        output: &mut HubOutput,
+    ) {
         let response = control.response();
         let bytes = response_bytes(&response);
         self.send(response, bytes, settings, output);

@@ -7,7 +7,7 @@ use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion
 
 use super::{
     History, Hub, Settings,
-    model::{Log, kv},
+    model::{EventLog, kv},
 };
 use crate::kernel::{ApiError, Credentials, Entropy, Instant, StreamId, StreamItem};
 
@@ -18,26 +18,26 @@ const A: StreamId = StreamId::new(1);
 const B: StreamId = StreamId::new(2);
 
 /// Hub with a simple store.
-struct Bench {
+struct HubFixture {
     hub: Hub,
-    log: Log,
+    log: EventLog,
     settings: Settings,
     entropy: Entropy,
     now: Instant,
     /// Last revision passed to the hub.
-    told: i64,
+    summarize: i64,
 }
 
-impl Bench {
+impl HubFixture {
     fn new(settings: Settings) -> Self {
-        let log = Log::default();
+        let log = EventLog::default();
         Self {
             hub: Hub::new(settings.clone(), &log),
             log,
             settings,
             entropy: Entropy::from_seed(1),
             now: Instant::ZERO,
-            told: 1,
+            summarize: 1,
         }
     }
 
@@ -47,7 +47,7 @@ impl Bench {
             .open(stream, &credentials, self.now, &mut self.entropy);
     }
 
-    fn ask(&mut self, stream: StreamId, union: RequestUnion) {
+    fn send_request(&mut self, stream: StreamId, union: RequestUnion) {
         let request = rpc::WatchRequest {
             request_union: Some(union),
         };
@@ -56,18 +56,18 @@ impl Bench {
     }
 
     fn create(&mut self, stream: StreamId, request: rpc::WatchCreateRequest) {
-        self.ask(stream, RequestUnion::CreateRequest(request));
+        self.send_request(stream, RequestUnion::CreateRequest(request));
     }
 
     fn cancel(&mut self, stream: StreamId, watch_id: i64) {
-        self.ask(
+        self.send_request(
             stream,
             RequestUnion::CancelRequest(rpc::WatchCancelRequest { watch_id }),
         );
     }
 
     fn progress(&mut self, stream: StreamId) {
-        self.ask(
+        self.send_request(
             stream,
             RequestUnion::ProgressRequest(rpc::WatchProgressRequest {}),
         );
@@ -76,14 +76,16 @@ impl Bench {
     /// Writes and passes the revision to the hub.
     fn write(&mut self, puts: &[&str], deletes: &[&str]) {
         self.log.write(puts, deletes);
-        self.tell();
+        self.notify();
     }
 
-    fn tell(&mut self) {
-        while self.told < self.log.revision() {
-            self.told += 1;
-            let events = self.log.events_at(self.told).to_vec();
-            self.hub.on_revision(self.told, &events, &self.log).unwrap();
+    fn notify(&mut self) {
+        while self.summarize < self.log.revision() {
+            self.summarize += 1;
+            let events = self.log.events_at(self.summarize).to_vec();
+            self.hub
+                .on_revision(self.summarize, &events, &self.log)
+                .unwrap();
             self.hub.check();
         }
     }
@@ -94,7 +96,7 @@ impl Bench {
 
     /// Installs a snapshot of this revision. The log may already be newer.
     fn install_at(&mut self, revision: i64) {
-        self.told = revision;
+        self.summarize = revision;
         self.hub.on_installed(revision, &self.log);
         self.hub.check();
     }
@@ -126,7 +128,7 @@ impl Bench {
         output
             .map(|(_, item)| match item.single() {
                 StreamItem::Watch { response, .. } => *response,
-                StreamItem::Shared { .. } => unreachable!("it was made one of its own"),
+                StreamItem::Shared { .. } => unreachable!("shared responses were converted above"),
                 StreamItem::End(error) => panic!("the stream ended: {error}"),
             })
             .collect()
@@ -136,11 +138,11 @@ impl Bench {
     fn take_events(&mut self) -> Vec<(String, i64)> {
         let responses = self.take();
         assert!(responses.len() <= 1, "one response");
-        responses.iter().flat_map(told).collect()
+        responses.iter().flat_map(summarize).collect()
     }
 }
 
-fn told(response: &rpc::WatchResponse) -> Vec<(String, i64)> {
+fn summarize(response: &rpc::WatchResponse) -> Vec<(String, i64)> {
     let events = response.events.iter().map(kv);
     events
         .map(|kv| (String::from_utf8(kv.key.to_vec()).unwrap(), kv.mod_revision))
@@ -169,10 +171,10 @@ fn pairs(expected: &[(&str, i64)]) -> Vec<(String, i64)> {
         .collect()
 }
 
-fn bench() -> Bench {
-    let mut bench = Bench::new(Settings::default());
-    bench.open(A);
-    bench
+fn fixture() -> HubFixture {
+    let mut fixture = HubFixture::new(Settings::default());
+    fixture.open(A);
+    fixture
 }
 
 /// Returns settings with which a single response blocks a stream.
@@ -185,14 +187,14 @@ fn blocking_settings() -> Settings {
 
 #[test]
 fn key_and_range_rules() {
-    let mut bench = bench();
+    let mut fixture = fixture();
     for (key, end) in [("b", ""), ("b", "d"), ("b", "\0"), ("", ""), ("", "\0")] {
-        bench.create(A, on(key, end));
+        fixture.create(A, on(key, end));
     }
-    assert_eq!(bench.take().len(), 5);
+    assert_eq!(fixture.take().len(), 5);
     let mut hit = |key: &str| -> Vec<i64> {
-        bench.write(&[key], &[]);
-        bench
+        fixture.write(&[key], &[]);
+        fixture
             .take()
             .iter()
             .map(|response| response.watch_id)
@@ -207,15 +209,15 @@ fn key_and_range_rules() {
 
 #[test]
 fn rejections_have_etcds_texts() {
-    let mut bench = bench();
-    bench.create(
+    let mut fixture = fixture();
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             watch_id: 7,
             ..on("a", "")
         },
     );
-    bench.take();
+    fixture.take();
     let duplicate = rpc::WatchCreateRequest {
         watch_id: 7,
         ..on("b", "")
@@ -233,8 +235,8 @@ fn rejections_have_etcds_texts() {
         ),
     ];
     for (request, reason) in cases {
-        bench.create(A, request);
-        let [response] = &bench.take()[..] else {
+        fixture.create(A, request);
+        let [response] = &fixture.take()[..] else {
             panic!("one answer")
         };
         assert!(response.created && response.canceled);
@@ -244,12 +246,12 @@ fn rejections_have_etcds_texts() {
         );
         assert_eq!(response.compact_revision, 0);
     }
-    assert_eq!(bench.hub.counters().watchers, 1);
+    assert_eq!(fixture.hub.counters().watchers, 1);
 }
 
 #[test]
 fn permission_refusals_name_the_grpc_code() {
-    let mut bench = bench();
+    let mut fixture = fixture();
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     let cases = [
         (ApiError::PermissionDenied, denied),
@@ -271,15 +273,15 @@ fn permission_refusals_name_the_grpc_code() {
         let request = rpc::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(on("a", ""))),
         };
-        bench.hub.request(A, request, Err(error), &bench.log);
-        assert_eq!(bench.take()[0].cancel_reason, reason);
+        fixture.hub.request(A, request, Err(error), &fixture.log);
+        assert_eq!(fixture.take()[0].cancel_reason, reason);
     }
 }
 
 #[test]
 fn ids_are_given_from_zero_and_skip_those_in_use() {
-    let mut bench = bench();
-    bench.create(
+    let mut fixture = fixture();
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             watch_id: 1,
@@ -287,11 +289,11 @@ fn ids_are_given_from_zero_and_skip_those_in_use() {
         },
     );
     for _ in 0..3 {
-        bench.create(A, on("a", ""));
+        fixture.create(A, on("a", ""));
     }
-    bench.cancel(A, 0);
-    bench.create(A, on("a", ""));
-    let ids: Vec<_> = bench
+    fixture.cancel(A, 0);
+    fixture.create(A, on("a", ""));
+    let ids: Vec<_> = fixture
         .take()
         .iter()
         .map(|one| (one.watch_id, one.canceled))
@@ -305,89 +307,92 @@ fn ids_are_given_from_zero_and_skip_those_in_use() {
         (4, false),
     ];
     assert_eq!(ids, expected);
-    bench.cancel(A, 99);
-    bench.cancel(B, 1);
+    fixture.cancel(A, 99);
+    fixture.cancel(B, 1);
     assert!(
-        bench.take().is_empty(),
+        fixture.take().is_empty(),
         "unknown watches and streams are ignored"
     );
 }
 
 #[test]
 fn headers_contain_the_synced_revision() {
-    let mut bench = bench();
-    bench.write(&["a"], &[]);
-    bench.write(&["a"], &[]);
-    bench.create(A, on("a", ""));
-    bench.create(A, from("a", "", 2));
+    let mut fixture = fixture();
+    fixture.write(&["a"], &[]);
+    fixture.write(&["a"], &[]);
+    fixture.create(A, on("a", ""));
+    fixture.create(A, from("a", "", 2));
     let revisions = |responses: Vec<rpc::WatchResponse>| -> Vec<i64> {
         responses
             .iter()
             .map(|one| one.header.unwrap().revision)
             .collect()
     };
-    assert_eq!(revisions(bench.take()), [3, 3], "created: the store's");
-    bench.catch_up();
+    assert_eq!(revisions(fixture.take()), [3, 3], "created: the store's");
+    fixture.catch_up();
     assert_eq!(
-        revisions(bench.take()),
+        revisions(fixture.take()),
         [3],
         "replayed: the store's, not the event's"
     );
-    bench.write(&["a"], &[]);
-    assert_eq!(revisions(bench.take()), [4, 4], "fanned out: the event's");
-    bench.write(&["z"], &[]);
-    bench.progress(A);
-    assert_eq!(revisions(bench.take()), [5], "progress: what was synced");
+    fixture.write(&["a"], &[]);
+    assert_eq!(revisions(fixture.take()), [4, 4], "fanned out: the event's");
+    fixture.write(&["z"], &[]);
+    fixture.progress(A);
+    assert_eq!(revisions(fixture.take()), [5], "progress: what was synced");
 }
 
 /// Goal: a create request uses the store's revision even if the hub has not processed it yet.
 #[test]
 fn a_delayed_hub_skips_events_before_the_create() {
-    let mut bench = bench();
-    bench.log.write(&["a"], &[]);
-    bench.create(A, on("a", ""));
-    assert_eq!(bench.take()[0].header.unwrap().revision, 2);
-    bench.progress(A);
+    let mut fixture = fixture();
+    fixture.log.write(&["a"], &[]);
+    fixture.create(A, on("a", ""));
+    assert_eq!(fixture.take()[0].header.unwrap().revision, 2);
+    fixture.progress(A);
     assert!(
-        bench.take().is_empty(),
+        fixture.take().is_empty(),
         "the watch stands after what was fanned out"
     );
-    bench.tell();
-    assert!(bench.take().is_empty(), "revision 2 was before the create");
-    bench.progress(A);
-    assert_eq!(bench.take()[0].header.unwrap().revision, 2);
-    bench.write(&["a"], &[]);
-    assert_eq!(bench.take_events(), pairs(&[("a", 3)]));
+    fixture.notify();
+    assert!(
+        fixture.take().is_empty(),
+        "revision 2 was before the create"
+    );
+    fixture.progress(A);
+    assert_eq!(fixture.take()[0].header.unwrap().revision, 2);
+    fixture.write(&["a"], &[]);
+    assert_eq!(fixture.take_events(), pairs(&[("a", 3)]));
 }
 
 #[test]
 fn future_start_withholds_events_and_progress() {
-    let mut bench = bench();
-    bench.create(
+    let mut fixture = fixture();
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             progress_notify: true,
             ..from("a", "", 4)
         },
     );
-    bench.take();
+    fixture.take();
     for _ in 0..2 {
-        bench.write(&["a"], &[]);
-        bench.progress(A);
-        bench.tick();
-        assert!(bench.take().is_empty());
+        fixture.write(&["a"], &[]);
+        fixture.progress(A);
+        fixture.tick();
+        assert!(fixture.take().is_empty());
     }
-    bench.write(&["a"], &[]);
-    assert_eq!(bench.take_events(), pairs(&[("a", 4)]));
-    bench.progress(A);
-    assert_eq!(bench.take().len(), 1);
+    fixture.write(&["a"], &[]);
+    assert_eq!(fixture.take_events(), pairs(&[("a", 4)]));
+    fixture.progress(A);
+    assert_eq!(fixture.take().len(), 1);
 }
 
 #[test]
 fn filters_drop_events_and_unknown_filters_are_ignored() {
-    let mut bench = bench();
+    let mut fixture = fixture();
     for filters in [vec![0], vec![1], vec![0, 1], vec![77]] {
-        bench.create(
+        fixture.create(
             A,
             rpc::WatchCreateRequest {
                 filters,
@@ -395,20 +400,20 @@ fn filters_drop_events_and_unknown_filters_are_ignored() {
             },
         );
     }
-    bench.take();
-    let ids = |bench: &mut Bench| -> Vec<i64> {
-        bench
+    fixture.take();
+    let ids = |fixture: &mut HubFixture| -> Vec<i64> {
+        fixture
             .take()
             .iter()
             .map(|response| response.watch_id)
             .collect()
     };
-    bench.write(&["a"], &[]);
-    assert_eq!(ids(&mut bench), [1, 3]);
-    bench.write(&[], &["a"]);
-    assert_eq!(ids(&mut bench), [0, 3]);
+    fixture.write(&["a"], &[]);
+    assert_eq!(ids(&mut fixture), [1, 3]);
+    fixture.write(&[], &["a"]);
+    assert_eq!(ids(&mut fixture), [0, 3]);
     for filters in [vec![0], vec![1], vec![0, 1]] {
-        bench.create(
+        fixture.create(
             A,
             rpc::WatchCreateRequest {
                 filters,
@@ -416,26 +421,26 @@ fn filters_drop_events_and_unknown_filters_are_ignored() {
             },
         );
     }
-    bench.take();
-    bench.catch_up();
-    assert_eq!(ids(&mut bench), [4, 5]);
-    assert_eq!(bench.hub.counters().watchers_behind, 0);
+    fixture.take();
+    fixture.catch_up();
+    assert_eq!(ids(&mut fixture), [4, 5]);
+    assert_eq!(fixture.hub.counters().watchers_behind, 0);
 }
 
 #[test]
 fn prev_kv_is_the_value_before_and_none_for_creates_and_compacted() {
-    let mut bench = bench();
-    bench.create(
+    let mut fixture = fixture();
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             prev_kv: true,
             ..on("a", "")
         },
     );
-    bench.take();
+    fixture.take();
     let mut prev = |puts: &[&str], deletes: &[&str]| {
-        bench.write(puts, deletes);
-        let prev_kv = bench.take()[0].events[0].prev_kv.clone();
+        fixture.write(puts, deletes);
+        let prev_kv = fixture.take()[0].events[0].prev_kv.clone();
         prev_kv.map(|kv| kv.mod_revision)
     };
     assert_eq!(prev(&["a"], &[]), None);
@@ -443,17 +448,17 @@ fn prev_kv_is_the_value_before_and_none_for_creates_and_compacted() {
     assert_eq!(prev(&[], &["a"]), Some(3));
     assert_eq!(prev(&["a"], &[]), None);
     assert_eq!(prev(&["a"], &[]), Some(5));
-    bench.compact(6);
-    bench.create(
+    fixture.compact(6);
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             prev_kv: true,
             ..from("a", "", 6)
         },
     );
-    bench.take();
-    bench.catch_up();
-    let [response] = &bench.take()[..] else {
+    fixture.take();
+    fixture.catch_up();
+    let [response] = &fixture.take()[..] else {
         panic!("one response")
     };
     assert_eq!(response.events[0].prev_kv, None, "revision 5 is gone");
@@ -461,16 +466,16 @@ fn prev_kv_is_the_value_before_and_none_for_creates_and_compacted() {
 
 #[test]
 fn compaction_cancels_only_lagging_watches() {
-    let mut bench = bench();
+    let mut fixture = fixture();
     for _ in 0..4 {
-        bench.write(&["a"], &[]);
+        fixture.write(&["a"], &[]);
     }
-    bench.compact(4);
+    fixture.compact(4);
     for start in [3, 4, 0] {
-        bench.create(A, from("a", "", start));
+        fixture.create(A, from("a", "", start));
     }
-    bench.catch_up();
-    let responses = bench.take();
+    fixture.catch_up();
+    let responses = fixture.take();
     assert!(
         responses[..3]
             .iter()
@@ -484,37 +489,37 @@ fn compaction_cancels_only_lagging_watches() {
     assert_eq!(ended.compact_revision, 4);
     // As in etcd, the id is in use until the client cancels it, and only the first cancel request
     // gets a response.
-    bench.cancel(A, 0);
-    bench.cancel(A, 0);
-    let [cancelled] = &bench.take()[..] else {
+    fixture.cancel(A, 0);
+    fixture.cancel(A, 0);
+    let [cancelled] = &fixture.take()[..] else {
         panic!("one answer")
     };
     assert!(cancelled.canceled && cancelled.watch_id == 0 && cancelled.compact_revision == 0);
-    assert_eq!(told(replayed), pairs(&[("a", 4), ("a", 5)]));
-    bench.compact(5);
-    bench.catch_up();
-    assert!(bench.take().is_empty(), "what is synced needs no history");
-    assert_eq!(bench.hub.counters().watchers, 2);
+    assert_eq!(summarize(replayed), pairs(&[("a", 4), ("a", 5)]));
+    fixture.compact(5);
+    fixture.catch_up();
+    assert!(fixture.take().is_empty(), "what is synced needs no history");
+    assert_eq!(fixture.hub.counters().watchers, 2);
 }
 
 #[test]
 fn progress_requests_are_dropped_when_behind() {
-    let mut bench = bench();
-    bench.progress(A);
-    assert!(bench.take().is_empty(), "no watches, no answer");
-    bench.write(&["a"], &[]);
-    bench.create(A, on("a", ""));
-    bench.create(A, from("a", "", 1));
-    bench.take();
-    bench.progress(A);
+    let mut fixture = fixture();
+    fixture.progress(A);
+    assert!(fixture.take().is_empty(), "no watches, no answer");
+    fixture.write(&["a"], &[]);
+    fixture.create(A, on("a", ""));
+    fixture.create(A, from("a", "", 1));
+    fixture.take();
+    fixture.progress(A);
     assert!(
-        bench.take().is_empty(),
+        fixture.take().is_empty(),
         "one is behind, the request is dropped"
     );
-    bench.catch_up();
-    bench.take();
-    bench.progress(A);
-    let [answer] = &bench.take()[..] else {
+    fixture.catch_up();
+    fixture.take();
+    fixture.progress(A);
+    let [answer] = &fixture.take()[..] else {
         panic!("one answer")
     };
     assert_eq!((answer.watch_id, answer.header.unwrap().revision), (-1, 2));
@@ -522,39 +527,42 @@ fn progress_requests_are_dropped_when_behind() {
 
 #[test]
 fn periodic_progress_skips_active_watches() {
-    let mut bench = bench();
-    bench.create(
+    let mut fixture = fixture();
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             progress_notify: true,
             ..on("a", "")
         },
     );
-    bench.create(A, on("a", ""));
-    bench.take();
-    let interval = bench.settings.progress_interval;
-    let first = bench.hub.deadline().expect("the stream ticks");
+    fixture.create(A, on("a", ""));
+    fixture.take();
+    let interval = fixture.settings.progress_interval;
+    let first = fixture.hub.deadline().expect("the stream ticks");
     assert!(first >= Instant::ZERO.after(interval));
     assert!(first < Instant::ZERO.after(interval + interval / 10));
-    bench.tick();
-    let [told] = &bench.take()[..] else {
-        panic!("only the one that asked")
+    fixture.tick();
+    let [summarize] = &fixture.take()[..] else {
+        panic!("only the watch with progress_notify")
     };
-    assert_eq!((told.watch_id, told.header.unwrap().revision), (0, 1));
-    bench.write(&["a"], &[]);
-    bench.take();
-    bench.tick();
-    assert!(bench.take().is_empty(), "it got an event");
-    bench.tick();
-    assert_eq!(bench.take().len(), 1);
+    assert_eq!(
+        (summarize.watch_id, summarize.header.unwrap().revision),
+        (0, 1)
+    );
+    fixture.write(&["a"], &[]);
+    fixture.take();
+    fixture.tick();
+    assert!(fixture.take().is_empty(), "it got an event");
+    fixture.tick();
+    assert_eq!(fixture.take().len(), 1);
 }
 
 #[test]
 fn progress_interval_has_a_floor() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         progress_interval: Duration::ZERO,
         ..Settings::default()
     });
-    bench.open(A);
-    assert!(bench.hub.deadline().unwrap() >= Instant::ZERO.after(Duration::from_millis(100)));
+    fixture.open(A);
+    assert!(fixture.hub.deadline().unwrap() >= Instant::ZERO.after(Duration::from_millis(100)));
 }

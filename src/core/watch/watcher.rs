@@ -42,14 +42,14 @@ impl End {
 
 /// Watched keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Span {
+pub(super) enum WatchSpan {
     /// Single key.
     Key(Bytes),
     /// All keys of `[start, end)`.
     Range { start: Bytes, end: End },
 }
 
-impl Span {
+impl WatchSpan {
     /// Parses `key` and `range_end` like etcd. Returns `None` if the range is empty.
     ///
     /// Copies the bytes. Those of the request are slices of a network buffer, which would otherwise
@@ -88,7 +88,7 @@ impl Span {
 
 /// Position of a watch in the history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Position {
+pub(super) enum WatchPosition {
     /// All events were sent. The next revision is `from` or the one after the hub's, whichever is
     /// later.
     Synced { from: i64 },
@@ -101,12 +101,12 @@ pub(super) enum Position {
 #[derive(Clone, Debug)]
 pub(super) struct Watcher {
     /// Watched keys.
-    pub span: Span,
+    pub span: WatchSpan,
     /// Position in the history.
-    pub position: Position,
+    pub position: WatchPosition,
     /// Revision that the hub must reach before progress is reported: the start revision, or the
     /// revision in the create response if the watch has no start revision.
-    pub reach: i64,
+    pub progress_floor: i64,
     /// Whether events contain the previous value of the key.
     pub prev_kv: bool,
     /// Whether large responses are split.
@@ -123,16 +123,16 @@ impl Watcher {
     /// Creates a watch from a create request.
     pub fn new(
         request: &rpc::WatchCreateRequest,
-        span: Span,
-        position: Position,
-        reach: i64,
+        span: WatchSpan,
+        position: WatchPosition,
+        progress_floor: i64,
     ) -> Self {
         // Unknown filters are ignored.
         let has = |filter: FilterType| request.filters.contains(&(filter as i32));
         Self {
             span,
             position,
-            reach,
+            progress_floor,
             prev_kv: request.prev_kv,
             fragment: request.fragment,
             progress_notify: request.progress_notify,
@@ -143,7 +143,7 @@ impl Watcher {
     }
 
     /// Returns true if the event passes the filters of the watch.
-    pub fn wants(&self, event: &Event) -> bool {
+    pub fn matches(&self, event: &Event) -> bool {
         match event.r#type() {
             EventType::Put => !self.no_put || mutant!("watch-filter-ignored"),
             EventType::Delete => !self.no_delete,
@@ -152,12 +152,12 @@ impl Watcher {
 
     /// Returns true if a progress response with this revision, the hub's, would be correct for the
     /// watch.
-    pub fn may_tell_progress(&self, revision: i64) -> bool {
+    pub fn can_report_progress(&self, revision: i64) -> bool {
         match self.position {
-            Position::Synced { .. } => {
-                self.reach <= revision || mutant!("progress-before-the-start")
+            WatchPosition::Synced { .. } => {
+                self.progress_floor <= revision || mutant!("progress-before-the-start")
             }
-            Position::Behind { .. } => mutant!("progress-while-behind"),
+            WatchPosition::Behind { .. } => mutant!("progress-while-behind"),
         }
     }
 }

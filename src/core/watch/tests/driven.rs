@@ -8,12 +8,12 @@ use std::collections::btree_map::Entry;
 use proptest::prelude::*;
 
 use super::*;
-use crate::watch::model::{Client, check};
+use crate::watch::model::{ModelClient, check};
 
 const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 #[derive(Clone, Debug)]
-enum Step {
+enum WatchStep {
     Open(u64),
     Close(u64),
     Create {
@@ -54,24 +54,25 @@ fn requests() -> impl Strategy<Value = rpc::WatchCreateRequest> {
     })
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn steps() -> impl Strategy<Value = WatchStep> {
     let stream = || 1..4_u64;
     let writes = || prop::array::uniform5(0..5_u8);
     let start = prop::option::weighted(0.7, -8..4_i64);
     prop_oneof![
-        2 => stream().prop_map(Step::Open),
-        1 => prop::bool::weighted(0.3).prop_flat_map(move |_| stream()).prop_map(Step::Close),
+        2 => stream().prop_map(WatchStep::Open),
+        1 => prop::bool::weighted(0.3).prop_flat_map(move |_| stream()).prop_map(WatchStep::Close),
         8 => (stream(), requests(), start)
-            .prop_map(|(stream, request, start)| Step::Create { stream, request, start }),
-        2 => (stream(), 0..5_usize).prop_map(|(stream, nth)| Step::Cancel(stream, nth)),
-        4 => stream().prop_map(Step::Progress),
-        16 => (writes(), prop::bool::weighted(0.8)).prop_map(|(keys, now)| Step::Write(keys, now)),
-        3 => Just(Step::Tell),
-        2 => (0..6_i64).prop_map(Step::Compact),
-        1 => writes().prop_map(Step::Install),
-        10 => Just(Step::Slice),
-        10 => (stream(), 1..6000_u64).prop_map(|(stream, bytes)| Step::Credit(stream, bytes)),
-        3 => Just(Step::Tick),
+            .prop_map(|(stream, request, start)| WatchStep::Create { stream, request, start }),
+        2 => (stream(), 0..5_usize).prop_map(|(stream, nth)| WatchStep::Cancel(stream, nth)),
+        4 => stream().prop_map(WatchStep::Progress),
+        16 => (writes(), prop::bool::weighted(0.8))
+            .prop_map(|(keys, now)| WatchStep::Write(keys, now)),
+        3 => Just(WatchStep::Tell),
+        2 => (0..6_i64).prop_map(WatchStep::Compact),
+        1 => writes().prop_map(WatchStep::Install),
+        10 => Just(WatchStep::Slice),
+        10 => (stream(), 1..6000_u64).prop_map(|(stream, bytes)| WatchStep::Credit(stream, bytes)),
+        3 => Just(WatchStep::Tick),
     ]
 }
 
@@ -110,73 +111,73 @@ fn settings() -> impl Strategy<Value = Settings> {
 }
 
 /// Test bench whose clients check all output.
-struct CheckedBench {
-    bench: Bench,
-    clients: BTreeMap<StreamId, Client>,
+struct CheckedHub {
+    fixture: HubFixture,
+    clients: BTreeMap<StreamId, ModelClient>,
 }
 
-impl CheckedBench {
-    fn step(&mut self, step: Step) {
-        let bench = &mut self.bench;
+impl CheckedHub {
+    fn step(&mut self, step: WatchStep) {
+        let fixture = &mut self.fixture;
         match step {
-            Step::Open(stream) => {
+            WatchStep::Open(stream) => {
                 let stream = StreamId::new(stream);
                 if let Entry::Vacant(vacant) = self.clients.entry(stream) {
-                    bench.open(stream);
-                    vacant.insert(Client::default());
+                    fixture.open(stream);
+                    vacant.insert(ModelClient::default());
                 }
             }
-            Step::Close(stream) => {
-                bench.hub.close(StreamId::new(stream));
+            WatchStep::Close(stream) => {
+                fixture.hub.close(StreamId::new(stream));
                 self.clients.remove(&StreamId::new(stream));
             }
-            Step::Create {
+            WatchStep::Create {
                 stream,
                 mut request,
                 start,
             } => {
                 let stream = StreamId::new(stream);
-                request.start_revision = start.map_or(0, |start| start + bench.log.revision());
+                request.start_revision = start.map_or(0, |start| start + fixture.log.revision());
                 if let Some(client) = self.clients.get_mut(&stream) {
-                    client.asks(request.clone());
-                    bench.create(stream, request);
+                    client.on_request(request.clone());
+                    fixture.create(stream, request);
                 }
             }
-            Step::Cancel(stream, nth) => {
+            WatchStep::Cancel(stream, nth) => {
                 let stream = StreamId::new(stream);
                 if let Some(client) = self.clients.get_mut(&stream)
                     && let Some(id) = client.watches().get(nth).copied()
                     && client.cancels(id)
                 {
-                    bench.cancel(stream, id);
+                    fixture.cancel(stream, id);
                 }
             }
-            Step::Progress(stream) => bench.progress(StreamId::new(stream)),
-            Step::Write(keys, now) => {
-                write(&mut bench.log, keys);
+            WatchStep::Progress(stream) => fixture.progress(StreamId::new(stream)),
+            WatchStep::Write(keys, now) => {
+                write(&mut fixture.log, keys);
                 if now {
-                    bench.tell();
+                    fixture.notify();
                 }
             }
-            Step::Tell => bench.tell(),
-            Step::Compact(back) => {
-                let revision = bench.log.revision() - back;
-                if revision > bench.log.compacted {
-                    bench.compact(revision);
+            WatchStep::Tell => fixture.notify(),
+            WatchStep::Compact(back) => {
+                let revision = fixture.log.revision() - back;
+                if revision > fixture.log.compacted {
+                    fixture.compact(revision);
                 }
             }
-            Step::Install(keys) => {
-                write(&mut bench.log, keys);
-                write(&mut bench.log, keys);
-                bench.install();
+            WatchStep::Install(keys) => {
+                write(&mut fixture.log, keys);
+                write(&mut fixture.log, keys);
+                fixture.install();
             }
-            Step::Slice => {
-                bench.slice();
+            WatchStep::Slice => {
+                fixture.slice();
             }
-            Step::Credit(stream, bytes) => self.credit(StreamId::new(stream), bytes),
-            Step::Tick => {
-                if bench.hub.deadline().is_some() {
-                    bench.tick();
+            WatchStep::Credit(stream, bytes) => self.credit(StreamId::new(stream), bytes),
+            WatchStep::Tick => {
+                if fixture.hub.deadline().is_some() {
+                    fixture.tick();
                 }
             }
         }
@@ -184,14 +185,14 @@ impl CheckedBench {
     }
 
     fn check(&mut self) {
-        let output = self.bench.hub.take_output();
+        let output = self.fixture.hub.take_output();
         check(
             &mut self.clients,
             output,
-            &self.bench.log,
-            &self.bench.settings,
+            &self.fixture.log,
+            &self.fixture.settings,
         );
-        self.bench.hub.check();
+        self.fixture.hub.check();
     }
 
     fn credit(&mut self, stream: StreamId, bytes: u64) {
@@ -199,31 +200,31 @@ impl CheckedBench {
         let all = all.sum::<u64>();
         if let Some(client) = self.clients.get_mut(&stream) {
             let others = all - client.in_flight;
-            let bytes = client.takes(bytes, others, &self.bench.settings);
-            self.bench.hub.credit(stream, bytes);
+            let bytes = client.consume(bytes, others, &self.fixture.settings);
+            self.fixture.hub.credit(stream, bytes);
         }
     }
 
     /// Grants credit until all streams are idle. Then each remaining watch must have received all
     /// its events and progress.
     fn heal(&mut self) {
-        self.bench.tell();
+        self.fixture.notify();
         self.check();
         self.drain();
-        let log = &self.bench.log;
+        let log = &self.fixture.log;
         assert!(
             self.clients.values().all(|client| client.is_complete(log)),
             "nothing is lost"
         );
-        assert_eq!(self.bench.hub.counters().watchers_behind, 0);
+        assert_eq!(self.fixture.hub.counters().watchers_behind, 0);
         for stream in self.clients.keys().copied().collect::<Vec<_>>() {
-            let before = self.clients[&stream].progress_answers;
-            self.bench.progress(stream);
+            let before = self.clients[&stream].progress_responses;
+            self.fixture.progress(stream);
             self.check();
             let client = &self.clients[&stream];
-            let expected = usize::from(client.can_progress(&self.bench.log));
+            let expected = usize::from(client.can_progress(&self.fixture.log));
             assert_eq!(
-                client.progress_answers - before,
+                client.progress_responses - before,
                 expected,
                 "progress at rest"
             );
@@ -238,10 +239,10 @@ impl CheckedBench {
                 self.credit(stream, u64::MAX);
                 self.check();
             }
-            let more = self.bench.slice();
+            let more = self.fixture.slice();
             self.check();
             idle &= self.clients.values().all(|client| client.in_flight == 0);
-            if !more && idle && self.bench.hub.counters().answers_waiting == 0 {
+            if !more && idle && self.fixture.hub.counters().answers_waiting == 0 {
                 return;
             }
         }
@@ -249,9 +250,9 @@ impl CheckedBench {
     }
 }
 
-fn write(log: &mut Log, keys: [u8; 5]) {
-    let named = |wanted: u8| -> Vec<&str> {
-        let chosen = KEYS.iter().zip(keys).filter(|(_, kind)| *kind == wanted);
+fn write(log: &mut EventLog, keys: [u8; 5]) {
+    let named = |requested: u8| -> Vec<&str> {
+        let chosen = KEYS.iter().zip(keys).filter(|(_, kind)| *kind == requested);
         chosen.map(|(key, _)| *key).collect()
     };
     log.write(&named(0), &named(1));
@@ -265,9 +266,9 @@ proptest! {
         settings in settings(),
         steps in prop::collection::vec(steps(), 0..160),
     ) {
-        let bench = Bench::new(settings);
-        let mut driven = CheckedBench { bench, clients: BTreeMap::new() };
-        driven.step(Step::Open(1));
+        let fixture = HubFixture::new(settings);
+        let mut driven = CheckedHub { fixture, clients: BTreeMap::new() };
+        driven.step(WatchStep::Open(1));
         for step in steps {
             driven.step(step);
         }

@@ -12,14 +12,14 @@ use crate::{
 
 #[test]
 fn large_responses_are_fragmented_on_request() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         fragment_bytes: 120,
         ..Settings::default()
     });
-    bench.open(A);
+    fixture.open(A);
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
     for fragment in [true, false] {
-        bench.create(
+        fixture.create(
             A,
             rpc::WatchCreateRequest {
                 fragment,
@@ -27,17 +27,17 @@ fn large_responses_are_fragmented_on_request() {
             },
         );
     }
-    bench.take();
-    bench.write(&keys, &[]);
-    bench.create(
+    fixture.take();
+    fixture.write(&keys, &[]);
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             fragment: true,
             ..from("", "\0", 2)
         },
     );
-    bench.catch_up();
-    let responses = bench.take();
+    fixture.catch_up();
+    let responses = fixture.take();
     for id in [0, 2] {
         let parts = responses
             .iter()
@@ -45,7 +45,7 @@ fn large_responses_are_fragmented_on_request() {
         let flags: Vec<bool> = parts.clone().map(|part| part.fragment).collect();
         assert!(flags.len() > 2, "{flags:?}");
         assert!(flags[..flags.len() - 1].iter().all(|flag| *flag) && !flags[flags.len() - 1]);
-        let all: Vec<_> = parts.flat_map(told).map(|(key, _)| key).collect();
+        let all: Vec<_> = parts.flat_map(summarize).map(|(key, _)| key).collect();
         assert_eq!(all, keys);
     }
     let whole: Vec<_> = responses.iter().filter(|one| one.watch_id == 1).collect();
@@ -56,48 +56,51 @@ fn large_responses_are_fragmented_on_request() {
 /// lost or sent twice.
 #[test]
 fn a_blocked_stream_catches_up_when_credit_returns() {
-    let mut bench = Bench::new(blocking_settings());
-    bench.open(A);
-    bench.open(B);
-    bench.create(A, on("a", ""));
-    let taken = bench.hub.take_output();
+    let mut fixture = HubFixture::new(blocking_settings());
+    fixture.open(A);
+    fixture.open(B);
+    fixture.create(A, on("a", ""));
+    let taken = fixture.hub.take_output();
     let [(_, StreamItem::Watch { bytes, .. })] = taken[..] else {
         panic!("created")
     };
-    bench.create(B, on("a", ""));
-    bench.hub.credit(B, u64::MAX);
-    bench.take();
+    fixture.create(B, on("a", ""));
+    fixture.hub.credit(B, u64::MAX);
+    fixture.take();
     for _ in 0..3 {
-        bench.write(&["a"], &["b"]);
-        assert_eq!(bench.take().len(), 1, "the other stream is not delayed");
-        bench.hub.credit(B, u64::MAX);
+        fixture.write(&["a"], &["b"]);
+        assert_eq!(fixture.take().len(), 1, "the other stream is not delayed");
+        fixture.hub.credit(B, u64::MAX);
     }
-    bench.progress(A);
-    assert_eq!(bench.hub.counters().watchers_behind, 1);
-    assert!(!bench.slice(), "nothing can be done for a blocked stream");
-    bench.hub.credit(A, bytes);
-    bench.catch_up();
-    assert_eq!(bench.take_events(), pairs(&[("a", 2), ("a", 3), ("a", 4)]));
-    assert_eq!(bench.hub.counters().watchers_behind, 0);
+    fixture.progress(A);
+    assert_eq!(fixture.hub.counters().watchers_behind, 1);
+    assert!(!fixture.slice(), "nothing can be done for a blocked stream");
+    fixture.hub.credit(A, bytes);
+    fixture.catch_up();
+    assert_eq!(
+        fixture.take_events(),
+        pairs(&[("a", 2), ("a", 3), ("a", 4)])
+    );
+    assert_eq!(fixture.hub.counters().watchers_behind, 0);
 }
 
 #[test]
 fn blocked_streams_keep_only_the_last_progress() {
-    let mut bench = Bench::new(blocking_settings());
-    bench.open(A);
-    bench.create(A, on("a", ""));
-    bench.take();
-    bench.progress(A);
-    bench.write(&["b"], &[]);
-    bench.progress(A);
-    assert_eq!(bench.hub.counters().answers_waiting, 1);
-    bench.create(A, on("c", ""));
-    bench.write(&["c"], &[]);
+    let mut fixture = HubFixture::new(blocking_settings());
+    fixture.open(A);
+    fixture.create(A, on("a", ""));
+    fixture.take();
+    fixture.progress(A);
+    fixture.write(&["b"], &[]);
+    fixture.progress(A);
+    assert_eq!(fixture.hub.counters().answers_waiting, 1);
+    fixture.create(A, on("c", ""));
+    fixture.write(&["c"], &[]);
     let mut seen = Vec::new();
     for _ in 0..4 {
-        bench.hub.credit(A, u64::MAX);
-        bench.catch_up();
-        seen.extend(bench.take());
+        fixture.hub.credit(A, u64::MAX);
+        fixture.catch_up();
+        seen.extend(fixture.take());
     }
     let [progress, created, event] = &seen[..] else {
         panic!("three: {seen:?}")
@@ -107,73 +110,73 @@ fn blocked_streams_keep_only_the_last_progress() {
         (-1, 2)
     );
     assert!(created.created);
-    assert_eq!(told(event), pairs(&[("c", 3)]));
+    assert_eq!(summarize(event), pairs(&[("c", 3)]));
 }
 
 #[test]
 fn too_many_waiting_answers_end_the_stream() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         control_max: 3,
         ..blocking_settings()
     });
-    bench.open(A);
+    fixture.open(A);
     for _ in 0..4 {
-        bench.create(A, on("a", ""));
+        fixture.create(A, on("a", ""));
     }
-    bench.take();
-    bench.create(A, on("a", ""));
-    let output = bench.hub.take_output();
+    fixture.take();
+    fixture.create(A, on("a", ""));
+    let output = fixture.hub.take_output();
     assert_eq!(output, [(A, StreamItem::End(ApiError::TooManyRequests))]);
-    assert_eq!(bench.hub.counters().streams, 0);
-    bench.write(&["a"], &[]);
-    assert!(bench.take().is_empty());
-    assert_eq!(bench.hub.deadline(), None);
+    assert_eq!(fixture.hub.counters().streams, 0);
+    fixture.write(&["a"], &[]);
+    assert!(fixture.take().is_empty());
+    assert_eq!(fixture.hub.deadline(), None);
 }
 
 #[test]
 fn too_many_key_bytes_are_refused() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         key_bytes_max: 5,
         ..Settings::default()
     });
-    bench.open(A);
-    bench.create(A, on("abc", ""));
-    bench.create(A, on("a", "cc"));
-    bench.create(A, on("a", "c"));
-    let created: Vec<bool> = bench.take().iter().map(|one| !one.canceled).collect();
+    fixture.open(A);
+    fixture.create(A, on("abc", ""));
+    fixture.create(A, on("a", "cc"));
+    fixture.create(A, on("a", "c"));
+    let created: Vec<bool> = fixture.take().iter().map(|one| !one.canceled).collect();
     assert_eq!(created, [true, false, true]);
 }
 
 #[test]
 fn watches_catch_up_after_a_snapshot() {
-    let mut bench = bench();
-    bench.write(&["a"], &[]);
-    bench.create(A, on("a", ""));
-    bench.create(A, from("a", "", 5));
-    bench.create(A, from("a", "", 9));
-    bench.take();
+    let mut fixture = fixture();
+    fixture.write(&["a"], &[]);
+    fixture.create(A, on("a", ""));
+    fixture.create(A, from("a", "", 5));
+    fixture.create(A, from("a", "", 9));
+    fixture.take();
     for _ in 0..4 {
-        bench.log.write(&["a"], &[]);
+        fixture.log.write(&["a"], &[]);
     }
-    bench.install();
-    assert_eq!(bench.hub.counters().watchers_behind, 2);
-    bench.progress(A);
-    assert!(bench.take().is_empty());
-    bench.catch_up();
-    let responses = bench.take();
+    fixture.install();
+    assert_eq!(fixture.hub.counters().watchers_behind, 2);
+    fixture.progress(A);
+    assert!(fixture.take().is_empty());
+    fixture.catch_up();
+    let responses = fixture.take();
     assert_eq!(
-        told(&responses[0]),
+        summarize(&responses[0]),
         pairs(&[("a", 3), ("a", 4), ("a", 5), ("a", 6)])
     );
-    assert_eq!(told(&responses[1]), pairs(&[("a", 5), ("a", 6)]));
+    assert_eq!(summarize(&responses[1]), pairs(&[("a", 5), ("a", 6)]));
     assert_eq!(responses.len(), 2);
     // If the missing revisions are compacted, the watches are cancelled.
-    bench.log.write(&["a"], &[]);
-    bench.log.write(&["a"], &[]);
-    bench.log.compacted = 8;
-    bench.install();
-    bench.catch_up();
-    let ended: Vec<_> = bench
+    fixture.log.write(&["a"], &[]);
+    fixture.log.write(&["a"], &[]);
+    fixture.log.compacted = 8;
+    fixture.install();
+    fixture.catch_up();
+    let ended: Vec<_> = fixture
         .take()
         .iter()
         .map(|one| (one.watch_id, one.compact_revision))
@@ -184,17 +187,17 @@ fn watches_catch_up_after_a_snapshot() {
 /// Entries that waited for the snapshot may be applied before the hub processes the snapshot.
 #[test]
 fn an_installed_snapshot_may_be_older_than_the_store() {
-    let mut bench = bench();
-    bench.create(A, on("a", ""));
-    bench.take();
+    let mut fixture = fixture();
+    fixture.create(A, on("a", ""));
+    fixture.take();
     for _ in 0..5 {
-        bench.log.write(&["a"], &[]);
+        fixture.log.write(&["a"], &[]);
     }
-    bench.install_at(4);
-    bench.tell();
-    bench.catch_up();
-    let responses = bench.take();
-    let seen: Vec<_> = responses.iter().flat_map(told).collect();
+    fixture.install_at(4);
+    fixture.notify();
+    fixture.catch_up();
+    let responses = fixture.take();
+    let seen: Vec<_> = responses.iter().flat_map(summarize).collect();
     assert_eq!(
         seen,
         pairs(&[("a", 2), ("a", 3), ("a", 4), ("a", 5), ("a", 6)])
@@ -203,110 +206,114 @@ fn an_installed_snapshot_may_be_older_than_the_store() {
 
 #[test]
 fn watches_share_history_reads_of_limited_size() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         catchup_revisions: 10,
         catchup_watches: 8,
         ..Settings::default()
     });
-    bench.open(A);
-    bench.open(B);
+    fixture.open(A);
+    fixture.open(B);
     for _ in 0..15 {
-        bench.write(&["a"], &[]);
+        fixture.write(&["a"], &[]);
     }
     for _ in 0..4 {
-        bench.create(A, from("a", "", 2));
-        bench.create(B, from("a", "", 2));
+        fixture.create(A, from("a", "", 2));
+        fixture.create(B, from("a", "", 2));
     }
-    bench.take();
-    assert!(bench.slice());
-    let counts: Vec<usize> = bench.take().iter().map(|one| one.events.len()).collect();
+    fixture.take();
+    assert!(fixture.slice());
+    let counts: Vec<usize> = fixture.take().iter().map(|one| one.events.len()).collect();
     assert_eq!(counts, [10; 8], "one slice serves all");
-    assert!(!bench.slice());
-    let counts: Vec<usize> = bench.take().iter().map(|one| one.events.len()).collect();
+    assert!(!fixture.slice());
+    let counts: Vec<usize> = fixture.take().iter().map(|one| one.events.len()).collect();
     assert_eq!(counts, [5; 8]);
 }
 
 /// Goal: a watch that is far behind does not delay one that has almost caught up.
 #[test]
 fn catch_up_alternates_between_watches() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         catchup_revisions: 1,
         catchup_watches: 2,
         ..Settings::default()
     });
-    bench.open(A);
-    bench.open(B);
+    fixture.open(A);
+    fixture.open(B);
     for _ in 0..100 {
-        bench.write(&["a"], &[]);
+        fixture.write(&["a"], &[]);
     }
     for _ in 0..5 {
-        bench.create(A, from("a", "", 2));
+        fixture.create(A, from("a", "", 2));
     }
-    bench.create(A, from("a", "", 101));
-    bench.create(B, from("a", "", 101));
-    bench.take();
+    fixture.create(A, from("a", "", 101));
+    fixture.create(B, from("a", "", 101));
+    fixture.take();
     for _ in 0..20 {
-        bench.slice();
+        fixture.slice();
     }
     let mut near = BTreeMap::new();
-    for (stream, item) in bench.hub.take_output() {
+    for (stream, item) in fixture.hub.take_output() {
         if let StreamItem::Watch { response, .. } = item.single() {
-            let revision = told(&response).last().map_or(0, |(_, revision)| *revision);
+            let revision = summarize(&response)
+                .last()
+                .map_or(0, |(_, revision)| *revision);
             near.insert((stream, response.watch_id), revision);
         }
     }
     assert_eq!((near[&(A, 5)], near[&(B, 0)]), (101, 101), "{near:?}");
     assert!(
         (0..5).all(|id| near[&(A, id)] > 2),
-        "nobody starves: {near:?}"
+        "no watch starves: {near:?}"
     );
 }
 
 #[test]
 fn a_slice_stops_after_its_budget_of_events() {
-    let mut bench = Bench::new(Settings {
+    let mut fixture = HubFixture::new(Settings {
         catchup_events: 5,
         ..Settings::default()
     });
-    bench.open(A);
+    fixture.open(A);
     for _ in 0..4 {
-        bench.write(&["a"], &[]);
+        fixture.write(&["a"], &[]);
     }
     for _ in 0..6 {
-        bench.create(A, from("a", "", 2));
+        fixture.create(A, from("a", "", 2));
     }
-    bench.take();
-    assert!(bench.slice());
+    fixture.take();
+    assert!(fixture.slice());
     assert_eq!(
-        bench.take().len(),
+        fixture.take().len(),
         2,
         "four events, and four more reach the budget"
     );
-    bench.catch_up();
-    let ids: Vec<i64> = bench.take().iter().map(|one| one.watch_id).collect();
+    fixture.catch_up();
+    let ids: Vec<i64> = fixture.take().iter().map(|one| one.watch_id).collect();
     assert_eq!(ids, [2, 3, 4, 5]);
 }
 
 #[test]
 fn no_leader_ends_only_streams_requiring_one() {
-    let mut bench = bench();
+    let mut fixture = fixture();
     let strict = Credentials {
         require_leader: true,
         ..Credentials::default()
     };
-    bench.hub.open(B, &strict, bench.now, &mut bench.entropy);
-    bench.create(B, on("a", ""));
-    bench.take();
-    bench.hub.no_leader();
-    bench.hub.check();
+    fixture
+        .hub
+        .open(B, &strict, fixture.now, &mut fixture.entropy);
+    fixture.create(B, on("a", ""));
+    fixture.take();
+    fixture.hub.no_leader();
+    fixture.hub.check();
     assert_eq!(
-        bench.hub.take_output(),
+        fixture.hub.take_output(),
         [(B, StreamItem::End(ApiError::NoLeader))]
     );
-    bench.hub.cancel_all(ApiError::Stopped);
-    bench.hub.check();
+    fixture.hub.cancel_all(ApiError::Stopped);
+    fixture.hub.check();
     assert_eq!(
-        bench.hub.take_output(),
+        fixture.hub.take_output(),
         [(A, StreamItem::End(ApiError::Stopped))]
     );
 }
@@ -320,24 +327,24 @@ fn ten_thousand_watches_without_credit_hold_no_events() {
         ..Settings::default()
     };
     let window = settings.window_bytes;
-    let mut bench = Bench::new(settings);
-    bench.open(A);
-    bench.open(B);
+    let mut fixture = HubFixture::new(settings);
+    fixture.open(A);
+    fixture.open(B);
     for id in 0..10_000 {
         let start = if id % 2 == 0 { 0 } else { 1 };
         let request = rpc::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(from("a", "", start))),
         };
-        bench.hub.request(A, request, Ok(()), &bench.log);
+        fixture.hub.request(A, request, Ok(()), &fixture.log);
     }
-    bench.create(B, on("a", ""));
+    fixture.create(B, on("a", ""));
     for _ in 0..20 {
-        bench.write(&["a"], &["b"]);
-        bench.catch_up();
-        bench.tick();
+        fixture.write(&["a"], &["b"]);
+        fixture.catch_up();
+        fixture.tick();
     }
     let (mut bytes_out, mut others) = (0, 0);
-    for (stream, item) in bench.hub.take_output() {
+    for (stream, item) in fixture.hub.take_output() {
         let StreamItem::Watch { response, bytes } = item.single() else {
             panic!("nothing ended")
         };
@@ -347,9 +354,9 @@ fn ten_thousand_watches_without_credit_hold_no_events() {
             others += response.events.len();
         }
     }
-    assert!(bytes_out < window + 1000, "{bytes_out} bytes on the way");
+    assert!(bytes_out < window + 1000, "{bytes_out} bytes in flight");
     assert_eq!(others, 20, "the other stream got everything at once");
-    let counters = bench.hub.counters();
+    let counters = fixture.hub.counters();
     assert_eq!(
         (counters.watchers, counters.watchers_behind),
         (10_001, 10_000)
@@ -357,24 +364,24 @@ fn ten_thousand_watches_without_credit_hold_no_events() {
     assert!(counters.answers_waiting < 10_000);
     // With credit, every watch receives every event once.
     let mut events = 0;
-    while bench.hub.counters().watchers_behind > 0 {
-        bench.hub.credit(A, u64::MAX);
-        bench.hub.catch_up(&bench.log).unwrap();
-        events += bench
+    while fixture.hub.counters().watchers_behind > 0 {
+        fixture.hub.credit(A, u64::MAX);
+        fixture.hub.catch_up(&fixture.log).unwrap();
+        events += fixture
             .take()
             .iter()
             .map(|one| one.events.len())
             .sum::<usize>();
     }
-    bench.hub.check();
+    fixture.hub.check();
     assert_eq!(events, 10_000 * 20);
 }
 
 /// Goal: disk errors are returned to the caller by both functions that read history.
 #[test]
 fn disk_errors_are_returned() {
-    struct Broken(Log);
-    impl History for Broken {
+    struct FailingHistory(EventLog);
+    impl History for FailingHistory {
         fn revision(&self) -> i64 {
             self.0.revision()
         }
@@ -388,22 +395,22 @@ fn disk_errors_are_returned() {
             Err(DiskError::new(DiskErrorKind::Io, "events"))
         }
     }
-    let mut bench = bench();
-    bench.write(&["a"], &[]);
-    bench.create(
+    let mut fixture = fixture();
+    fixture.write(&["a"], &[]);
+    fixture.create(
         A,
         rpc::WatchCreateRequest {
             prev_kv: true,
             ..on("a", "")
         },
     );
-    bench.create(A, from("a", "", 2));
-    bench.log.write(&["a"], &[]);
-    let store = Broken(bench.log.clone());
-    let events = bench.log.events_at(3).to_vec();
+    fixture.create(A, from("a", "", 2));
+    fixture.log.write(&["a"], &[]);
+    let store = FailingHistory(fixture.log.clone());
+    let events = fixture.log.events_at(3).to_vec();
     let detail = |result: Result<(), DiskError>| result.unwrap_err().detail;
-    assert_eq!(detail(bench.hub.on_revision(3, &events, &store)), "at");
-    assert_eq!(detail(bench.hub.catch_up(&store).map(|_| ())), "events");
+    assert_eq!(detail(fixture.hub.on_revision(3, &events, &store)), "at");
+    assert_eq!(detail(fixture.hub.catch_up(&store).map(|_| ())), "events");
 }
 
 /// Goal: the total memory of clients that read nothing is limited, and one that resumes reading
@@ -416,37 +423,37 @@ fn unread_streams_share_a_memory_limit() {
         ..Settings::default()
     };
     let bound = settings.windows_bytes_max + 100 * (settings.window_bytes_min + 1024);
-    let mut bench = Bench::new(settings);
+    let mut fixture = HubFixture::new(settings);
     for stream in 1..=100 {
-        bench.open(StreamId::new(stream));
-        bench.create(StreamId::new(stream), on("a", ""));
+        fixture.open(StreamId::new(stream));
+        fixture.create(StreamId::new(stream), on("a", ""));
     }
     for _ in 0..50 {
-        bench.write(&["a"], &[]);
+        fixture.write(&["a"], &[]);
     }
-    let counters = bench.hub.counters();
+    let counters = fixture.hub.counters();
     assert_eq!(counters.watchers_behind, 100, "each has had its share");
-    assert!(counters.in_flight >= bench.settings.windows_bytes_max);
+    assert!(counters.in_flight >= fixture.settings.windows_bytes_max);
     assert!(counters.in_flight < bound, "{} bytes", counters.in_flight);
-    let mine = |output: Vec<(StreamId, StreamItem)>| -> (usize, u64) {
-        let mine = output.into_iter().filter(|(stream, _)| *stream == A);
-        mine.fold((0, 0), |sum, (_, item)| match item.single() {
+    let own_output = |output: Vec<(StreamId, StreamItem)>| -> (usize, u64) {
+        let own_output = output.into_iter().filter(|(stream, _)| *stream == A);
+        own_output.fold((0, 0), |sum, (_, item)| match item.single() {
             StreamItem::Watch { response, bytes } => (sum.0 + response.events.len(), sum.1 + bytes),
-            StreamItem::Shared { .. } => unreachable!("it was made one of its own"),
+            StreamItem::Shared { .. } => unreachable!("shared responses were converted above"),
             StreamItem::End(error) => panic!("{error:?}"),
         })
     };
-    let (mut events, mut bytes) = mine(bench.hub.take_output());
+    let (mut events, mut bytes) = own_output(fixture.hub.take_output());
     while bytes > 0 {
-        bench.hub.credit(A, bytes);
-        bench.catch_up();
-        let (more, held) = mine(bench.hub.take_output());
+        fixture.hub.credit(A, bytes);
+        fixture.catch_up();
+        let (more, held) = own_output(fixture.hub.take_output());
         (events, bytes) = (events + more, held);
     }
     assert_eq!(events, 50);
-    bench.hub.check();
+    fixture.hub.check();
     for stream in 1..=100 {
-        bench.hub.close(StreamId::new(stream));
+        fixture.hub.close(StreamId::new(stream));
     }
-    assert_eq!(bench.hub.counters().in_flight, 0);
+    assert_eq!(fixture.hub.counters().in_flight, 0);
 }
