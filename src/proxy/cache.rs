@@ -27,14 +27,14 @@ pub(super) type Key = (Option<TokenDigest>, Bytes);
 /// Cache of read responses.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    entries: BTreeMap<Key, Entry>,
+    entries: BTreeMap<Key, CacheEntry>,
     /// Entries in the order in which they were added.
     order: VecDeque<(Instant, Key)>,
     bytes: usize,
     /// Latest writes with their revisions.
-    written: VecDeque<(i64, Span)>,
+    written: VecDeque<(i64, CacheSpan)>,
     /// Highest revision of the writes removed from `written`.
-    forgotten: i64,
+    evicted_revision: i64,
     /// Number of reads served from the cache.
     pub hits: u64,
     /// Number of serializable reads not found in the cache.
@@ -42,21 +42,21 @@ pub(super) struct Cache {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct CacheEntry {
     response: RangeResponse,
-    span: Span,
+    span: CacheSpan,
     since: Instant,
     bytes: usize,
 }
 
 /// Range of keys, or a single key if `end` is empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Span {
+pub(super) struct CacheSpan {
     key: Bytes,
     end: Bytes,
 }
 
-impl Span {
+impl CacheSpan {
     /// Creates a span from the fields of a request.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl Span {
         }
     }
 
-    fn meets(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         match self.key <= other.key {
             true => self.reaches(&other.key),
             false => other.reaches(&self.key),
@@ -82,10 +82,10 @@ impl Span {
 }
 
 /// Returns the cache key of a request. Linearizable and serializable reads share an entry.
-pub(super) fn key_of(holder: Option<TokenDigest>, request: &RangeRequest) -> Key {
+pub(super) fn cache_key(token: Option<TokenDigest>, request: &RangeRequest) -> Key {
     let mut request = request.clone();
     request.serializable = true;
-    (holder, request.encode_to_vec().into())
+    (token, request.encode_to_vec().into())
 }
 
 impl Cache {
@@ -96,7 +96,7 @@ impl Cache {
 
     /// Returns the cached response to a serializable read.
     pub fn get(&mut self, key: &Key, now: Instant) -> Option<RangeResponse> {
-        self.age(now);
+        self.evict_expired(now);
         let found = self.entries.get(key);
         match found {
             Some(_) => self.hits += 1,
@@ -106,7 +106,7 @@ impl Cache {
     }
 
     /// Removes expired entries.
-    fn age(&mut self, now: Instant) {
+    fn evict_expired(&mut self, now: Instant) {
         while let Some((since, key)) = self.order.front()
             && now.since(*since) >= AGE_MAX
         {
@@ -116,7 +116,7 @@ impl Cache {
         }
     }
 
-    fn drop_if(&mut self, key: &Key, drops: impl FnOnce(&Entry) -> bool) {
+    fn drop_if(&mut self, key: &Key, drops: impl FnOnce(&CacheEntry) -> bool) {
         if self.entries.get(key).is_some_and(drops)
             && let Some(entry) = self.entries.remove(key)
         {
@@ -132,15 +132,16 @@ impl Cache {
         response: &RangeResponse,
         now: Instant,
     ) {
-        let span = Span::new(&request.key, &request.range_end);
+        let span = CacheSpan::new(&request.key, &request.range_end);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        let hidden = |(written, where_): &(i64, Span)| *written > revision && where_.meets(&span);
-        let is_old = revision < self.forgotten || self.written.iter().any(hidden);
+        let hidden =
+            |(written, where_): &(i64, CacheSpan)| *written > revision && where_.overlaps(&span);
+        let is_old = revision < self.evicted_revision || self.written.iter().any(hidden);
         let bytes = response.encoded_len() + key.1.len();
         if is_old || bytes > limits::PROXY_CACHE_BYTES_MAX / 8 {
             return;
         }
-        self.age(now);
+        self.evict_expired(now);
         self.drop_if(&key, |_| true);
         while self.entries.len() >= limits::PROXY_CACHE_ANSWERS_MAX
             || self.bytes + bytes > limits::PROXY_CACHE_BYTES_MAX
@@ -150,7 +151,7 @@ impl Cache {
             };
             self.drop_if(&oldest, |entry| entry.since == since);
         }
-        let entry = Entry {
+        let entry = CacheEntry {
             response: response.clone(),
             span,
             since: now,
@@ -162,11 +163,11 @@ impl Cache {
     }
 
     /// Records a write at this revision and removes the cached responses that it affects.
-    pub fn on_written(&mut self, span: Span, revision: i64) {
+    pub fn on_written(&mut self, span: CacheSpan, revision: i64) {
         if !mutant!("proxy-forgets-its-own-writes") {
             let bytes = &mut self.bytes;
             self.entries.retain(|_, entry| {
-                let stays = !entry.span.meets(&span);
+                let stays = !entry.span.overlaps(&span);
                 *bytes -= if stays { 0 } else { entry.bytes };
                 stays
             });
@@ -175,7 +176,7 @@ impl Cache {
         if self.written.len() > limits::PROXY_WRITES_MAX
             && let Some((revision, _)) = self.written.pop_front()
         {
-            self.forgotten = self.forgotten.max(revision);
+            self.evicted_revision = self.evicted_revision.max(revision);
         }
     }
 
@@ -188,10 +189,10 @@ impl Cache {
         for (RequestOp { request }, answer) in ops.iter().zip(&response.responses) {
             match (request, &answer.response) {
                 (Some(request_op::Request::RequestPut(put)), _) => {
-                    self.on_written(Span::new(&put.key, &Bytes::new()), revision);
+                    self.on_written(CacheSpan::new(&put.key, &Bytes::new()), revision);
                 }
                 (Some(request_op::Request::RequestDeleteRange(delete)), _) => {
-                    self.on_written(Span::new(&delete.key, &delete.range_end), revision);
+                    self.on_written(CacheSpan::new(&delete.key, &delete.range_end), revision);
                 }
                 (
                     Some(request_op::Request::RequestTxn(inner)),
@@ -207,6 +208,6 @@ impl Cache {
     /// Asserts all invariants.
     pub fn check(&self) {
         let bytes: usize = self.entries.values().map(|entry| entry.bytes).sum();
-        assert_eq!(bytes, self.bytes, "the cache knows its size");
+        assert_eq!(bytes, self.bytes, "the cache size must match its entries");
     }
 }

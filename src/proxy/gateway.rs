@@ -67,7 +67,7 @@ pub enum GatewayEffect {
 pub struct Gateway {
     targets: Vec<Target>,
     /// Whether each target has failed.
-    away: Vec<bool>,
+    inactive: Vec<bool>,
     /// Interval between probes of failed targets.
     retry_delay: Duration,
     probe_at: Option<Instant>,
@@ -79,7 +79,7 @@ impl Gateway {
     /// Creates a gateway for these targets, all of which are assumed to respond.
     pub fn new(targets: Vec<Target>, retry_delay: Duration, seed: u64) -> Self {
         Self {
-            away: vec![false; targets.len()],
+            inactive: vec![false; targets.len()],
             targets,
             retry_delay,
             probe_at: None,
@@ -103,7 +103,7 @@ impl Gateway {
                     target,
                     reason,
                 } => {
-                    if !std::mem::replace(&mut self.away[target], true) {
+                    if !std::mem::replace(&mut self.inactive[target], true) {
                         let message = "deactivated endpoint";
                         effects.push(self.line(LogLevel::Warn, message, target, Some(reason)));
                     }
@@ -111,7 +111,7 @@ impl Gateway {
                     effects.push(self.choose(connection));
                 }
                 GatewayEvent::Probed { target, outcome } => {
-                    self.away[target] = outcome.is_err();
+                    self.inactive[target] = outcome.is_err();
                     let (level, message) = match &outcome {
                         Ok(()) => (LogLevel::Info, "activated"),
                         Err(_) => (
@@ -125,9 +125,9 @@ impl Gateway {
             }
         }
         if self.probe_at.is_some_and(|at| at <= now) && !mutant!("gateway-never-looks-again") {
-            let away = (0..self.away.len()).filter(|target| self.away[*target]);
-            effects.extend(away.map(|target| GatewayEffect::Probe { target }));
-            let more = self.away.contains(&true);
+            let inactive = (0..self.inactive.len()).filter(|target| self.inactive[*target]);
+            effects.extend(inactive.map(|target| GatewayEffect::Probe { target }));
+            let more = self.inactive.contains(&true);
             self.probe_at = more.then(|| now.after(self.retry_delay));
         }
     }
@@ -158,9 +158,9 @@ impl Gateway {
     /// Selects a target of the best priority at random by weight. Targets without a weight are used
     /// in rotation.
     fn choose(&mut self, connection: LinkId) -> GatewayEffect {
-        let there = || (0..self.targets.len()).filter(|target| !self.away[*target]);
-        let best = there().map(|target| self.targets[target].priority).min();
-        let best = there().filter(|target| Some(self.targets[*target].priority) == best);
+        let active = || (0..self.targets.len()).filter(|target| !self.inactive[*target]);
+        let best = active().map(|target| self.targets[target].priority).min();
+        let best = active().filter(|target| Some(self.targets[*target].priority) == best);
         let (weighted, plain): (Vec<usize>, Vec<usize>) =
             best.partition(|target| self.targets[*target].weight > 0);
         let by_weight =

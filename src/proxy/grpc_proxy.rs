@@ -17,15 +17,15 @@ use fated_proto::etcdserverpb::{
 
 use super::{
     ProxyEffect, ProxyEvent, ProxySettings,
-    cache::{self, Cache, Span},
+    cache::{self, Cache, CacheSpan},
     endpoints::Endpoints,
     leader::{LEADER_SOURCE, LeaderMonitor},
     members,
     namespace::Namespace,
-    questions::{Answer, PendingRequests, Purpose},
     registration::ProxyRegistrationState,
     renewals::Renewals,
-    watches::{Watches, holder_of},
+    requests::{CompletedRequest, PendingRequests, RequestPurpose},
+    watches::{Watches, token_digest},
 };
 
 /// State machine of the gRPC proxy.
@@ -35,25 +35,25 @@ pub struct Proxy {
     namespace: Namespace,
     entropy: Entropy,
     endpoints: Endpoints,
-    questions: PendingRequests,
+    requests: PendingRequests,
     cache: Cache,
     watches: Watches,
     leader: LeaderMonitor,
     renewals: Renewals,
-    registering: Option<ProxyRegistrationState>,
+    registration_state: Option<ProxyRegistrationState>,
     /// Header with the highest revision received from any member.
     header: ResponseHeader,
     /// Time of the next request for the member list. `None` while one is running.
     sync_at: Option<Instant>,
     /// Identity of the latest client. Used to request the member list, which requires a user if
     /// authentication is enabled.
-    speaker: Credentials,
+    last_identity: Credentials,
     started: bool,
 }
 
 /// Output and context of one step.
 #[derive(Debug)]
-pub(super) struct Out<'a> {
+pub(super) struct StepOutput<'a> {
     /// Current time. Constant within a step.
     pub now: Instant,
     /// Header with the highest revision received from any member.
@@ -62,7 +62,7 @@ pub(super) struct Out<'a> {
     pub effects: &'a mut Vec<ProxyEffect>,
 }
 
-impl Out<'_> {
+impl StepOutput<'_> {
     /// Responds to a call.
     pub fn reply(&mut self, call: CallId, result: Result<Response, ApiError>) {
         let reply = Effect::Reply { call, result };
@@ -76,7 +76,7 @@ impl Out<'_> {
     }
 
     /// Announces the new current member.
-    pub fn turn(&mut self, endpoints: &Endpoints) {
+    pub fn announce_endpoint(&mut self, endpoints: &Endpoints) {
         let endpoint = endpoints.current();
         self.effects.push(ProxyEffect::Turn { endpoint });
     }
@@ -101,15 +101,15 @@ impl Proxy {
             namespace: Namespace(settings.namespace.clone()),
             endpoints: Endpoints::new(&settings.endpoints, &mut entropy),
             entropy,
-            questions: PendingRequests::default(),
+            requests: PendingRequests::default(),
             cache: Cache::default(),
             watches: Watches::default(),
             leader: LeaderMonitor::default(),
             renewals: Renewals::default(),
-            registering: None,
+            registration_state: None,
             header: ResponseHeader::default(),
             sync_at: None,
-            speaker: Credentials::default(),
+            last_identity: Credentials::default(),
             started: false,
             settings,
         }
@@ -122,7 +122,7 @@ impl Proxy {
         events: &mut Vec<ProxyEvent>,
         effects: &mut Vec<ProxyEffect>,
     ) {
-        let mut out = Out {
+        let mut out = StepOutput {
             now,
             header: self.header,
             effects,
@@ -134,14 +134,14 @@ impl Proxy {
             match event {
                 ProxyEvent::Client(event) => self.on_client(event, &mut out),
                 ProxyEvent::Answered { ask, outcome } => {
-                    let (questions, endpoints) = (&mut self.questions, &mut self.endpoints);
-                    let answer = questions.on_answer(ask, outcome, endpoints, &mut out);
+                    let (requests, endpoints) = (&mut self.requests, &mut self.endpoints);
+                    let answer = requests.on_response(ask, outcome, endpoints, &mut out);
                     if let Some(answer) = answer {
-                        self.on_answer(answer, &mut out);
+                        self.on_response(answer, &mut out);
                     }
                 }
                 ProxyEvent::Watched { source, response } if source == LEADER_SOURCE => {
-                    self.see(response.header.as_ref(), &mut out);
+                    self.observe_header(response.header.as_ref(), &mut out);
                     self.leader.on_response();
                 }
                 ProxyEvent::Unwatched { source, failure } if source == LEADER_SOURCE => {
@@ -150,7 +150,7 @@ impl Proxy {
                 }
                 ProxyEvent::Watched { source, response } => {
                     let mut response = *response;
-                    self.see(response.header.as_ref(), &mut out);
+                    self.observe_header(response.header.as_ref(), &mut out);
                     self.namespace.strip_watch_prefix(&mut response);
                     let (watches, endpoints) = (&mut self.watches, &self.endpoints);
                     watches.on_response(source, response, endpoints, &mut out);
@@ -161,7 +161,7 @@ impl Proxy {
                 }
                 ProxyEvent::Unreachable { endpoint } => {
                     if self.endpoints.on_failure(endpoint, now) {
-                        out.turn(&self.endpoints);
+                        out.announce_endpoint(&self.endpoints);
                     }
                 }
             }
@@ -169,32 +169,32 @@ impl Proxy {
         self.fire_deadlines(&mut out);
     }
 
-    fn start(&mut self, out: &mut Out<'_>) {
+    fn start(&mut self, out: &mut StepOutput<'_>) {
         self.started = true;
-        out.turn(&self.endpoints);
-        let wanted = self.settings.registration.clone();
-        self.registering = wanted.map(|wanted| ProxyRegistrationState::new(wanted, out.now));
+        out.announce_endpoint(&self.endpoints);
+        let config = self.settings.registration.clone();
+        self.registration_state = config.map(|config| ProxyRegistrationState::new(config, out.now));
         self.sync_at = self.settings.sync_interval.map(|_| out.now);
         out.effects.push(ProxyEffect::Client(Effect::Ready));
     }
 
     /// Returns the time at which `step` must be called even without events.
     pub fn deadline(&self) -> Option<Instant> {
-        let registering = self
-            .registering
+        let registration_state = self
+            .registration_state
             .as_ref()
             .and_then(ProxyRegistrationState::deadline);
-        let (questions, watches) = (self.questions.deadline(), self.watches.deadline());
+        let (requests, watches) = (self.requests.deadline(), self.watches.deadline());
         let leader = self.leader.deadline();
-        let all = [registering, self.sync_at, questions, watches, leader];
+        let all = [registration_state, self.sync_at, requests, watches, leader];
         all.into_iter().flatten().min()
     }
 
-    fn fire_deadlines(&mut self, out: &mut Out<'_>) {
+    fn fire_deadlines(&mut self, out: &mut StepOutput<'_>) {
         let now = out.now;
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self
-            .registering
+            .registration_state
             .as_ref()
             .and_then(ProxyRegistrationState::deadline))
         {
@@ -203,29 +203,29 @@ impl Proxy {
         if due(self.sync_at) {
             self.sync_at = None;
             let request = Request::MemberList(MemberListRequest::default());
-            let speaker = self.speaker.clone();
+            let last_identity = self.last_identity.clone();
             let endpoints = &self.endpoints;
-            self.questions
-                .ask(Purpose::Sync, speaker, request, endpoints, out);
+            self.requests
+                .send(RequestPurpose::Sync, last_identity, request, endpoints, out);
         }
-        self.questions.on_deadline(&self.endpoints, out);
+        self.requests.on_deadline(&self.endpoints, out);
         self.watches.on_deadline(&self.endpoints, out);
         self.leader.on_deadline(&self.endpoints, out);
     }
 
-    fn register(&mut self, out: &mut Out<'_>) {
-        let Some(registering) = &mut self.registering else {
+    fn register(&mut self, out: &mut StepOutput<'_>) {
+        let Some(registration_state) = &mut self.registration_state else {
             return;
         };
-        let mut request = registering.next();
-        self.namespace.enter(&mut request);
-        let (purpose, nobody) = (Purpose::Registration, Credentials::default());
-        self.questions
-            .ask(purpose, nobody, request, &self.endpoints, out);
+        let mut request = registration_state.next();
+        self.namespace.add_prefix(&mut request);
+        let (purpose, anonymous) = (RequestPurpose::Registration, Credentials::default());
+        self.requests
+            .send(purpose, anonymous, request, &self.endpoints, out);
     }
 
     /// Stores the header if its revision is the highest so far.
-    fn see(&mut self, header: Option<&ResponseHeader>, out: &mut Out<'_>) {
+    fn observe_header(&mut self, header: Option<&ResponseHeader>, out: &mut StepOutput<'_>) {
         // A cluster restored from a snapshot has another ID and may have a lower revision.
         if let Some(header) = header
             && (header.revision >= self.header.revision
@@ -236,7 +236,7 @@ impl Proxy {
         }
     }
 
-    fn on_client(&mut self, event: Event, out: &mut Out<'_>) {
+    fn on_client(&mut self, event: Event, out: &mut StepOutput<'_>) {
         match event {
             Event::Call {
                 call,
@@ -244,7 +244,7 @@ impl Proxy {
                 request,
             } => self.on_call(call, credentials, request, out),
             Event::Cancel { call } => {
-                if !self.questions.cancel(call, &self.endpoints, out) {
+                if !self.requests.cancel(call, &self.endpoints, out) {
                     self.renewals.cancel(call);
                 }
             }
@@ -287,54 +287,65 @@ impl Proxy {
         call: CallId,
         credentials: Credentials,
         request: Request,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         if credentials.identity != Identity::Member {
-            self.speaker.identity = credentials.identity.clone();
+            self.last_identity.identity = credentials.identity.clone();
         }
-        let holder = holder_of(&credentials.identity);
+        let token = token_digest(&credentials.identity);
         let (purpose, mut request) = match request {
             Request::Invalid(error, _) => return out.reply(call, Err(error)),
             Request::Metrics => return out.reply(call, Ok(self.metrics())),
-            Request::Health => (Purpose::Health(call), Request::Range(any_key())),
+            Request::Health => (
+                RequestPurpose::Health(call),
+                Request::Range(probe_request()),
+            ),
             Request::Range(range) => {
-                let key = cache::key_of(holder, &range);
+                let key = cache::cache_key(token, &range);
                 if range.serializable
                     && let Some(response) = self.cache.get(&key, out.now)
                 {
                     return out.reply(call, Ok(Response::Range(response)));
                 }
-                (Purpose::Read(call, key), Request::Range(range))
+                (RequestPurpose::Read(call, key), Request::Range(range))
             }
             Request::RangeChunk(chunk) => {
-                let range = Request::Range(range_of(&chunk));
-                (Purpose::Chunk(call, Box::new(chunk)), range)
+                let range = Request::Range(chunk_range_request(&chunk));
+                (RequestPurpose::Chunk(call, Box::new(chunk)), range)
             }
             Request::LeaseKeepAlive(LeaseKeepAliveRequest { id }) => {
-                if !self.renewals.add((holder, id), call) {
+                if !self.renewals.add((token, id), call) {
                     return;
                 }
-                (Purpose::Renewal((holder, id)), request)
+                (RequestPurpose::Renewal((token, id)), request)
             }
-            Request::MemberList(list) => match (&self.settings.advertised, &self.registering) {
-                (None, _) => (Purpose::Call(call), Request::MemberList(list)),
-                (Some(alone), None) => {
-                    return out.reply(call, Ok(members::alone(alone, &self.header)));
+            Request::MemberList(list) => {
+                match (&self.settings.advertised, &self.registration_state) {
+                    (None, _) => (RequestPurpose::Call(call), Request::MemberList(list)),
+                    (Some(single_member), None) => {
+                        return out.reply(
+                            call,
+                            Ok(members::single_member(single_member, &self.header)),
+                        );
+                    }
+                    (Some(_), Some(registration_state)) => {
+                        let prefix = &registration_state.config().prefix;
+                        (
+                            RequestPurpose::Members(call),
+                            Request::Range(prefix_range(prefix)),
+                        )
+                    }
                 }
-                (Some(_), Some(registering)) => {
-                    let prefix = &registering.wanted().prefix;
-                    (Purpose::Members(call), Request::Range(prefix_range(prefix)))
-                }
-            },
-            other => (Purpose::Call(call), other),
+            }
+            other => (RequestPurpose::Call(call), other),
         };
-        self.namespace.enter(&mut request);
-        self.questions
-            .ask(purpose, credentials, request, &self.endpoints, out);
+        self.namespace.add_prefix(&mut request);
+        self.requests
+            .send(purpose, credentials, request, &self.endpoints, out);
     }
 
-    fn on_answer(&mut self, answer: Answer, out: &mut Out<'_>) {
-        let Answer {
+    fn on_response(&mut self, answer: CompletedRequest, out: &mut StepOutput<'_>) {
+        let CompletedRequest {
             purpose,
             credentials,
             mut request,
@@ -345,24 +356,26 @@ impl Proxy {
                 range.serializable = false;
             }
             let endpoints = &self.endpoints;
-            return (self.questions).ask(purpose, credentials, request, endpoints, out);
+            return (self.requests).send(purpose, credentials, request, endpoints, out);
         }
         if let Ok(response) = &mut result {
-            self.see(header_of(response), out);
-            self.learn(&request, response);
-            self.namespace.leave(response);
+            self.observe_header(response_header(response), out);
+            self.invalidate_cache(&request, response);
+            self.namespace.strip_prefix(response);
         }
         match purpose {
-            Purpose::Call(call) => out.reply(call, result),
-            Purpose::Read(call, key) => {
+            RequestPurpose::Call(call) => out.reply(call, result),
+            RequestPurpose::Read(call, key) => {
                 if let (Request::Range(range), Ok(Response::Range(response))) = (&request, &result)
                 {
                     self.cache.add(key, range, response, out.now);
                 }
                 out.reply(call, result);
             }
-            Purpose::Chunk(call, chunk) => self.on_chunk(call, (*chunk, credentials), result, out),
-            Purpose::Count(call, mut chunk) => {
+            RequestPurpose::Chunk(call, chunk) => {
+                self.on_chunk(call, (*chunk, credentials), result, out)
+            }
+            RequestPurpose::Count(call, mut chunk) => {
                 let counted = match result {
                     Ok(Response::Range(counted)) => Ok(counted.count),
                     Ok(_) => Err(ApiError::Canceled),
@@ -374,29 +387,33 @@ impl Proxy {
                 });
                 out.reply(call, counted);
             }
-            Purpose::Renewal(key) => {
-                let (calls, more) = self.renewals.on_answer(key);
+            RequestPurpose::Renewal(key) => {
+                let (calls, more) = self.renewals.on_response(key);
                 for call in calls {
                     out.reply(call, result.clone());
                 }
                 if more {
-                    let (purpose, endpoints) = (Purpose::Renewal(key), &self.endpoints);
-                    (self.questions).ask(purpose, credentials, request, endpoints, out);
+                    let (purpose, endpoints) = (RequestPurpose::Renewal(key), &self.endpoints);
+                    (self.requests).send(purpose, credentials, request, endpoints, out);
                 }
             }
-            Purpose::Members(call) => {
-                let read = self.registering.as_ref().map(|it| it.wanted().read);
+            RequestPurpose::Members(call) => {
+                let read = self
+                    .registration_state
+                    .as_ref()
+                    .map(|item| item.config().read);
                 let list = match (result, read) {
                     (Ok(Response::Range(range)), Some(read)) => members::registered(&range, read),
                     (Ok(_) | Err(_), _) => None,
                 };
-                let alone = self.settings.advertised.clone().unwrap_or_default();
+                let single_member = self.settings.advertised.clone().unwrap_or_default();
                 out.reply(
                     call,
-                    Ok(list.unwrap_or_else(|| members::alone(&alone, &self.header))),
+                    Ok(list
+                        .unwrap_or_else(|| members::single_member(&single_member, &self.header))),
                 );
             }
-            Purpose::Health(call) => {
+            RequestPurpose::Health(call) => {
                 let serves = match result {
                     // A permission error proves that the member serves requests.
                     Ok(_) | Err(ApiError::PermissionDenied | ApiError::UserEmpty) => {
@@ -406,22 +423,22 @@ impl Proxy {
                 };
                 out.reply(call, serves);
             }
-            Purpose::Registration => self.on_registered(result, out),
-            Purpose::Sync => self.on_synced(result, out),
-            Purpose::Presence => {}
+            RequestPurpose::Registration => self.on_registered(result, out),
+            RequestPurpose::Sync => self.on_synced(result, out),
+            RequestPurpose::Probe => {}
         }
     }
 
     /// Removes cached responses that are affected by a write through this proxy.
-    fn learn(&mut self, request: &Request, response: &Response) {
-        let revision = header_of(response).map_or(0, |header| header.revision);
+    fn invalidate_cache(&mut self, request: &Request, response: &Response) {
+        let revision = response_header(response).map_or(0, |header| header.revision);
         match (request, response) {
             (Request::Put(put), _) => {
-                let span = Span::new(&put.key, &bytes::Bytes::new());
+                let span = CacheSpan::new(&put.key, &bytes::Bytes::new());
                 self.cache.on_written(span, revision);
             }
             (Request::DeleteRange(delete), _) => {
-                let span = Span::new(&delete.key, &delete.range_end);
+                let span = CacheSpan::new(&delete.key, &delete.range_end);
                 self.cache.on_written(span, revision);
             }
             (Request::Txn(txn), Response::Txn(answer)) => self.cache.on_txn(txn, answer, revision),
@@ -444,7 +461,7 @@ impl Proxy {
         call: CallId,
         (chunk, credentials): (RangeChunk, Credentials),
         result: Result<Response, ApiError>,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         let mut response = match result {
             Ok(Response::Range(response)) => response,
@@ -457,8 +474,9 @@ impl Proxy {
             pinned => pinned,
         };
         let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
-        let wanted = chunk.request.limit;
-        let last = chunk.request.count_only || !response.more || (wanted > 0 && sent >= wanted);
+        let total_limit = chunk.request.limit;
+        let last =
+            chunk.request.count_only || !response.more || (total_limit > 0 && sent >= total_limit);
         let counts_all = chunk.after.is_none();
         if !last {
             response.count = 0;
@@ -479,25 +497,25 @@ impl Proxy {
             limit: 0,
             ..chunk.request
         });
-        self.namespace.enter(&mut count);
-        let purpose = Purpose::Count(call, Box::new(answer));
+        self.namespace.add_prefix(&mut count);
+        let purpose = RequestPurpose::Count(call, Box::new(answer));
         let endpoints = &self.endpoints;
-        self.questions
-            .ask(purpose, credentials, count, endpoints, out);
+        self.requests
+            .send(purpose, credentials, count, endpoints, out);
     }
 
-    fn on_registered(&mut self, result: Result<Response, ApiError>, out: &mut Out<'_>) {
-        let Some(registering) = &mut self.registering else {
+    fn on_registered(&mut self, result: Result<Response, ApiError>, out: &mut StepOutput<'_>) {
+        let Some(registration_state) = &mut self.registration_state else {
             return;
         };
-        if let Err(error) = registering.on_answer(result, out.now) {
+        if let Err(error) = registration_state.on_response(result, out.now) {
             let fields = vec![("error", error.text().to_owned())];
-            let message = "this proxy is not registered, so others do not find it; trying again";
+            let message = "failed to register this proxy for discovery; retrying";
             out.log(LogLevel::Warn, message, fields);
         }
     }
 
-    fn on_synced(&mut self, result: Result<Response, ApiError>, out: &mut Out<'_>) {
+    fn on_synced(&mut self, result: Result<Response, ApiError>, out: &mut StepOutput<'_>) {
         let interval = self.settings.sync_interval.unwrap_or(Duration::MAX);
         // Random jitter prevents proxies that start together from sending their requests at the
         // same time.
@@ -521,13 +539,13 @@ impl Proxy {
             return;
         }
         let before = self.endpoints.current();
-        for url in self.endpoints.learn(&urls) {
+        for url in self.endpoints.update(&urls) {
             out.effects.push(ProxyEffect::Endpoint {
                 url: Arc::clone(&url),
             });
         }
         if self.endpoints.current() != before {
-            out.turn(&self.endpoints);
+            out.announce_endpoint(&self.endpoints);
         }
     }
 
@@ -548,7 +566,7 @@ impl Proxy {
         report.counter(
             "etcd_grpc_proxy_renewals_coalescing_total",
             self.renewals.joined,
-            "Keep-alives that were answered by another's",
+            "Total number of keep-alives served by a shared renewal",
         );
         report.gauge(
             "etcd_grpc_proxy_cache_keys_total",
@@ -582,7 +600,7 @@ impl Proxy {
 }
 
 /// Returns a read that tests whether members serve requests.
-fn any_key() -> RangeRequest {
+fn probe_request() -> RangeRequest {
     RangeRequest {
         key: bytes::Bytes::from_static(b"a"),
         keys_only: true,
@@ -600,7 +618,7 @@ fn prefix_range(prefix: &bytes::Bytes) -> RangeRequest {
 }
 
 /// Returns the Range request for a chunk of a RangeStream, which older members do not support.
-fn range_of(chunk: &RangeChunk) -> RangeRequest {
+fn chunk_range_request(chunk: &RangeChunk) -> RangeRequest {
     let mut range = chunk.request.clone();
     range.sort_order = SortOrder::None as i32;
     range.sort_target = SortTarget::Key as i32;
@@ -620,17 +638,17 @@ fn range_of(chunk: &RangeChunk) -> RangeRequest {
     range
 }
 
-fn header_of(response: &Response) -> Option<&ResponseHeader> {
+fn response_header(response: &Response) -> Option<&ResponseHeader> {
     match response {
-        Response::Range(it) => it.header.as_ref(),
-        Response::Put(it) => it.header.as_ref(),
-        Response::DeleteRange(it) => it.header.as_ref(),
-        Response::Txn(it) => it.header.as_ref(),
-        Response::Compact(it) => it.header.as_ref(),
-        Response::LeaseGrant(it) => it.header.as_ref(),
-        Response::LeaseRevoke(it) => it.header.as_ref(),
-        Response::LeaseKeepAlive(it) => it.header.as_ref(),
-        Response::LeaseTimeToLive(it) => it.header.as_ref(),
+        Response::Range(item) => item.header.as_ref(),
+        Response::Put(item) => item.header.as_ref(),
+        Response::DeleteRange(item) => item.header.as_ref(),
+        Response::Txn(item) => item.header.as_ref(),
+        Response::Compact(item) => item.header.as_ref(),
+        Response::LeaseGrant(item) => item.header.as_ref(),
+        Response::LeaseRevoke(item) => item.header.as_ref(),
+        Response::LeaseKeepAlive(item) => item.header.as_ref(),
+        Response::LeaseTimeToLive(item) => item.header.as_ref(),
         // These responses are rare and their headers are not needed.
         Response::EncodedRange(_)
         | Response::RangeChunk(_)

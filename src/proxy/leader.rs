@@ -12,12 +12,12 @@ use std::{collections::BTreeSet, time::Duration};
 use fated_core::kernel::{ApiError, Credentials, Instant, StreamId, StreamItem};
 use fated_proto::etcdserverpb::WatchCreateRequest;
 
-use super::{Failure, ProxyEffect, endpoints::Endpoints, grpc_proxy::Out};
+use super::{Failure, ProxyEffect, endpoints::Endpoints, grpc_proxy::StepOutput};
 
 /// ID of the watch. Sources have IDs from 1.
 pub(super) const LEADER_SOURCE: StreamId = StreamId::ZERO;
 /// Pause before the watch is opened at the next member.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Start revision of the watch. No write reaches it, so the watch has no events.
 const NEVER_REVISION: i64 = i64::MAX - 2;
 
@@ -34,7 +34,7 @@ pub(super) struct LeaderMonitor {
 
 impl LeaderMonitor {
     /// Adds a stream that requires a leader.
-    pub fn require(&mut self, stream: StreamId, endpoints: &Endpoints, out: &mut Out<'_>) {
+    pub fn require(&mut self, stream: StreamId, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         self.streams.insert(stream);
         if self.endpoint.is_none() && self.retry_at.is_none() {
             self.open(endpoints, out);
@@ -42,7 +42,7 @@ impl LeaderMonitor {
     }
 
     /// Removes a stream that has ended.
-    pub fn release(&mut self, stream: StreamId, out: &mut Out<'_>) {
+    pub fn release(&mut self, stream: StreamId, out: &mut StepOutput<'_>) {
         if self.streams.remove(&stream) && self.streams.is_empty() {
             self.close(out);
         }
@@ -55,12 +55,17 @@ impl LeaderMonitor {
 
     /// Processes the end of the watch. It is then opened at the next member. If all members have
     /// failed and the last one reports that it has no leader, the streams end.
-    pub fn on_end(&mut self, failure: Failure, endpoints: &mut Endpoints, out: &mut Out<'_>) {
+    pub fn on_end(
+        &mut self,
+        failure: Failure,
+        endpoints: &mut Endpoints,
+        out: &mut StepOutput<'_>,
+    ) {
         let Some(endpoint) = self.endpoint.take() else {
             return;
         };
         if endpoints.on_failure(endpoint, out.now) {
-            out.turn(endpoints);
+            out.announce_endpoint(endpoints);
         }
         self.failures += 1;
         let is_lost = failure == Failure::Said(ApiError::NoLeader);
@@ -70,7 +75,7 @@ impl LeaderMonitor {
             }
             self.failures = 0;
         } else {
-            self.retry_at = Some(out.now.after(PAUSE));
+            self.retry_at = Some(out.now.after(RETRY_DELAY));
         }
     }
 
@@ -80,7 +85,7 @@ impl LeaderMonitor {
     }
 
     /// Opens the watch at the current member if the pause is over.
-    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut Out<'_>) {
+    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         if self.retry_at.take_if(|at| *at <= out.now).is_some() {
             self.open(endpoints, out);
         }
@@ -92,11 +97,11 @@ impl LeaderMonitor {
         assert_eq!(
             watches,
             !self.streams.is_empty(),
-            "the leader is watched for streams"
+            "the leader watch runs only while a stream requires it"
         );
     }
 
-    fn open(&mut self, endpoints: &Endpoints, out: &mut Out<'_>) {
+    fn open(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         let endpoint = endpoints.current();
         self.endpoint = Some(endpoint);
         out.effects.push(ProxyEffect::Watch {
@@ -114,7 +119,7 @@ impl LeaderMonitor {
         });
     }
 
-    fn close(&mut self, out: &mut Out<'_>) {
+    fn close(&mut self, out: &mut StepOutput<'_>) {
         self.failures = 0;
         self.retry_at = None;
         if self.endpoint.take().is_some() {

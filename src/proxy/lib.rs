@@ -4,7 +4,7 @@
 //! returns the same effects, and sends requests to members. All services of the API layer are
 //! therefore available in front of it, including the JSON gateway, locks and elections.
 //!
-//! `questions` contains the running requests to members, and `endpoints` selects the member that
+//! `requests` contains the running requests to members, and `endpoints` selects the member that
 //! receives them. `watches` contains the clients' watches on their `streams`, and `sources` the
 //! fewer watches at members that serve them. `leader` ends streams that require a leader.
 //! `renewals` combines keep-alives. `cache` stores responses for serializable reads. `namespace`
@@ -26,9 +26,9 @@ mod leader;
 mod machines;
 mod members;
 mod namespace;
-mod questions;
 mod registration;
 mod renewals;
+mod requests;
 mod settings;
 mod sources;
 mod streams;

@@ -9,7 +9,7 @@ use fated_proto::{
 use super::Member;
 
 /// Returns a list that contains only this proxy.
-pub(super) fn alone(member: &Member, header: &ResponseHeader) -> Response {
+pub(super) fn single_member(member: &Member, header: &ResponseHeader) -> Response {
     Response::MemberList(MemberListResponse {
         header: Some(*header),
         members: vec![member.clone()],

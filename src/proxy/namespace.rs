@@ -17,7 +17,7 @@ use fated_proto::{
 pub(super) struct Namespace(pub Bytes);
 
 impl Namespace {
-    fn below(&self, key: &mut Bytes) {
+    fn prefixed_key(&self, key: &mut Bytes) {
         let mut whole = BytesMut::with_capacity(self.0.len() + key.len());
         whole.extend_from_slice(&self.0);
         whole.extend_from_slice(key);
@@ -29,9 +29,9 @@ impl Namespace {
         match &range_end[..] {
             b"" => {}
             b"\0" => *range_end = self.end(),
-            _ => self.below(range_end),
+            _ => self.prefixed_key(range_end),
         }
-        self.below(key);
+        self.prefixed_key(key);
     }
 
     /// Returns the first key after all keys with the prefix, or `\0` if there is none.
@@ -47,7 +47,7 @@ impl Namespace {
     }
 
     /// Adds the prefix to the keys of a request.
-    pub fn enter(&self, request: &mut Request) {
+    pub fn add_prefix(&self, request: &mut Request) {
         if self.0.is_empty() {
             return;
         }
@@ -56,10 +56,10 @@ impl Namespace {
             Request::RangeChunk(chunk) => {
                 self.range(&mut chunk.request.key, &mut chunk.request.range_end);
                 if let Some(after) = &mut chunk.after {
-                    self.below(after);
+                    self.prefixed_key(after);
                 }
             }
-            Request::Put(put) => self.below(&mut put.key),
+            Request::Put(put) => self.prefixed_key(&mut put.key),
             Request::DeleteRange(delete) => self.range(&mut delete.key, &mut delete.range_end),
             Request::Txn(txn) => self.add_txn_prefix(txn),
             Request::Compact(_)
@@ -102,7 +102,7 @@ impl Namespace {
                 Some(request_op::Request::RequestRange(range)) => {
                     self.range(&mut range.key, &mut range.range_end);
                 }
-                Some(request_op::Request::RequestPut(put)) => self.below(&mut put.key),
+                Some(request_op::Request::RequestPut(put)) => self.prefixed_key(&mut put.key),
                 Some(request_op::Request::RequestDeleteRange(delete)) => {
                     self.range(&mut delete.key, &mut delete.range_end);
                 }
@@ -123,30 +123,32 @@ impl Namespace {
         self.range(&mut create.key, &mut create.range_end);
     }
 
-    fn above(&self, key: &mut Bytes) {
+    fn strip_key(&self, key: &mut Bytes) {
         if key.starts_with(&self.0) {
             *key = key.slice(self.0.len()..);
         }
     }
 
-    fn pairs<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
-        pairs.into_iter().for_each(|pair| self.above(&mut pair.key));
+    fn strip_pairs<'a>(&self, strip_pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
+        strip_pairs
+            .into_iter()
+            .for_each(|pair| self.strip_key(&mut pair.key));
     }
 
     /// Removes the prefix from the keys of a response.
-    pub fn leave(&self, response: &mut Response) {
+    pub fn strip_prefix(&self, response: &mut Response) {
         if self.0.is_empty() {
             return;
         }
         match response {
-            Response::Range(range) => self.pairs(&mut range.kvs),
-            Response::RangeChunk(chunk) => self.pairs(&mut chunk.response.kvs),
-            Response::Put(put) => self.pairs(&mut put.prev_kv),
-            Response::DeleteRange(delete) => self.pairs(&mut delete.prev_kvs),
+            Response::Range(range) => self.strip_pairs(&mut range.kvs),
+            Response::RangeChunk(chunk) => self.strip_pairs(&mut chunk.response.kvs),
+            Response::Put(put) => self.strip_pairs(&mut put.prev_kv),
+            Response::DeleteRange(delete) => self.strip_pairs(&mut delete.prev_kvs),
             Response::Txn(txn) => self.strip_txn_prefix(txn),
             Response::LeaseTimeToLive(lease) => {
                 lease.keys.retain(|key| key.starts_with(&self.0));
-                lease.keys.iter_mut().for_each(|key| self.above(key));
+                lease.keys.iter_mut().for_each(|key| self.strip_key(key));
             }
             // Encoded responses occur only within a member.
             Response::EncodedRange(_)
@@ -182,10 +184,12 @@ impl Namespace {
     fn strip_txn_prefix(&self, txn: &mut TxnResponse) {
         for ResponseOp { response } in &mut txn.responses {
             match response {
-                Some(response_op::Response::ResponseRange(range)) => self.pairs(&mut range.kvs),
-                Some(response_op::Response::ResponsePut(put)) => self.pairs(&mut put.prev_kv),
+                Some(response_op::Response::ResponseRange(range)) => {
+                    self.strip_pairs(&mut range.kvs)
+                }
+                Some(response_op::Response::ResponsePut(put)) => self.strip_pairs(&mut put.prev_kv),
                 Some(response_op::Response::ResponseDeleteRange(delete)) => {
-                    self.pairs(&mut delete.prev_kvs);
+                    self.strip_pairs(&mut delete.prev_kvs);
                 }
                 Some(response_op::Response::ResponseTxn(txn)) => self.strip_txn_prefix(txn),
                 None => {}
@@ -199,8 +203,8 @@ impl Namespace {
             return;
         }
         for event in &mut response.events {
-            self.pairs(&mut event.kv);
-            self.pairs(&mut event.prev_kv);
+            self.strip_pairs(&mut event.kv);
+            self.strip_pairs(&mut event.prev_kv);
         }
     }
 }

@@ -8,40 +8,40 @@ use fated_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutReq
 use super::Registration;
 
 /// Pause between two attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// State of the registration.
 #[derive(Debug)]
 pub(super) struct ProxyRegistrationState {
-    wanted: Registration,
-    state: State,
+    config: Registration,
+    state: RegistrationPhase,
     /// Time of the next request. `None` while one is running.
     at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum RegistrationPhase {
     /// No lease has been granted.
-    Gone,
+    NoLease,
     /// A lease has been granted, but the key is not yet stored.
     Granted(i64),
     /// The key is stored.
-    Standing(i64),
+    Registered(i64),
 }
 
 impl ProxyRegistrationState {
     /// Creates a registration whose first request is due now.
-    pub fn new(wanted: Registration, now: Instant) -> Self {
+    pub fn new(config: Registration, now: Instant) -> Self {
         Self {
-            wanted,
-            state: State::Gone,
+            config,
+            state: RegistrationPhase::NoLease,
             at: Some(now),
         }
     }
 
     /// Returns the configured registration.
-    pub fn wanted(&self) -> &Registration {
-        &self.wanted
+    pub fn config(&self) -> &Registration {
+        &self.config
     }
 
     /// Returns the time of the next request.
@@ -53,47 +53,51 @@ impl ProxyRegistrationState {
     pub fn next(&mut self) -> Request {
         self.at = None;
         match self.state {
-            State::Gone => Request::LeaseGrant(LeaseGrantRequest {
-                ttl: self.wanted.ttl,
+            RegistrationPhase::NoLease => Request::LeaseGrant(LeaseGrantRequest {
+                ttl: self.config.ttl,
                 id: 0,
             }),
-            State::Granted(lease) => Request::Put(PutRequest {
-                key: self.wanted.key.clone(),
-                value: self.wanted.value.clone(),
+            RegistrationPhase::Granted(lease) => Request::Put(PutRequest {
+                key: self.config.key.clone(),
+                value: self.config.value.clone(),
                 lease,
                 ..PutRequest::default()
             }),
-            State::Standing(id) => Request::LeaseKeepAlive(LeaseKeepAliveRequest { id }),
+            RegistrationPhase::Registered(id) => {
+                Request::LeaseKeepAlive(LeaseKeepAliveRequest { id })
+            }
         }
     }
 
     /// Processes the response. Returns an error if the registration must start again.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         result: Result<Response, ApiError>,
         now: Instant,
     ) -> Result<(), ApiError> {
-        let third = Duration::from_secs(u64::try_from(self.wanted.ttl).unwrap_or(1)) / 3;
+        let third = Duration::from_secs(u64::try_from(self.config.ttl).unwrap_or(1)) / 3;
         let failed = match (self.state, result) {
-            (State::Gone, Ok(Response::LeaseGrant(granted))) => {
-                self.state = State::Granted(granted.id);
+            (RegistrationPhase::NoLease, Ok(Response::LeaseGrant(granted))) => {
+                self.state = RegistrationPhase::Granted(granted.id);
                 self.at = Some(now);
                 return Ok(());
             }
-            (State::Granted(lease), Ok(_)) => {
-                self.state = State::Standing(lease);
+            (RegistrationPhase::Granted(lease), Ok(_)) => {
+                self.state = RegistrationPhase::Registered(lease);
                 self.at = Some(now.after(third));
                 return Ok(());
             }
-            (State::Standing(_), Ok(Response::LeaseKeepAlive(renewed))) if renewed.ttl > 0 => {
+            (RegistrationPhase::Registered(_), Ok(Response::LeaseKeepAlive(renewed)))
+                if renewed.ttl > 0 =>
+            {
                 self.at = Some(now.after(third));
                 return Ok(());
             }
             (_, Ok(_)) => ApiError::LeaseNotFound,
             (_, Err(error)) => error,
         };
-        self.state = State::Gone;
-        self.at = Some(now.after(PAUSE));
+        self.state = RegistrationPhase::NoLease;
+        self.at = Some(now.after(RETRY_DELAY));
         Err(failed)
     }
 }

@@ -14,15 +14,15 @@ pub(super) type Key = (Option<TokenDigest>, i64);
 /// Running renewals.
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
-    open: BTreeMap<Key, Renewal>,
+    open: BTreeMap<Key, RenewalCalls>,
     /// Number of keep-alives answered by the renewal for another one.
     pub joined: u64,
 }
 
 #[derive(Debug, Default)]
-struct Renewal {
+struct RenewalCalls {
     /// Calls answered by the running renewal.
-    asked: Vec<CallId>,
+    in_flight: Vec<CallId>,
     /// Calls that arrived later and need the next renewal.
     next: Vec<CallId>,
 }
@@ -33,7 +33,7 @@ impl Renewals {
         let is_first = !self.open.contains_key(&key);
         let renewal = self.open.entry(key).or_default();
         match is_first {
-            true => renewal.asked.push(call),
+            true => renewal.in_flight.push(call),
             false => renewal.next.push(call),
         }
         is_first
@@ -42,22 +42,22 @@ impl Renewals {
     /// Removes a cancelled call.
     pub fn cancel(&mut self, call: CallId) {
         for renewal in self.open.values_mut() {
-            renewal.asked.retain(|it| *it != call);
-            renewal.next.retain(|it| *it != call);
+            renewal.in_flight.retain(|item| *item != call);
+            renewal.next.retain(|item| *item != call);
         }
     }
 
     /// Returns the calls that the completed renewal answers, and whether another renewal must be
     /// sent.
-    pub fn on_answer(&mut self, key: Key) -> (Vec<CallId>, bool) {
+    pub fn on_response(&mut self, key: Key) -> (Vec<CallId>, bool) {
         let Some(mut renewal) = self.open.remove(&key) else {
             return (Vec::new(), false);
         };
-        let answered = std::mem::take(&mut renewal.asked);
+        let answered = std::mem::take(&mut renewal.in_flight);
         self.joined += answered.len().saturating_sub(1) as u64;
         let more = !renewal.next.is_empty();
         if more {
-            renewal.asked = std::mem::take(&mut renewal.next);
+            renewal.in_flight = std::mem::take(&mut renewal.next);
             self.open.insert(key, renewal);
         }
         (answered, more)
@@ -76,9 +76,9 @@ mod tests {
         assert!(!renewals.add(key, call(2)));
         assert!(!renewals.add(key, call(3)));
         assert!(renewals.add((None, 8), call(4)), "another lease");
-        assert_eq!(renewals.on_answer(key), (vec![call(1)], true));
+        assert_eq!(renewals.on_response(key), (vec![call(1)], true));
         renewals.cancel(call(3));
-        assert_eq!(renewals.on_answer(key), (vec![call(2)], false));
+        assert_eq!(renewals.on_response(key), (vec![call(2)], false));
         assert!(renewals.add(key, call(5)));
         assert_eq!(renewals.joined, 0);
     }

@@ -18,13 +18,13 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
-use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::Out};
+use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::StepOutput};
 
 /// Interval at which idle sources request their progress, so that another member can continue from
 /// there after a compaction.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Client watch, identified by its stream and its ID.
 pub(super) type WatchKey = (StreamId, WatchId);
@@ -32,9 +32,9 @@ pub(super) type WatchKey = (StreamId, WatchId);
 /// Properties of a watch that are relevant to the member. Watches with equal topics can share a
 /// source.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Topic {
+pub(super) struct WatchTopic {
     /// Token digest of the client.
-    pub holder: Option<TokenDigest>,
+    pub token: Option<TokenDigest>,
     pub key: Bytes,
     pub range_end: Bytes,
     pub prev_kv: bool,
@@ -43,8 +43,8 @@ pub(super) struct Topic {
 
 /// A watch at a member.
 #[derive(Debug)]
-pub(super) struct Source {
-    pub topic: Topic,
+pub(super) struct WatchSource {
+    pub topic: WatchTopic,
     pub credentials: Credentials,
     /// First revision that is not yet delivered. 0 until a member has reported the start revision.
     pub next: i64,
@@ -61,37 +61,37 @@ pub(super) struct Source {
 
 /// All sources.
 #[derive(Debug, Default)]
-pub(super) struct Sources {
-    all: BTreeMap<StreamId, Source>,
-    of_topics: BTreeMap<Topic, BTreeSet<StreamId>>,
+pub(super) struct WatchSources {
+    all: BTreeMap<StreamId, WatchSource>,
+    by_topic: BTreeMap<WatchTopic, BTreeSet<StreamId>>,
     retries: BTreeSet<(Instant, StreamId)>,
     last: StreamId,
-    look_at: Option<Instant>,
+    progress_check_at: Option<Instant>,
 }
 
-impl Sources {
+impl WatchSources {
     /// Returns the number of sources.
     pub fn len(&self) -> usize {
         self.all.len()
     }
 
     /// Returns a source, or `None` if it has ended.
-    pub fn get_mut(&mut self, source: StreamId) -> Option<&mut Source> {
+    pub fn get_mut(&mut self, source: StreamId) -> Option<&mut WatchSource> {
         self.all.get_mut(&source)
     }
 
     /// Returns an existing source.
-    pub fn at(&mut self, source: StreamId) -> &mut Source {
+    pub fn at(&mut self, source: StreamId) -> &mut WatchSource {
         self.all
             .get_mut(&source)
-            .expect("watches name open sources")
+            .expect("watches refer to open sources")
     }
 
     /// Returns a source that a watch starting at revision `next` can join. `next` is 0 for a watch
     /// that starts now. A source whose start is after the `current` revision cannot serve it,
     /// because it omits earlier events.
-    pub fn find(&self, topic: &Topic, next: i64, current: i64) -> Option<StreamId> {
-        let known = self.of_topics.get(topic)?;
+    pub fn find(&self, topic: &WatchTopic, next: i64, current: i64) -> Option<StreamId> {
+        let known = self.by_topic.get(topic)?;
         let fits = |source: &&StreamId| {
             let source = &self.all[*source];
             match next {
@@ -106,17 +106,17 @@ impl Sources {
     /// Opens a watch at the current member from revision `next`, or from now if it is 0.
     pub fn open(
         &mut self,
-        topic: Topic,
+        topic: WatchTopic,
         credentials: Credentials,
         next: i64,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) -> StreamId {
         self.last = self.last.next();
         let id = self.last;
-        let of_topic = self.of_topics.entry(topic.clone()).or_default();
-        of_topic.insert(id);
-        let source = Source {
+        let topic_sources = self.by_topic.entry(topic.clone()).or_default();
+        topic_sources.insert(id);
+        let source = WatchSource {
             topic,
             credentials,
             next,
@@ -130,18 +130,18 @@ impl Sources {
         };
         out.effects.push(source.effect(id));
         self.all.insert(id, source);
-        self.look_at
+        self.progress_check_at
             .get_or_insert(out.now.after(PROGRESS_CHECK_INTERVAL));
         id
     }
 
     /// Closes a source. The caller must reassign its watches.
-    pub fn close(&mut self, id: StreamId, out: &mut Out<'_>) -> Option<Source> {
+    pub fn close(&mut self, id: StreamId, out: &mut StepOutput<'_>) -> Option<WatchSource> {
         let source = self.all.remove(&id)?;
-        if let Some(of_topic) = self.of_topics.get_mut(&source.topic) {
-            of_topic.remove(&id);
-            if of_topic.is_empty() {
-                self.of_topics.remove(&source.topic);
+        if let Some(topic_sources) = self.by_topic.get_mut(&source.topic) {
+            topic_sources.remove(&id);
+            if topic_sources.is_empty() {
+                self.by_topic.remove(&source.topic);
             }
         }
         match source.retry_at {
@@ -152,7 +152,7 @@ impl Sources {
     }
 
     /// Removes a watch from its source. A source without watches is closed.
-    pub fn leave(&mut self, id: StreamId, watch: WatchKey, out: &mut Out<'_>) {
+    pub fn leave(&mut self, id: StreamId, watch: WatchKey, out: &mut StepOutput<'_>) {
         let source = self.at(id);
         source.watches.remove(&watch);
         if source.watches.is_empty() {
@@ -161,18 +161,20 @@ impl Sources {
     }
 
     /// Processes the end of a stream at a member. Another member continues at the same revision.
-    pub fn on_end(&mut self, id: StreamId, endpoints: &mut Endpoints, out: &mut Out<'_>) {
+    pub fn on_end(&mut self, id: StreamId, endpoints: &mut Endpoints, out: &mut StepOutput<'_>) {
         let Some(source) = self.all.get_mut(&id) else {
             return;
         };
         if endpoints.on_failure(source.endpoint, out.now) {
-            out.turn(endpoints);
+            out.announce_endpoint(endpoints);
         }
         source.serving = false;
         source.parts.clear();
         let pause = match source.failures {
             0 => Duration::ZERO,
-            failures => (PAUSE_MIN * 2_u32.saturating_pow(failures.min(10))).min(PAUSE_MAX),
+            failures => {
+                (RETRY_DELAY_MIN * 2_u32.saturating_pow(failures.min(10))).min(RETRY_DELAY_MAX)
+            }
         };
         source.failures += 1;
         let at = out.now.after(pause);
@@ -190,18 +192,18 @@ impl Sources {
     /// Returns the time at which `on_deadline` must be called.
     pub fn deadline(&self) -> Option<Instant> {
         let retry = self.retries.first().map(|(at, _)| *at);
-        [retry, self.look_at].into_iter().flatten().min()
+        [retry, self.progress_check_at].into_iter().flatten().min()
     }
 
     /// Reopens failed sources at the current member, and periodically requests the progress of all
     /// others.
-    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut Out<'_>) {
-        if self.look_at.is_some_and(|at| at <= out.now) {
+    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+        if self.progress_check_at.is_some_and(|at| at <= out.now) {
             let serving = self.all.iter().filter(|(_, source)| source.serving);
-            let asks = serving.map(|(id, _)| ProxyEffect::Progress { source: *id });
-            out.effects.extend(asks);
+            let progress_requests = serving.map(|(id, _)| ProxyEffect::Progress { source: *id });
+            out.effects.extend(progress_requests);
             let again = out.now.after(PROGRESS_CHECK_INTERVAL);
-            self.look_at = (!self.all.is_empty()).then_some(again);
+            self.progress_check_at = (!self.all.is_empty()).then_some(again);
         }
         while let Some((at, id)) = self.retries.first().copied()
             && at <= out.now
@@ -219,9 +221,13 @@ impl Sources {
     /// Merges two sources with equal topics if both have delivered all past events. The one with
     /// the higher revision is closed. The other one delivers some events again, which the watches
     /// of the closed one skip.
-    pub fn merge(&mut self, id: StreamId, out: &mut Out<'_>) -> Option<(StreamId, Source)> {
+    pub fn merge(
+        &mut self,
+        id: StreamId,
+        out: &mut StepOutput<'_>,
+    ) -> Option<(StreamId, WatchSource)> {
         let topic = &self.all.get(&id)?.topic;
-        let same = self.of_topics.get(topic)?.iter().copied();
+        let same = self.by_topic.get(topic)?.iter().copied();
         let fits = |id: &StreamId| {
             let source = &self.all[id];
             source.serving && source.synced && source.parts.is_empty()
@@ -241,17 +247,17 @@ impl Sources {
     /// Asserts all invariants.
     pub fn check(&self) {
         for (id, source) in &self.all {
-            assert!(!source.watches.is_empty(), "a source serves somebody");
-            assert!(self.of_topics[&source.topic].contains(id));
+            assert!(!source.watches.is_empty(), "a source must have a watch");
+            assert!(self.by_topic[&source.topic].contains(id));
             let waits = source.retry_at.map(|at| self.retries.contains(&(at, *id)));
-            assert_ne!(waits, Some(false), "who waits is woken");
+            assert_ne!(waits, Some(false), "every pending retry must have a timer");
         }
-        let of_topics: usize = self.of_topics.values().map(BTreeSet::len).sum();
-        assert_eq!(of_topics, self.all.len());
+        let by_topic: usize = self.by_topic.values().map(BTreeSet::len).sum();
+        assert_eq!(by_topic, self.all.len());
     }
 }
 
-impl Source {
+impl WatchSource {
     fn effect(&self, id: StreamId) -> ProxyEffect {
         ProxyEffect::Watch {
             source: id,
@@ -280,7 +286,7 @@ impl Source {
     }
 
     /// Adds a response with events. Returns all its fragments once it is complete.
-    pub fn take(&mut self, response: WatchResponse) -> Vec<WatchResponse> {
+    pub fn add_fragment(&mut self, response: WatchResponse) -> Vec<WatchResponse> {
         let more = response.fragment;
         self.parts.push(response);
         if more && !mutant!("proxy-shows-a-part-as-the-whole") {

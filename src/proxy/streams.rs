@@ -14,13 +14,13 @@ use fated_proto::{
     mvccpb::{Event, event::EventType},
 };
 
-use super::sources::Topic;
+use super::sources::WatchTopic;
 
 /// A watch stream of a client.
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct ClientStream {
     pub credentials: Credentials,
-    pub watches: BTreeMap<WatchId, Watch>,
+    pub watches: BTreeMap<WatchId, ProxyWatch>,
     /// IDs of watches that ended because of a compaction. As in etcd, each remains in use until it
     /// is cancelled.
     pub ended: BTreeSet<WatchId>,
@@ -38,24 +38,24 @@ pub(super) struct Stream {
 
 /// A watch of a client.
 #[derive(Debug)]
-pub(super) struct Watch {
-    pub topic: Topic,
+pub(super) struct ProxyWatch {
+    pub topic: WatchTopic,
     pub no_put: bool,
     pub no_delete: bool,
     pub progress_notify: bool,
     pub next: i64,
     /// Lowest revision at which progress is reported: the start revision, or that of the creation.
-    pub reach: i64,
+    pub progress_floor: i64,
     /// Revision of the last event or progress notification sent to the client.
-    pub shown: i64,
+    pub sent_revision: i64,
     pub source: Option<StreamId>,
     /// Whether the client has been notified of the creation.
-    pub told: bool,
+    pub created_sent: bool,
 }
 
-impl Watch {
+impl ProxyWatch {
     /// Returns true if an event must be sent to the client.
-    pub fn wants(&self, event: &Event) -> bool {
+    pub fn matches(&self, event: &Event) -> bool {
         let Some(kv) = &event.kv else { return false };
         let filtered = match event.r#type() {
             EventType::Put => self.no_put,
@@ -66,7 +66,7 @@ impl Watch {
     }
 }
 
-impl Stream {
+impl ClientStream {
     /// Returns the maximum number of unread bytes for one stream, given the number for all streams.
     pub fn window(all_in_flight: u64) -> u64 {
         match all_in_flight >= limits::STREAM_WINDOWS_BYTES_MAX {
@@ -77,10 +77,10 @@ impl Stream {
 
     /// Returns the ID of a new watch: the requested one, or the next free one if it is 0. Returns
     /// `None` if the ID is in use.
-    pub fn name(&mut self, wanted: WatchId) -> Option<WatchId> {
+    pub fn allocate_id(&mut self, requested: WatchId) -> Option<WatchId> {
         let is_taken = |id| self.watches.contains_key(&id) || self.ended.contains(&id);
-        if wanted.get() != 0 {
-            return (!is_taken(wanted)).then_some(wanted);
+        if requested.get() != 0 {
+            return (!is_taken(requested)).then_some(requested);
         }
         let mut id = self.next_id;
         while is_taken(WatchId::new(id)) {
@@ -100,7 +100,7 @@ pub(super) fn empty_watch_response(header: &ResponseHeader) -> WatchResponse {
 }
 
 /// Returns the response for a watch that was rejected.
-pub(super) fn refused(reason: String, header: &ResponseHeader) -> WatchResponse {
+pub(super) fn rejection(reason: String, header: &ResponseHeader) -> WatchResponse {
     WatchResponse {
         watch_id: WatchId::STREAM.get(),
         created: true,
@@ -122,19 +122,24 @@ pub(super) fn progress(watch_id: i64, revision: i64, header: &ResponseHeader) ->
 }
 
 /// Returns the events for one watch, in as many fragments as needed.
-pub(super) fn chosen(parts: &[(Arc<WatchResponse>, u64)], watch: &Watch) -> Vec<WatchResponse> {
-    let chosen = parts.iter().map(|(part, _)| WatchResponse {
+pub(super) fn matching_events(
+    parts: &[(Arc<WatchResponse>, u64)],
+    watch: &ProxyWatch,
+) -> Vec<WatchResponse> {
+    let matching_events = parts.iter().map(|(part, _)| WatchResponse {
         header: part.header,
         fragment: true,
         events: (part.events.iter())
-            .filter(|event| watch.wants(event))
+            .filter(|event| watch.matches(event))
             .cloned()
             .collect(),
         ..WatchResponse::default()
     });
-    let mut chosen: Vec<WatchResponse> = chosen.filter(|part| !part.events.is_empty()).collect();
-    if let Some(last) = chosen.last_mut() {
+    let mut matching_events: Vec<WatchResponse> = matching_events
+        .filter(|part| !part.events.is_empty())
+        .collect();
+    if let Some(last) = matching_events.last_mut() {
         last.fragment = false;
     }
-    chosen
+    matching_events
 }

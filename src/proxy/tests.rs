@@ -92,7 +92,7 @@ impl TestProxy {
         })])
     }
 
-    fn watched(&mut self, source: StreamId, response: WatchResponse) -> Vec<ProxyEffect> {
+    fn watch_event(&mut self, source: StreamId, response: WatchResponse) -> Vec<ProxyEffect> {
         let response = Box::new(response);
         self.step(vec![ProxyEvent::Watched { source, response }])
     }
@@ -146,8 +146,8 @@ fn events(revisions: &[i64]) -> WatchResponse {
 }
 
 /// Returns the only request sent to a member, with its ID and endpoint.
-fn asked(effects: &[ProxyEffect]) -> (CallId, usize, Request) {
-    let mut asked = effects.iter().filter_map(|effect| match effect {
+fn sent_request(effects: &[ProxyEffect]) -> (CallId, usize, Request) {
+    let mut sent_request = effects.iter().filter_map(|effect| match effect {
         ProxyEffect::Ask {
             ask,
             endpoint,
@@ -156,8 +156,8 @@ fn asked(effects: &[ProxyEffect]) -> (CallId, usize, Request) {
         } => Some((*ask, *endpoint, request.clone())),
         _ => None,
     });
-    let first = asked.next().expect("a member is asked");
-    assert!(asked.next().is_none(), "one member is asked once");
+    let first = sent_request.next().expect("a request is sent");
+    assert!(sent_request.next().is_none(), "exactly one request is sent");
     first
 }
 
@@ -171,8 +171,8 @@ fn opened(effects: &[ProxyEffect]) -> Vec<(StreamId, i64)> {
 }
 
 /// Returns the revisions of the events sent on each stream.
-fn shown(effects: Vec<ProxyEffect>) -> Vec<(u64, Vec<i64>)> {
-    let shown = effects.into_iter().filter_map(|effect| match effect {
+fn delivered(effects: Vec<ProxyEffect>) -> Vec<(u64, Vec<i64>)> {
+    let delivered = effects.into_iter().filter_map(|effect| match effect {
         ProxyEffect::Client(Effect::Stream { stream, item }) => match item.single() {
             StreamItem::Watch { response, .. } => {
                 let events = response.events.iter();
@@ -183,7 +183,7 @@ fn shown(effects: Vec<ProxyEffect>) -> Vec<(u64, Vec<i64>)> {
         },
         _ => None,
     });
-    shown.collect()
+    delivered.collect()
 }
 
 fn replies(effects: &[ProxyEffect]) -> Vec<(CallId, Result<Response, ApiError>)> {
@@ -209,7 +209,7 @@ fn read(key: &'static str) -> Request {
     })
 }
 
-fn answered(ask: CallId, response: Response) -> Vec<ProxyEvent> {
+fn response_event(ask: CallId, response: Response) -> Vec<ProxyEvent> {
     let outcome = Ok(response);
     vec![ProxyEvent::Answered { ask, outcome }]
 }
@@ -223,9 +223,9 @@ fn failed(ask: CallId, failure: Failure) -> Vec<ProxyEvent> {
 fn only_undelivered_writes_are_retried() {
     let mut tried = TestProxy::new(settings());
     let (call, effects) = tried.call(Identity::Nobody, put("k"));
-    let (ask, first, _) = asked(&effects);
+    let (ask, first, _) = sent_request(&effects);
     let effects = tried.step(failed(ask, Failure::Unreachable));
-    let (ask, second, _) = asked(&effects);
+    let (ask, second, _) = sent_request(&effects);
     assert_ne!(first, second);
     let effects = tried.step(failed(ask, Failure::Lost));
     let lost = Err(ApiError::TimeoutDueToConnectionLost);
@@ -233,7 +233,7 @@ fn only_undelivered_writes_are_retried() {
     assert_eq!(tried.proxy.deadline(), None);
     // A read is repeated in both cases.
     let (_, effects) = tried.call(Identity::Nobody, read("k"));
-    asked(&tried.step(failed(asked(&effects).0, Failure::Lost)));
+    sent_request(&tried.step(failed(sent_request(&effects).0, Failure::Lost)));
 }
 
 /// Goal: the proxy leaves a failed member even if the timeout of all clients is shorter than the
@@ -242,36 +242,36 @@ fn only_undelivered_writes_are_retried() {
 fn client_timeouts_do_not_hide_member_failure() {
     let mut tried = TestProxy::new(settings());
     let (call, effects) = tried.call(Identity::Nobody, put("k"));
-    let (_, silent, _) = asked(&effects);
+    let (_, silent, _) = sent_request(&effects);
     let cancel = |call| vec![ProxyEvent::Client(Event::Cancel { call })];
-    let (presence, there, _) = asked(&tried.step(cancel(call)));
-    assert_eq!(there, silent);
+    let (probe, active, _) = sent_request(&tried.step(cancel(call)));
+    assert_eq!(active, silent);
     // A single test request is sent.
     let (call, _) = tried.call(Identity::Nobody, put("k"));
     assert!(matches!(
         tried.step(cancel(call))[..],
         [ProxyEffect::GiveUp { .. }]
     ));
-    tried.step(failed(presence, Failure::Unreachable));
+    tried.step(failed(probe, Failure::Unreachable));
     let (_, effects) = tried.call(Identity::Nobody, put("k"));
-    assert_ne!(asked(&effects).1, silent);
+    assert_ne!(sent_request(&effects).1, silent);
 }
 
 #[test]
 fn retries_end_after_the_timeout() {
     let mut tried = TestProxy::new(settings());
     let (call, effects) = tried.call(Identity::Nobody, read("k"));
-    let mut ask = asked(&effects).0;
+    let mut ask = sent_request(&effects).0;
     for _ in 0..1000 {
         let mut effects = tried.step(failed(ask, Failure::Unreachable));
         effects.extend(tried.wait(50));
-        if let [(answered, Err(_))] = &replies(&effects)[..] {
-            assert_eq!(*answered, call);
+        if let [(response_event, Err(_))] = &replies(&effects)[..] {
+            assert_eq!(*response_event, call);
             return;
         }
-        ask = asked(&effects).0;
+        ask = sent_request(&effects).0;
     }
-    panic!("it is still asked");
+    panic!("the request is still pending");
 }
 
 #[test]
@@ -285,13 +285,13 @@ fn cached_reads_are_per_user_until_a_write() {
         })
     };
     let (_, effects) = tried.call(ann(), read("k"));
-    tried.step(answered(asked(&effects).0, answer(5)));
+    tried.step(response_event(sent_request(&effects).0, answer(5)));
     let (call, effects) = tried.call(ann(), read("k"));
     assert_eq!(replies(&effects), [(call, Ok(answer(5)))]);
     // Other clients do not receive the cached response.
     let (_, effects) = tried.call(Identity::Nobody, read("k"));
     tried.step(failed(
-        asked(&effects).0,
+        sent_request(&effects).0,
         Failure::Said(ApiError::UserEmpty),
     ));
     // A response read before a write is not cached after it, even if it arrives later.
@@ -301,16 +301,19 @@ fn cached_reads_are_per_user_until_a_write() {
         header: header(6),
         ..PutResponse::default()
     };
-    tried.step(answered(asked(&effects).0, Response::Put(written)));
-    tried.step(answered(asked(&early).0, answer(5)));
+    tried.step(response_event(
+        sent_request(&effects).0,
+        Response::Put(written),
+    ));
+    tried.step(response_event(sent_request(&early).0, answer(5)));
     for identity in [ann(), Identity::Nobody] {
         let (_, effects) = tried.call(identity, read("k"));
-        tried.step(answered(asked(&effects).0, answer(6)));
+        tried.step(response_event(sent_request(&effects).0, answer(6)));
     }
     let (call, effects) = tried.call(ann(), read("k"));
     assert_eq!(replies(&effects), [(call, Ok(answer(6)))]);
     tried.wait(2000);
-    asked(&tried.call(ann(), read("k")).1);
+    sent_request(&tried.call(ann(), read("k")).1);
 }
 
 #[test]
@@ -319,21 +322,21 @@ fn equal_watches_share_one_source() {
     let [(source, 0)] = opened(&tried.watch(1, 0))[..] else {
         panic!("the first opens a source");
     };
-    tried.watched(source, created(5));
+    tried.watch_event(source, created(5));
     for stream in 2..=1000 {
         assert_eq!(opened(&tried.watch(stream, 0)), []);
     }
-    let shown = shown(tried.watched(source, events(&[6, 7])));
-    assert_eq!(shown.len(), 1000);
-    assert!(shown.iter().all(|(_, revisions)| revisions == &[6, 7]));
+    let delivered = delivered(tried.watch_event(source, events(&[6, 7])));
+    assert_eq!(delivered.len(), 1000);
+    assert!(delivered.iter().all(|(_, revisions)| revisions == &[6, 7]));
     // A watch with a start revision in the past has a separate source until it has caught up.
     let [(late, 3)] = opened(&tried.watch(1001, 3))[..] else {
         panic!("the past is read for it alone");
     };
-    tried.watched(late, created(7));
+    tried.watch_event(late, created(7));
     assert_eq!(tried.proxy.sources(), 2);
-    tried.watched(late, events(&[3, 6, 7]));
-    tried.watched(late, progress(7));
+    tried.watch_event(late, events(&[3, 6, 7]));
+    tried.watch_event(late, progress(7));
     assert_eq!(tried.proxy.sources(), 1);
 }
 
@@ -343,51 +346,63 @@ fn equal_watches_share_one_source() {
 fn a_stream_is_as_far_as_its_last_watch() {
     let mut tried = TestProxy::new(settings());
     let (first, _) = opened(&tried.watch(1, 0))[0];
-    tried.watched(first, created(9));
+    tried.watch_event(first, created(9));
     tried.request(1, RequestUnion::ProgressRequest(WatchProgressRequest {}));
     let (late, _) = opened(&tried.request(1, create(3)))[0];
-    tried.watched(late, created(9));
-    assert_eq!(shown(tried.watched(first, progress(9))), []);
-    assert_eq!(shown(tried.watched(late, events(&[3, 6]))).len(), 1);
+    tried.watch_event(late, created(9));
+    assert_eq!(delivered(tried.watch_event(first, progress(9))), []);
+    assert_eq!(delivered(tried.watch_event(late, events(&[3, 6]))).len(), 1);
     tried.wait(20);
-    assert_eq!(shown(tried.watched(first, progress(9))), []);
-    assert_eq!(shown(tried.watched(late, progress(9))), [(1, vec![])]);
+    assert_eq!(delivered(tried.watch_event(first, progress(9))), []);
+    assert_eq!(
+        delivered(tried.watch_event(late, progress(9))),
+        [(1, vec![])]
+    );
 }
 
 #[test]
 fn a_watch_goes_on_at_another_member_where_it_stood() {
     let mut tried = TestProxy::new(settings());
     let (source, _) = opened(&tried.watch(1, 0))[0];
-    tried.watched(source, created(5));
-    tried.watched(source, events(&[6]));
+    tried.watch_event(source, created(5));
+    tried.watch_event(source, events(&[6]));
     let failure = Failure::Lost;
     let effects = tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
     assert_eq!(opened(&effects), [(source, 7)]);
     // The client is not notified.
-    assert_eq!(shown(tried.watched(source, created(9))), []);
-    assert_eq!(shown(tried.watched(source, events(&[8]))), [(1, vec![8])]);
+    assert_eq!(delivered(tried.watch_event(source, created(9))), []);
+    assert_eq!(
+        delivered(tried.watch_event(source, events(&[8]))),
+        [(1, vec![8])]
+    );
 }
 
 #[test]
 fn a_slow_client_does_not_delay_others() {
     let mut tried = TestProxy::new(settings());
     let (source, _) = opened(&tried.watch(1, 0))[0];
-    tried.watched(source, created(5));
+    tried.watch_event(source, created(5));
     tried.watch(2, 0);
     let mut large = events(&[6]);
     large.events[0].kv.as_mut().unwrap().value = Bytes::from(vec![0; 5 << 20]);
-    assert_eq!(shown(tried.watched(source, large)).len(), 2);
+    assert_eq!(delivered(tried.watch_event(source, large)).len(), 2);
     let credit = |stream| {
         let (stream, bytes) = (StreamId::new(stream), u64::MAX);
         vec![ProxyEvent::Client(Event::StreamCredit { stream, bytes })]
     };
     tried.step(credit(2));
-    assert_eq!(shown(tried.watched(source, events(&[7]))), [(2, vec![7])]);
+    assert_eq!(
+        delivered(tried.watch_event(source, events(&[7]))),
+        [(2, vec![7])]
+    );
     let [(late, 7)] = opened(&tried.step(credit(1)))[..] else {
-        panic!("it goes on where it stood");
+        panic!("the watch resumes at its next revision");
     };
-    tried.watched(late, created(7));
-    assert_eq!(shown(tried.watched(late, events(&[7]))), [(1, vec![7])]);
+    tried.watch_event(late, created(7));
+    assert_eq!(
+        delivered(tried.watch_event(late, events(&[7]))),
+        [(1, vec![7])]
+    );
 }
 
 /// A member cancels a shared watch whose position was compacted. Clients that have received
@@ -399,21 +414,21 @@ fn a_compaction_cancels_only_watches_that_need_removed_history() {
     for (stream, start) in [(2, 8), (3, 9), (4, 10)] {
         assert_eq!(opened(&tried.watch(stream, start)), []);
     }
-    tried.watched(source, created(20));
+    tried.watch_event(source, created(20));
     let compacted = WatchResponse {
         header: header(0),
         canceled: true,
         compact_revision: 9,
         ..WatchResponse::default()
     };
-    let effects = tried.watched(source, compacted);
+    let effects = tried.watch_event(source, compacted);
     let [(next, 9)] = opened(&effects)[..] else {
         panic!("the compacted revision itself can still be read");
     };
-    assert_eq!(shown(effects), [(1, vec![]), (2, vec![])]);
-    tried.watched(next, created(20));
-    let effects = tried.watched(next, events(&[9, 10]));
-    assert_eq!(shown(effects), [(3, vec![9, 10]), (4, vec![10])]);
+    assert_eq!(delivered(effects), [(1, vec![]), (2, vec![])]);
+    tried.watch_event(next, created(20));
+    let effects = tried.watch_event(next, events(&[9, 10]));
+    assert_eq!(delivered(effects), [(3, vec![9, 10]), (4, vec![10])]);
 }
 
 /// A client that stopped reading continues at the first event it has not received, even if the
@@ -422,17 +437,20 @@ fn a_compaction_cancels_only_watches_that_need_removed_history() {
 fn a_client_that_did_not_read_needs_no_history_from_before_its_next_event() {
     let mut tried = TestProxy::new(settings());
     let (source, _) = opened(&tried.watch(1, 0))[0];
-    tried.watched(source, created(5));
+    tried.watch_event(source, created(5));
     tried.watch(2, 0);
     let mut large = events(&[6]);
     large.events[0].kv.as_mut().unwrap().value = Bytes::from(vec![0; 5 << 20]);
-    tried.watched(source, large);
+    tried.watch_event(source, large);
     let credit = |stream| {
         let (stream, bytes) = (StreamId::new(stream), u64::MAX);
         vec![ProxyEvent::Client(Event::StreamCredit { stream, bytes })]
     };
     tried.step(credit(2));
-    assert_eq!(shown(tried.watched(source, events(&[90]))), [(2, vec![90])]);
+    assert_eq!(
+        delivered(tried.watch_event(source, events(&[90]))),
+        [(2, vec![90])]
+    );
     assert_eq!(opened(&tried.step(credit(1)))[0].1, 90);
 }
 
@@ -440,17 +458,17 @@ fn a_client_that_did_not_read_needs_no_history_from_before_its_next_event() {
 fn future_watches_do_not_serve_current_ones() {
     let mut tried = TestProxy::new(settings());
     let (later, _) = opened(&tried.watch(1, 100))[0];
-    tried.watched(later, created(50));
+    tried.watch_event(later, created(50));
     let [(now, 0)] = opened(&tried.watch(2, 0))[..] else {
         panic!("what begins later cannot show what comes before");
     };
-    tried.watched(now, created(50));
+    tried.watch_event(now, created(50));
     assert_eq!(tried.proxy.sources(), 1);
     assert_eq!(
-        shown(tried.watched(now, events(&[51])))[..],
+        delivered(tried.watch_event(now, events(&[51])))[..],
         [(2, vec![51])]
     );
-    assert_eq!(shown(tried.watched(now, events(&[100]))).len(), 2);
+    assert_eq!(delivered(tried.watch_event(now, events(&[100]))).len(), 2);
 }
 
 /// Goal: a cluster restored from a snapshot has a lower revision, and watches do not wait for the
@@ -458,7 +476,7 @@ fn future_watches_do_not_serve_current_ones() {
 #[test]
 fn a_restored_cluster_resets_the_revision() {
     let mut tried = TestProxy::new(settings());
-    let of_cluster = |cluster_id, revision| PutResponse {
+    let put_response = |cluster_id, revision| PutResponse {
         header: Some(ResponseHeader {
             cluster_id,
             revision,
@@ -468,15 +486,15 @@ fn a_restored_cluster_resets_the_revision() {
     };
     for (cluster, revision) in [(1, 100), (2, 5)] {
         let (_, effects) = tried.call(Identity::Nobody, put("k"));
-        let written = Response::Put(of_cluster(cluster, revision));
-        tried.step(answered(asked(&effects).0, written));
+        let written = Response::Put(put_response(cluster, revision));
+        tried.step(response_event(sent_request(&effects).0, written));
     }
     let (source, _) = opened(&tried.watch(1, 0))[0];
     let mut first = created(5);
-    first.header = of_cluster(2, 5).header;
-    tried.watched(source, first);
+    first.header = put_response(2, 5).header;
+    tried.watch_event(source, first);
     assert_eq!(
-        shown(tried.watched(source, events(&[6])))[..],
+        delivered(tried.watch_event(source, events(&[6])))[..],
         [(1, vec![6])]
     );
 }
@@ -493,7 +511,7 @@ fn keys_below_a_prefix_are_all_that_there_is() {
         ..RangeRequest::default()
     });
     let (call, effects) = tried.call(Identity::Nobody, all);
-    let (ask, _, request) = asked(&effects);
+    let (ask, _, request) = sent_request(&effects);
     let Request::Range(range) = request else {
         panic!("it stays a range");
     };
@@ -509,7 +527,7 @@ fn keys_below_a_prefix_are_all_that_there_is() {
         kvs: vec![pair(key)],
         ..RangeResponse::default()
     };
-    let effects = tried.step(answered(ask, Response::Range(found(b"n/a"))));
+    let effects = tried.step(response_event(ask, Response::Range(found(b"n/a"))));
     let seen = Response::Range(found(b"a"));
     assert_eq!(replies(&effects), [(call, Ok(seen))]);
 }
@@ -553,7 +571,11 @@ fn the_gateway_skips_failed_targets() {
     };
     let first = chosen(step(0, accepted())).unwrap();
     let second = chosen(step(0, accepted())).unwrap();
-    assert_eq!(first + second, 1, "the two of the best priority take turns");
+    assert_eq!(
+        first + second,
+        1,
+        "the two targets of the best priority alternate"
+    );
     assert_eq!(chosen(step(0, failed(first))), Some(second));
     assert_eq!(chosen(step(0, failed(second))), Some(2));
     let refused = step(0, failed(2));
@@ -594,7 +616,7 @@ fn a_stream_that_requires_a_leader_ends_with_the_last_one() {
     let first = leader_effects(&tried.step(required(7)));
     assert_eq!(first.len(), 1, "{first:?}");
     assert!(tried.step(required(8)).is_empty(), "one watch serves all");
-    tried.watched(StreamId::ZERO, created(5));
+    tried.watch_event(StreamId::ZERO, created(5));
     let no_leader = Failure::Said(ApiError::NoLeader);
     for failure in [no_leader, Failure::Unreachable] {
         assert!(leader_effects(&tried.step(unwatched(failure))).is_empty());
@@ -602,7 +624,7 @@ fn a_stream_that_requires_a_leader_ends_with_the_last_one() {
     }
     let ended = leader_effects(&tried.step(unwatched(no_leader)));
     assert_eq!(ended, ["7 End(NoLeader)", "8 End(NoLeader)"]);
-    assert!(tried.wait(1000).is_empty(), "nobody requires a leader");
+    assert!(tried.wait(1000).is_empty(), "no stream requires a leader");
 
     tried.step(required(9));
     let stream = StreamId::new(9);

@@ -28,26 +28,28 @@ use prost::Message;
 use super::{
     Failure, ProxyEffect,
     endpoints::Endpoints,
-    grpc_proxy::Out,
-    sources::{Source, Sources, Topic, WatchKey},
-    streams::{Stream, Watch, chosen, empty_watch_response, progress, refused},
+    grpc_proxy::StepOutput,
+    sources::{WatchKey, WatchSource, WatchSources, WatchTopic},
+    streams::{
+        ClientStream, ProxyWatch, empty_watch_response, matching_events, progress, rejection,
+    },
 };
 
 /// Pause before the progress of a stream's sources is requested again.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(20);
+const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Estimated memory overhead of a response in bytes, in addition to its encoded size.
-const HELD_BYTES: u64 = 200;
+const RESPONSE_OVERHEAD_BYTES: u64 = 200;
 
 /// All watches of clients.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
-    streams: BTreeMap<StreamId, Stream>,
-    sources: Sources,
+    streams: BTreeMap<StreamId, ClientStream>,
+    sources: WatchSources,
     in_flight: u64,
     /// Streams whose next deferred request may be processed.
     released: BTreeSet<StreamId>,
     /// Streams whose sources must report their progress again, with the time of the request.
-    again: BTreeSet<(Instant, StreamId)>,
+    progress_retries: BTreeSet<(Instant, StreamId)>,
     /// Number of further watches to which the responses for a source were delivered.
     pub joined: u64,
 }
@@ -61,7 +63,7 @@ impl Watches {
 
     /// Adds a stream of a client.
     pub fn open(&mut self, id: StreamId, credentials: Credentials) {
-        let stream = Stream {
+        let stream = ClientStream {
             credentials,
             watches: BTreeMap::new(),
             ended: BTreeSet::new(),
@@ -76,7 +78,7 @@ impl Watches {
     }
 
     /// Removes a stream that has ended.
-    pub fn close(&mut self, id: StreamId, out: &mut Out<'_>) {
+    pub fn close(&mut self, id: StreamId, out: &mut StepOutput<'_>) {
         let Some(stream) = self.streams.remove(&id) else {
             return;
         };
@@ -94,7 +96,7 @@ impl Watches {
         id: StreamId,
         request: WatchRequest,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -108,11 +110,11 @@ impl Watches {
         }
         stream.waiting.push_back(request);
         self.released.insert(id);
-        self.go_on(endpoints, out);
+        self.resume_deferred(endpoints, out);
     }
 
     /// Processes requests that were deferred until a watch was created.
-    fn go_on(&mut self, endpoints: &Endpoints, out: &mut Out<'_>) {
+    fn resume_deferred(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         while let Some(id) = self.released.pop_first() {
             while let Some(stream) = self.streams.get_mut(&id)
                 && stream.creating.is_none()
@@ -128,16 +130,19 @@ impl Watches {
         id: StreamId,
         request: WatchRequest,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(id, create, endpoints, out),
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let watch = WatchId::new(cancel.watch_id);
-                let stream = self.streams.get_mut(&id).expect("it was just there");
+                let stream = self
+                    .streams
+                    .get_mut(&id)
+                    .expect("the entry was found above");
                 let ended = stream.ended.remove(&watch);
                 let found = stream.watches.remove(&watch);
-                let asks = stream.progress.is_some();
+                let progress_pending = stream.progress.is_some();
                 if let Some(source) = found.as_ref().and_then(|found| found.source) {
                     self.sources.leave(source, (id, watch), out);
                 }
@@ -149,11 +154,11 @@ impl Watches {
                     };
                     self.send(id, canceled, out);
                 }
-                if asks {
-                    self.ask_progress(id, out);
+                if progress_pending {
+                    self.request_progress(id, out);
                 }
             }
-            Some(RequestUnion::ProgressRequest(_)) => self.ask_progress(id, out),
+            Some(RequestUnion::ProgressRequest(_)) => self.request_progress(id, out),
             None => {}
         }
     }
@@ -163,9 +168,12 @@ impl Watches {
         id: StreamId,
         create: WatchCreateRequest,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
-        let stream = self.streams.get_mut(&id).expect("the caller looked it up");
+        let stream = self
+            .streams
+            .get_mut(&id)
+            .expect("the caller checked that the entry exists");
         let is_empty =
             !matches!(&create.range_end[..], b"" | b"\0") && create.key >= create.range_end;
         let refusal = if create.start_revision < 0 {
@@ -180,17 +188,17 @@ impl Watches {
         let name = match refusal {
             Some(text) => Err(text),
             None => stream
-                .name(WatchId::new(create.watch_id))
+                .allocate_id(WatchId::new(create.watch_id))
                 .ok_or("mvcc: duplicate watch ID provided on the WatchStream"),
         };
         let watch = match name {
             Ok(watch) => watch,
-            Err(text) => return self.send(id, refused(text.to_owned(), &out.header), out),
+            Err(text) => return self.send(id, rejection(text.to_owned(), &out.header), out),
         };
         let filters = |filter: FilterType| create.filters.contains(&(filter as i32));
-        let found = Watch {
-            topic: Topic {
-                holder: holder_of(&stream.credentials.identity),
+        let found = ProxyWatch {
+            topic: WatchTopic {
+                token: token_digest(&stream.credentials.identity),
                 key: create.key.clone(),
                 range_end: create.range_end.clone(),
                 prev_kv: create.prev_kv,
@@ -200,10 +208,10 @@ impl Watches {
             no_delete: filters(FilterType::Nodelete),
             progress_notify: create.progress_notify,
             next: create.start_revision,
-            reach: create.start_revision,
-            shown: 0,
+            progress_floor: create.start_revision,
+            sent_revision: 0,
             source: None,
-            told: false,
+            created_sent: false,
         };
         stream.watches.insert(watch, found);
         stream.creating = Some(watch);
@@ -211,15 +219,15 @@ impl Watches {
     }
 
     /// Assigns a watch to a source, and opens one if necessary.
-    fn attach(&mut self, key: WatchKey, endpoints: &Endpoints, out: &mut Out<'_>) {
+    fn attach(&mut self, key: WatchKey, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         let stream = self
             .streams
             .get_mut(&key.0)
-            .expect("the caller looked it up");
+            .expect("the caller checked that the entry exists");
         let watch = stream
             .watches
             .get_mut(&key.1)
-            .expect("the caller looked it up");
+            .expect("the caller checked that the entry exists");
         let current = out.header.revision;
         let id = match self.sources.find(&watch.topic, watch.next, current) {
             Some(source) => source,
@@ -239,23 +247,23 @@ impl Watches {
     }
 
     /// Records that a watch is being served. Notifies the client if this is new.
-    fn confirm_watch_created(&mut self, key: WatchKey, out: &mut Out<'_>) {
+    fn confirm_watch_created(&mut self, key: WatchKey, out: &mut StepOutput<'_>) {
         let stream = self
             .streams
             .get_mut(&key.0)
-            .expect("sources name open streams");
+            .expect("sources refer to open streams");
         let watch = stream
             .watches
             .get_mut(&key.1)
-            .expect("sources name open watches");
+            .expect("sources refer to open watches");
         // Start at the highest revision that the proxy has seen, even if the source has not reached
         // it yet.
         let revision = out.header.revision;
         if watch.next == 0 {
             watch.next = revision + 1;
-            watch.reach = revision;
+            watch.progress_floor = revision;
         }
-        if !std::mem::replace(&mut watch.told, true) {
+        if !std::mem::replace(&mut watch.created_sent, true) {
             stream.creating = None;
             self.released.insert(key.0);
             let created = WatchResponse {
@@ -271,8 +279,8 @@ impl Watches {
     }
 
     /// Sends a response to one watch only.
-    fn send(&mut self, id: StreamId, response: WatchResponse, out: &mut Out<'_>) {
-        let bytes = response.encoded_len() as u64 + HELD_BYTES;
+    fn send(&mut self, id: StreamId, response: WatchResponse, out: &mut StepOutput<'_>) {
+        let bytes = response.encoded_len() as u64 + RESPONSE_OVERHEAD_BYTES;
         let response = Box::new(response);
         self.count(id, bytes);
         out.stream(id, StreamItem::Watch { response, bytes });
@@ -280,21 +288,30 @@ impl Watches {
 
     fn count(&mut self, id: StreamId, bytes: u64) {
         self.in_flight += bytes;
-        let window = Stream::window(self.in_flight);
-        let stream = self.streams.get_mut(&id).expect("the caller looked it up");
+        let window = ClientStream::window(self.in_flight);
+        let stream = self
+            .streams
+            .get_mut(&id)
+            .expect("the caller checked that the entry exists");
         stream.in_flight += bytes;
         stream.blocked |= stream.in_flight >= window;
     }
 
     /// Records that the client has read `bytes` bytes.
-    pub fn credit(&mut self, id: StreamId, bytes: u64, endpoints: &Endpoints, out: &mut Out<'_>) {
+    pub fn credit(
+        &mut self,
+        id: StreamId,
+        bytes: u64,
+        endpoints: &Endpoints,
+        out: &mut StepOutput<'_>,
+    ) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
         let taken = bytes.min(stream.in_flight);
         stream.in_flight -= taken;
         self.in_flight -= taken;
-        if !stream.blocked || stream.in_flight > Stream::window(self.in_flight) / 2 {
+        if !stream.blocked || stream.in_flight > ClientStream::window(self.in_flight) / 2 {
             return;
         }
         stream.blocked = false;
@@ -306,7 +323,7 @@ impl Watches {
         for watch in waiting {
             self.attach((id, watch), endpoints, out);
         }
-        self.go_on(endpoints, out);
+        self.resume_deferred(endpoints, out);
     }
 
     /// Processes a response of a member.
@@ -315,7 +332,7 @@ impl Watches {
         id: StreamId,
         response: WatchResponse,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         let Some(source) = self.sources.get_mut(id) else {
             return;
@@ -323,7 +340,7 @@ impl Watches {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.canceled {
             self.on_canceled(id, &response, endpoints, out);
-            return self.go_on(endpoints, out);
+            return self.resume_deferred(endpoints, out);
         }
         if response.created {
             source.on_created(revision);
@@ -340,46 +357,46 @@ impl Watches {
             let is_tick = response.watch_id != WatchId::STREAM.get();
             self.on_progress(id, revision, is_tick, out);
         } else {
-            let parts = source.take(response);
-            self.show(id, parts, out);
+            let parts = source.add_fragment(response);
+            self.deliver(id, parts, out);
         }
         while let Some((stays, ended)) = self.sources.merge(id, out) {
             self.on_merged(stays, &ended, out);
         }
-        self.go_on(endpoints, out);
+        self.resume_deferred(endpoints, out);
     }
 
-    fn on_merged(&mut self, stays: StreamId, ended: &Source, out: &mut Out<'_>) {
-        let mut asking = BTreeSet::new();
+    fn on_merged(&mut self, stays: StreamId, ended: &WatchSource, out: &mut StepOutput<'_>) {
+        let mut progress_streams = BTreeSet::new();
         for (stream, watch) in &ended.watches {
             let stream_id = *stream;
             let stream = self
                 .streams
                 .get_mut(stream)
-                .expect("sources name open streams");
+                .expect("sources refer to open streams");
             let watch = stream
                 .watches
                 .get_mut(watch)
-                .expect("sources name open watches");
+                .expect("sources refer to open watches");
             watch.source = Some(stays);
             watch.next = watch.next.max(ended.next);
             if stream.progress.is_some() {
-                asking.insert(stream_id);
+                progress_streams.insert(stream_id);
             }
         }
-        asking
+        progress_streams
             .into_iter()
-            .for_each(|stream| self.ask_progress(stream, out));
+            .for_each(|stream| self.request_progress(stream, out));
     }
 
     /// Sends events to all watches of a source.
-    fn show(&mut self, id: StreamId, parts: Vec<WatchResponse>, out: &mut Out<'_>) {
+    fn deliver(&mut self, id: StreamId, parts: Vec<WatchResponse>, out: &mut StepOutput<'_>) {
         let Some(first) = parts.first().and_then(|part| part.events.first()) else {
             return;
         };
         let first = first.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let sized = |part: WatchResponse| {
-            let bytes = part.encoded_len() as u64 + HELD_BYTES;
+            let bytes = part.encoded_len() as u64 + RESPONSE_OVERHEAD_BYTES;
             (Arc::new(part), bytes)
         };
         let parts: Vec<(Arc<WatchResponse>, u64)> = parts.into_iter().map(sized).collect();
@@ -391,11 +408,11 @@ impl Watches {
             let stream = self
                 .streams
                 .get_mut(&key.0)
-                .expect("sources name open streams");
+                .expect("sources refer to open streams");
             let watch = stream
                 .watches
                 .get_mut(&key.1)
-                .expect("sources name open watches");
+                .expect("sources refer to open watches");
             if stream.blocked {
                 // All earlier events have already been delivered to this watch.
                 watch.next = watch.next.max(first);
@@ -404,15 +421,18 @@ impl Watches {
                 continue;
             }
             let whole = watch.next <= first && !watch.no_put && !watch.no_delete;
-            let chosen = match whole {
+            let matching_events = match whole {
                 true => None,
-                false => Some(chosen(&parts, watch)),
+                false => Some(matching_events(&parts, watch)),
             };
             watch.next = watch.next.max(next);
-            if chosen.as_ref().is_none_or(|chosen| !chosen.is_empty()) {
-                watch.shown = next - 1;
+            if matching_events
+                .as_ref()
+                .is_none_or(|matching_events| !matching_events.is_empty())
+            {
+                watch.sent_revision = next - 1;
             }
-            match chosen {
+            match matching_events {
                 None => {
                     for (response, bytes) in &parts {
                         self.count(key.0, *bytes);
@@ -444,7 +464,7 @@ impl Watches {
         id: StreamId,
         response: &WatchResponse,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         let Some(source) = self.sources.close(id, out) else {
             return;
@@ -453,11 +473,11 @@ impl Watches {
             let stream = self
                 .streams
                 .get_mut(&id)
-                .expect("sources name open streams");
+                .expect("sources refer to open streams");
             let found = stream
                 .watches
                 .get_mut(&watch)
-                .expect("sources name open watches");
+                .expect("sources refer to open watches");
             // The compacted revision itself can still be read.
             let oldest = response.compact_revision
                 + i64::from(mutant!("proxy-cancels-a-watch-at-the-compacted-revision"));
@@ -467,15 +487,18 @@ impl Watches {
                 self.attach((id, watch), endpoints, out);
                 continue;
             }
-            let found = stream.watches.remove(&watch).expect("it was just there");
-            if !found.told {
+            let found = stream
+                .watches
+                .remove(&watch)
+                .expect("the entry was found above");
+            if !found.created_sent {
                 stream.creating = None;
                 self.released.insert(id);
             }
-            if !found.told && response.compact_revision == 0 {
+            if !found.created_sent && response.compact_revision == 0 {
                 self.send(
                     id,
-                    refused(response.cancel_reason.clone(), &out.header),
+                    rejection(response.cancel_reason.clone(), &out.header),
                     out,
                 );
                 continue;
@@ -483,7 +506,7 @@ impl Watches {
             if response.compact_revision > 0 {
                 stream.ended.insert(watch);
             }
-            if !found.told {
+            if !found.created_sent {
                 let created = WatchResponse {
                     watch_id: watch.get(),
                     created: true,
@@ -507,23 +530,23 @@ impl Watches {
         id: StreamId,
         failure: Failure,
         endpoints: &mut Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         let Some(source) = self.sources.get_mut(id) else {
             return;
         };
         let streams: BTreeSet<StreamId> = source.watches.iter().map(|key| key.0).collect();
-        let hopeless = match failure {
+        let is_permanent = match failure {
             Failure::Said(error) if failure.is_credential_error() => Some(error),
             Failure::Unreachable | Failure::Lost | Failure::Said(_) => None,
         };
         self.sources.on_end(id, endpoints, out);
-        let nowhere = self.sources.failures(id) > endpoints.count()
+        let all_failed = self.sources.failures(id) > endpoints.count()
             && failure == Failure::Said(ApiError::NoLeader);
         for stream in streams {
-            let wants_leader = self.streams[&stream].credentials.require_leader;
-            let error = match hopeless {
-                None if nowhere && wants_leader => ApiError::NoLeader,
+            let requires_leader = self.streams[&stream].credentials.require_leader;
+            let error = match is_permanent {
+                None if all_failed && requires_leader => ApiError::NoLeader,
                 None => continue,
                 Some(error) => error,
             };
@@ -534,8 +557,11 @@ impl Watches {
 
     /// Requests the progress of all watches on a stream. As in members, there is no response if a
     /// watch has no source or if the stream has no watches.
-    fn ask_progress(&mut self, id: StreamId, out: &mut Out<'_>) {
-        let stream = self.streams.get_mut(&id).expect("the caller looked it up");
+    fn request_progress(&mut self, id: StreamId, out: &mut StepOutput<'_>) {
+        let stream = self
+            .streams
+            .get_mut(&id)
+            .expect("the caller checked that the entry exists");
         let sources = stream.watches.values().map(|watch| watch.source);
         let Some(sources) = sources.collect::<Option<BTreeSet<StreamId>>>() else {
             return;
@@ -546,21 +572,27 @@ impl Watches {
         stream.progress = (!sources.is_empty()).then_some((sources, i64::MAX));
     }
 
-    fn on_progress(&mut self, id: StreamId, revision: i64, is_tick: bool, out: &mut Out<'_>) {
+    fn on_progress(
+        &mut self,
+        id: StreamId,
+        revision: i64,
+        is_tick: bool,
+        out: &mut StepOutput<'_>,
+    ) {
         let watches: Vec<WatchKey> = self.sources.at(id).watches.iter().copied().collect();
         for key in watches {
             let stream = self
                 .streams
                 .get_mut(&key.0)
-                .expect("sources name open streams");
+                .expect("sources refer to open streams");
             let watch = stream
                 .watches
                 .get_mut(&key.1)
-                .expect("sources name open watches");
+                .expect("sources refer to open watches");
             if is_tick {
-                let is_next = watch.reach.max(watch.shown) <= revision;
+                let is_next = watch.progress_floor.max(watch.sent_revision) <= revision;
                 if watch.progress_notify && is_next && !stream.blocked {
-                    watch.shown = revision;
+                    watch.sent_revision = revision;
                     watch.next = watch.next.max(revision + 1);
                     let watch_id = key.1.get();
                     self.send(key.0, progress(watch_id, revision, &out.header), out);
@@ -580,20 +612,22 @@ impl Watches {
                 stream.progress = None;
                 // As in members, there is no response while a watch has not reached its start
                 // revision.
-                let early = |watch: &Watch| !watch.told || watch.reach > revision;
-                let past = |watch: &Watch| watch.shown > revision;
-                let behind = |watch: &Watch| {
+                let early =
+                    |watch: &ProxyWatch| !watch.created_sent || watch.progress_floor > revision;
+                let past = |watch: &ProxyWatch| watch.sent_revision > revision;
+                let behind = |watch: &ProxyWatch| {
                     watch.next <= revision && !mutant!("proxy-counts-watches-only-once")
                 };
                 if (stream.watches.values()).any(|watch| past(watch) || behind(watch)) {
                     // One source was ahead of another, or a watch has changed its source since the
                     // request. Request the progress again after a pause.
-                    self.again.insert((out.now.after(PROGRESS_PAUSE), key.0));
+                    self.progress_retries
+                        .insert((out.now.after(PROGRESS_RETRY_DELAY), key.0));
                 } else if !stream.watches.values().any(early) {
                     let all = stream.watches.values_mut();
                     for watch in all {
                         watch.next = watch.next.max(revision + 1);
-                        watch.shown = revision;
+                        watch.sent_revision = revision;
                     }
                     self.send(key.0, progress(-1, revision, &out.header), out);
                 }
@@ -603,19 +637,22 @@ impl Watches {
 
     /// Returns the time at which `on_deadline` must be called.
     pub fn deadline(&self) -> Option<Instant> {
-        let again = self.again.first().map(|(at, _)| *at);
-        [self.sources.deadline(), again].into_iter().flatten().min()
+        let progress_retries = self.progress_retries.first().map(|(at, _)| *at);
+        [self.sources.deadline(), progress_retries]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Reopens failed sources, and repeats progress requests that are due.
-    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut Out<'_>) {
+    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         self.sources.on_deadline(endpoints, out);
-        while let Some((at, id)) = self.again.first().copied()
+        while let Some((at, id)) = self.progress_retries.first().copied()
             && at <= out.now
         {
-            self.again.pop_first();
+            self.progress_retries.pop_first();
             if self.streams.contains_key(&id) {
-                self.ask_progress(id, out);
+                self.request_progress(id, out);
             }
         }
     }
@@ -624,16 +661,22 @@ impl Watches {
     pub fn check(&self) {
         self.sources.check();
         let in_flight: u64 = self.streams.values().map(|stream| stream.in_flight).sum();
-        assert_eq!(in_flight, self.in_flight, "bytes belong to a stream");
+        assert_eq!(
+            in_flight, self.in_flight,
+            "in-flight bytes must equal the sum over all streams"
+        );
         for stream in self.streams.values() {
             let waits = stream.watches.values().any(|watch| watch.source.is_none());
-            assert!(!waits || stream.blocked, "who can be served is served");
+            assert!(
+                !waits || stream.blocked,
+                "a watch of an unblocked stream must have a source"
+            );
         }
     }
 }
 
 /// Returns the token digest by which members identify the client.
-pub(super) fn holder_of(identity: &Identity) -> Option<TokenDigest> {
+pub(super) fn token_digest(identity: &Identity) -> Option<TokenDigest> {
     match identity {
         Identity::Token(digest) => Some(*digest),
         // The proxy does not verify signed tokens. Members see the certificate of the proxy, not

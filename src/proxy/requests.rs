@@ -16,16 +16,16 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb::MemberListRequest;
 
-use super::{Failure, ProxyEffect, cache, endpoints::Endpoints, grpc_proxy::Out, renewals};
+use super::{Failure, ProxyEffect, cache, endpoints::Endpoints, grpc_proxy::StepOutput, renewals};
 
 /// Time during which a request is repeated while no member responds.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a request has been tried at all members.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Origin of a request, which determines how its response is used.
 #[derive(Clone, Debug)]
-pub(super) enum Purpose {
+pub(super) enum RequestPurpose {
     /// Client call that receives the response unmodified.
     Call(CallId),
     /// Client read whose response may be cached.
@@ -45,40 +45,40 @@ pub(super) enum Purpose {
     /// Request for the addresses of the members.
     Sync,
     /// Test whether a member responds after a client has cancelled its call.
-    Presence,
+    Probe,
 }
 
 /// Running requests to members.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
-    open: BTreeMap<CallId, Question>,
-    of_calls: BTreeMap<CallId, CallId>,
-    later: BTreeSet<(Instant, CallId)>,
+    open: BTreeMap<CallId, PendingRequest>,
+    by_call: BTreeMap<CallId, CallId>,
+    retries: BTreeSet<(Instant, CallId)>,
     last: CallId,
-    /// Latest request with `Purpose::Presence`.
-    presence: Option<CallId>,
+    /// Latest request with `RequestPurpose::Probe`.
+    probe: Option<CallId>,
 }
 
 #[derive(Debug)]
-struct Question {
-    purpose: Purpose,
+struct PendingRequest {
+    purpose: RequestPurpose,
     credentials: Credentials,
     request: Request,
     endpoint: usize,
     since: Instant,
-    tried: usize,
+    attempts: usize,
 }
 
 /// Completed request and its result.
 #[derive(Debug)]
-pub(super) struct Answer {
-    pub purpose: Purpose,
+pub(super) struct CompletedRequest {
+    pub purpose: RequestPurpose,
     pub credentials: Credentials,
     pub request: Request,
     pub result: Result<Response, ApiError>,
 }
 
-impl Purpose {
+impl RequestPurpose {
     fn call(&self) -> Option<CallId> {
         match self {
             Self::Call(call)
@@ -87,46 +87,46 @@ impl Purpose {
             | Self::Count(call, _)
             | Self::Members(call)
             | Self::Health(call) => Some(*call),
-            Self::Renewal(_) | Self::Registration | Self::Sync | Self::Presence => None,
+            Self::Renewal(_) | Self::Registration | Self::Sync | Self::Probe => None,
         }
     }
 }
 
-fn changes_nothing(request: &Request) -> bool {
-    let looks = matches!(
+fn is_read_only(request: &Request) -> bool {
+    let is_lookup = matches!(
         request,
         Request::LeaseKeepAlive(_)
             | Request::LeaseTimeToLive(_)
             | Request::MemberList(_)
             | Request::Status(_)
     );
-    looks || request.kind().load == Load::Read || mutant!("proxy-repeats-a-write")
+    is_lookup || request.kind().load == Load::Read || mutant!("proxy-repeats-a-write")
 }
 
 impl PendingRequests {
     /// Sends a request to the current member.
-    pub fn ask(
+    pub fn send(
         &mut self,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         credentials: Credentials,
         request: Request,
         endpoints: &Endpoints,
-        out: &mut Out<'_>,
+        out: &mut StepOutput<'_>,
     ) {
         self.last = self.last.next();
         if let Some(call) = purpose.call() {
-            self.of_calls.insert(call, self.last);
+            self.by_call.insert(call, self.last);
         }
-        let question = Question {
+        let pending = PendingRequest {
             purpose,
             credentials,
             request,
             endpoint: endpoints.current(),
             since: out.now,
-            tried: 1,
+            attempts: 1,
         };
-        out.effects.push(question.effect(self.last));
-        self.open.insert(self.last, question);
+        out.effects.push(pending.effect(self.last));
+        self.open.insert(self.last, pending);
     }
 
     /// Cancels the request for a client's call. Returns false if there is none.
@@ -134,86 +134,88 @@ impl PendingRequests {
     /// The client may have cancelled because the member has failed, which only becomes apparent
     /// after a longer time. The proxy therefore tests the member with a separate request, and
     /// switches to another member if that fails.
-    pub fn cancel(&mut self, call: CallId, endpoints: &Endpoints, out: &mut Out<'_>) -> bool {
-        let Some(ask) = self.of_calls.remove(&call) else {
+    pub fn cancel(
+        &mut self,
+        call: CallId,
+        endpoints: &Endpoints,
+        out: &mut StepOutput<'_>,
+    ) -> bool {
+        let Some(ask) = self.by_call.remove(&call) else {
             return false;
         };
         self.open.remove(&ask);
         out.effects.push(ProxyEffect::GiveUp { ask });
-        if self
-            .presence
-            .is_none_or(|ask| !self.open.contains_key(&ask))
-        {
+        if self.probe.is_none_or(|ask| !self.open.contains_key(&ask)) {
             let request = Request::MemberList(MemberListRequest::default());
-            let nobody = Credentials::default();
-            self.ask(Purpose::Presence, nobody, request, endpoints, out);
-            self.presence = Some(self.last);
+            let anonymous = Credentials::default();
+            self.send(RequestPurpose::Probe, anonymous, request, endpoints, out);
+            self.probe = Some(self.last);
         }
         true
     }
 
     /// Processes the result of a request. Returns `None` if the request will be repeated.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         ask: CallId,
         outcome: Result<Response, Failure>,
         endpoints: &mut Endpoints,
-        out: &mut Out<'_>,
-    ) -> Option<Answer> {
-        let question = self.open.get_mut(&ask)?;
+        out: &mut StepOutput<'_>,
+    ) -> Option<CompletedRequest> {
+        let pending = self.open.get_mut(&ask)?;
         if let Err(failure) = outcome
             && failure.is_member_failure()
         {
-            if endpoints.on_failure(question.endpoint, out.now) {
-                out.turn(endpoints);
+            if endpoints.on_failure(pending.endpoint, out.now) {
+                out.announce_endpoint(endpoints);
             }
             let repeats = match failure {
                 Failure::Unreachable => true,
-                Failure::Lost => changes_nothing(&question.request),
+                Failure::Lost => is_read_only(&pending.request),
                 Failure::Said(_) => false,
             };
-            if repeats && out.now.since(question.since) < TIMEOUT {
-                let pause = match question.tried.is_multiple_of(endpoints.count()) {
-                    true => PAUSE,
+            if repeats && out.now.since(pending.since) < TIMEOUT {
+                let pause = match pending.attempts.is_multiple_of(endpoints.count()) {
+                    true => RETRY_DELAY,
                     false => Duration::ZERO,
                 };
-                self.later.insert((out.now.after(pause), ask));
+                self.retries.insert((out.now.after(pause), ask));
                 return None;
             }
         }
-        let question = self.open.remove(&ask).expect("it was just there");
-        if let Some(call) = question.purpose.call() {
-            self.of_calls.remove(&call);
+        let pending = self.open.remove(&ask).expect("the entry was found above");
+        if let Some(call) = pending.purpose.call() {
+            self.by_call.remove(&call);
         }
-        Some(Answer {
-            purpose: question.purpose,
-            credentials: question.credentials,
-            request: question.request,
+        Some(CompletedRequest {
+            purpose: pending.purpose,
+            credentials: pending.credentials,
+            request: pending.request,
             result: outcome.map_err(Failure::error),
         })
     }
 
     /// Returns the time at which `on_deadline` must be called.
     pub fn deadline(&self) -> Option<Instant> {
-        self.later.first().map(|(at, _)| *at)
+        self.retries.first().map(|(at, _)| *at)
     }
 
     /// Repeats requests that are due.
-    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut Out<'_>) {
-        while let Some((at, ask)) = self.later.first().copied()
+    pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+        while let Some((at, ask)) = self.retries.first().copied()
             && at <= out.now
         {
-            self.later.pop_first();
-            if let Some(question) = self.open.get_mut(&ask) {
-                question.endpoint = endpoints.current();
-                question.tried += 1;
-                out.effects.push(question.effect(ask));
+            self.retries.pop_first();
+            if let Some(pending) = self.open.get_mut(&ask) {
+                pending.endpoint = endpoints.current();
+                pending.attempts += 1;
+                out.effects.push(pending.effect(ask));
             }
         }
     }
 }
 
-impl Question {
+impl PendingRequest {
     fn effect(&self, ask: CallId) -> ProxyEffect {
         ProxyEffect::Ask {
             ask,
