@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::{
     Error, layout,
-    tree::{Look, View},
+    tree::{Lookup, TreeView},
 };
 
 /// Next step of an exchange.
@@ -46,23 +46,23 @@ pub trait Exchange {
 
     /// Returns the next step. The argument is the response to the previous request, and `None` in
     /// the first call.
-    fn turn(&mut self, heard: Option<Result<Response, ApiError>>) -> Turn<Self::End>;
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Self::End>;
 }
 
 /// Returns the response to a transaction, or the failure that ends the exchange.
-pub(super) fn txn_of(heard: Result<Response, ApiError>) -> Result<TxnResponse, Failure> {
-    match heard.map(Response::joined) {
+pub(super) fn txn_response(reply: Result<Response, ApiError>) -> Result<TxnResponse, Failure> {
+    match reply.map(Response::joined) {
         Ok(Response::Txn(response)) => Ok(response),
         Ok(_) => Err(Failure::Store(ApiError::UnknownMethod)),
         Err(error) => Err(Failure::Store(error)),
     }
 }
 
-/// Removes and returns the range response at index `place` of a transaction.
-pub(super) fn range_at(txn: &mut TxnResponse, place: usize) -> RangeResponse {
+/// Removes and returns the range response at index `position` of a transaction.
+pub(super) fn range_at(txn: &mut TxnResponse, position: usize) -> RangeResponse {
     let response = txn
         .responses
-        .get_mut(place)
+        .get_mut(position)
         .and_then(|one| one.response.take());
     match response {
         Some(response_op::Response::ResponseRange(range)) => range,
@@ -103,12 +103,12 @@ pub(super) fn get(key: Bytes, serializable: bool) -> RequestOp {
     })
 }
 
-/// Creates reads of the head and then of each item of `looks`.
-pub(super) fn look_ops(looks: &[Look], serializable: bool) -> Vec<RequestOp> {
+/// Creates reads of the head and then of each item of `lookups`.
+pub(super) fn lookup_ops(lookups: &[Lookup], serializable: bool) -> Vec<RequestOp> {
     let head = get(Bytes::from_static(layout::HEAD.as_bytes()), serializable);
-    let looks = looks.iter().map(|look| match look {
-        Look::Node(path) => get(layout::node(path), serializable),
-        Look::Children(directory) => {
+    let lookups = lookups.iter().map(|lookup| match lookup {
+        Lookup::Node(path) => get(layout::node(path), serializable),
+        Lookup::Children(directory) => {
             let (key, range_end) = layout::children(directory);
             range_op(RangeRequest {
                 key,
@@ -120,12 +120,12 @@ pub(super) fn look_ops(looks: &[Look], serializable: bool) -> Vec<RequestOp> {
             })
         }
     });
-    std::iter::once(head).chain(looks).collect()
+    std::iter::once(head).chain(lookups).collect()
 }
 
 /// Creates the condition that the key was last modified at `revision`. Zero requires that the key
 /// does not exist.
-pub(super) fn written_by(key: Bytes, revision: i64) -> Compare {
+pub(super) fn mod_revision_equals(key: Bytes, revision: i64) -> Compare {
     Compare {
         key,
         target: CompareTarget::Mod as i32,
@@ -134,22 +134,22 @@ pub(super) fn written_by(key: Bytes, revision: i64) -> Compare {
     }
 }
 
-impl View {
-    /// Decodes the responses to the reads of `look_ops`.
-    pub fn read(looks: &[Look], txn: &mut TxnResponse) -> Result<Self, Failure> {
+impl TreeView {
+    /// Decodes the responses to the reads of `lookup_ops`.
+    pub fn read(lookups: &[Lookup], txn: &mut TxnResponse) -> Result<Self, Failure> {
         let mut view = Self::default();
         if let Some(kv) = range_at(txn, 0).kvs.first() {
             view.index = decoded::<Head>(kv)?.index;
             view.guard = kv.mod_revision;
         }
-        for (place, look) in looks.iter().enumerate() {
-            let found = range_at(txn, place + 1);
-            match look {
-                Look::Node(path) => {
+        for (position, lookup) in lookups.iter().enumerate() {
+            let found = range_at(txn, position + 1);
+            match lookup {
+                Lookup::Node(path) => {
                     let node = found.kvs.first().map(decoded::<Node>).transpose()?;
                     view.nodes.insert(path.clone(), node);
                 }
-                Look::Children(path) => {
+                Lookup::Children(path) => {
                     view.directories_with_children
                         .insert(path.clone(), !found.kvs.is_empty());
                 }

@@ -28,23 +28,23 @@
 
 mod error;
 mod exchange;
-mod expiring;
+mod expire;
 pub mod layout;
 mod path;
 mod planted;
-mod reading;
+mod read;
 mod tree;
-mod waiting;
-mod writing;
+mod wait;
+mod write;
 
 pub use error::{Code, Error};
 pub use exchange::{Exchange, Failure, Turn};
-pub use expiring::Expiring;
+pub use expire::Expiring;
 pub use path::{PATH_PARTS_MAX, Path};
-pub use reading::{Found, Listed, Reading};
+pub use read::{Found, Listed, Reading};
 pub use tree::{Condition, Kind, Write};
-pub use waiting::{Sight, Waited, Waiting, index_of};
-pub use writing::{Writing, Written};
+pub use wait::{Sight, Waited, Waiting, index_of};
+pub use write::{Writing, Written};
 
 #[cfg(test)]
 mod tests;

@@ -15,16 +15,16 @@ pub struct Path(Bytes);
 impl Path {
     /// Removes empty parts, `.` and `..`, as Go's `path.Clean` does for a path that starts at the
     /// root.
-    pub fn clean(given: &[u8]) -> Self {
+    pub fn clean(raw: &[u8]) -> Self {
         let mut parts: Vec<&[u8]> = Vec::new();
-        for part in given.split(|byte| *byte == b'/') {
+        for part in raw.split(|byte| *byte == b'/') {
             match part {
                 b"" | b"." => {}
                 b".." => drop(parts.pop()),
                 part => parts.push(part),
             }
         }
-        let mut path = Vec::with_capacity(given.len() + 1);
+        let mut path = Vec::with_capacity(raw.len() + 1);
         for part in parts {
             path.push(b'/');
             path.extend_from_slice(part);

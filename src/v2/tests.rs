@@ -23,13 +23,13 @@ const NOW: i64 = 1_800_000_000_000_000_000;
 const SECOND: i64 = 1_000_000_000;
 
 #[derive(Default)]
-struct Store {
+struct TestStore {
     revision: i64,
     pairs: BTreeMap<Bytes, (Bytes, i64)>,
 }
 
-impl Store {
-    fn ask(&mut self, request: Request) -> Result<Response, ApiError> {
+impl TestStore {
+    fn execute(&mut self, request: Request) -> Result<Response, ApiError> {
         let header = |revision| {
             Some(ResponseHeader {
                 revision,
@@ -106,10 +106,10 @@ impl Store {
     }
 
     fn run<E: Exchange>(&mut self, mut exchange: E) -> Result<E::End, Failure> {
-        let mut heard = None;
+        let mut reply = None;
         loop {
-            match exchange.turn(heard) {
-                Turn::Ask(request) => heard = Some(self.ask(request)),
+            match exchange.turn(reply) {
+                Turn::Ask(request) => reply = Some(self.execute(request)),
                 Turn::End(end) => return end,
             }
         }
@@ -121,9 +121,9 @@ impl Store {
 
     /// Applies a single write.
     fn make(&mut self, write: Write) -> Result<Written, Failure> {
-        let mut made = self.run(Writing::new(vec![write], NOW))?;
-        assert_eq!(made.len(), 1);
-        made.remove(0).map_err(Failure::Tree)
+        let mut outcomes = self.run(Writing::new(vec![write], NOW))?;
+        assert_eq!(outcomes.len(), 1);
+        outcomes.remove(0).map_err(Failure::Tree)
     }
 }
 
@@ -156,14 +156,14 @@ const SET: Kind = Kind::Set { dir: false };
 
 #[test]
 fn paths_are_cleaned_and_keys_lead_back_to_them() {
-    for (given, clean) in [
+    for (raw, clean) in [
         ("", ""),
         ("/", ""),
         ("//a/./b/../c/", "/a/c"),
         ("/..", ""),
         ("a", "/a"),
     ] {
-        assert_eq!(Path::clean(given.as_bytes()).bytes(), clean, "{given}");
+        assert_eq!(Path::clean(raw.as_bytes()).bytes(), clean, "{raw}");
     }
     for path in ["/a", "/a/b/c", "/ /\u{e9}"] {
         let path = Path::clean(path.as_bytes());
@@ -186,22 +186,22 @@ fn paths_are_cleaned_and_keys_lead_back_to_them() {
 /// Goal: a write that loses a race is applied to the new state and gets the next index.
 #[test]
 fn a_lost_race_costs_one_round() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     let mut slow = Writing::new(vec![write("/a/b", SET)], NOW);
     let Turn::Ask(read) = slow.turn(None) else {
         panic!("it reads first");
     };
-    let Turn::Ask(first) = slow.turn(Some(store.ask(read))) else {
+    let Turn::Ask(first) = slow.turn(Some(store.execute(read))) else {
         panic!("it writes then");
     };
     store.write("/a/b", SET).unwrap();
-    let Turn::Ask(second) = slow.turn(Some(store.ask(first))) else {
+    let Turn::Ask(second) = slow.turn(Some(store.execute(first))) else {
         panic!("it writes again at once");
     };
-    let Turn::End(Ok(mut made)) = slow.turn(Some(store.ask(second))) else {
-        panic!("nobody was faster");
+    let Turn::End(Ok(mut outcomes)) = slow.turn(Some(store.execute(second))) else {
+        panic!("no concurrent write happened");
     };
-    let written = made.remove(0).unwrap();
+    let written = outcomes.remove(0).unwrap();
     assert_eq!(written.index, 2);
     assert_eq!(
         written
@@ -218,12 +218,12 @@ fn a_lost_race_costs_one_round() {
 /// Goal: no write is rejected because of a stale read.
 #[test]
 fn rejections_are_confirmed_by_a_second_read() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     let mut update = Writing::new(vec![write("/a", Kind::Update)], NOW);
     let Turn::Ask(read) = update.turn(None) else {
         panic!("it reads first");
     };
-    let old = store.ask(read);
+    let old = store.execute(read);
     store.write("/a", SET).unwrap();
     let Turn::Ask(Request::Txn(again)) = update.turn(Some(old)) else {
         panic!("it reads again");
@@ -233,11 +233,11 @@ fn rejections_are_confirmed_by_a_second_read() {
         _ => panic!("a read"),
     };
     assert!(!again.success.iter().any(serializable));
-    let Turn::Ask(write) = update.turn(Some(store.ask(Request::Txn(again)))) else {
+    let Turn::Ask(write) = update.turn(Some(store.execute(Request::Txn(again)))) else {
         panic!("it writes");
     };
     assert!(matches!(
-        update.turn(Some(store.ask(write))),
+        update.turn(Some(store.execute(write))),
         Turn::End(Ok(_))
     ));
     let refused = store.write("/b/c", Kind::Update);
@@ -249,7 +249,7 @@ fn rejections_are_confirmed_by_a_second_read() {
 
 #[test]
 fn a_directory_goes_with_all_in_it() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     for path in ["/a/b/c", "/a/_h/x", "/a/z", "/ab"] {
         store.write(path, SET).unwrap();
     }
@@ -275,7 +275,7 @@ fn a_directory_goes_with_all_in_it() {
 /// directory on the path, sets an expiration time and removes the oldest event.
 #[test]
 fn the_deepest_path_fits_into_a_transaction() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     for _ in 0..limits::V2_EVENTS_MAX {
         store.write("/a", SET).unwrap();
     }
@@ -296,7 +296,7 @@ fn the_deepest_path_fits_into_a_transaction() {
 
 #[test]
 fn nodes_expire_in_order_of_time() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     let mut until = |path: &str, seconds: i64| {
         let write = Write {
             expiration: Some(NOW + seconds * SECOND),
@@ -320,7 +320,7 @@ fn nodes_expire_in_order_of_time() {
         )
         .unwrap();
     store.write("/dir/inner", SET).unwrap();
-    let expire = |store: &mut Store, at| store.run(Expiring::new(NOW + at, NOW + at)).unwrap();
+    let expire = |store: &mut TestStore, at| store.run(Expiring::new(NOW + at, NOW + at)).unwrap();
     assert_eq!(expire(&mut store, 0), None);
     assert_eq!(expire(&mut store, 4 * SECOND), Some(2));
     assert_eq!(expire(&mut store, 4 * SECOND), None);
@@ -342,7 +342,7 @@ fn nodes_expire_in_order_of_time() {
 /// Goal: a read of a large directory returns all nodes, in order and without hidden ones.
 #[test]
 fn a_large_directory_comes_in_pages() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     for number in 0..2500 {
         store.write(&format!("/d/{number:05}"), SET).unwrap();
     }
@@ -373,7 +373,7 @@ fn writes_made_together_are_as_if_made_in_turn() {
             value: Bytes::new(),
         })
     };
-    let wanted = [
+    let expected = [
         ("/a/b", SET),
         ("/a/b", known(1)),
         ("/a/b", known(1)),
@@ -389,35 +389,35 @@ fn writes_made_together_are_as_if_made_in_turn() {
         ("/q", order),
         ("/a/d", SET),
     ];
-    let writes = wanted.map(|(path, kind)| Write {
+    let writes = expected.map(|(path, kind)| Write {
         expiration: (path == "/a/d").then_some(NOW + SECOND),
         ..write(path, kind)
     });
-    let (mut alone, mut together) = (Store::default(), Store::default());
+    let (mut alone, mut batched) = (TestStore::default(), TestStore::default());
     let in_turn = writes.iter().map(|write| alone.make(write.clone()));
     let in_turn: Vec<Result<Written, Failure>> = in_turn.collect();
     let (mut at_once, mut rounds) = (Vec::new(), 0);
     while at_once.len() < writes.len() {
         let rest = writes[at_once.len()..].to_vec();
-        let made = together.run(Writing::new(rest, NOW)).unwrap();
-        at_once.extend(made.into_iter().map(|one| one.map_err(Failure::Tree)));
+        let outcomes = batched.run(Writing::new(rest, NOW)).unwrap();
+        at_once.extend(outcomes.into_iter().map(|one| one.map_err(Failure::Tree)));
         rounds += 1;
     }
     assert_eq!(at_once, in_turn);
     assert!(rounds < writes.len() / 2, "{rounds}");
-    let values = |store: &Store| -> Vec<(Bytes, Bytes)> {
+    let values = |store: &TestStore| -> Vec<(Bytes, Bytes)> {
         let pairs = store.pairs.iter();
         pairs
             .map(|(key, (value, _))| (key.clone(), value.clone()))
             .collect()
     };
-    assert_eq!(values(&together), values(&alone));
+    assert_eq!(values(&batched), values(&alone));
 }
 
 /// Goal: `CreateInOrder` fails if the generated name exists, which only the transaction can detect.
 #[test]
 fn a_name_in_order_may_be_taken() {
-    let mut store = Store::default();
+    let mut store = TestStore::default();
     let taken = format!("/q/{}", layout::in_order(2));
     store.write(&taken, SET).unwrap();
     let order = || Kind::CreateInOrder { dir: false };

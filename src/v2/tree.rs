@@ -59,7 +59,7 @@ pub struct Condition {
 
 /// Part of the tree that a write has to read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Look {
+pub(super) enum Lookup {
     /// The node at this path.
     Node(Path),
     /// Whether this directory has children.
@@ -67,11 +67,11 @@ pub(super) enum Look {
 }
 
 /// Error code and cause of a rejected write.
-pub(super) type Wrong = (Code, Bytes);
+pub(super) type Rejection = (Code, Bytes);
 
 /// Part of the tree at one index.
 #[derive(Clone, Default, Debug)]
-pub(super) struct View {
+pub(super) struct TreeView {
     /// Index of the last change.
     pub index: u64,
     /// Modification revision of the head. Zero if the head does not exist.
@@ -83,7 +83,7 @@ pub(super) struct View {
 
 /// Records to write, and the event of the change.
 #[derive(Clone, Default, PartialEq, Debug)]
-pub(super) struct Change {
+pub(super) struct TreeChange {
     pub event: Event,
     pub puts: Vec<(Path, Node)>,
     /// Removed node. If it is a directory, everything below it is removed, too.
@@ -94,14 +94,14 @@ pub(super) struct Change {
     pub absent: Option<Path>,
 }
 
-impl View {
+impl TreeView {
     /// Returns a node that was read, or `None` if it does not exist.
     fn node(&self, path: &Path) -> Option<&Node> {
         self.nodes.get(path).and_then(Option::as_ref)
     }
 
     /// Applies a change to the view. Discards which directories have children.
-    pub fn take(&mut self, change: &Change) {
+    pub fn apply(&mut self, change: &TreeChange) {
         self.index += 1;
         if let Some((removed, _)) = &change.removed {
             for (path, node) in &mut self.nodes {
@@ -117,14 +117,14 @@ impl View {
     }
 
     /// Returns an existing node, or `None` for the root. The error names the first missing part.
-    pub fn find(&self, path: &Path) -> Result<Option<&Node>, Wrong> {
+    pub fn find(&self, path: &Path) -> Result<Option<&Node>, Rejection> {
         let mut found = None;
         for way in path.ways() {
             let Some(node) = self.node(&way) else {
-                return wrong(Code::KeyNotFound, &way);
+                return rejection(Code::KeyNotFound, &way);
             };
             if !node.dir && way != *path {
-                return wrong(Code::NotDir, &way);
+                return rejection(Code::NotDir, &way);
             }
             found = Some(node);
         }
@@ -132,7 +132,7 @@ impl View {
     }
 
     /// Returns an existing node. Rejects the root.
-    fn target(&self, path: &Path) -> Result<&Node, Wrong> {
+    fn target(&self, path: &Path) -> Result<&Node, Rejection> {
         match self.find(path)? {
             Some(node) => Ok(node),
             None => Err(root()),
@@ -140,10 +140,10 @@ impl View {
     }
 
     /// Returns a file that meets the condition.
-    fn compared(&self, path: &Path, condition: &Condition) -> Result<&Node, Wrong> {
+    fn matching_file(&self, path: &Path, condition: &Condition) -> Result<&Node, Rejection> {
         let node = match self.find(path)? {
             Some(node) if !node.dir => node,
-            Some(_) | None => return wrong(Code::NotFile, path),
+            Some(_) | None => return rejection(Code::NotFile, path),
         };
         let value = node.value.clone().unwrap_or_default();
         let by_index = condition.index == 0 || condition.index == node.modified_index;
@@ -159,7 +159,7 @@ impl View {
         Err((Code::TestFailed, cause.into()))
     }
 
-    pub fn refuse(&self, (code, cause): Wrong) -> Error {
+    pub fn refuse(&self, (code, cause): Rejection) -> Error {
         Error {
             code,
             cause,
@@ -168,32 +168,32 @@ impl View {
     }
 }
 
-fn wrong<T>(code: Code, path: &Path) -> Result<T, Wrong> {
+fn rejection<T>(code: Code, path: &Path) -> Result<T, Rejection> {
     Err((code, path.bytes().clone()))
 }
 
-fn root() -> Wrong {
+fn root() -> Rejection {
     (Code::RootReadOnly, Bytes::from_static(b"/"))
 }
 
 impl Write {
     /// Returns the parts of the tree that the write depends on. A generated name is not among them
     /// because it depends on the index.
-    pub(super) fn looks(&self) -> Vec<Look> {
-        let mut looks: Vec<Look> = self.path.ways().map(Look::Node).collect();
+    pub(super) fn lookups(&self) -> Vec<Lookup> {
+        let mut lookups: Vec<Lookup> = self.path.ways().map(Lookup::Node).collect();
         if self.kind
             == (Kind::Delete {
                 dir: true,
                 recursive: false,
             })
         {
-            looks.push(Look::Children(self.path.clone()));
+            lookups.push(Lookup::Children(self.path.clone()));
         }
-        looks
+        lookups
     }
 
     /// Computes the change from the current state.
-    pub(super) fn apply(&self, view: &View, now: i64) -> Result<Change, Wrong> {
+    pub(super) fn apply(&self, view: &TreeView, now: i64) -> Result<TreeChange, Rejection> {
         match &self.kind {
             Kind::Set { dir } => self.set(view, *dir, now),
             Kind::Create { dir } => self.create(view, self.path.clone(), *dir, Action::Create, now),
@@ -206,13 +206,13 @@ impl Write {
             Kind::Update => {
                 let before = view.target(&self.path)?;
                 if before.dir && !self.value.is_empty() {
-                    return wrong(Code::NotFile, &self.path);
+                    return rejection(Code::NotFile, &self.path);
                 }
                 Ok(self.replace(view, before, Action::Update, now))
             }
             Kind::CompareAndSwap(_) if self.path.is_root() => Err(root()),
             Kind::CompareAndSwap(condition) => {
-                let before = view.compared(&self.path, condition)?;
+                let before = view.matching_file(&self.path, condition)?;
                 Ok(self.replace(view, before, Action::CompareAndSwap, now))
             }
             Kind::Delete { dir, recursive } => {
@@ -222,10 +222,10 @@ impl Write {
                 };
                 if before.dir && !*recursive {
                     if !*dir {
-                        return wrong(Code::NotFile, &self.path);
+                        return rejection(Code::NotFile, &self.path);
                     }
                     if view.directories_with_children.get(&self.path) != Some(&false) {
-                        return wrong(Code::DirNotEmpty, &self.path);
+                        return rejection(Code::DirNotEmpty, &self.path);
                     }
                 }
                 Ok(remove(
@@ -237,18 +237,18 @@ impl Write {
                 ))
             }
             Kind::CompareAndDelete(condition) => {
-                let before = view.compared(&self.path, condition)?;
+                let before = view.matching_file(&self.path, condition)?;
                 let (index, action) = (view.index + 1, Action::CompareAndDelete);
                 Ok(remove(index, &self.path, before, action, now))
             }
         }
     }
 
-    fn set(&self, view: &View, dir: bool, now: i64) -> Result<Change, Wrong> {
+    fn set(&self, view: &TreeView, dir: bool, now: i64) -> Result<TreeChange, Rejection> {
         let before = match view.find(&self.path) {
             Ok(before) => before,
             Err((Code::KeyNotFound, _)) if !self.refresh => None,
-            Err(wrong) => return Err(wrong),
+            Err(rejection) => return Err(rejection),
         };
         let kept = before.and_then(|before| before.value.clone());
         let write = Self {
@@ -266,12 +266,12 @@ impl Write {
     /// Creates a node with all missing directories on its path.
     fn create(
         &self,
-        view: &View,
+        view: &TreeView,
         path: Path,
         dir: bool,
         action: Action,
         now: i64,
-    ) -> Result<Change, Wrong> {
+    ) -> Result<TreeChange, Rejection> {
         let index = view.index + 1;
         let Some((directory, _)) = path.split() else {
             return Err(root());
@@ -283,11 +283,11 @@ impl Write {
             modified_index: index,
             expiration: None,
         };
-        let mut change = Change::default();
+        let mut change = TreeChange::default();
         for way in directory.ways() {
             match view.node(&way) {
                 Some(node) if node.dir => {}
-                Some(_) => return wrong(Code::NotDir, &way),
+                Some(_) => return rejection(Code::NotDir, &way),
                 None => change.puts.push((way, fresh(true, None))),
             }
         }
@@ -296,8 +296,8 @@ impl Write {
         change.absent = (!view.nodes.contains_key(&path)).then(|| path.clone());
         let replaces = action == Action::Set;
         match before {
-            Some(_) if !replaces => return wrong(Code::NodeExist, &path),
-            Some(before) if before.dir => return wrong(Code::NotFile, &path),
+            Some(_) if !replaces => return rejection(Code::NodeExist, &path),
+            Some(before) if before.dir => return rejection(Code::NotFile, &path),
             Some(_) | None => {}
         }
         let node = Node {
@@ -307,8 +307,8 @@ impl Write {
         change.outdated = before.and_then(|before| before.expiration);
         change.event = Event {
             action: action as i32,
-            node: Some(show(&path, &node, now)),
-            prev_node: before.map(|before| show(&path, before, now)),
+            node: Some(client_node(&path, &node, now)),
+            prev_node: before.map(|before| client_node(&path, before, now)),
             refresh: false,
         };
         change.puts.push((path, node));
@@ -316,13 +316,13 @@ impl Write {
     }
 
     /// Replaces the value of an existing node.
-    fn replace(&self, view: &View, before: &Node, action: Action, now: i64) -> Change {
+    fn replace(&self, view: &TreeView, before: &Node, action: Action, now: i64) -> TreeChange {
         let index = view.index + 1;
         let value = match self.refresh {
             true => before.value.clone(),
             false => Some(self.value.clone()),
         };
-        let told = Node {
+        let event_node = Node {
             dir: before.dir,
             value: value.filter(|_| !before.dir),
             created_index: before.created_index,
@@ -337,46 +337,52 @@ impl Write {
                 true => before.modified_index,
                 false => index,
             },
-            ..told.clone()
+            ..event_node.clone()
         };
-        Change {
+        TreeChange {
             event: Event {
                 action: action as i32,
-                node: Some(show(&self.path, &told, now)),
-                prev_node: Some(show(&self.path, before, now)),
+                node: Some(client_node(&self.path, &event_node, now)),
+                prev_node: Some(client_node(&self.path, before, now)),
                 refresh: self.refresh,
             },
             puts: vec![(self.path.clone(), node)],
             outdated: before.expiration,
-            ..Change::default()
+            ..TreeChange::default()
         }
     }
 }
 
 /// Removes a node with everything below it.
-pub(super) fn remove(index: u64, path: &Path, before: &Node, action: Action, now: i64) -> Change {
-    let told = Node {
+pub(super) fn remove(
+    index: u64,
+    path: &Path,
+    before: &Node,
+    action: Action,
+    now: i64,
+) -> TreeChange {
+    let event_node = Node {
         dir: before.dir,
         value: None,
         created_index: before.created_index,
         modified_index: index,
         expiration: None,
     };
-    Change {
+    TreeChange {
         event: Event {
             action: action as i32,
-            node: Some(show(path, &told, now)),
-            prev_node: Some(show(path, before, now)),
+            node: Some(client_node(path, &event_node, now)),
+            prev_node: Some(client_node(path, before, now)),
             refresh: false,
         },
         removed: Some((path.clone(), before.clone())),
         outdated: before.expiration,
-        ..Change::default()
+        ..TreeChange::default()
     }
 }
 
 /// Returns a node as clients see it, with the remaining seconds rounded up.
-pub(super) fn show(path: &Path, node: &Node, now: i64) -> Shown {
+pub(super) fn client_node(path: &Path, node: &Node, now: i64) -> Shown {
     let left = node.expiration.map_or(0, |time| time.saturating_sub(now));
     Shown {
         path: path.bytes().clone(),

@@ -22,17 +22,17 @@ use prost::Message;
 
 use super::{
     Error, Exchange, Kind, Path, Turn, Write,
-    exchange::{look_ops, reads, txn_of, written_by},
+    exchange::{lookup_ops, mod_revision_equals, reads, txn_response},
     layout, planted,
-    tree::{Change, Look, View},
+    tree::{Lookup, TreeChange, TreeView},
 };
 
 /// Maximum number of reads for the writes of a transaction. The first write is exempt.
-const LOOKS_MAX: usize = 100;
+const LOOKUPS_MAX: usize = 100;
 /// Size of the events in bytes from which a transaction accepts no further write.
 const EVENTS_BYTES_MAX: usize = 128 * 1024;
 /// Number of operations that a change may need in addition to one for each part of its path.
-const OPERATIONS_OF_A_CHANGE: usize = 6;
+const OPERATIONS_PER_CHANGE: usize = 6;
 
 /// Exchange that applies writes.
 #[derive(Debug)]
@@ -41,16 +41,16 @@ pub struct Writing {
     now: i64,
     /// Number of events that the tree keeps.
     history: u64,
-    looks: BTreeSet<Look>,
+    lookups: BTreeSet<Lookup>,
     /// Nodes with the names that `CreateInOrder` generated in the last round.
-    names: Vec<Look>,
-    stage: Stage,
+    names: Vec<Lookup>,
+    stage: WriteStage,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum WriteStage {
     /// Whether the read is linearizable.
-    Reading { surely: bool },
+    Reading { linearizable: bool },
     /// Results of the writes if the transaction succeeds.
     Writing(Vec<Result<Written, Error>>),
 }
@@ -68,14 +68,14 @@ impl Writing {
     /// Creates an exchange that applies writes at `now`, in nanoseconds since 1970. The result
     /// covers the first writes, at least one. The caller has to submit the others again.
     pub fn new(mut writes: Vec<Write>, now: i64) -> Self {
-        let mut looks = BTreeSet::new();
+        let mut lookups = BTreeSet::new();
         let mut kept = 0;
         for write in &writes {
-            let more = write.looks();
-            if kept > 0 && looks.len() + more.len() > LOOKS_MAX {
+            let more = write.lookups();
+            if kept > 0 && lookups.len() + more.len() > LOOKUPS_MAX {
                 break;
             }
-            looks.extend(more);
+            lookups.extend(more);
             kept += 1;
         }
         writes.truncate(kept);
@@ -83,9 +83,11 @@ impl Writing {
             writes,
             now,
             history: limits::V2_EVENTS_MAX,
-            looks,
+            lookups,
             names: Vec::new(),
-            stage: Stage::Reading { surely: false },
+            stage: WriteStage::Reading {
+                linearizable: false,
+            },
         }
     }
 
@@ -96,18 +98,22 @@ impl Writing {
         Self { history, ..self }
     }
 
-    fn all_looks(&self) -> Vec<Look> {
-        self.looks.iter().chain(&self.names).cloned().collect()
+    fn all_lookups(&self) -> Vec<Lookup> {
+        self.lookups.iter().chain(&self.names).cloned().collect()
     }
 
-    fn read(&mut self, surely: bool) -> Turn<Vec<Result<Written, Error>>> {
-        self.stage = Stage::Reading { surely };
-        Turn::Ask(reads(look_ops(&self.all_looks(), !surely)))
+    fn read(&mut self, linearizable: bool) -> Turn<Vec<Result<Written, Error>>> {
+        self.stage = WriteStage::Reading { linearizable };
+        Turn::Ask(reads(lookup_ops(&self.all_lookups(), !linearizable)))
     }
 
     /// Computes the changes from the state that was read.
-    fn decide(&mut self, mut view: View, surely: bool) -> Turn<Vec<Result<Written, Error>>> {
-        let mut batch = Batch::new(&view, self.history);
+    fn decide(
+        &mut self,
+        mut view: TreeView,
+        linearizable: bool,
+    ) -> Turn<Vec<Result<Written, Error>>> {
+        let mut batch = ChangeBatch::new(&view, self.history);
         let mut results = Vec::new();
         self.names.clear();
         for write in &self.writes {
@@ -116,23 +122,23 @@ impl Writing {
             }
             match write.apply(&view, self.now) {
                 Ok(change) => {
-                    self.names.extend(change.absent.clone().map(Look::Node));
+                    self.names.extend(change.absent.clone().map(Lookup::Node));
                     batch.add(&change);
-                    view.take(&change);
+                    view.apply(&change);
                     results.push(Ok(Written {
                         event: change.event,
                         index: batch.index,
                     }));
                 }
-                Err(wrong) => results.push(Err(view.refuse(wrong))),
+                Err(rejection) => results.push(Err(view.refuse(rejection))),
             }
         }
         if batch.changes > 0 {
-            let instead = look_ops(&self.all_looks(), false);
-            self.stage = Stage::Writing(results);
-            return Turn::Ask(batch.txn(instead));
+            let on_conflict = lookup_ops(&self.all_lookups(), false);
+            self.stage = WriteStage::Writing(results);
+            return Turn::Ask(batch.txn(on_conflict));
         }
-        match surely || mutant!("v2-refusal-of-an-old-state") {
+        match linearizable || mutant!("v2-refusal-of-an-old-state") {
             true => Turn::End(Ok(results)),
             false => self.read(true),
         }
@@ -142,23 +148,23 @@ impl Writing {
 impl Exchange for Writing {
     type End = Vec<Result<Written, Error>>;
 
-    fn turn(&mut self, heard: Option<Result<Response, ApiError>>) -> Turn<Self::End> {
-        let Some(heard) = heard else {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Self::End> {
+        let Some(reply) = reply else {
             return self.read(false);
         };
-        let mut txn = match txn_of(heard) {
+        let mut txn = match txn_response(reply) {
             Ok(txn) => txn,
             Err(failure) => return Turn::End(Err(failure)),
         };
-        let surely = match &mut self.stage {
-            Stage::Reading { surely } => *surely,
-            Stage::Writing(results) if txn.succeeded => {
+        let linearizable = match &mut self.stage {
+            WriteStage::Reading { linearizable } => *linearizable,
+            WriteStage::Writing(results) if txn.succeeded => {
                 return Turn::End(Ok(std::mem::take(results)));
             }
-            Stage::Writing(_) => true,
+            WriteStage::Writing(_) => true,
         };
-        match View::read(&self.all_looks(), &mut txn) {
-            Ok(view) => self.decide(view, surely),
+        match TreeView::read(&self.all_lookups(), &mut txn) {
+            Ok(view) => self.decide(view, linearizable),
             Err(failure) => Turn::End(Err(failure)),
         }
     }
@@ -166,7 +172,7 @@ impl Exchange for Writing {
 
 /// Changes that share a transaction, each with its own index.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct ChangeBatch {
     /// Index of the last change.
     pub index: u64,
     guard: i64,
@@ -183,9 +189,9 @@ pub(super) struct Batch {
     bytes: usize,
 }
 
-impl Batch {
+impl ChangeBatch {
     /// Creates an empty batch on top of the state that was read.
-    pub fn new(view: &View, history: u64) -> Self {
+    pub fn new(view: &TreeView, history: u64) -> Self {
         Self {
             index: view.index,
             guard: view.guard,
@@ -203,8 +209,8 @@ impl Batch {
     /// directory is empty has to be the first. A transaction must not both remove and write a key.
     fn has_space_for(&self, write: &Write) -> bool {
         let operations = self.puts.len() + self.removals.len();
-        let more = write.path.parts() + OPERATIONS_OF_A_CHANGE;
-        let looks = matches!(
+        let more = write.path.parts() + OPERATIONS_PER_CHANGE;
+        let lookups = matches!(
             write.kind,
             Kind::Delete {
                 dir: true,
@@ -214,11 +220,11 @@ impl Batch {
         let fits = operations + more <= limits::TXN_OPS_MAX && self.bytes < EVENTS_BYTES_MAX;
         let mut cleared = self.cleared.iter();
         let is_clear = !cleared.any(|path| write.path == *path || write.path.is_below(path));
-        self.changes == 0 || (fits && !looks && is_clear)
+        self.changes == 0 || (fits && !lookups && is_clear)
     }
 
     /// Adds a change, which gets the next index.
-    pub fn add(&mut self, change: &Change) {
+    pub fn add(&mut self, change: &TreeChange) {
         self.index += 1;
         self.changes += 1;
         self.absent.extend(change.absent.clone());
@@ -261,8 +267,8 @@ impl Batch {
     }
 
     /// Returns the transaction that writes the batch. If the comparison fails, it runs the
-    /// operations of `instead`.
-    pub fn txn(mut self, instead: Vec<RequestOp>) -> Request {
+    /// operations of `on_conflict`.
+    pub fn txn(mut self, on_conflict: Vec<RequestOp>) -> Request {
         if self.changes > 0 {
             let head = Head { index: self.index };
             let key = Bytes::from_static(layout::HEAD.as_bytes());
@@ -288,11 +294,11 @@ impl Batch {
             request: Some(request),
         });
         let head = Bytes::from_static(layout::HEAD.as_bytes());
-        let unchanged = written_by(head, self.guard);
+        let unchanged = mod_revision_equals(head, self.guard);
         let absent = self
             .absent
             .iter()
-            .map(|path| written_by(layout::node(path), 0));
+            .map(|path| mod_revision_equals(layout::node(path), 0));
         let compare = std::iter::once(unchanged).chain(absent);
         let compare: Vec<Compare> = compare
             .filter(|_| !mutant!("v2-head-not-compared"))
@@ -300,7 +306,7 @@ impl Batch {
         Request::Txn(TxnRequest {
             compare,
             success: ops.collect(),
-            failure: instead,
+            failure: on_conflict,
         })
     }
 }

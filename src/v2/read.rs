@@ -13,9 +13,9 @@ use fated_proto::{
 
 use super::{
     Exchange, Failure, Path, Turn,
-    exchange::{decoded, look_ops, range_at, range_op, reads, txn_of},
+    exchange::{decoded, lookup_ops, range_at, range_op, reads, txn_response},
     layout,
-    tree::{Look, View, show},
+    tree::{Lookup, TreeView, client_node},
 };
 
 /// Maximum number of nodes in a page.
@@ -30,7 +30,7 @@ pub struct Reading {
     quorum: bool,
     now: i64,
     /// Nodes on the path. `None` until the first page has arrived.
-    view: Option<View>,
+    view: Option<TreeView>,
     revision: i64,
     /// Nodes below the path that have been read so far.
     below: BTreeMap<Path, Node>,
@@ -69,8 +69,8 @@ impl Reading {
         }
     }
 
-    fn looks(&self) -> Vec<Look> {
-        self.path.ways().map(Look::Node).collect()
+    fn lookups(&self) -> Vec<Lookup> {
+        self.path.ways().map(Lookup::Node).collect()
     }
 
     fn page(&self, after: Option<Bytes>) -> RangeRequest {
@@ -92,27 +92,27 @@ impl Reading {
         self.view = None;
         self.revision = 0;
         self.below.clear();
-        let mut ops = look_ops(&self.looks(), !self.quorum);
+        let mut ops = lookup_ops(&self.lookups(), !self.quorum);
         ops.push(range_op(self.page(None)));
         Turn::Ask(reads(ops))
     }
 
-    fn first(&mut self, heard: Result<Response, ApiError>) -> Result<Turn<Found>, Failure> {
-        let mut txn = txn_of(heard)?;
-        let looks = self.looks();
-        let page = range_at(&mut txn, looks.len() + 1);
+    fn on_first_page(&mut self, reply: Result<Response, ApiError>) -> Result<Turn<Found>, Failure> {
+        let mut txn = txn_response(reply)?;
+        let lookups = self.lookups();
+        let page = range_at(&mut txn, lookups.len() + 1);
         self.revision = txn.header.as_ref().map_or(0, |header| header.revision);
-        let view = View::read(&looks, &mut txn)?;
-        if let Err(wrong) = view.find(&self.path) {
-            return Err(Failure::Tree(view.refuse(wrong)));
+        let view = TreeView::read(&lookups, &mut txn)?;
+        if let Err(rejection) = view.find(&self.path) {
+            return Err(Failure::Tree(view.refuse(rejection)));
         }
         self.view = Some(view);
-        self.take(&page)
+        self.add_page(&page)
     }
 
     /// Stores the nodes of a page. Returns the request for the next page, or the result after the
     /// last one.
-    fn take(&mut self, page: &RangeResponse) -> Result<Turn<Found>, Failure> {
+    fn add_page(&mut self, page: &RangeResponse) -> Result<Turn<Found>, Failure> {
         for kv in &page.kvs {
             let path = layout::path_of(&kv.key).ok_or_else(|| Failure::Damaged(kv.key.clone()))?;
             self.below.insert(path, decoded(kv)?);
@@ -152,7 +152,7 @@ impl Reading {
             .map(|(path, node)| self.list(path, node, inside));
         let nodes = nodes.collect();
         Listed {
-            shown: show(path, node, self.now),
+            shown: client_node(path, node, self.now),
             nodes,
         }
     }
@@ -161,18 +161,18 @@ impl Reading {
 impl Exchange for Reading {
     type End = Found;
 
-    fn turn(&mut self, heard: Option<Result<Response, ApiError>>) -> Turn<Found> {
-        let Some(heard) = heard else {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Found> {
+        let Some(reply) = reply else {
             return self.begin();
         };
         if self.view.is_none() {
             return self
-                .first(heard)
+                .on_first_page(reply)
                 .unwrap_or_else(|failure| Turn::End(Err(failure)));
         }
-        match heard.map(Response::joined) {
+        match reply.map(Response::joined) {
             Ok(Response::Range(page)) => {
-                let taken = self.take(&page);
+                let taken = self.add_page(&page);
                 taken.unwrap_or_else(|failure| Turn::End(Err(failure)))
             }
             // The revision of the pages was compacted meanwhile. Start again.

@@ -14,7 +14,7 @@ use fated_proto::{
 
 use super::{
     Code, Error, Exchange, Failure, Path, Turn,
-    exchange::{decoded, get, range_at, range_op, reads, txn_of},
+    exchange::{decoded, get, range_at, range_op, reads, txn_response},
     layout,
 };
 
@@ -99,7 +99,7 @@ impl Waiting {
     }
 
     /// Returns true if a stored event matches.
-    fn saw(&self, event: &Event) -> bool {
+    fn matches_stored(&self, event: &Event) -> bool {
         let Some(node) = event.node.as_ref().filter(|_| !event.refresh) else {
             return false;
         };
@@ -129,8 +129,11 @@ impl Waiting {
         Turn::Ask(reads(ops))
     }
 
-    fn first(&mut self, heard: Result<Response, ApiError>) -> Result<Turn<Waited>, Failure> {
-        let mut txn = txn_of(heard)?;
+    fn on_first_page(
+        &mut self,
+        reply: Result<Response, ApiError>,
+    ) -> Result<Turn<Waited>, Failure> {
+        let mut txn = txn_response(reply)?;
         self.revision = txn.header.as_ref().map_or(0, |header| header.revision);
         if let Some(kv) = range_at(&mut txn, 0).kvs.first() {
             self.index = decoded::<Head>(kv)?.index;
@@ -148,13 +151,13 @@ impl Waiting {
                 index: self.index,
             }));
         }
-        self.take(&range_at(&mut txn, 1))
+        self.search_page(&range_at(&mut txn, 1))
     }
 
-    fn take(&mut self, page: &RangeResponse) -> Result<Turn<Waited>, Failure> {
+    fn search_page(&mut self, page: &RangeResponse) -> Result<Turn<Waited>, Failure> {
         for kv in &page.kvs {
             let event = decoded(kv)?;
-            if self.saw(&event) {
+            if self.matches_stored(&event) {
                 return Ok(self.ended(Some(event)));
             }
         }
@@ -197,14 +200,14 @@ pub fn index_of(event: &Event) -> u64 {
 impl Exchange for Waiting {
     type End = Waited;
 
-    fn turn(&mut self, heard: Option<Result<Response, ApiError>>) -> Turn<Waited> {
-        let Some(heard) = heard else {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Waited> {
+        let Some(reply) = reply else {
             return self.begin();
         };
         let taken = match self.revision {
-            0 => self.first(heard),
-            _ => match heard.map(Response::joined) {
-                Ok(Response::Range(page)) => self.take(&page),
+            0 => self.on_first_page(reply),
+            _ => match reply.map(Response::joined) {
+                Ok(Response::Range(page)) => self.search_page(&page),
                 // The remaining events were compacted meanwhile. Start again.
                 Err(ApiError::Compacted) => return self.begin(),
                 Ok(_) => Err(Failure::Store(ApiError::UnknownMethod)),

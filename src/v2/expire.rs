@@ -17,10 +17,10 @@ use fated_proto::{
 
 use super::{
     Exchange, Failure, Path, Turn,
-    exchange::{look_ops, range_at, range_op, reads, txn_of},
+    exchange::{lookup_ops, range_at, range_op, reads, txn_response},
     layout,
-    tree::{self, Look, View},
-    writing::Batch,
+    tree::{self, Lookup, TreeView},
+    write::ChangeBatch,
 };
 
 /// Maximum number of nodes that one transaction expires. Each takes five operations.
@@ -34,13 +34,13 @@ pub struct Expiring {
     until: i64,
     history: u64,
     due: Vec<(i64, Path)>,
-    stage: Stage,
+    stage: ExpiryStage,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Stage {
+enum ExpiryStage {
     Listing,
-    Looking,
+    Reading,
     /// Number of events in the transaction.
     Writing(u64),
 }
@@ -55,7 +55,7 @@ impl Expiring {
             until,
             history: limits::V2_EVENTS_MAX,
             due: Vec::new(),
-            stage: Stage::Listing,
+            stage: ExpiryStage::Listing,
         }
     }
 
@@ -66,11 +66,11 @@ impl Expiring {
     }
 
     fn list(&mut self) -> Turn<Option<u64>> {
-        self.stage = Stage::Listing;
-        Turn::Ask(reads(vec![self.hints()]))
+        self.stage = ExpiryStage::Listing;
+        Turn::Ask(reads(vec![self.expiration_records()]))
     }
 
-    fn hints(&self) -> RequestOp {
+    fn expiration_records(&self) -> RequestOp {
         let (key, range_end) = layout::expirations_until(self.until);
         range_op(RangeRequest {
             key,
@@ -84,8 +84,8 @@ impl Expiring {
 
     /// Reads the nodes of these expiration records, and the records once more. Both must come from
     /// the same revision so that the node that expires first gets the first event.
-    fn look(&mut self, hints: &RangeResponse) -> Result<Turn<Option<u64>>, Failure> {
-        let due = hints.kvs.iter().map(|kv| {
+    fn lookup(&mut self, expiration_records: &RangeResponse) -> Result<Turn<Option<u64>>, Failure> {
+        let due = expiration_records.kvs.iter().map(|kv| {
             layout::expiration_of(&kv.key).ok_or_else(|| Failure::Damaged(kv.key.clone()))
         });
         let due: Vec<(i64, Path)> = due.collect::<Result<_, _>>()?;
@@ -93,35 +93,35 @@ impl Expiring {
             return Ok(Turn::End(Ok(None)));
         }
         self.due = due;
-        self.stage = Stage::Looking;
-        let mut ops = look_ops(&self.looks(), true);
-        ops.push(self.hints());
+        self.stage = ExpiryStage::Reading;
+        let mut ops = lookup_ops(&self.lookups(), true);
+        ops.push(self.expiration_records());
         Ok(Turn::Ask(reads(ops)))
     }
 
     fn decide(&mut self, mut txn: TxnResponse) -> Result<Turn<Option<u64>>, Failure> {
-        let looks = self.looks();
-        let hints = range_at(&mut txn, looks.len() + 1);
-        let known = hints.kvs.iter().map(|kv| &kv.key);
-        let told = self
+        let lookups = self.lookups();
+        let expiration_records = range_at(&mut txn, lookups.len() + 1);
+        let known = expiration_records.kvs.iter().map(|kv| &kv.key);
+        let due_keys = self
             .due
             .iter()
             .map(|(time, path)| layout::expiration(*time, path));
-        if !told.eq(known.cloned()) {
-            return self.look(&hints);
+        if !due_keys.eq(known.cloned()) {
+            return self.lookup(&expiration_records);
         }
-        let view = View::read(&looks, &mut txn)?;
+        let view = TreeView::read(&lookups, &mut txn)?;
         Ok(self.end(&view))
     }
 
-    fn looks(&self) -> Vec<Look> {
+    fn lookups(&self) -> Vec<Lookup> {
         let paths: BTreeSet<&Path> = self.due.iter().map(|(_, path)| path).collect();
-        paths.into_iter().cloned().map(Look::Node).collect()
+        paths.into_iter().cloned().map(Lookup::Node).collect()
     }
 
-    fn end(&mut self, view: &View) -> Turn<Option<u64>> {
-        let mut batch = Batch::new(view, self.history);
-        let mut gone: Vec<&Path> = Vec::new();
+    fn end(&mut self, view: &TreeView) -> Turn<Option<u64>> {
+        let mut batch = ChangeBatch::new(view, self.history);
+        let mut expired: Vec<&Path> = Vec::new();
         for (time, path) in &self.due {
             batch.remove(layout::expiration(*time, path));
             let ends = |node: &&Node| {
@@ -132,7 +132,7 @@ impl Expiring {
             let Some(node) = node.filter(ends) else {
                 continue;
             };
-            if gone
+            if expired
                 .iter()
                 .any(|above| path.is_below(above) || path == *above)
             {
@@ -140,9 +140,9 @@ impl Expiring {
             }
             let index = batch.index + 1;
             batch.add(&tree::remove(index, path, node, Action::Expire, self.now));
-            gone.push(path);
+            expired.push(path);
         }
-        self.stage = Stage::Writing(batch.index - view.index);
+        self.stage = ExpiryStage::Writing(batch.index - view.index);
         Turn::Ask(batch.txn(vec![range_op(RangeRequest {
             key: Bytes::from_static(layout::HEAD.as_bytes()),
             ..RangeRequest::default()
@@ -153,19 +153,19 @@ impl Expiring {
 impl Exchange for Expiring {
     type End = Option<u64>;
 
-    fn turn(&mut self, heard: Option<Result<Response, ApiError>>) -> Turn<Option<u64>> {
-        let Some(heard) = heard else {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Option<u64>> {
+        let Some(reply) = reply else {
             return self.list();
         };
-        let mut txn = match txn_of(heard) {
+        let mut txn = match txn_response(reply) {
             Ok(txn) => txn,
             Err(failure) => return Turn::End(Err(failure)),
         };
         let turn = match self.stage {
-            Stage::Listing => self.look(&range_at(&mut txn, 0)),
-            Stage::Looking => self.decide(txn),
-            Stage::Writing(events) if txn.succeeded => Ok(Turn::End(Ok(Some(events)))),
-            Stage::Writing(_) => Ok(self.list()),
+            ExpiryStage::Listing => self.lookup(&range_at(&mut txn, 0)),
+            ExpiryStage::Reading => self.decide(txn),
+            ExpiryStage::Writing(events) if txn.succeeded => Ok(Turn::End(Ok(Some(events)))),
+            ExpiryStage::Writing(_) => Ok(self.list()),
         };
         turn.unwrap_or_else(|failure| Turn::End(Err(failure)))
     }
