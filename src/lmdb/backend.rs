@@ -20,8 +20,8 @@ use heed::{Env, EnvFlags, EnvOpenOptions, WithoutTls};
 use super::tests;
 use super::{
     defragmentation::{self, Defragmentation},
-    environment::{self, LmdbSnapshot, Store},
-    layout::{self, Layout},
+    environment::{self, Environment, LmdbSnapshot},
+    layout::{self, DirectoryLayout},
     os_error::disk_error,
     pages,
 };
@@ -44,26 +44,26 @@ const DATABASES_MAX: u32 = 16;
 /// An LMDB store in a directory. Clones share it.
 #[derive(Clone)]
 pub struct Lmdb {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<LmdbState>,
 }
 
-pub(super) struct Shared {
-    layout: Layout,
-    live: Mutex<Live>,
-    staged: Mutex<Option<(SnapshotId, Store)>>,
+pub(super) struct LmdbState {
+    layout: DirectoryLayout,
+    live: Mutex<LiveStore>,
+    staged: Mutex<Option<(SnapshotId, Environment)>>,
     /// The running defragmentation, or the error that prevents its completion.
     defragmentation: Mutex<Option<Result<Defragmentation, DiskError>>>,
     /// Replaced stores that have not been closed yet.
-    replaced: Mutex<Vec<Live>>,
+    replaced: Mutex<Vec<LiveStore>>,
     failed: Mutex<Option<DiskError>>,
     #[cfg(test)]
-    pub(super) stops: tests::Stops,
+    pub(super) crash_points: tests::CrashPoints,
 }
 
 #[derive(Clone)]
-pub(super) struct Live {
+pub(super) struct LiveStore {
     generation: u64,
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<Environment>,
 }
 
 /// Determines when the commits of an environment are synced: each one, or all together by
@@ -78,7 +78,7 @@ impl Lmdb {
     /// Opens the store in `dir`, or creates an empty one. Removes the remains of operations that a
     /// crash interrupted.
     pub fn open(dir: &Path) -> Result<Self, DiskError> {
-        let layout = Layout::open(dir)?;
+        let layout = DirectoryLayout::open(dir)?;
         let scan = layout.scan()?;
         let (generation, store) = match scan.generation {
             // Opens the store before anything is removed. Opening fails if this process already has
@@ -88,26 +88,26 @@ impl Lmdb {
                 // The rename to this generation may not be durable if the process crashed. The
                 // previous generation must not be removed before.
                 layout.sync()?;
-                layout.discard_all(&scan.rubbish)?;
+                layout.discard_all(&scan.obsolete)?;
                 (generation, store)
             }
             None => {
-                layout.discard_all(&scan.rubbish)?;
+                layout.discard_all(&scan.obsolete)?;
                 seal_store(&layout, create_store(layout.fresh())?)?;
                 layout.rename(&layout.fresh(), &layout.store(1))?;
                 (1, open_store(&layout.store(1))?)
             }
         };
         let store = Arc::new(store);
-        let shared = Shared {
+        let shared = LmdbState {
             layout,
-            live: Mutex::new(Live { generation, store }),
+            live: Mutex::new(LiveStore { generation, store }),
             staged: Mutex::new(None),
             defragmentation: Mutex::new(None),
             replaced: Mutex::default(),
             failed: Mutex::new(None),
             #[cfg(test)]
-            stops: tests::Stops::default(),
+            crash_points: tests::CrashPoints::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -133,10 +133,10 @@ impl Lmdb {
 
     /// Releases the resident pages of the store's memory map. Called after reading the whole store.
     pub fn give_back_map(&self) {
-        self.live().store.give_back_map(0);
+        self.live().store.release_map_pages(0);
     }
 
-    pub(super) fn live(&self) -> Live {
+    pub(super) fn live(&self) -> LiveStore {
         lock(&self.shared.live).clone()
     }
 
@@ -160,14 +160,14 @@ impl Lmdb {
         let generation = before.generation + 1;
         let path = layout.store(generation);
         pages::check_length(&from.join(layout::DATA_FILE))?;
-        self.step("switch: before the rename")?;
+        self.crash_point("switch: before the rename")?;
         layout.rename_unsynced(from, &path)?;
-        self.step("switch: before the rename is durable")?;
+        self.crash_point("switch: before the rename is durable")?;
         layout.sync()?;
-        self.step("switch: before the new store is open")?;
+        self.crash_point("switch: before the new store is open")?;
         let store = Arc::new(open_store(&path)?);
         let size = store.size()?;
-        *lock(&self.shared.live) = Live { generation, store };
+        *lock(&self.shared.live) = LiveStore { generation, store };
         lock(&self.shared.replaced).push(before);
         Ok(size)
     }
@@ -175,27 +175,27 @@ impl Lmdb {
     /// Copies a part of the live store. Returns true if the copy is complete and durable.
     fn copy_part(&self, bytes_max: usize) -> Result<bool, DiskError> {
         let layout = &self.shared.layout;
-        let mut under_way = lock(&self.shared.defragmentation);
+        let mut running = lock(&self.shared.defragmentation);
         let live = self.live().store;
-        let mut defragmentation = match under_way.take() {
-            Some(begun) => {
-                defragmentation::check_room(self.dir(), 0)?;
-                begun?
+        let mut defragmentation = match running.take() {
+            Some(started) => {
+                defragmentation::check_free_space(self.dir(), 0)?;
+                started?
             }
             None => {
                 layout.discard(&layout.fresh())?;
-                defragmentation::check_room(self.dir(), live.size()?.used_bytes)?;
-                self.step("copy: before the directory")?;
+                defragmentation::check_free_space(self.dir(), live.size()?.used_bytes)?;
+                self.crash_point("copy: before the directory")?;
                 Defragmentation::new(create_store(layout.fresh())?)
             }
         };
-        self.step("copy: before the data")?;
+        self.crash_point("copy: before the data")?;
         if !defragmentation.copy(&live, bytes_max)? {
-            *under_way = Some(Ok(defragmentation));
+            *running = Some(Ok(defragmentation));
             return Ok(false);
         }
-        drop(under_way);
-        self.step("copy: before the seal")?;
+        drop(running);
+        self.crash_point("copy: before the seal")?;
         seal_store(layout, defragmentation.into_store())?;
         Ok(true)
     }
@@ -207,9 +207,9 @@ impl Lmdb {
     }
 
     /// Lets a test simulate a crash at this point.
-    fn step(&self, name: &'static str) -> Result<(), DiskError> {
+    fn crash_point(&self, name: &'static str) -> Result<(), DiskError> {
         #[cfg(test)]
-        self.shared.stops.pass(name)?;
+        self.shared.crash_points.pass(name)?;
         #[cfg(not(test))]
         let _ = name;
         Ok(())
@@ -226,12 +226,12 @@ impl Backend for Lmdb {
     fn commit(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
         self.check()?;
         let size = self.fatal(self.live().store.write(batch))?;
-        let mut under_way = lock(&self.shared.defragmentation);
-        if let Some(Ok(defragmentation)) = &mut *under_way
-            && let Err(error) = defragmentation.follow(batch)
+        let mut running = lock(&self.shared.defragmentation);
+        if let Some(Ok(defragmentation)) = &mut *running
+            && let Err(error) = defragmentation.apply_commit(batch)
         {
             // The copy is unusable, but the live store is intact.
-            *under_way = Some(Err(error));
+            *running = Some(Err(error));
         }
         Ok(size)
     }
@@ -248,7 +248,7 @@ impl Backend for Lmdb {
                 self.fatal(self.switch(&fresh)).map(Some)
             }
             Err(error) => {
-                self.step("copy: before its remains are removed")?;
+                self.crash_point("copy: before its remains are removed")?;
                 self.abort_copy()?;
                 Err(error)
             }
@@ -256,19 +256,21 @@ impl Backend for Lmdb {
     }
 
     fn remove_replaced(&self) -> Result<(), DiskError> {
-        let unread =
-            |live: &mut Live| live.store.has_no_snapshots() && Arc::strong_count(&live.store) == 1;
-        let gone: Vec<Live> = lock(&self.shared.replaced).extract_if(.., unread).collect();
-        for Live { generation, store } in gone {
-            self.step("replaced: before the old store is removed")?;
+        let has_no_readers = |live: &mut LiveStore| {
+            live.store.has_no_snapshots() && Arc::strong_count(&live.store) == 1
+        };
+        let unused: Vec<LiveStore> = lock(&self.shared.replaced)
+            .extract_if(.., has_no_readers)
+            .collect();
+        for LiveStore { generation, store } in unused {
+            self.crash_point("replaced: before the old store is removed")?;
             let layout = &self.shared.layout;
             let dir = layout.store(generation);
-            let store =
-                Arc::into_inner(store).expect("it was the only one, and nobody can find it");
+            let store = Arc::into_inner(store).expect("the store has no other reference");
             if store.close() {
-                layout::shorten(&dir.join(layout::DATA_FILE))?;
+                layout::truncate_gradually(&dir.join(layout::DATA_FILE))?;
             }
-            self.step("replaced: before its directory is removed")?;
+            self.crash_point("replaced: before its directory is removed")?;
             layout.discard(&dir)?;
         }
         Ok(())
@@ -283,13 +285,13 @@ impl Backend for Lmdb {
         let mut staged = lock(&self.shared.staged);
         *staged = None;
         layout.discard_all(&layout.scan()?.snapshots)?;
-        self.step("stage: before the directory")?;
+        self.crash_point("stage: before the directory")?;
         *staged = Some((id, create_store(layout.stage(id))?));
         Ok(())
     }
 
     fn stage_write(&self, id: SnapshotId, batch: &WriteBatch) -> Result<(), DiskError> {
-        self.step("stage: before a write")?;
+        self.crash_point("stage: before a write")?;
         match &*lock(&self.shared.staged) {
             Some((staged, store)) if *staged == id => store.write(batch).map(drop),
             Some(_) | None => Err(missing(&self.shared.layout.stage(id))),
@@ -301,11 +303,11 @@ impl Backend for Lmdb {
         let (_, store) = lock(&self.shared.staged)
             .take_if(|(staged, _)| *staged == id)
             .ok_or_else(|| missing(&layout.stage(id)))?;
-        self.step("seal: before the data is durable")?;
+        self.crash_point("seal: before the data is durable")?;
         seal_store(layout, store)?;
-        self.step("seal: before the rename")?;
+        self.crash_point("seal: before the rename")?;
         layout.rename_unsynced(&layout.stage(id), &layout.sealed(id))?;
-        self.step("seal: before the rename is durable")?;
+        self.crash_point("seal: before the rename is durable")?;
         layout.sync()
     }
 
@@ -335,7 +337,7 @@ impl Backend for Lmdb {
             // The rename prevents a partly removed snapshot from being mistaken for a sealed one.
             layout.rename(&layout.sealed(id), &layout.stage(id))?;
         }
-        self.step("drop: before the removal")?;
+        self.crash_point("drop: before the removal")?;
         layout.discard(&layout.stage(id))
     }
 }
@@ -347,19 +349,19 @@ impl fmt::Debug for Lmdb {
 }
 
 /// Opens an existing store after a check of its length.
-fn open_store(dir: &Path) -> Result<Store, DiskError> {
+fn open_store(dir: &Path) -> Result<Environment, DiskError> {
     pages::check_length(&dir.join(layout::DATA_FILE))?;
-    Store::new(open_env(dir, Durability::EachCommit)?, dir.to_owned())
+    Environment::new(open_env(dir, Durability::EachCommit)?, dir.to_owned())
 }
 
 /// Creates an empty store in a new directory.
-fn create_store(dir: PathBuf) -> Result<Store, DiskError> {
+fn create_store(dir: PathBuf) -> Result<Environment, DiskError> {
     layout::create_dir(&dir)?;
-    Store::new(open_env(&dir, Durability::WhenSealed)?, dir)
+    Environment::new(open_env(&dir, Durability::WhenSealed)?, dir)
 }
 
 /// Syncs a store with its directory, and closes it.
-fn seal_store(layout: &Layout, store: Store) -> Result<(), DiskError> {
+fn seal_store(layout: &DirectoryLayout, store: Environment) -> Result<(), DiskError> {
     let dir = store.dir().to_owned();
     store.sync()?;
     store.close();
@@ -410,7 +412,7 @@ fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
     match reserved.map_err(|error| disk_error(&path, &error)) {
         // A store that has been open before can also be opened on a full file system.
         Err(error) if error.kind == DiskErrorKind::Full => match file.metadata() {
-            Ok(about) if about.len() > 0 => Ok(()),
+            Ok(file_metadata) if file_metadata.len() > 0 => Ok(()),
             Ok(_) | Err(_) => Err(error),
         },
         // Some file systems do not support the allocation.
@@ -433,5 +435,5 @@ fn missing(path: &Path) -> DiskError {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder of the lock panics")
+    mutex.lock().expect("the lock is not poisoned")
 }

@@ -17,7 +17,7 @@ use super::{Lmdb, layout::DATA_FILE, tests::batch};
 
 /// A call whose order matters in case of a power failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Call {
+pub enum FileCall {
     /// A directory with the files of a store was created.
     Create(PathBuf),
     /// A transaction was committed to the store in a directory.
@@ -30,36 +30,36 @@ pub enum Call {
 }
 
 thread_local! {
-    static CALLS: RefCell<Vec<Call>> = const { RefCell::new(Vec::new()) };
+    static CALLS: RefCell<Vec<FileCall>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Adds a call to the record of the current thread.
-pub fn note(call: Call) {
+pub fn record_call(call: FileCall) {
     CALLS.with_borrow_mut(|calls| calls.push(call));
 }
 
 /// Removes and returns the record of the current thread.
-fn take() -> Vec<Call> {
+fn take() -> Vec<FileCall> {
     CALLS.take()
 }
 
 fn is_store(dir: &Path) -> bool {
-    let name = dir.file_name().expect("a directory of ours");
+    let name = dir.file_name().expect("a store directory");
     name.to_string_lossy().starts_with("store-")
 }
 
 /// Returns an error if a power failure during the recorded calls could lose data.
-fn check(home: &Path, calls: &[Call]) -> Result<(), String> {
+fn check(root_dir: &Path, calls: &[FileCall]) -> Result<(), String> {
     let mut unsynced_data = BTreeSet::new();
     let mut unsynced_files = BTreeSet::new();
     let mut unsynced_name = None;
     for call in calls {
         match call {
-            Call::Create(dir) => {
+            FileCall::Create(dir) => {
                 unsynced_data.insert(dir.clone());
                 unsynced_files.insert(dir.clone());
             }
-            Call::Write(dir) => {
+            FileCall::Write(dir) => {
                 if unsynced_name.as_ref() == Some(dir) {
                     return Err(format!("{dir:?} is written to before its name is durable"));
                 }
@@ -68,14 +68,14 @@ fn check(home: &Path, calls: &[Call]) -> Result<(), String> {
                     unsynced_data.insert(dir.clone());
                 }
             }
-            Call::Sync(path) if path == home => unsynced_name = None,
-            Call::Sync(path) if path.ends_with(DATA_FILE) => {
+            FileCall::Sync(path) if path == root_dir => unsynced_name = None,
+            FileCall::Sync(path) if path.ends_with(DATA_FILE) => {
                 unsynced_data.remove(path.parent().expect("a file in a directory"));
             }
-            Call::Sync(path) => {
+            FileCall::Sync(path) => {
                 unsynced_files.remove(path);
             }
-            Call::Rename(from, to) => {
+            FileCall::Rename(from, to) => {
                 if unsynced_data.contains(from) {
                     return Err(format!("{from:?} is renamed before its data are durable"));
                 }
@@ -84,7 +84,7 @@ fn check(home: &Path, calls: &[Call]) -> Result<(), String> {
                 }
                 unsynced_name = Some(to.clone());
             }
-            Call::Remove(dir) => {
+            FileCall::Remove(dir) => {
                 if is_store(dir) && unsynced_name.is_some() {
                     return Err(format!(
                         "{dir:?} is removed before its replacement's name is durable"
@@ -107,9 +107,9 @@ fn check(home: &Path, calls: &[Call]) -> Result<(), String> {
 #[test]
 fn files_are_synced_before_their_rename() {
     let dir = tempfile::tempdir().unwrap();
-    let home = dir.path();
+    let root_dir = dir.path();
     take();
-    let lmdb = Lmdb::open(home).unwrap();
+    let lmdb = Lmdb::open(root_dir).unwrap();
     lmdb.commit(&batch(1)).unwrap();
     for index in 2.. {
         let is_done = lmdb.defragment_part(300).unwrap().is_some();
@@ -127,23 +127,23 @@ fn files_are_synced_before_their_rename() {
     lmdb.remove_replaced().unwrap();
     lmdb.defragment().unwrap();
     let calls = take();
-    assert_eq!(check(home, &calls), Ok(()));
-    let renames = |call: &&Call| matches!(call, Call::Rename(..));
+    assert_eq!(check(root_dir, &calls), Ok(()));
+    let renames = |call: &&FileCall| matches!(call, FileCall::Rename(..));
     assert_eq!(calls.iter().filter(renames).count(), 5);
-    let copy = home.join("fresh");
-    let snapshot = home.join("stage-3");
+    let copy = root_dir.join("fresh");
+    let snapshot = root_dir.join("stage-3");
     let data = |dir: &Path| dir.join(DATA_FILE);
     for forgotten in [
         data(&copy),
         data(&snapshot),
         copy,
         snapshot,
-        home.to_owned(),
+        root_dir.to_owned(),
     ] {
         let mut fewer = calls.clone();
-        fewer.retain(|call| *call != Call::Sync(forgotten.clone()));
+        fewer.retain(|call| *call != FileCall::Sync(forgotten.clone()));
         assert!(fewer.len() < calls.len(), "{forgotten:?} is synced");
-        assert!(check(home, &fewer).is_err(), "{forgotten:?} must be");
+        assert!(check(root_dir, &fewer).is_err(), "{forgotten:?} must be");
     }
 }
 
@@ -157,13 +157,13 @@ fn a_rename_before_the_sync_is_detected() {
     lmdb.commit(&batch(1)).unwrap();
     lmdb.defragment().unwrap();
     let mut calls = take();
-    let copy = Call::Sync(dir.path().join("fresh").join(DATA_FILE));
+    let copy = FileCall::Sync(dir.path().join("fresh").join(DATA_FILE));
     calls.dedup_by(|one, other| *one == copy && one == other);
     assert_eq!(check(dir.path(), &calls), Ok(()));
     let sync = calls.iter().rposition(|call| *call == copy);
     let rename = calls
         .iter()
-        .rposition(|call| matches!(call, Call::Rename(..)));
+        .rposition(|call| matches!(call, FileCall::Rename(..)));
     let (sync, rename) = (sync.expect("it is synced"), rename.expect("it gets a name"));
     assert!(sync < rename);
     calls.swap(sync, rename);

@@ -20,7 +20,7 @@ use fated_core::{
 use heed::RwTxn;
 
 use super::{
-    environment::{Failure, LmdbSnapshot, Store, Table, write_table},
+    environment::{Environment, LmdbSnapshot, LmdbTable, TxnError, write_table},
     longkey::PREFIX_BYTES,
     os_error::disk_error,
     repack,
@@ -34,7 +34,7 @@ const MAPPED_BYTES: u64 = 16 * 1024 * 1024;
 
 /// An incomplete copy of a store.
 pub struct Defragmentation {
-    fresh: Store,
+    fresh: Environment,
     /// Index of the table that is being copied.
     table: usize,
     /// Last copied key of that table.
@@ -44,29 +44,30 @@ pub struct Defragmentation {
     /// Bytes that the entries of the copy occupy in leaf pages.
     filled: u64,
     /// File offset up to which resident pages of the copy have been released.
-    given_back: u64,
+    released_offset: u64,
 }
 
 impl Defragmentation {
     /// Starts a copy to the empty store `fresh`.
-    pub fn new(fresh: Store) -> Self {
+    pub fn new(fresh: Environment) -> Self {
         Self {
             fresh,
             table: 0,
             last: None,
             committed: 0,
             filled: 0,
-            given_back: 0,
+            released_offset: 0,
         }
     }
 
     /// Copies about `bytes_max` bytes, plus the number of bytes committed since the last call, and
     /// syncs the copy. Returns true if the copy is complete. Then no commit may run before the
     /// switch to the copy.
-    pub fn copy(&mut self, live: &Store, bytes_max: usize) -> Result<bool, DiskError> {
+    pub fn copy(&mut self, live: &Environment, bytes_max: usize) -> Result<bool, DiskError> {
         let mut left = bytes_max.saturating_add(std::mem::take(&mut self.committed));
         let source = live.snapshot()?;
-        let tables: Vec<(Table, Table)> = live.buckets().zip(self.fresh.buckets()).collect();
+        let tables: Vec<(LmdbTable, LmdbTable)> =
+            live.buckets().zip(self.fresh.buckets()).collect();
         while left > 0
             && let Some((from, to)) = tables.get(self.table)
         {
@@ -74,7 +75,7 @@ impl Defragmentation {
             let page_bytes = self.fresh.page_bytes();
             let part = self
                 .fresh
-                .transact(|txn| copy_some(&source, *from, txn, *to, &last, left, page_bytes))?;
+                .transact(|txn| copy_entries(&source, *from, txn, *to, &last, left, page_bytes))?;
             left = left.saturating_sub(part.bytes);
             self.filled += part.filled;
             self.last = part.last;
@@ -88,15 +89,15 @@ impl Defragmentation {
         }
         self.fresh.sync()?;
         let bytes = self.fresh.file_bytes()?;
-        if bytes >= self.given_back + MAPPED_BYTES {
-            self.fresh.give_back_map(self.given_back);
-            self.given_back = bytes;
+        if bytes >= self.released_offset + MAPPED_BYTES {
+            self.fresh.release_map_pages(self.released_offset);
+            self.released_offset = bytes;
         }
         Ok(is_complete)
     }
 
     /// Applies the changes of a commit up to the cursor.
-    pub fn follow(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {
+    pub fn apply_commit(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {
         self.committed = self.committed.saturating_add(batch.bytes);
         if !mutant!("rewriting-forgets-commits") {
             self.write_copied_keys(batch)?;
@@ -128,35 +129,35 @@ impl Defragmentation {
             Ok(filled)
         })?;
         let filled = self.filled.checked_add_signed(filled);
-        self.filled = filled.expect("what is taken away was copied before");
+        self.filled = filled.expect("removed entries were copied before");
         Ok(())
     }
 
     /// Returns the copy, which must be complete.
-    pub fn into_store(self) -> Store {
+    pub fn into_store(self) -> Environment {
         self.fresh
     }
 }
 
 /// The result of copying in one transaction.
-struct Part {
+struct CopyProgress {
     bytes: usize,
     /// Bytes occupied in leaf pages.
     filled: u64,
     last: Option<Vec<u8>>,
 }
 
-/// Appends the entries after `last`, up to about `bytes_max` bytes. `Part::last` is `None` at the
-/// end of the table.
-fn copy_some(
+/// Appends the entries after `last`, up to about `bytes_max` bytes. `CopyProgress::last` is `None`
+/// at the end of the table.
+fn copy_entries(
     source: &LmdbSnapshot,
-    from: Table,
+    from: LmdbTable,
     txn: &mut RwTxn<'_>,
-    to: Table,
+    to: LmdbTable,
     last: &Option<Vec<u8>>,
     bytes_max: usize,
     page_bytes: usize,
-) -> Result<Part, Failure> {
+) -> Result<CopyProgress, TxnError> {
     let lower = match last {
         Some(last) => Bound::Excluded(&last[..]),
         None => Bound::Unbounded,
@@ -169,14 +170,14 @@ fn copy_some(
         filled += repack::record_bytes(key.len(), value.len(), page_bytes);
         if bytes >= bytes_max {
             let last = Some(key.to_vec());
-            return Ok(Part {
+            return Ok(CopyProgress {
                 bytes,
                 filled,
                 last,
             });
         }
     }
-    Ok(Part {
+    Ok(CopyProgress {
         bytes,
         filled,
         last: None,
@@ -185,9 +186,9 @@ fn copy_some(
 
 /// Returns an error if the file system would have less than `SPARE_BYTES` left after writing
 /// `bytes` bytes. The reserve matters because the member stops if the log cannot be written.
-pub fn check_room(dir: &Path, bytes: u64) -> Result<(), DiskError> {
-    let of = rustix::fs::statvfs(dir).map_err(|error| disk_error(dir, &error.into()))?;
-    let free = of.f_bavail.saturating_mul(of.f_frsize);
+pub fn check_free_space(dir: &Path, bytes: u64) -> Result<(), DiskError> {
+    let stats = rustix::fs::statvfs(dir).map_err(|error| disk_error(dir, &error.into()))?;
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     if free >= bytes.saturating_add(SPARE_BYTES) {
         return Ok(());
     }

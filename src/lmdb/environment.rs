@@ -25,11 +25,11 @@ use super::{
     os_error::store_error,
     read_ahead::Prefetcher,
     repack::{self, Sweep},
-    state::{Change, State},
+    state::{CounterDelta, StateRecord},
 };
 
 /// An LMDB database of the environment.
-pub type Table = Database<'static, types::Bytes, types::Bytes, ByteOrder>;
+pub type LmdbTable = Database<'static, types::Bytes, types::Bytes, ByteOrder>;
 
 const INTERNAL_NAME: &str = "internal";
 const STATE_KEY: &[u8] = b"state";
@@ -37,7 +37,7 @@ const STATE_KEY: &[u8] = b"state";
 const META_PAGES: usize = 2;
 
 /// An open environment and its databases.
-pub struct Store {
+pub struct Environment {
     env: Env<WithoutTls>,
     tables: Tables,
     dir: PathBuf,
@@ -49,11 +49,11 @@ pub struct Store {
 
 #[derive(Clone, Copy)]
 struct Tables {
-    buckets: [Table; Bucket::ALL.len()],
-    internal: Table,
+    buckets: [LmdbTable; Bucket::ALL.len()],
+    internal: LmdbTable,
 }
 
-impl Store {
+impl Environment {
     /// Opens the databases, and creates missing ones.
     pub fn new(env: Env<WithoutTls>, dir: PathBuf) -> Result<Self, DiskError> {
         let tables = open_tables(&env).map_err(|failure| error(&dir, failure))?;
@@ -81,7 +81,7 @@ impl Store {
                 let table = self.tables.bucket(*bucket);
                 let change = write_table(txn, table, writes.iter(), page_bytes)?;
                 let changed = state.changed(change);
-                state = changed.ok_or(Failure::Damaged("its state record"))?;
+                state = changed.ok_or(TxnError::Damaged("its state record"))?;
             }
             for range in &sparse {
                 repack::rewrite(txn, self.tables.bucket(Bucket::Key), range, page_bytes)?;
@@ -89,7 +89,7 @@ impl Store {
             if batch.consistent != EntryId::ZERO {
                 assert!(
                     batch.consistent.index >= state.consistent.index,
-                    "the consistent index went back"
+                    "the consistent index decreased"
                 );
                 state.consistent = batch.consistent;
                 state.state_hash = batch.state_hash;
@@ -98,7 +98,7 @@ impl Store {
             Ok(self.tables.size(&self.env, txn, state)?)
         })?;
         if let Some(writes) = batch.writes.get(&Bucket::Key) {
-            self.lock_sweep().pay(writes.removals());
+            self.lock_sweep().add_credit(writes.removals());
         }
         size.file_bytes = self.file_bytes()?;
         Ok(size)
@@ -109,14 +109,15 @@ impl Store {
         &self,
         page_bytes: usize,
         writes: Option<&Writes>,
-    ) -> Result<Vec<repack::Range>, Failure> {
+    ) -> Result<Vec<repack::Range>, TxnError> {
         let txn = self.env.read_txn()?;
         let table = self.tables.bucket(Bucket::Key);
-        self.lock_sweep().look(&txn, table, page_bytes, writes)
+        self.lock_sweep()
+            .find_sparse_ranges(&txn, table, page_bytes, writes)
     }
 
     fn lock_sweep(&self) -> MutexGuard<'_, Sweep> {
-        self.sweep.lock().expect("no holder of the lock panics")
+        self.sweep.lock().expect("the lock is not poisoned")
     }
 
     /// Creates a snapshot of the last commit.
@@ -153,12 +154,12 @@ impl Store {
         self.env.unnamed_database_stat().page_size as usize
     }
 
-    /// Writes the state record of the copied store `of`, with the value of `filled` that was
+    /// Writes the state record of the copied store `source`, with the value of `filled` that was
     /// counted during the copy.
-    pub fn put_state(&self, of: &LmdbSnapshot, filled: u64) -> Result<(), DiskError> {
-        let state = State {
+    pub fn put_state(&self, source: &LmdbSnapshot, filled: u64) -> Result<(), DiskError> {
+        let state = StateRecord {
             filled: Some(filled),
-            ..of.state
+            ..source.state
         };
         self.transact(|txn| Ok(self.tables.internal.put(txn, STATE_KEY, &state.encode())?))
     }
@@ -169,11 +170,11 @@ impl Store {
     }
 
     /// Returns the tables of all buckets, in the order of the bucket numbers.
-    pub fn buckets(&self) -> impl Iterator<Item = Table> {
+    pub fn buckets(&self) -> impl Iterator<Item = LmdbTable> {
         self.tables.buckets.into_iter()
     }
 
-    pub fn bucket(&self, bucket: Bucket) -> Table {
+    pub fn bucket(&self, bucket: Bucket) -> LmdbTable {
         self.tables.bucket(bucket)
     }
 
@@ -186,7 +187,7 @@ impl Store {
 
     /// Releases the resident pages of the memory map from the file offset `from` on. Later accesses
     /// read them from the file again.
-    pub fn give_back_map(&self, from: u64) {
+    pub fn release_map_pages(&self, from: u64) {
         platform::give_back(&self.dir.join(DATA_FILE), from);
     }
 
@@ -194,7 +195,7 @@ impl Store {
     /// keeps it open.
     pub fn close(self) -> bool {
         // Shortens the `munmap` call, which would otherwise release all pages at once.
-        self.give_back_map(0);
+        self.release_map_pages(0);
         let Self { env, .. } = self;
         let closing = env.clone().prepare_for_closing();
         drop(env);
@@ -204,15 +205,15 @@ impl Store {
     /// Runs a write transaction, which is aborted if `body` fails.
     pub fn transact<T>(
         &self,
-        body: impl FnOnce(&mut RwTxn<'_>) -> Result<T, Failure>,
+        body: impl FnOnce(&mut RwTxn<'_>) -> Result<T, TxnError>,
     ) -> Result<T, DiskError> {
         #[cfg(test)]
-        super::call_recorder::note(super::call_recorder::Call::Write(self.dir.clone()));
+        super::call_recorder::record_call(super::call_recorder::FileCall::Write(self.dir.clone()));
         let run = || {
             let mut txn = self.env.write_txn()?;
             let answer = body(&mut txn)?;
             txn.commit()?;
-            Ok::<T, Failure>(answer)
+            Ok::<T, TxnError>(answer)
         };
         run().map_err(|failure| failure.at(&self.dir))
     }
@@ -221,8 +222,8 @@ impl Store {
     /// file descriptor, and the process may have none left. If the path does not exist any more,
     /// LMDB still has the file open.
     pub fn file_bytes(&self) -> Result<u64, DiskError> {
-        if let Ok(about) = std::fs::metadata(self.dir.join(DATA_FILE)) {
-            return Ok(about.len());
+        if let Ok(file_metadata) = std::fs::metadata(self.dir.join(DATA_FILE)) {
+            return Ok(file_metadata.len());
         }
         self.env
             .real_disk_size()
@@ -231,18 +232,20 @@ impl Store {
 }
 
 impl Tables {
-    fn bucket(&self, bucket: Bucket) -> Table {
+    fn bucket(&self, bucket: Bucket) -> LmdbTable {
         self.buckets[usize::from(bucket.number())]
     }
 
-    fn all(&self) -> impl Iterator<Item = Table> {
+    fn all(&self) -> impl Iterator<Item = LmdbTable> {
         self.buckets.into_iter().chain([self.internal])
     }
 
-    fn state(&self, txn: &RoTxn<'_>) -> Result<State, Failure> {
+    fn state(&self, txn: &RoTxn<'_>) -> Result<StateRecord, TxnError> {
         match self.internal.get(txn, STATE_KEY)? {
-            None => Ok(State::default()),
-            Some(record) => State::decode(record).ok_or(Failure::Damaged("its state record")),
+            None => Ok(StateRecord::default()),
+            Some(record) => {
+                StateRecord::decode(record).ok_or(TxnError::Damaged("its state record"))
+            }
         }
     }
 
@@ -252,7 +255,7 @@ impl Tables {
         &self,
         env: &Env<WithoutTls>,
         txn: &RoTxn<'_>,
-        state: State,
+        state: StateRecord,
     ) -> Result<BackendSize, heed::Error> {
         let main = env.unnamed_database_stat();
         let page_bytes = main.page_size as usize;
@@ -283,7 +286,7 @@ impl Tables {
 pub struct LmdbSnapshot {
     txn: RoTxn<'static, WithoutTls>,
     tables: Tables,
-    state: State,
+    state: StateRecord,
     size: BackendSize,
     dir: PathBuf,
     /// Declared after `txn`, so that the snapshot counts as a reader until the transaction has
@@ -295,7 +298,7 @@ impl LmdbSnapshot {
     /// Returns the stored entries of a table from a lower bound on.
     pub fn entries(
         &self,
-        table: Table,
+        table: LmdbTable,
         from: Bound<&[u8]>,
     ) -> Result<heed::RoRange<'_, types::Bytes, types::Bytes, ByteOrder>, heed::Error> {
         table.range(&self.txn, &(from, Bound::Unbounded))
@@ -321,7 +324,7 @@ impl LmdbSnapshot {
         from: &[u8],
         to: Option<&[u8]>,
         visit: Visit<'_, 's>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TxnError> {
         let start = &from[..from.len().min(PREFIX_BYTES)];
         let lower = if start.is_empty() {
             Bound::Unbounded
@@ -344,7 +347,7 @@ impl LmdbSnapshot {
             }
             let mut flow = ControlFlow::Continue(());
             for record in longkey::records(value) {
-                let (suffix, value) = record.ok_or(Failure::Damaged("a long key"))?;
+                let (suffix, value) = record.ok_or(TxnError::Damaged("a long key"))?;
                 let whole = [key, suffix].concat();
                 if to.is_some_and(|to| whole[..] >= *to) {
                     return Ok(());
@@ -361,14 +364,14 @@ impl LmdbSnapshot {
     }
 
     /// Returns the value of a key as a slice of the memory map.
-    fn entry(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, Failure> {
+    fn entry(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, TxnError> {
         let table = self.tables.bucket(bucket);
         Ok(match key.split_at_checked(PREFIX_BYTES) {
             None if key.is_empty() => None,
             None => table.get(&self.txn, key)?,
             Some((prefix, suffix)) => match table.get(&self.txn, prefix)? {
                 None => None,
-                Some(bin) => longkey::find(bin, suffix).ok_or(Failure::Damaged("a long key"))?,
+                Some(bin) => longkey::find(bin, suffix).ok_or(TxnError::Damaged("a long key"))?,
             },
         })
     }
@@ -426,12 +429,12 @@ impl fmt::Debug for LmdbSnapshot {
 }
 
 /// An error in a transaction, without the path of the store.
-pub enum Failure {
+pub enum TxnError {
     Lmdb(heed::Error),
     Damaged(&'static str),
 }
 
-impl Failure {
+impl TxnError {
     fn at(self, dir: &Path) -> DiskError {
         match self {
             Self::Lmdb(failure) => error(dir, failure),
@@ -443,7 +446,7 @@ impl Failure {
     }
 }
 
-impl From<heed::Error> for Failure {
+impl From<heed::Error> for TxnError {
     fn from(failure: heed::Error) -> Self {
         Self::Lmdb(failure)
     }
@@ -462,9 +465,7 @@ fn open_tables(env: &Env<WithoutTls>) -> Result<Tables, heed::Error> {
         let internal = open_table(opener, txn, INTERNAL_NAME)?;
         Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((buckets, internal)))
     })?;
-    let (buckets, internal) = opened
-        .commit()
-        .expect("the closure above never answers with an abort");
+    let (buckets, internal) = opened.commit().expect("the closure above never aborts");
     Ok(Tables { buckets, internal })
 }
 
@@ -482,12 +483,12 @@ fn open_table<'e>(
 /// append mode, which fills pages completely.
 pub fn write_table<'a>(
     txn: &mut RwTxn<'_>,
-    table: Table,
+    table: LmdbTable,
     writes: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
     page_bytes: usize,
-) -> Result<Change, Failure> {
+) -> Result<CounterDelta, TxnError> {
     let end = table.last(txn)?.map(|(key, _)| key.to_vec());
-    let mut change = Change::default();
+    let mut change = CounterDelta::default();
     let mut appending = end.is_none();
     for (key, value) in writes {
         assert!(!key.is_empty(), "a write to the empty key");
@@ -524,17 +525,17 @@ pub fn entry_bytes(key: &[u8], value: &[u8], page_bytes: usize) -> i64 {
 /// Changes the entry that stores all long keys with the same prefix.
 fn write_long(
     txn: &mut RwTxn<'_>,
-    table: Table,
+    table: LmdbTable,
     key: &[u8],
     value: Option<&Bytes>,
     page_bytes: usize,
-) -> Result<Change, Failure> {
+) -> Result<CounterDelta, TxnError> {
     let (prefix, suffix) = key.split_at(PREFIX_BYTES);
     let before = table.get(txn, prefix)?;
     let mut filled = before.map_or(0, |bin| -entry_bytes(prefix, bin, page_bytes));
     let value = value.map(|value| &value[..]);
     let edit = longkey::edit(before.unwrap_or_default(), suffix, value);
-    let edit = edit.ok_or(Failure::Damaged("a long key"))?;
+    let edit = edit.ok_or(TxnError::Damaged("a long key"))?;
     if edit.records_after == 0 {
         table.delete(txn, prefix)?;
     } else {
@@ -542,7 +543,7 @@ fn write_long(
         filled += entry_bytes(prefix, &edit.bin, page_bytes);
     }
     let surplus = |records: usize| records.saturating_sub(1) as i64;
-    Ok(Change {
+    Ok(CounterDelta {
         surplus: surplus(edit.records_after) - surplus(edit.records_before),
         filled,
     })
@@ -555,7 +556,7 @@ pub fn error(dir: &Path, failure: heed::Error) -> DiskError {
         heed::Error::Io(error) => return store_error(&path, error),
         heed::Error::Mdb(heed::MdbError::MapFull) => {
             let text = format!(
-                "{}: the store has come to the largest size its address space allows; \
+                "{}: the store has reached the largest size its address space allows; \
                  compact the history and defragment, or raise the limits of the process for its \
                  address space and locked memory (ulimit -v and -l)",
                 path.display()

@@ -10,7 +10,7 @@ use std::{
 };
 
 #[cfg(test)]
-use super::call_recorder::{Call, note};
+use super::call_recorder::{FileCall, record_call};
 use fated_core::kernel::{DiskError, SnapshotId};
 
 use super::os_error::disk_error;
@@ -18,17 +18,17 @@ use super::os_error::disk_error;
 /// Name of LMDB's data file.
 pub const DATA_FILE: &str = "data.mdb";
 /// Bytes by which a file is truncated in one step before its removal.
-const SHORTEN_BYTES: u64 = 8 * 1024 * 1024;
+const TRUNCATE_STEP_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The directory given to `Lmdb::open`.
 #[derive(Debug)]
-pub struct Layout {
+pub struct DirectoryLayout {
     dir: PathBuf,
 }
 
 /// The content of the directory.
 #[derive(Default, Debug)]
-pub struct Scan {
+pub struct DirectoryScan {
     /// The live store.
     pub generation: Option<u64>,
     /// The sealed snapshot.
@@ -36,10 +36,10 @@ pub struct Scan {
     /// Directories of staged and sealed snapshots.
     pub snapshots: Vec<PathBuf>,
     /// Older stores and incomplete directories, which are removed at startup.
-    pub rubbish: Vec<PathBuf>,
+    pub obsolete: Vec<PathBuf>,
 }
 
-impl Layout {
+impl DirectoryLayout {
     /// Creates the directory and its parents if they do not exist.
     pub fn open(dir: &Path) -> Result<Self, DiskError> {
         let absent: Vec<&Path> = dir.ancestors().take_while(|at| !at.exists()).collect();
@@ -80,35 +80,35 @@ impl Layout {
     }
 
     /// Lists the directory. Unknown names are ignored.
-    pub fn scan(&self) -> Result<Scan, DiskError> {
+    pub fn scan(&self) -> Result<DirectoryScan, DiskError> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir).map_err(|error| disk_error(&self.dir, &error))? {
             let entry = entry.map_err(|error| disk_error(&self.dir, &error))?;
             names.push(entry.file_name());
         }
         names.sort();
-        let mut scan = Scan::default();
+        let mut scan = DirectoryScan::default();
         for name in names {
             self.classify(&name, &mut scan);
         }
         Ok(scan)
     }
 
-    fn classify(&self, name: &OsStr, scan: &mut Scan) {
+    fn classify(&self, name: &OsStr, scan: &mut DirectoryScan) {
         let path = self.dir.join(name);
         let name = name.to_string_lossy();
         let suffix = |prefix: &str| name.strip_prefix(prefix)?.parse::<u64>().ok();
         let store = suffix("store-").filter(|generation| self.store(*generation) == path);
         if name == "fresh" {
-            scan.rubbish.push(path);
+            scan.obsolete.push(path);
         } else if let Some(generation) = store {
             let newer = scan.generation.max(Some(generation));
             let older = scan.generation.min(Some(generation));
             scan.generation = newer;
-            scan.rubbish.extend(older.map(|older| self.store(older)));
+            scan.obsolete.extend(older.map(|older| self.store(older)));
         } else if suffix("stage-").is_some() {
             scan.snapshots.push(path.clone());
-            scan.rubbish.push(path);
+            scan.obsolete.push(path);
         } else if let Some(id) = suffix("sealed-") {
             scan.sealed = Some(SnapshotId::new(id));
             scan.snapshots.push(path);
@@ -117,9 +117,12 @@ impl Layout {
 
     /// Removes a directory durably. Does nothing if it does not exist.
     pub fn discard(&self, path: &Path) -> Result<(), DiskError> {
-        assert!(path.starts_with(&self.dir), "a removal elsewhere");
+        assert!(
+            path.starts_with(&self.dir),
+            "a removal outside the store directory"
+        );
         #[cfg(test)]
-        note(Call::Remove(path.to_owned()));
+        record_call(FileCall::Remove(path.to_owned()));
         match fs::remove_dir_all(path) {
             Ok(()) => self.sync(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -141,7 +144,7 @@ impl Layout {
     /// Renames a directory. The rename becomes durable with the next `sync`.
     pub fn rename_unsynced(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
         #[cfg(test)]
-        note(Call::Rename(from.to_owned(), to.to_owned()));
+        record_call(FileCall::Rename(from.to_owned(), to.to_owned()));
         fs::rename(from, to).map_err(|error| disk_error(from, &error))
     }
 
@@ -154,7 +157,7 @@ impl Layout {
 /// Creates a directory, which must not exist yet.
 pub fn create_dir(path: &Path) -> Result<(), DiskError> {
     #[cfg(test)]
-    note(Call::Create(path.to_owned()));
+    record_call(FileCall::Create(path.to_owned()));
     fs::create_dir(path).map_err(|error| disk_error(path, &error))
 }
 
@@ -162,19 +165,19 @@ pub fn create_dir(path: &Path) -> Result<(), DiskError> {
 /// of the file system would delay other writes.
 ///
 /// Does nothing if the file has other hard links.
-pub fn shorten(path: &Path) -> Result<(), DiskError> {
+pub fn truncate_gradually(path: &Path) -> Result<(), DiskError> {
     #[cfg(test)]
-    note(Call::Remove(path.parent().unwrap_or(path).to_owned()));
+    record_call(FileCall::Remove(path.parent().unwrap_or(path).to_owned()));
     let in_slices = || {
         let file = File::options().write(true).open(path)?;
-        let about = file.metadata()?;
-        if about.nlink() > 1 {
+        let file_metadata = file.metadata()?;
+        if file_metadata.nlink() > 1 {
             return Ok(());
         }
-        let slices = about.len() / SHORTEN_BYTES;
+        let slices = file_metadata.len() / TRUNCATE_STEP_BYTES;
         (0..=slices)
             .rev()
-            .try_for_each(|left| file.set_len(left * SHORTEN_BYTES))
+            .try_for_each(|left| file.set_len(left * TRUNCATE_STEP_BYTES))
     };
     in_slices().map_err(|error| disk_error(path, &error))
 }
@@ -188,7 +191,7 @@ pub fn sync_store(dir: &Path) -> Result<(), DiskError> {
 /// Syncs a file or a directory.
 pub fn sync_path(path: &Path) -> Result<(), DiskError> {
     #[cfg(test)]
-    note(Call::Sync(path.to_owned()));
+    record_call(FileCall::Sync(path.to_owned()));
     File::open(path)
         .and_then(|file| file.sync_all())
         .map_err(|error| disk_error(path, &error))

@@ -13,7 +13,7 @@
 pub const PREFIX_BYTES: usize = 511;
 
 /// The result of [`edit`]: the new bin, and the number of records before and after the change.
-pub struct Edit {
+pub struct BinEdit {
     pub bin: Vec<u8>,
     pub records_before: usize,
     pub records_after: usize,
@@ -32,10 +32,10 @@ pub fn records(bin: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
 
 /// Returns the value of a suffix, `Some(None)` if it does not exist, or `None` if the bin is
 /// malformed.
-pub fn find<'a>(bin: &'a [u8], wanted: &[u8]) -> Option<Option<&'a [u8]>> {
+pub fn find<'a>(bin: &'a [u8], target: &[u8]) -> Option<Option<&'a [u8]>> {
     for record in records(bin) {
         let (suffix, value) = record?;
-        if suffix == wanted {
+        if suffix == target {
             return Some(Some(value));
         }
     }
@@ -44,7 +44,7 @@ pub fn find<'a>(bin: &'a [u8], wanted: &[u8]) -> Option<Option<&'a [u8]>> {
 
 /// Returns a copy of a bin with the suffix set to `value`, or removed if `value` is `None`. Returns
 /// `None` if the bin is malformed.
-pub fn edit(bin: &[u8], suffix: &[u8], value: Option<&[u8]>) -> Option<Edit> {
+pub fn edit(bin: &[u8], suffix: &[u8], value: Option<&[u8]>) -> Option<BinEdit> {
     let before: Vec<_> = records(bin).collect::<Option<_>>()?;
     let mut after = before.clone();
     match (
@@ -61,7 +61,7 @@ pub fn edit(bin: &[u8], suffix: &[u8], value: Option<&[u8]>) -> Option<Edit> {
         put_bytes(&mut out, suffix);
         put_bytes(&mut out, value);
     }
-    Some(Edit {
+    Some(BinEdit {
         bin: out,
         records_before: before.len(),
         records_after: after.len(),

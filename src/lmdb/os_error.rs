@@ -38,11 +38,11 @@ pub fn disk_error(path: &Path, error: &io::Error) -> DiskError {
 pub fn store_error(path: &Path, error: &io::Error) -> DiskError {
     if error.raw_os_error() == Some(Errno::IO.raw_os_error())
         && let Some(dir) = path.parent()
-        && let Err(answer) = write_trial_file(dir)
+        && let Err(os_error) = write_trial_file(dir)
     {
-        let told = disk_error(path, &answer);
-        if told.kind == DiskErrorKind::Full {
-            return told;
+        let converted = disk_error(path, &os_error);
+        if converted.kind == DiskErrorKind::Full {
+            return converted;
         }
     }
     disk_error(path, error)
@@ -74,7 +74,7 @@ fn cause(path: &Path, error: &io::Error) -> (DiskErrorKind, String) {
         ErrorKind::ReadOnlyFilesystem => (
             Refused,
             "mount the file system for writing; if it was, the system has made it read-only after \
-             an error, which its own log tells",
+             an error, see the kernel log",
         ),
         ErrorKind::NotADirectory | ErrorKind::AlreadyExists => return blocking_file_error(path),
         ErrorKind::InvalidFilename => (Refused, "choose a directory with a shorter path"),
@@ -108,7 +108,7 @@ fn cause(path: &Path, error: &io::Error) -> (DiskErrorKind, String) {
 fn ownership_remedy() -> String {
     let user = geteuid().as_raw();
     format!(
-        "the process runs as user {user}, to whom this and all that is in the data directory must \
+        "the process runs as user {user}, to whom this path and the whole data directory must \
          belong (chown -R {user})"
     )
 }
@@ -116,8 +116,8 @@ fn ownership_remedy() -> String {
 /// Determines whether a file or a dangling symbolic link exists in place of a directory of the
 /// path.
 fn blocking_file_error(path: &Path) -> (DiskErrorKind, String) {
-    let stands = |at: &&Path| fs::symlink_metadata(at).is_ok();
-    match path.ancestors().find(stands) {
+    let exists = |at: &&Path| fs::symlink_metadata(at).is_ok();
+    match path.ancestors().find(exists) {
         Some(at) if !at.is_dir() => {
             let remedy = format!(
                 "{} is no directory, and one is needed there; move it away, or name another \
@@ -140,7 +140,7 @@ fn is_near_file_size_limit(path: &Path) -> bool {
 
 fn has_no_inodes(path: &Path) -> bool {
     let found = path.ancestors().find_map(|at| rustix::fs::statvfs(at).ok());
-    found.is_some_and(|of| of.f_files > 0 && of.f_favail == 0)
+    found.is_some_and(|stats| stats.f_files > 0 && stats.f_favail == 0)
 }
 
 fn write_trial_file(dir: &Path) -> io::Result<()> {
@@ -150,24 +150,24 @@ fn write_trial_file(dir: &Path) -> io::Result<()> {
         file.write_all(&vec![0; TRIAL_BYTES])?;
         file.sync_all()
     };
-    let answer = write();
+    let os_error = write();
     // A remaining file does no harm.
     let _ = fs::remove_file(&path);
-    answer
+    os_error
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn told(path: &Path, errno: Errno) -> DiskError {
+    fn converted(path: &Path, errno: Errno) -> DiskError {
         disk_error(path, &io::Error::from(errno))
     }
 
     #[test]
     fn disk_errors_contain_a_remedy() {
         use DiskErrorKind::{Full, Io, Missing, Refused};
-        let home = tempfile::tempdir().unwrap();
+        let root_dir = tempfile::tempdir().unwrap();
         for (errno, kind, remedy) in [
             (Errno::NOSPC, Full, "free space"),
             (Errno::DQUOT, Full, "quota"),
@@ -183,36 +183,42 @@ mod tests {
             (Errno::IO, Io, ""),
             (Errno::NXIO, Io, ""),
         ] {
-            let error = told(home.path(), errno);
+            let error = converted(root_dir.path(), errno);
             assert_eq!(error.kind, kind, "{errno:?}");
             assert!(error.detail.contains(remedy), "{}", error.detail);
-            assert!(error.detail.contains(&*home.path().to_string_lossy()));
+            assert!(error.detail.contains(&*root_dir.path().to_string_lossy()));
         }
     }
 
     #[test]
     fn disk_errors_name_the_blocking_file() {
-        let home = tempfile::tempdir().unwrap();
-        let file = home.path().join("file");
+        let root_dir = tempfile::tempdir().unwrap();
+        let file = root_dir.path().join("file");
         fs::write(&file, "x").unwrap();
-        let link = home.path().join("link");
-        std::os::unix::fs::symlink(home.path().join("nowhere"), &link).unwrap();
+        let link = root_dir.path().join("link");
+        std::os::unix::fs::symlink(root_dir.path().join("nowhere"), &link).unwrap();
         for (at, errno) in [(&file, Errno::NOTDIR), (&link, Errno::EXIST)] {
-            let error = told(&at.join("member"), errno);
+            let error = converted(&at.join("member"), errno);
             assert_eq!(error.kind, DiskErrorKind::Refused);
             let named = format!("{} is no directory", at.display());
             assert!(error.detail.contains(&named), "{}", error.detail);
         }
-        assert_eq!(told(home.path(), Errno::EXIST).kind, DiskErrorKind::Io);
+        assert_eq!(
+            converted(root_dir.path(), Errno::EXIST).kind,
+            DiskErrorKind::Io
+        );
     }
 
     /// Goal: an `EIO` of LMDB remains an I/O error if the trial write succeeds, and the trial file
     /// is removed.
     #[test]
     fn the_trial_file_is_removed() {
-        let home = tempfile::tempdir().unwrap();
-        let error = store_error(&home.path().join("data.mdb"), &io::Error::from(Errno::IO));
+        let root_dir = tempfile::tempdir().unwrap();
+        let error = store_error(
+            &root_dir.path().join("data.mdb"),
+            &io::Error::from(Errno::IO),
+        );
         assert_eq!(error.kind, DiskErrorKind::Io);
-        assert_eq!(fs::read_dir(home.path()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(root_dir.path()).unwrap().count(), 0);
     }
 }

@@ -43,7 +43,7 @@ pub fn check_length(path: &Path) -> Result<(), DiskError> {
         .metadata()
         .map_err(|error| disk_error(path, &error))?
         .len();
-    let reader = Reader { file, path, bytes };
+    let reader = PageReader { file, path, bytes };
     let meta = reader.newest_meta()?;
     let needed = meta
         .last_page
@@ -55,21 +55,21 @@ pub fn check_length(path: &Path) -> Result<(), DiskError> {
     reader.check_trees(&meta)
 }
 
-struct Reader<'a> {
+struct PageReader<'a> {
     file: File,
     path: &'a Path,
     bytes: u64,
 }
 
-struct Meta {
+struct LmdbMeta {
     page_bytes: u64,
     last_page: u64,
     transaction: u64,
     roots: [u64; 2],
 }
 
-impl Reader<'_> {
-    fn newest_meta(&self) -> Result<Meta, DiskError> {
+impl PageReader<'_> {
+    fn newest_meta(&self) -> Result<LmdbMeta, DiskError> {
         let first = self.meta(0)?;
         let second = self.meta(first.page_bytes)?;
         if second.transaction > first.transaction {
@@ -79,27 +79,27 @@ impl Reader<'_> {
         }
     }
 
-    fn meta(&self, offset: u64) -> Result<Meta, DiskError> {
+    fn meta(&self, offset: u64) -> Result<LmdbMeta, DiskError> {
         let page = self.read(offset, META_BYTES)?;
-        let meta = Meta {
-            page_bytes: u64::from(word(&page, META_TREES)),
-            last_page: long(&page, META_TREES + 2 * TREE_BYTES),
-            transaction: long(&page, META_TREES + 2 * TREE_BYTES + 8),
-            roots: [0, 1].map(|tree| long(&page, META_TREES + tree * TREE_BYTES + ROOT_OFFSET)),
+        let meta = LmdbMeta {
+            page_bytes: u64::from(read_u32(&page, META_TREES)),
+            last_page: read_u64(&page, META_TREES + 2 * TREE_BYTES),
+            transaction: read_u64(&page, META_TREES + 2 * TREE_BYTES + 8),
+            roots: [0, 1].map(|tree| read_u64(&page, META_TREES + tree * TREE_BYTES + ROOT_OFFSET)),
         };
-        let sane = word(&page, HEADER_BYTES) == MAGIC
+        let sane = read_u32(&page, HEADER_BYTES) == MAGIC
             && meta.page_bytes.is_power_of_two()
             && meta.page_bytes <= PAGE_BYTES_MAX
             && meta.page_bytes as usize >= META_BYTES;
         if sane {
             Ok(meta)
         } else {
-            Err(self.corrupt("is no LMDB file"))
+            Err(self.corrupt("is not an LMDB file"))
         }
     }
 
     /// Visits every reachable page.
-    fn check_trees(&self, meta: &Meta) -> Result<(), DiskError> {
+    fn check_trees(&self, meta: &LmdbMeta) -> Result<(), DiskError> {
         let mut pending: Vec<u64> = meta.roots.to_vec();
         let mut visited = 0;
         while let Some(number) = pending.pop() {
@@ -111,7 +111,7 @@ impl Reader<'_> {
                 return Err(self.corrupt("has a page that is reached twice"));
             }
             let offset = number.checked_mul(meta.page_bytes);
-            let offset = offset.ok_or_else(|| self.corrupt("names an impossible page"))?;
+            let offset = offset.ok_or_else(|| self.corrupt("refers to an invalid page number"))?;
             let page = self.read(offset, meta.page_bytes as usize)?;
             self.check_page(&page, meta, &mut pending)?;
         }
@@ -121,23 +121,23 @@ impl Reader<'_> {
     fn check_page(
         &self,
         page: &[u8],
-        meta: &Meta,
+        meta: &LmdbMeta,
         pending: &mut Vec<u64>,
     ) -> Result<(), DiskError> {
         let damaged = || self.corrupt("has a damaged page");
-        let flags = short(page, 10).ok_or_else(damaged)?;
-        let lower = usize::from(short(page, 12).ok_or_else(damaged)?);
+        let flags = read_u16(page, 10).ok_or_else(damaged)?;
+        let lower = usize::from(read_u16(page, 12).ok_or_else(damaged)?);
         if flags & (FLAG_BRANCH | FLAG_LEAF) == 0 || lower < HEADER_BYTES {
             return Err(damaged());
         }
         for slot in (HEADER_BYTES..lower).step_by(2) {
-            let at = usize::from(short(page, slot).ok_or_else(damaged)?);
+            let at = usize::from(read_u16(page, slot).ok_or_else(damaged)?);
             let node = page.get(at..).ok_or_else(damaged)?;
             if node.len() < NODE_BYTES {
                 return Err(damaged());
             }
             if flags & FLAG_BRANCH != 0 {
-                let top = u64::from(short(node, 4).ok_or_else(damaged)?);
+                let top = u64::from(read_u16(node, 4).ok_or_else(damaged)?);
                 let low = node_number(node).ok_or_else(damaged)?;
                 pending.push(top << 32 | low);
             } else {
@@ -151,17 +151,17 @@ impl Reader<'_> {
     fn check_leaf(
         &self,
         node: &[u8],
-        meta: &Meta,
+        meta: &LmdbMeta,
         pending: &mut Vec<u64>,
     ) -> Option<Result<(), DiskError>> {
-        let flags = short(node, 4)?;
-        let data = node.get(NODE_BYTES + usize::from(short(node, 6)?)..)?;
+        let flags = read_u16(node, 4)?;
+        let data = node.get(NODE_BYTES + usize::from(read_u16(node, 6)?)..)?;
         if flags & NODE_TREE != 0 {
             let root = data.get(ROOT_OFFSET..ROOT_OFFSET + 8)?;
-            pending.push(long(root, 0));
+            pending.push(read_u64(root, 0));
         } else if flags & NODE_BIG != 0 {
             let value_bytes = node_number(node)?;
-            let first = long(data.get(..8)?, 0);
+            let first = read_u64(data.get(..8)?, 0);
             let pages = (HEADER_BYTES as u64 + value_bytes).div_ceil(meta.page_bytes);
             let end = first.checked_add(pages)?.checked_mul(meta.page_bytes)?;
             if end > self.bytes {
@@ -183,7 +183,7 @@ impl Reader<'_> {
     }
 
     fn truncated(&self) -> DiskError {
-        self.corrupt("was cut short; restore it from another member")
+        self.corrupt("is truncated; restore it from another member")
     }
 
     fn corrupt(&self, what: &str) -> DiskError {
@@ -198,23 +198,23 @@ fn node_number(node: &[u8]) -> Option<u64> {
     Some(u64::from(u32::from_ne_bytes(*bytes)))
 }
 
-fn short(bytes: &[u8], at: usize) -> Option<u16> {
+fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
     let bytes = bytes.get(at..)?.first_chunk::<2>()?;
     Some(u16::from_ne_bytes(*bytes))
 }
 
 /// Returns the `u32` at an offset. Panics if `bytes` is too short.
-fn word(bytes: &[u8], at: usize) -> u32 {
-    let word = bytes[at..]
+fn read_u32(bytes: &[u8], at: usize) -> u32 {
+    let read_u32 = bytes[at..]
         .first_chunk::<4>()
         .expect("the caller checked the length");
-    u32::from_ne_bytes(*word)
+    u32::from_ne_bytes(*read_u32)
 }
 
 /// Returns the `u64` at an offset. Panics if `bytes` is too short.
-fn long(bytes: &[u8], at: usize) -> u64 {
-    let word = bytes[at..]
+fn read_u64(bytes: &[u8], at: usize) -> u64 {
+    let read_u32 = bytes[at..]
         .first_chunk::<8>()
         .expect("the caller checked the length");
-    u64::from_ne_bytes(*word)
+    u64::from_ne_bytes(*read_u32)
 }

@@ -20,7 +20,7 @@ use std::{collections::VecDeque, iter::Peekable, ops::Bound};
 use fated_core::kernel::Writes;
 use heed::{RoTxn, RwTxn};
 
-use super::environment::{Failure, Table};
+use super::environment::{LmdbTable, TxnError};
 
 /// Number of leaves in a window.
 const WINDOW_PAGES: usize = 16;
@@ -46,8 +46,8 @@ const LARGE_SHARE: usize = 4;
 const PAGE_HEADER: usize = 16;
 const RECORD_HEADER: usize = 8;
 const SLOT: usize = 2;
-/// LMDB does not merge a page if more than 1 / `JOIN_SHARE` of it is used.
-const JOIN_SHARE: usize = 3;
+/// LMDB does not merge a page if more than 1 / `MERGE_SHARE` of it is used.
+const MERGE_SHARE: usize = 3;
 /// Records pulled from behind a range use at most 1 / `PULL_SHARE` of a page.
 const PULL_SHARE: usize = 2;
 /// Bytes of the reference to a value on overflow pages.
@@ -73,19 +73,19 @@ type Record = (Vec<u8>, Vec<u8>);
 
 impl Sweep {
     /// Increases the credit for a number of removed records.
-    pub fn pay(&mut self, removals: usize) {
+    pub fn add_credit(&mut self, removals: usize) {
         self.credit = self.credit.saturating_add(removals * PAGES_PER_REMOVAL);
     }
 
     /// Continues the sweep. Returns the ranges to rewrite in the transaction of a batch, after its
     /// writes.
-    pub fn look(
+    pub fn find_sparse_ranges(
         &mut self,
         txn: &RoTxn<'_>,
-        table: Table,
+        table: LmdbTable,
         page_bytes: usize,
         writes: Option<&Writes>,
-    ) -> Result<Vec<Range>, Failure> {
+    ) -> Result<Vec<Range>, TxnError> {
         let mut ranges = match writes {
             Some(writes) => sparse_windows_at_removals(txn, table, page_bytes, writes)?,
             None => Vec::new(),
@@ -97,17 +97,17 @@ impl Sweep {
         // Examining the whole table more often since the last removal would find nothing new.
         self.credit = self.credit.min(leaves.max(1) * SWEEP_CREDIT_FACTOR);
         let write_max = (leaves / WRITE_SHARE).clamp(WRITE_PAGES_MIN, WRITE_PAGES_MAX);
-        let look_max = self.credit.min(EXAMINED_PAGES_MAX).min(leaves.max(1));
+        let examined_max = self.credit.min(EXAMINED_PAGES_MAX).min(leaves.max(1));
         let (mut looked, mut written) = (0, 0);
-        let mut goes_on = false;
-        while looked < look_max && written < write_max {
+        let mut extends_range = false;
+        while looked < examined_max && written < write_max {
             let after = self.cursor.as_deref();
             let from = after.map_or(Bound::Unbounded, Bound::Excluded);
             let nothing = &mut std::iter::empty().peekable();
-            let window = Window::read(txn, table, from, page_bytes, nothing)?;
+            let window = LeafWindow::read(txn, table, from, page_bytes, nothing)?;
             looked += window.pages.max(1);
             self.cursor = window.more.then_some(window.last.clone());
-            written += window.add_to(&mut ranges, &mut goes_on);
+            written += window.add_to(&mut ranges, &mut extends_range);
         }
         self.credit = self.credit.saturating_sub(looked);
         Ok(ranges)
@@ -118,10 +118,10 @@ impl Sweep {
 /// anyway, so repacking them in the same transaction is cheap.
 fn sparse_windows_at_removals(
     txn: &RoTxn<'_>,
-    table: Table,
+    table: LmdbTable,
     page_bytes: usize,
     writes: &Writes,
-) -> Result<Vec<Range>, Failure> {
+) -> Result<Vec<Range>, TxnError> {
     let mut ranges = Vec::new();
     let removed = writes.iter().filter(|(_, value)| value.is_none());
     let removed = removed.map(|(key, _)| &key[..]);
@@ -130,18 +130,18 @@ fn sparse_windows_at_removals(
         return Ok(ranges);
     };
     let removed = &mut removed.peekable();
-    let mut window = Window::read(txn, table, Bound::Included(first), page_bytes, removed)?;
+    let mut window = LeafWindow::read(txn, table, Bound::Included(first), page_bytes, removed)?;
     let (mut looked, mut written) = (window.pages, 0);
-    let mut goes_on = false;
+    let mut extends_range = false;
     loop {
         let is_end = !window.more || window.last[..] >= *last;
         let behind = window.last.clone();
-        written += window.add_to(&mut ranges, &mut goes_on);
+        written += window.add_to(&mut ranges, &mut extends_range);
         if is_end || looked >= EXAMINED_PAGES_MAX || written >= WRITE_PAGES_MAX {
             return Ok(ranges);
         }
         let from = Bound::Excluded(&behind[..]);
-        window = Window::read(txn, table, from, page_bytes, removed)?;
+        window = LeafWindow::read(txn, table, from, page_bytes, removed)?;
         looked += window.pages;
     }
 }
@@ -149,10 +149,10 @@ fn sparse_windows_at_removals(
 /// Rewrites the records of a range into full pages.
 pub fn rewrite(
     txn: &mut RwTxn<'_>,
-    table: Table,
+    table: LmdbTable,
     range: &Range,
     page_bytes: usize,
-) -> Result<(), Failure> {
+) -> Result<(), TxnError> {
     let bounds = (Bound::Included(&range.0[..]), Bound::Included(&range.1[..]));
     let mut records = VecDeque::new();
     for entry in table.range(txn, &bounds)? {
@@ -184,7 +184,7 @@ pub fn rewrite(
 /// left, as soon as the page is full enough not to be merged again. The number of these records
 /// depends only on the content, so the same history yields the same file.
 struct Packer {
-    table: Table,
+    table: LmdbTable,
     page_bytes: usize,
     leaves: Option<usize>,
     /// Bytes used in the current leaf, or `None` until the start of a leaf has been observed.
@@ -198,7 +198,7 @@ struct Packer {
 }
 
 impl Packer {
-    fn new(table: Table, page_bytes: usize) -> Self {
+    fn new(table: LmdbTable, page_bytes: usize) -> Self {
         Self {
             table,
             page_bytes,
@@ -210,7 +210,7 @@ impl Packer {
         }
     }
 
-    fn put(&mut self, txn: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), Failure> {
+    fn put(&mut self, txn: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), TxnError> {
         let page_space = self.page_bytes - PAGE_HEADER;
         let bytes = leaf_bytes(key.len(), value.len(), page_space);
         let spare = marker_bytes(key.len());
@@ -242,7 +242,7 @@ impl Packer {
         self.last = (key.to_vec(), bytes);
         if self
             .filled
-            .is_some_and(|filled| filled > page_space / JOIN_SHARE)
+            .is_some_and(|filled| filled > page_space / MERGE_SHARE)
         {
             self.remove_marker(txn)?;
         }
@@ -251,12 +251,12 @@ impl Packer {
 
     /// Returns true if records from behind the range should be pulled now.
     fn may_pull(&mut self) -> bool {
-        let enough = self.page_bytes / JOIN_SHARE;
+        let enough = self.page_bytes / MERGE_SHARE;
         self.crowded.take_if(|put| *put > enough).is_some()
     }
 
     /// Removes and returns the records after `last` that may be on the current page.
-    fn pull(&mut self, txn: &mut RwTxn<'_>, last: &[u8]) -> Result<Vec<Record>, Failure> {
+    fn pull(&mut self, txn: &mut RwTxn<'_>, last: &[u8]) -> Result<Vec<Record>, TxnError> {
         let mut pulled: Vec<Record> = Vec::new();
         let mut bytes = 0;
         let bounds = (Bound::Excluded(last), Bound::Unbounded);
@@ -275,7 +275,7 @@ impl Packer {
         Ok(pulled)
     }
 
-    fn remove_marker(&mut self, txn: &mut RwTxn<'_>) -> Result<(), Failure> {
+    fn remove_marker(&mut self, txn: &mut RwTxn<'_>) -> Result<(), TxnError> {
         if let Some(marker) = self.marker.take() {
             self.table.delete(txn, &marker)?;
             self.leaves = Some(self.table.stat(txn)?.leaf_pages);
@@ -317,7 +317,7 @@ fn marker_bytes(key: usize) -> usize {
 
 /// Consecutive leaves, without the records that a batch removes.
 #[derive(Default)]
-struct Window {
+struct LeafWindow {
     first: Vec<u8>,
     last: Vec<u8>,
     pages: usize,
@@ -331,16 +331,16 @@ struct Window {
     more: bool,
 }
 
-impl Window {
+impl LeafWindow {
     /// Reads a window from a lower bound on. `removed` returns the removed keys in order. Keys
     /// before the window are skipped.
     fn read<'w>(
         txn: &RoTxn<'_>,
-        table: Table,
+        table: LmdbTable,
         from: Bound<&[u8]>,
         page_bytes: usize,
         removed: &mut Peekable<impl Iterator<Item = &'w [u8]>>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, TxnError> {
         let mut window = Self {
             page_bytes,
             ..Self::default()
@@ -386,9 +386,9 @@ impl Window {
     /// Adds the window to the ranges to rewrite if it is sparse, and returns the number of its
     /// pages. A window directly after another sparse one extends that range, so that no partly
     /// filled page remains between them.
-    fn add_to(self, ranges: &mut Vec<Range>, goes_on: &mut bool) -> usize {
-        let follows = std::mem::replace(goes_on, self.is_sparse());
-        if !*goes_on {
+    fn add_to(self, ranges: &mut Vec<Range>, extends_range: &mut bool) -> usize {
+        let follows = std::mem::replace(extends_range, self.is_sparse());
+        if !*extends_range {
             return 0;
         }
         let pages = self.pages;

@@ -21,14 +21,14 @@ const STATE_VERSION_UNFILLED: u32 = 1;
 const STATE_BYTES_UNFILLED: usize = 40;
 /// The content of the state record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct State {
+pub struct StateRecord {
     pub consistent: EntryId,
     pub state_hash: u64,
     pub surplus: u64,
     pub filled: Option<u64>,
 }
 
-impl Default for State {
+impl Default for StateRecord {
     fn default() -> Self {
         Self {
             consistent: EntryId::default(),
@@ -39,16 +39,16 @@ impl Default for State {
     }
 }
 
-/// Changes of `State::surplus` and `State::filled` by writes to a table.
+/// Changes of `StateRecord::surplus` and `StateRecord::filled` by writes to a table.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Change {
+pub struct CounterDelta {
     pub surplus: i64,
     pub filled: i64,
 }
 
-impl State {
+impl StateRecord {
     /// Returns the state after a change, or `None` if a counter would overflow.
-    pub fn changed(self, change: Change) -> Option<Self> {
+    pub fn changed(self, change: CounterDelta) -> Option<Self> {
         let filled = match self.filled {
             Some(filled) => Some(filled.checked_add_signed(change.filled)?),
             None => None,
@@ -105,8 +105,8 @@ impl State {
 mod tests {
     use super::*;
 
-    fn state(filled: Option<u64>) -> State {
-        State {
+    fn state(filled: Option<u64>) -> StateRecord {
+        StateRecord {
             consistent: EntryId::new(Term::new(3), LogIndex::new(77)),
             state_hash: 0xABCD_EF01_2345_6789,
             surplus: 12,
@@ -124,12 +124,12 @@ mod tests {
         ] {
             let record = state.encode();
             assert_eq!((record.len(), record[3]), (bytes, version));
-            assert_eq!(State::decode(&record), Some(state));
+            assert_eq!(StateRecord::decode(&record), Some(state));
             for at in 0..record.len() {
-                let mut harmed = record.clone();
-                harmed[at] ^= 0x10;
-                assert_eq!(State::decode(&harmed), None, "harmed at {at}");
-                assert_eq!(State::decode(&record[..at]), None, "cut at {at}");
+                let mut corrupted = record.clone();
+                corrupted[at] ^= 0x10;
+                assert_eq!(StateRecord::decode(&corrupted), None, "corrupted at {at}");
+                assert_eq!(StateRecord::decode(&record[..at]), None, "cut at {at}");
             }
         }
     }

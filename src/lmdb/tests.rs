@@ -18,12 +18,12 @@ use super::{Lmdb, environment, layout::DATA_FILE, pages};
 
 /// Simulates a crash after a number of steps, or the failure of a single step.
 #[derive(Debug)]
-pub struct Stops {
+pub struct CrashPoints {
     left: AtomicU64,
     once: AtomicBool,
 }
 
-impl Default for Stops {
+impl Default for CrashPoints {
     fn default() -> Self {
         Self {
             left: AtomicU64::new(u64::MAX),
@@ -32,7 +32,7 @@ impl Default for Stops {
     }
 }
 
-impl Stops {
+impl CrashPoints {
     /// Fails all steps after the first `steps` ones.
     pub fn after(&self, steps: u64) {
         self.left.store(steps, Ordering::SeqCst);
@@ -105,15 +105,15 @@ fn crash_everywhere(
         let dir = tempfile::tempdir().unwrap();
         let lmdb = Lmdb::open(dir.path()).unwrap();
         lmdb.commit(&batch(1)).unwrap();
-        lmdb.shared.stops.after(steps);
+        lmdb.shared.crash_points.after(steps);
         let done = act(&lmdb).is_ok();
         drop(lmdb);
         let lmdb = Lmdb::open(dir.path()).unwrap();
-        let rubbish = names(dir.path())
+        let obsolete = names(dir.path())
             .into_iter()
             .filter(|name| !name.starts_with("sealed-"))
             .count();
-        assert_eq!(rubbish, 1, "one store after {steps} steps");
+        assert_eq!(obsolete, 1, "one store after {steps} steps");
         check(&lmdb, steps);
         lmdb.commit(&batch(900)).unwrap();
         assert_eq!(state(&lmdb), 900);
@@ -271,9 +271,13 @@ fn an_interrupted_install_can_be_repeated() {
     let states = std::cell::RefCell::new(Vec::new());
     let steps = crash_everywhere(
         |lmdb| {
-            let left = lmdb.shared.stops.left.swap(u64::MAX, Ordering::SeqCst);
+            let left = lmdb
+                .shared
+                .crash_points
+                .left
+                .swap(u64::MAX, Ordering::SeqCst);
             stage(lmdb, id).unwrap();
-            lmdb.shared.stops.after(left);
+            lmdb.shared.crash_points.after(left);
             lmdb.stage_install(id).map(drop)
         },
         |lmdb, _| {
@@ -296,9 +300,13 @@ fn partly_dropped_snapshots_are_not_found() {
     let id = SnapshotId::new(7);
     let steps = crash_everywhere(
         |lmdb| {
-            let left = lmdb.shared.stops.left.swap(u64::MAX, Ordering::SeqCst);
+            let left = lmdb
+                .shared
+                .crash_points
+                .left
+                .swap(u64::MAX, Ordering::SeqCst);
             stage(lmdb, id).unwrap();
-            lmdb.shared.stops.after(left);
+            lmdb.shared.crash_points.after(left);
             lmdb.stage_drop(id)
         },
         |lmdb, _| {
@@ -328,9 +336,9 @@ fn a_store_opens_after_interrupted_creation() {
 fn writes_fail_after_a_failed_switch() {
     let dir = tempfile::tempdir().unwrap();
     let lmdb = Lmdb::open(dir.path()).unwrap();
-    lmdb.shared.stops.after(5);
+    lmdb.shared.crash_points.after(5);
     let failure = lmdb.defragment().unwrap_err();
-    lmdb.shared.stops.after(u64::MAX);
+    lmdb.shared.crash_points.after(u64::MAX);
     assert_eq!(lmdb.commit(&batch(1)).unwrap_err(), failure);
     assert_eq!(lmdb.defragment().unwrap_err(), failure);
 }
@@ -343,7 +351,7 @@ fn a_store_is_usable_after_a_failed_copy() {
     let lmdb = Lmdb::open(dir.path()).unwrap();
     for steps in 0..3 {
         lmdb.commit(&batch(1 + steps)).unwrap();
-        lmdb.shared.stops.fail_one(steps);
+        lmdb.shared.crash_points.fail_one(steps);
         let failure = lmdb.defragment().unwrap_err();
         assert!(failure.detail.starts_with("copy"), "{failure}");
         assert_eq!(names(dir.path()), ["store-0000000000000001"]);
@@ -448,7 +456,7 @@ fn truncated_large_values_are_detected() {
     fs::write(&file, &bytes[..bytes.len() - page]).unwrap();
     let error = pages::check_length(&file).unwrap_err();
     assert_eq!(error.kind, DiskErrorKind::Corrupt);
-    assert!(error.detail.contains("cut short"), "{error}");
+    assert!(error.detail.contains("is truncated"), "{error}");
 }
 
 /// Goal: a file with invalid content is rejected.
