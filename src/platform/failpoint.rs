@@ -22,7 +22,7 @@ pub const ENABLED: bool = cfg!(failpoints);
 
 /// The action of a term.
 #[derive(Clone, PartialEq, Debug)]
-enum Act {
+enum Action {
     /// Does nothing.
     Off,
     /// Returns a value to the code at the failpoint.
@@ -40,21 +40,21 @@ mod terms {
 
     use std::time::Duration;
 
-    use super::Act;
+    use super::Action;
 
-    enum Mod {
-        Chance(f64),
+    enum Modifier {
+        Probability(f64),
         Times(u64),
     }
 
-    struct Term {
-        mods: Vec<Mod>,
-        act: Act,
+    struct FailpointTerm {
+        modifiers: Vec<Modifier>,
+        act: Action,
     }
 
     /// The terms of a failpoint.
     pub struct Terms {
-        chain: Vec<Term>,
+        chain: Vec<FailpointTerm>,
         /// Text from which the terms were parsed.
         pub text: String,
         /// Number of evaluations in which a term was selected.
@@ -77,12 +77,12 @@ mod terms {
 
         /// Returns the action for one evaluation of the failpoint. `chance` returns a random number
         /// from zero to one for each percentage.
-        pub fn next(&mut self, mut chance: impl FnMut() -> f64) -> Act {
+        pub fn next(&mut self, mut chance: impl FnMut() -> f64) -> Action {
             for term in &mut self.chain {
-                let allowed = term.mods.iter_mut().all(|of| match of {
-                    Mod::Chance(share) => chance() <= *share,
-                    Mod::Times(0) => false,
-                    Mod::Times(left) => {
+                let allowed = term.modifiers.iter_mut().all(|modifier| match modifier {
+                    Modifier::Probability(share) => chance() <= *share,
+                    Modifier::Times(0) => false,
+                    Modifier::Times(left) => {
                         *left -= 1;
                         true
                     }
@@ -92,18 +92,18 @@ mod terms {
                     return term.act.clone();
                 }
             }
-            Act::Off
+            Action::Off
         }
     }
 
-    fn term(mut text: &str) -> Option<Term> {
-        let mut mods = Vec::new();
+    fn term(mut text: &str) -> Option<FailpointTerm> {
+        let mut modifiers = Vec::new();
         while text.starts_with(|c: char| c.is_ascii_digit()) {
             let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
             let number = &text[..end];
-            mods.push(match text.as_bytes()[end] {
-                b'%' => Mod::Chance(number.parse::<f64>().ok()? / 100.0),
-                b'*' => Mod::Times(number.parse().ok()?),
+            modifiers.push(match text.as_bytes()[end] {
+                b'%' => Modifier::Probability(number.parse::<f64>().ok()? / 100.0),
+                b'*' => Modifier::Times(number.parse().ok()?),
                 _ => return None,
             });
             text = &text[end + 1..];
@@ -113,15 +113,15 @@ mod terms {
             None => (text, None),
         };
         let act = match action {
-            "off" => Act::Off,
-            "return" => Act::Return(unquoted(value.unwrap_or(""))?),
-            "sleep" => Act::Sleep(duration(value?)?),
-            "panic" => Act::Panic(unquoted(value.unwrap_or(""))?),
+            "off" => Action::Off,
+            "return" => Action::Return(unquoted(value.unwrap_or(""))?),
+            "sleep" => Action::Sleep(duration(value?)?),
+            "panic" => Action::Panic(unquoted(value.unwrap_or(""))?),
             // `break` prints as well, because there is no debugger to stop in.
-            "print" | "break" => Act::Print,
+            "print" | "break" => Action::Print,
             _ => return None,
         };
-        Some(Term { mods, act })
+        Some(FailpointTerm { modifiers, act })
     }
 
     fn unquoted(value: &str) -> Option<String> {
@@ -165,27 +165,30 @@ mod terms {
     mod tests {
         use super::*;
 
-        fn acts(text: &str, visits: usize) -> Vec<Act> {
+        fn actions(text: &str, visits: usize) -> Vec<Action> {
             let mut terms = Terms::parse(text).unwrap();
             (0..visits).map(|_| terms.next(|| 0.5)).collect()
         }
 
         #[test]
         fn terms_apply_in_order() {
-            let slept = Act::Sleep(Duration::from_millis(10));
-            let end = Act::Panic(String::new());
+            let slept = Action::Sleep(Duration::from_millis(10));
+            let end = Action::Panic(String::new());
             assert_eq!(
-                acts("2*sleep(10)->1*off->panic", 5),
-                [slept.clone(), slept, Act::Off, end.clone(), end]
+                actions("2*sleep(10)->1*off->panic", 5),
+                [slept.clone(), slept, Action::Off, end.clone(), end]
             );
-            assert_eq!(acts("1*print", 2), [Act::Print, Act::Off]);
-            assert_eq!(acts("49.9%panic->print", 1), [Act::Print]);
-            assert_eq!(acts("50%1*panic->print", 2)[1], Act::Print);
-            assert_eq!(acts("return(\"a b\")", 1), [Act::Return("a b".to_owned())]);
-            assert_eq!(acts("return(7)", 1), [Act::Return("7".to_owned())]);
+            assert_eq!(actions("1*print", 2), [Action::Print, Action::Off]);
+            assert_eq!(actions("49.9%panic->print", 1), [Action::Print]);
+            assert_eq!(actions("50%1*panic->print", 2)[1], Action::Print);
             assert_eq!(
-                acts("sleep(\"1m1.5s\")", 1),
-                [Act::Sleep(Duration::from_millis(61_500))]
+                actions("return(\"a b\")", 1),
+                [Action::Return("a b".to_owned())]
+            );
+            assert_eq!(actions("return(7)", 1), [Action::Return("7".to_owned())]);
+            assert_eq!(
+                actions("sleep(\"1m1.5s\")", 1),
+                [Action::Sleep(Duration::from_millis(61_500))]
             );
         }
 
@@ -224,7 +227,7 @@ mod table {
         thread,
     };
 
-    use super::{Act, ENABLED, terms::Terms};
+    use super::{Action, ENABLED, terms::Terms};
 
     /// Names of all failpoints.
     pub const NAMES: &[&str] = &[
@@ -276,8 +279,8 @@ mod table {
         "walBeforeSync",
     ];
 
-    static SET: Mutex<BTreeMap<&'static str, Terms>> = Mutex::new(BTreeMap::new());
-    static SET_COUNT: AtomicUsize = AtomicUsize::new(0);
+    static ACTIVE: Mutex<BTreeMap<&'static str, Terms>> = Mutex::new(BTreeMap::new());
+    static ACTIVE_COUNT: AtomicUsize = AtomicUsize::new(0);
     static IN_USE: AtomicBool = AtomicBool::new(false);
 
     /// Records that failpoints can be enabled in this process.
@@ -291,7 +294,7 @@ mod table {
     }
 
     fn set() -> MutexGuard<'static, BTreeMap<&'static str, Terms>> {
-        SET.lock().expect("no holder of the lock panics")
+        ACTIVE.lock().expect("the lock is not poisoned")
     }
 
     fn known(name: &str) -> Option<&'static str> {
@@ -304,7 +307,7 @@ mod table {
         let terms = Terms::parse(terms).ok_or("failpoint: could not parse terms")?;
         let mut set = set();
         set.insert(name, terms);
-        SET_COUNT.store(set.len(), Ordering::Release);
+        ACTIVE_COUNT.store(set.len(), Ordering::Release);
         Ok(())
     }
 
@@ -324,7 +327,7 @@ mod table {
         let name = known(name).ok_or("failpoint: failpoint does not exist")?;
         let mut set = set();
         let before = set.remove(name);
-        SET_COUNT.store(set.len(), Ordering::Release);
+        ACTIVE_COUNT.store(set.len(), Ordering::Release);
         before.map(drop).ok_or("failpoint: failpoint is disabled")
     }
 
@@ -338,24 +341,24 @@ mod table {
 
     /// Evaluates a failpoint and runs its action. Returns the value of a `return` term.
     pub fn hit(name: &str) -> Option<String> {
-        if !ENABLED || SET_COUNT.load(Ordering::Acquire) == 0 {
+        if !ENABLED || ACTIVE_COUNT.load(Ordering::Acquire) == 0 {
             return None;
         }
         let act = set().get_mut(name)?.next(chance);
         match act {
-            Act::Off => None,
-            Act::Return(value) => Some(value),
-            Act::Sleep(time) => {
+            Action::Off => None,
+            Action::Return(value) => Some(value),
+            Action::Sleep(time) => {
                 thread::sleep(time);
                 None
             }
-            Act::Panic(text) => {
+            Action::Panic(text) => {
                 let message = if text.is_empty() { name } else { &text };
                 eprintln!("panic: failpoint panic: {message}");
                 // Like a panic in Go: exits immediately with status 2.
                 std::process::exit(2)
             }
-            Act::Print => {
+            Action::Print => {
                 println!("failpoint print: {name}");
                 None
             }

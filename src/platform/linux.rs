@@ -46,16 +46,16 @@ pub fn lock_memory() -> io::Result<()> {
 }
 
 /// Makes the system close a connection if sent data or keep-alive probes are not acknowledged
-/// within `silence`.
+/// within `idle_timeout`.
 #[cfg(feature = "process")]
 pub fn end_if_silent(
     socket: &impl std::os::fd::AsFd,
-    silence: std::time::Duration,
+    idle_timeout: std::time::Duration,
 ) -> io::Result<()> {
     use rustix::net::sockopt;
-    let millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
+    let millis = u32::try_from(idle_timeout.as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(socket, millis)?;
-    sockopt::set_tcp_keepidle(socket, silence)?;
+    sockopt::set_tcp_keepidle(socket, idle_timeout)?;
     sockopt::set_tcp_keepintvl(socket, std::time::Duration::from_secs(1))?;
     sockopt::set_socket_keepalive(socket, true)?;
     Ok(())
@@ -79,10 +79,10 @@ mod tests {
     fn tcp_time_limits_are_applied() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let silence = Duration::from_secs(6);
-        super::end_if_silent(&socket, silence).unwrap();
+        let idle_timeout = Duration::from_secs(6);
+        super::end_if_silent(&socket, idle_timeout).unwrap();
         assert_eq!(sockopt::tcp_user_timeout(&socket).unwrap(), 6000);
-        assert_eq!(sockopt::tcp_keepidle(&socket).unwrap(), silence);
+        assert_eq!(sockopt::tcp_keepidle(&socket).unwrap(), idle_timeout);
         assert!(sockopt::socket_keepalive(&socket).unwrap());
     }
 }

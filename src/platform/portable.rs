@@ -37,17 +37,17 @@ pub fn lock_memory() -> io::Result<()> {
 }
 
 /// Makes the system probe an idle connection and close it if the probes are not acknowledged within
-/// `silence`. Unacknowledged data have the default time limit of the system.
+/// `idle_timeout`. Unacknowledged data have the default time limit of the system.
 #[cfg(feature = "process")]
 pub fn end_if_silent(
     socket: &impl std::os::fd::AsFd,
-    silence: std::time::Duration,
+    idle_timeout: std::time::Duration,
 ) -> io::Result<()> {
     use std::time::Duration;
 
     use rustix::net::sockopt;
     const KEEPALIVE_PROBES: u32 = 3;
-    let idle = silence.saturating_sub(Duration::from_secs(KEEPALIVE_PROBES.into()));
+    let idle = idle_timeout.saturating_sub(Duration::from_secs(KEEPALIVE_PROBES.into()));
     sockopt::set_tcp_keepidle(socket, idle.max(Duration::from_secs(1)))?;
     sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;
@@ -73,49 +73,49 @@ mod process {
     /// names of the Prometheus client libraries. The number of threads and the size of the address
     /// space are missing, because there is no portable way to read them.
     pub fn process_metrics() -> Box<dyn Collector> {
-        let gauge = |name, help| IntGauge::new(name, help).expect("the names are plain");
+        let gauge = |name, help| IntGauge::new(name, help).expect("the metric names are valid");
         let cpu = IntCounter::new(
             "process_cpu_seconds_total",
-            "Processor time that this process has taken, in seconds.",
+            "Total user and system CPU time spent in seconds.",
         );
-        let began = gauge(
+        let start_time = gauge(
             "process_start_time_seconds",
-            "When this process began, in seconds since 1970.",
+            "Start time of the process since unix epoch in seconds.",
         );
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        began.set(as_gauge(now.map_or(0, |now| now.as_secs())));
-        Box::new(Process {
-            cpu: cpu.expect("the names are plain"),
-            began,
+        start_time.set(as_gauge(now.map_or(0, |now| now.as_secs())));
+        Box::new(ProcessCollector {
+            cpu: cpu.expect("the metric names are valid"),
+            start_time,
             resident: gauge(
                 "process_resident_memory_bytes",
-                "Memory that this process has, in bytes.",
+                "Resident memory size in bytes.",
             ),
-            open: gauge("process_open_fds", "Open files and connections."),
+            open: gauge("process_open_fds", "Number of open file descriptors."),
             limit: gauge(
                 "process_max_fds",
-                "How many files and connections may be open.",
+                "Maximum number of open file descriptors.",
             ),
         })
     }
 
-    struct Process {
+    struct ProcessCollector {
         cpu: IntCounter,
-        began: IntGauge,
+        start_time: IntGauge,
         resident: IntGauge,
         open: IntGauge,
         limit: IntGauge,
     }
 
-    impl Collector for Process {
+    impl Collector for ProcessCollector {
         fn desc(&self) -> Vec<&Desc> {
-            let gauges = [&self.began, &self.resident, &self.open, &self.limit];
+            let gauges = [&self.start_time, &self.resident, &self.open, &self.limit];
             let gauges = gauges.into_iter().flat_map(Collector::desc);
             self.cpu.desc().into_iter().chain(gauges).collect()
         }
 
         fn collect(&self) -> Vec<MetricFamily> {
-            let (millis, resident) = taken();
+            let (millis, resident) = resource_usage();
             let seconds = millis as u64 / 1000;
             self.cpu.inc_by(seconds.saturating_sub(self.cpu.get()));
             self.resident.set(as_gauge(resident as u64));
@@ -124,7 +124,7 @@ mod process {
             self.open.set(as_gauge(open as u64));
             let limit = getrlimit(Resource::Nofile).current;
             self.limit.set(as_gauge(limit.unwrap_or(u64::MAX)));
-            let gauges = [&self.began, &self.resident, &self.open, &self.limit];
+            let gauges = [&self.start_time, &self.resident, &self.open, &self.limit];
             let gauges = gauges.into_iter().flat_map(Collector::collect);
             self.cpu.collect().into_iter().chain(gauges).collect()
         }
@@ -136,7 +136,7 @@ mod process {
 
     /// Returns the CPU time in milliseconds and the resident memory in bytes. mimalloc can read
     /// them on each system.
-    fn taken() -> (usize, usize) {
+    fn resource_usage() -> (usize, usize) {
         let (mut user, mut system, mut resident) = (0, 0, 0);
         let none = ptr::null_mut();
         // SAFETY: the function writes only to the pointers that are not null, and their targets
@@ -164,8 +164,8 @@ mod tests {
     /// Goal: the existing content is preserved and followed by allocated space.
     #[test]
     fn reserving_space_preserves_content() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("file");
+        let root_dir = tempfile::tempdir().unwrap();
+        let path = root_dir.path().join("file");
         std::fs::write(&path, b"kept").unwrap();
         let file = File::options().write(true).open(&path).unwrap();
         for _ in 0..2 {
