@@ -1,7 +1,14 @@
-//! Command lines of the server, the proxies, `fatedctl` and `fatedutl`.
+//! Command lines of `fatedctl`, `fatedutl` and the proxies.
+//!
+//! Each public module is the entry point of one program. The private modules contain the code that
+//! they share: flag rules, exit codes and Go's text formats.
 
 pub mod ctl;
+mod failure;
+mod flags;
+mod go;
 mod progress;
 pub mod proxy;
+mod subcommands;
 mod table;
 pub mod utl;

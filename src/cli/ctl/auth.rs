@@ -7,36 +7,30 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use fated_client::Client;
 use fated_proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
-        AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
-        AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
-        AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
-        AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
-        AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthUserAddRequest,
-        AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
-        AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse,
-        AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest,
-        AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse,
+        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+        AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
+        AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+        AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
     },
 };
 use tonic::Status;
 
 use super::{
     Context,
-    client::{Client, with_command_timeout},
-    failure::Failure,
+    connect::with_command_timeout,
     kv::bytes,
     password,
     print::{AuthStatusOutput, RoleDetails, Roles, Said, UserDetails, Users, say},
     range::{from_key, prefix_end},
 };
+use crate::failure::Failure;
 
 const ROOT: &str = "root";
-const ROLE_ADD: &str = "/etcdserverpb.Auth/RoleAdd";
-const ROLE_GET: &str = "/etcdserverpb.Auth/RoleGet";
-const USER_GRANT_ROLE: &str = "/etcdserverpb.Auth/UserGrantRole";
 
 /// Enable or disable authentication
 #[derive(Subcommand, Clone, Debug)]
@@ -77,14 +71,11 @@ impl Auth {
                 say("Authentication Enabled")
             }
             Self::Disable { .. } => {
-                let path = "/etcdserverpb.Auth/AuthDisable";
-                let _: AuthDisableResponse =
-                    context.ask(&client, path, AuthDisableRequest {}).await?;
+                context.call(&client, AuthDisableRequest {}).await?;
                 say("Authentication Disabled")
             }
             Self::Status { .. } => {
-                let path = "/etcdserverpb.Auth/AuthStatus";
-                let answer = context.ask(&client, path, AuthStatusRequest {}).await?;
+                let answer = context.call(&client, AuthStatusRequest {}).await?;
                 context.printer.print(&AuthStatusOutput(answer))
             }
         }
@@ -96,7 +87,7 @@ impl Auth {
 async fn enable(client: &Client) -> Result<(), Status> {
     let ask = || {
         let request = AuthEnableRequest {};
-        client.call::<_, AuthEnableResponse>("/etcdserverpb.Auth/AuthEnable", request)
+        client.call(request)
     };
     match ask().await {
         Ok(_) => return Ok(()),
@@ -106,10 +97,7 @@ async fn enable(client: &Client) -> Result<(), Status> {
     let request = AuthRoleAddRequest {
         name: ROOT.to_owned(),
     };
-    match client
-        .call::<_, AuthRoleAddResponse>(ROLE_ADD, request)
-        .await
-    {
+    match client.call(request).await {
         Err(status) if status.message() != "etcdserver: role name already exists" => {
             return Err(status);
         }
@@ -119,7 +107,7 @@ async fn enable(client: &Client) -> Result<(), Status> {
         user: ROOT.to_owned(),
         role: ROOT.to_owned(),
     };
-    let _: AuthUserGrantRoleResponse = client.call(USER_GRANT_ROLE, request).await?;
+    client.call(request).await?;
     ask().await.map(drop)
 }
 
@@ -221,9 +209,7 @@ impl User {
                 )?;
                 let client = context.open().await?;
                 let request = AuthUserDeleteRequest { name: name.clone() };
-                let answer: AuthUserDeleteResponse = client
-                    .call("/etcdserverpb.Auth/UserDelete", request)
-                    .await?;
+                let answer = client.call(request).await?;
                 let line = format!("User {name} deleted");
                 context
                     .printer
@@ -241,7 +227,7 @@ impl User {
                 }
                 let client = context.open().await?;
                 let request = AuthUserListRequest {};
-                let answer = client.call("/etcdserverpb.Auth/UserList", request).await?;
+                let answer = client.call(request).await?;
                 context.printer.print(&Users(answer))
             }
             Self::Passwd { name, interactive } => {
@@ -256,9 +242,7 @@ impl User {
                     password,
                     ..Default::default()
                 };
-                let answer: AuthUserChangePasswordResponse = client
-                    .call("/etcdserverpb.Auth/UserChangePassword", request)
-                    .await?;
+                let answer = client.call(request).await?;
                 let (name, line) = ("AuthUserChangePasswordResponse", "Password updated");
                 context
                     .printer
@@ -270,8 +254,7 @@ impl User {
                 let line = format!("Role {role} is granted to user {user}");
                 let client = context.open().await?;
                 let request = AuthUserGrantRoleRequest { user, role };
-                let answer: AuthUserGrantRoleResponse =
-                    client.call(USER_GRANT_ROLE, request).await?;
+                let answer = client.call(request).await?;
                 let name = "AuthUserGrantRoleResponse";
                 context
                     .printer
@@ -283,9 +266,7 @@ impl User {
                 let line = format!("Role {role} is revoked from user {name}");
                 let client = context.open().await?;
                 let request = AuthUserRevokeRoleRequest { name, role };
-                let answer: AuthUserRevokeRoleResponse = client
-                    .call("/etcdserverpb.Auth/UserRevokeRole", request)
-                    .await?;
+                let answer = client.call(request).await?;
                 let name = "AuthUserRevokeRoleResponse";
                 context
                     .printer
@@ -298,7 +279,7 @@ impl User {
 async fn show_user(context: &Context, user: String, detail: bool) -> Result<(), Failure> {
     let client = context.open().await?;
     let request = AuthUserGetRequest { name: user.clone() };
-    let answer: AuthUserGetResponse = client.call("/etcdserverpb.Auth/UserGet", request).await?;
+    let answer = client.call(request).await?;
     if !detail {
         return context.printer.print(&UserDetails { user, answer });
     }
@@ -306,7 +287,7 @@ async fn show_user(context: &Context, user: String, detail: bool) -> Result<(), 
     for role in answer.roles {
         say("")?;
         let request = AuthRoleGetRequest { role: role.clone() };
-        let answer: AuthRoleGetResponse = client.call(ROLE_GET, request).await?;
+        let answer = client.call(request).await?;
         context.printer.print(&RoleDetails { role, answer })?;
     }
     Ok(())
@@ -337,8 +318,7 @@ impl UserAdd {
             }),
             ..Default::default()
         };
-        let answer: AuthUserAddResponse =
-            client.call("/etcdserverpb.Auth/UserAdd", request).await?;
+        let answer = client.call(request).await?;
         let line = format!("User {name} created");
         context
             .printer
@@ -443,7 +423,7 @@ impl Role {
                 let line = format!("Role {name} created");
                 let client = context.open().await?;
                 let request = AuthRoleAddRequest { name };
-                let answer: AuthRoleAddResponse = client.call(ROLE_ADD, request).await?;
+                let answer = client.call(request).await?;
                 context
                     .printer
                     .print(&Said::with_header("AuthRoleAddResponse", answer, line))
@@ -456,9 +436,7 @@ impl Role {
                 let line = format!("Role {role} deleted");
                 let client = context.open().await?;
                 let request = AuthRoleDeleteRequest { role };
-                let answer: AuthRoleDeleteResponse = client
-                    .call("/etcdserverpb.Auth/RoleDelete", request)
-                    .await?;
+                let answer = client.call(request).await?;
                 context
                     .printer
                     .print(&Said::with_header("AuthRoleDeleteResponse", answer, line))
@@ -467,7 +445,7 @@ impl Role {
                 let role = one(role, "role get command requires role name as its argument")?;
                 let client = context.open().await?;
                 let request = AuthRoleGetRequest { role: role.clone() };
-                let answer = client.call(ROLE_GET, request).await?;
+                let answer = client.call(request).await?;
                 context.printer.print(&RoleDetails { role, answer })
             }
             Self::List { words } => {
@@ -478,7 +456,7 @@ impl Role {
                 }
                 let client = context.open().await?;
                 let request = AuthRoleListRequest {};
-                let answer = client.call("/etcdserverpb.Auth/RoleList", request).await?;
+                let answer = client.call(request).await?;
                 context.printer.print(&Roles(answer))
             }
             Self::GrantPermission(grant) => grant.run(context).await,
@@ -512,9 +490,7 @@ impl Grant {
             name,
             perm: Some(perm),
         };
-        let answer: AuthRoleGrantPermissionResponse = client
-            .call("/etcdserverpb.Auth/RoleGrantPermission", request)
-            .await?;
+        let answer = client.call(request).await?;
         let name = "AuthRoleGrantPermissionResponse";
         context
             .printer
@@ -548,9 +524,7 @@ impl Revoke {
             key,
             range_end,
         };
-        let answer: AuthRoleRevokePermissionResponse = client
-            .call("/etcdserverpb.Auth/RoleRevokePermission", request)
-            .await?;
+        let answer = client.call(request).await?;
         let name = "AuthRoleRevokePermissionResponse";
         context
             .printer

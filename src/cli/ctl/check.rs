@@ -8,9 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use indicatif::ProgressBar;
 use tokio::{
@@ -18,16 +18,8 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{
-    Context,
-    client::{Client, Login},
-    failure::Failure,
-    go,
-    metrics::Metrics,
-    print::say,
-    range::with_prefix,
-};
-use crate::progress;
+use super::{Context, metrics::Metrics, print::say, range::with_prefix};
+use crate::{failure::Failure, go, progress};
 
 const PERF_TIME: Duration = Duration::from_secs(60);
 const PERF_KEY_BYTES: usize = 256;
@@ -113,10 +105,10 @@ impl Check {
 
 /// Opens several connections, like separate programs. Returns an error if the prefix contains keys.
 async fn clients(context: &Context, number: usize, prefix: &str) -> Result<Vec<Client>, Failure> {
-    let login = Login::of(&context.global)?;
+    let login = context.global.login()?;
     let mut clients = Vec::with_capacity(number);
     for _ in 0..number {
-        clients.push(Client::connect_with_login(&context.global, &login).await?);
+        clients.push(context.global.connect(&login).await?);
     }
     let (key, range_end) = with_prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let request = RangeRequest {
@@ -125,7 +117,7 @@ async fn clients(context: &Context, number: usize, prefix: &str) -> Result<Vec<C
         limit: 1,
         ..Default::default()
     };
-    let found: RangeResponse = clients[0].call("/etcdserverpb.KV/Range", request).await?;
+    let found = clients[0].call(request).await?;
     if found.kvs.is_empty() {
         return Ok(clients);
     }
@@ -163,9 +155,7 @@ async fn send(
                     return;
                 };
                 let began = Instant::now();
-                let answer = client
-                    .call::<_, PutResponse>("/etcdserverpb.KV/Put", request)
-                    .await;
+                let answer = client.call(request).await;
                 let seconds = began.elapsed().as_secs_f64();
                 let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
                 match answer {
@@ -173,7 +163,7 @@ async fn send(
                     Err(status) => {
                         *outcome
                             .errors
-                            .entry(super::failure::text_of(&status))
+                            .entry(crate::failure::text_of(&status))
                             .or_default() += 1;
                     }
                 }
@@ -287,16 +277,11 @@ async fn clean(client: &Client, prefix: &str, load: &Load) -> Result<(), Failure
         range_end,
         ..Default::default()
     };
-    let path = "/etcdserverpb.KV/DeleteRange";
-    let deleted = timeout(
-        CLEANUP_TIME,
-        client.call::<_, DeleteRangeResponse>(path, request),
-    )
-    .await;
+    let deleted = timeout(CLEANUP_TIME, client.call(request)).await;
     let revision = match deleted {
         Ok(Ok(deleted)) => deleted.header.map_or(0, |header| header.revision),
         Ok(Err(status)) => {
-            let reason = super::failure::text_of(&status);
+            let reason = crate::failure::text_of(&status);
             return say(&format!(
                 "FAIL: Cleanup failed during key deletion: ERROR({reason})"
             ));
@@ -314,20 +299,19 @@ async fn clean(client: &Client, prefix: &str, load: &Load) -> Result<(), Failure
             revision,
             physical: true,
         };
-        let _: CompactionResponse = client.call("/etcdserverpb.KV/Compact", request).await?;
+        client.call(request).await?;
         say(&format!("Compacted with revision {revision}"))?;
     }
     Ok(())
 }
 
 async fn defragment(context: &Context) -> Result<(), Failure> {
-    let login = Login::of(&context.global)?;
+    let login = context.global.login()?;
     for endpoint in &context.global.endpoints {
         let shown = go::quoted(endpoint.as_bytes());
         say(&format!("Defragmenting {shown}"))?;
-        let client = Client::connect_endpoint(&context.global, endpoint, &login).await?;
-        let path = "/etcdserverpb.Maintenance/Defragment";
-        let _: DefragmentResponse = client.call(path, DefragmentRequest {}).await?;
+        let client = context.global.connect_endpoint(endpoint, &login).await?;
+        client.call(DefragmentRequest {}).await?;
         say(&format!("Defragmented {shown}"))?;
     }
     Ok(())

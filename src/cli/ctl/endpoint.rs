@@ -3,21 +3,19 @@
 use std::time::Instant;
 
 use clap::{Args, Subcommand};
+use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, HashKvRequest,
-    MemberListRequest, MemberListResponse, RangeRequest, RangeResponse, StatusRequest,
-    StatusResponse,
+    AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MemberListRequest, RangeRequest,
+    StatusRequest,
 };
 use tonic::Code;
 
 use super::{
     Context,
-    client::{Client, Login, with_command_timeout},
-    failure::Failure,
-    flags::number,
-    go,
+    connect::with_command_timeout,
     print::{EndpointHash, EndpointStatus, Health, say},
 };
+use crate::{failure::Failure, flags::number, go};
 
 /// Endpoint related commands
 #[derive(Args, Clone, Debug)]
@@ -57,19 +55,14 @@ async fn endpoints(context: &Context, login: &Login, whole: bool) -> Result<Vec<
     if !whole {
         return Ok(context.global.endpoints.clone());
     }
-    let client = Client::connect_with_login(&context.global, login).await?;
+    let client = context.global.connect(login).await?;
     let request = MemberListRequest { linearizable: true };
-    let path = "/etcdserverpb.Cluster/MemberList";
-    let answer: MemberListResponse =
-        context
-            .ask(&client, path, request)
-            .await
-            .map_err(|failure| {
-                let reason = failure.text.unwrap_or_default();
-                let what = "failed to fetch endpoints from etcd cluster member list";
-                let text = Some(format!("{what}: {reason}"));
-                Failure { text, ..failure }
-            })?;
+    let answer = context.call(&client, request).await.map_err(|failure| {
+        let reason = failure.text.unwrap_or_default();
+        let what = "failed to fetch endpoints from etcd cluster member list";
+        let text = Some(format!("{what}: {reason}"));
+        Failure { text, ..failure }
+    })?;
     Ok(answer
         .members
         .into_iter()
@@ -79,7 +72,7 @@ async fn endpoints(context: &Context, login: &Login, whole: bool) -> Result<Vec<
 
 impl Endpoint {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
-        let login = Login::of(&context.global)?;
+        let login = context.global.login()?;
         let endpoints = endpoints(context, &login, self.cluster).await?;
         match self.command {
             Command::Health => health(context, &login, endpoints).await,
@@ -117,14 +110,14 @@ async fn read_endpoint_health(
 ) -> (Health, Option<String>) {
     let mut began = Instant::now();
     let asked = async {
-        let client = Client::connect_endpoint(&context.global, &endpoint, login).await?;
+        let client = context.global.connect_endpoint(&endpoint, login).await?;
         began = Instant::now();
         // Any key is suitable, because a linearizable read needs a quorum.
         let request = RangeRequest {
             key: "health".into(),
             ..Default::default()
         };
-        let call = client.call::<_, RangeResponse>("/etcdserverpb.KV/Range", request);
+        let call = client.call(request);
         let allowed = async {
             match call.await {
                 Err(status) if status.code() == Code::PermissionDenied => Ok(()),
@@ -151,10 +144,7 @@ async fn read_endpoint_health(
 
 /// Returns the alarms of the cluster as `etcdctl` prints them. Empty if there are none.
 async fn alarms(context: &Context, client: &Client) -> String {
-    let path = "/etcdserverpb.Maintenance/Alarm";
-    let asked = context
-        .ask::<_, AlarmResponse>(client, path, AlarmRequest::default())
-        .await;
+    let asked = context.call(client, AlarmRequest::default()).await;
     match asked {
         Ok(answer) if answer.alarms.is_empty() => String::new(),
         Ok(answer) => {
@@ -186,11 +176,8 @@ async fn status(context: &Context, login: &Login, endpoints: Vec<String>) -> Res
     let mut is_whole = true;
     for endpoint in endpoints {
         let asked = async {
-            let client = Client::connect_endpoint(&context.global, &endpoint, login).await?;
-            let path = "/etcdserverpb.Maintenance/Status";
-            context
-                .ask::<_, StatusResponse>(&client, path, StatusRequest {})
-                .await
+            let client = context.global.connect_endpoint(&endpoint, login).await?;
+            context.call(&client, StatusRequest {}).await
         };
         match asked.await {
             Ok(status) => list.push(EndpointStatus { endpoint, status }),
@@ -219,9 +206,8 @@ async fn hashes(
     let mut last = Ok(());
     for endpoint in endpoints {
         let asked = async {
-            let client = Client::connect_endpoint(&context.global, &endpoint, login).await?;
-            let path = "/etcdserverpb.Maintenance/HashKV";
-            context.ask(&client, path, HashKvRequest { revision }).await
+            let client = context.global.connect_endpoint(&endpoint, login).await?;
+            context.call(&client, HashKvRequest { revision }).await
         };
         match asked.await {
             Ok(hash) => list.push(EndpointHash { endpoint, hash }),
@@ -241,15 +227,12 @@ async fn hashes(
 
 impl Defrag {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
-        let login = Login::of(&context.global)?;
+        let login = context.global.login()?;
         let mut is_done = true;
         for endpoint in endpoints(context, &login, self.cluster).await? {
-            let client = Client::connect_endpoint(&context.global, &endpoint, &login).await?;
+            let client = context.global.connect_endpoint(&endpoint, &login).await?;
             let began = Instant::now();
-            let path = "/etcdserverpb.Maintenance/Defragment";
-            let asked = context
-                .ask::<_, DefragmentResponse>(&client, path, DefragmentRequest {})
-                .await;
+            let asked = context.call(&client, DefragmentRequest {}).await;
             let took = go::duration(began.elapsed());
             match asked {
                 Ok(_) => {

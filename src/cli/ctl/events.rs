@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use fated_client::{Client, DialError, OutageReport, normalize_status};
 use fated_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
@@ -11,18 +12,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::{
-    client::{Client, named, refusal_of},
-    outage::OutageReport,
-};
-
-const PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Pause before a lost watch is requested again. Each further failure extends it by the same time.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Stream of watch responses that survives the loss of connections.
-#[derive(Debug)]
 pub struct Events {
     client: Client,
     create: WatchCreateRequest,
@@ -48,7 +42,7 @@ impl Events {
             stream: None,
             token: 0,
             failures: 0,
-            outage: OutageReport::default(),
+            outage: client.outage_report(),
         }
     }
 
@@ -75,7 +69,7 @@ impl Events {
             let Some((_, responses)) = &mut self.stream else {
                 continue;
             };
-            let response = responses.message().await.map_err(named);
+            let response = responses.message().await.map_err(normalize_status);
             if response.is_ok() {
                 self.failures = 0;
                 self.outage.on_success();
@@ -119,10 +113,7 @@ impl Events {
         let (requests, queue) = mpsc::unbounded_channel();
         let _ = requests.send(RequestUnion::CreateRequest(self.create.clone()).into());
         let queue = UnboundedReceiverStream::new(queue);
-        let responses = self
-            .client
-            .streaming(PATH, queue, self.needs_leader)
-            .await?;
+        let responses = self.client.streaming(queue, self.needs_leader).await?;
         Ok((requests, responses))
     }
 
@@ -146,7 +137,7 @@ impl Events {
         if !is_temporary_failure(&status) || status.message() == "etcdserver: no leader" {
             return Err(status);
         }
-        let reason = refusal_of(&status).map(ToString::to_string);
+        let reason = DialError::from_status(&status).map(ToString::to_string);
         let reason = reason.unwrap_or_else(|| status.message().to_owned());
         self.outage.on_failure(&reason);
         self.failures += 1;

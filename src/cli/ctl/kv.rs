@@ -4,9 +4,9 @@ use std::{ffi::OsString, io::Read, os::unix::ffi::OsStringExt, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
+use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
     range_request::{SortOrder, SortTarget},
 };
 use prost::Message;
@@ -14,13 +14,11 @@ use tonic::Status;
 
 use super::{
     Context,
-    client::{Client, with_command_timeout},
-    failure::Failure,
-    flags::number,
-    go,
+    connect::with_command_timeout,
     print::{Form, say},
     range::{from_key, with_prefix},
 };
+use crate::{failure::Failure, flags::number, go};
 
 const PREFIX_AND_FROM_KEY_TEXT: &str =
     "`--prefix` and `--from-key` cannot be set at the same time, choose one";
@@ -185,15 +183,11 @@ impl Get {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
         let request = self.request()?;
         let client = context.open().await?;
-        let answer: RangeResponse = match self.stream {
+        let answer = match self.stream {
             true => {
                 with_command_timeout(&context.global, &client, streamed(&client, request)).await?
             }
-            false => {
-                context
-                    .ask(&client, "/etcdserverpb.KV/Range", request)
-                    .await?
-            }
+            false => context.call(&client, request).await?,
         };
         let mut printer = context.printer;
         if self.count_only && printer.form != Form::Fields {
@@ -213,9 +207,7 @@ impl Get {
 
 /// Reads a streamed response and merges its parts.
 async fn streamed(client: &Client, request: RangeRequest) -> Result<RangeResponse, Status> {
-    let mut parts = client
-        .download::<_, RangeStreamResponse>("/etcdserverpb.KV/RangeStream", request)
-        .await?;
+    let mut parts = client.server_streaming(request).await?;
     let mut whole = RangeResponse::default();
     while let Some(part) = parts.message().await? {
         let part = part.range_response.unwrap_or_default().encode_to_vec();
@@ -292,9 +284,7 @@ impl Put {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
         let request = self.request()?;
         let client = context.open().await?;
-        let answer: PutResponse = context
-            .ask(&client, "/etcdserverpb.KV/Put", request)
-            .await?;
+        let answer = context.call(&client, request).await?;
         context.printer.print(&answer)
     }
 }
@@ -366,9 +356,7 @@ impl Del {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
         let request = self.request()?;
         let client = context.open().await?;
-        let answer: DeleteRangeResponse = context
-            .ask(&client, "/etcdserverpb.KV/DeleteRange", request)
-            .await?;
+        let answer = context.call(&client, request).await?;
         context.printer.print(&answer)
     }
 }
@@ -394,9 +382,7 @@ impl Compaction {
             revision,
             physical: self.physical,
         };
-        let _: CompactionResponse = context
-            .ask(&client, "/etcdserverpb.KV/Compact", request)
-            .await?;
+        context.call(&client, request).await?;
         say(&format!("compacted revision {revision}"))
     }
 }

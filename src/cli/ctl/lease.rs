@@ -3,21 +3,18 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use fated_client::{Client, normalize_status};
 use fated_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use tonic::{Code, Status};
 
 use super::{
     Context,
-    client::{Client, named},
-    failure::Failure,
-    flags::number,
-    go,
-    outage::OutageReport,
     print::{Form, Leases, Renewed, Said, TimeToLive, say},
 };
+use crate::{failure::Failure, flags::number, go};
 
 /// Pause after a failed renewal.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -92,10 +89,8 @@ impl Lease {
                 let id = one(&lease, "lease revoke command needs 1 argument")?;
                 let client = context.open().await?;
                 let request = LeaseRevokeRequest { id };
-                let asked = context
-                    .ask(&client, "/etcdserverpb.Lease/LeaseRevoke", request)
-                    .await;
-                let answer: LeaseRevokeResponse = asked.map_err(|it| about("revoke", it))?;
+                let asked = context.call(&client, request).await;
+                let answer = asked.map_err(|it| about("revoke", it))?;
                 let line = format!("lease {id:016x} revoked");
                 let said = Said::with_header("LeaseRevokeResponse", answer, line);
                 context.printer.print(&said)
@@ -107,18 +102,14 @@ impl Lease {
                 )?;
                 let client = context.open().await?;
                 let request = LeaseTimeToLiveRequest { id, keys };
-                let asked = client
-                    .call("/etcdserverpb.Lease/LeaseTimeToLive", request)
-                    .await;
+                let asked = client.call(request).await;
                 let answer = asked.map_err(unreachable)?;
                 context.printer.print(&TimeToLive { answer, keys })
             }
             Self::List => {
                 let client = context.open().await?;
                 let request = LeaseLeasesRequest {};
-                let asked = client
-                    .call("/etcdserverpb.Lease/LeaseLeases", request)
-                    .await;
+                let asked = client.call(request).await;
                 context.printer.print(&Leases(asked.map_err(unreachable)?))
             }
             Self::KeepAlive(KeepAlive { lease, once }) => {
@@ -153,9 +144,7 @@ pub async fn grant(
     ttl: i64,
 ) -> Result<LeaseGrantResponse, Failure> {
     let request = LeaseGrantRequest { ttl, id: 0 };
-    context
-        .ask(client, "/etcdserverpb.Lease/LeaseGrant", request)
-        .await
+    context.call(client, request).await
 }
 
 async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), Failure> {
@@ -167,7 +156,7 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), Failur
         }
         return context.printer.print(&Renewed(renewed));
     }
-    let client = Client::connect_without_timeout(&context.global).await?;
+    let client = context.global.connect_without_timeout().await?;
     let printer = context.printer;
     keep(&client, id, |renewed| printer.print(&Renewed(renewed))).await?;
     match context.printer.form {
@@ -181,10 +170,8 @@ async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Statu
         let token = client.token_number();
         let renewed = async {
             let request = tokio_stream::once(LeaseKeepAliveRequest { id });
-            let mut answers = client
-                .streaming("/etcdserverpb.Lease/LeaseKeepAlive", request, false)
-                .await?;
-            let answer = answers.message().await.map_err(named)?;
+            let mut answers = client.streaming(request, false).await?;
+            let answer = answers.message().await.map_err(normalize_status)?;
             answer.ok_or_else(|| Status::unavailable("the stream ended"))
         };
         match renewed.await {
@@ -203,7 +190,7 @@ pub async fn keep(
 ) -> Result<(), Failure> {
     let mut left = FIRST_RENEWAL;
     let mut since = tokio::time::Instant::now();
-    let mut outage = OutageReport::default();
+    let mut outage = client.outage_report();
     loop {
         let rest = left.saturating_sub(since.elapsed());
         let failure = match tokio::time::timeout(rest, renew(client, id)).await {
@@ -218,7 +205,7 @@ pub async fn keep(
             }
             Ok(Err(status)) if is_refused(&status) => return Err(unreachable(status)),
             Ok(Err(status)) => Failure::from(status),
-            Err(_) => client.late(),
+            Err(_) => client.timeout_error().into(),
         };
         let reason = failure.reason();
         if since.elapsed() + PAUSE >= left {

@@ -2,20 +2,15 @@
 
 use clap::Subcommand;
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, DowngradeRequest, DowngradeResponse, MoveLeaderRequest,
-    MoveLeaderResponse, StatusRequest, StatusResponse, alarm_request::AlarmAction,
-    downgrade_request::DowngradeAction,
+    AlarmRequest, AlarmResponse, DowngradeRequest, MoveLeaderRequest, StatusRequest,
+    alarm_request::AlarmAction, downgrade_request::DowngradeAction,
 };
 
 use super::{
     Context,
-    client::{Client, Login},
-    failure::Failure,
-    go,
     print::{Alarms, Said},
 };
-
-const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
+use crate::{failure::Failure, go};
 
 /// Alarm related commands
 #[derive(Subcommand, Clone, Debug)]
@@ -43,7 +38,7 @@ impl Alarm {
             return Err(Failure::arguments(text));
         }
         let client = context.open().await?;
-        let listed: AlarmResponse = context.ask(&client, ALARM, AlarmRequest::default()).await?;
+        let listed = context.call(&client, AlarmRequest::default()).await?;
         let answer = match self {
             Self::List { .. } => listed,
             Self::Disarm { .. } => {
@@ -54,7 +49,7 @@ impl Alarm {
                         member_id: alarm.member_id,
                         alarm: alarm.alarm,
                     };
-                    let answer: AlarmResponse = context.ask(&client, ALARM, request).await?;
+                    let answer = context.call(&client, request).await?;
                     whole.alarms.extend(answer.alarms);
                 }
                 whole
@@ -70,18 +65,16 @@ pub async fn move_leader(context: &Context, words: &[String]) -> Result<(), Fail
         return Err(Failure::arguments("move-leader command needs 1 argument"));
     };
     let target_id = go::parse_uint(target, 16).map_err(Failure::arguments)?;
-    let login = Login::of(&context.global)?;
+    let login = context.global.login()?;
     for endpoint in &context.global.endpoints {
-        let client = Client::connect_endpoint(&context.global, endpoint, &login).await?;
-        let path = "/etcdserverpb.Maintenance/Status";
-        let status: StatusResponse = context.ask(&client, path, StatusRequest {}).await?;
+        let client = context.global.connect_endpoint(endpoint, &login).await?;
+        let status = context.call(&client, StatusRequest {}).await?;
         let own = status.header.map_or(0, |header| header.member_id);
         if own != status.leader {
             continue;
         }
-        let path = "/etcdserverpb.Maintenance/MoveLeader";
         let request = MoveLeaderRequest { target_id };
-        let answer: MoveLeaderResponse = context.ask(&client, path, request).await?;
+        let answer = context.call(&client, request).await?;
         let line = format!("Leadership transferred from {own:x} to {target_id:x}");
         return context
             .printer
@@ -129,8 +122,7 @@ impl Downgrade {
             action: action.into(),
             version,
         };
-        let path = "/etcdserverpb.Maintenance/Downgrade";
-        let answer: DowngradeResponse = context.ask(&client, path, request).await?;
+        let answer = context.call(&client, request).await?;
         let line = format!(
             "Downgrade {name} success, cluster version {}",
             answer.version

@@ -2,19 +2,17 @@
 
 use clap::{Args, Subcommand};
 use fated_proto::etcdserverpb::{
-    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-    MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, ResponseHeader,
 };
 use fated_server::config::urls::Url;
 
 use super::{
     Context,
-    failure::Failure,
-    go,
     kv::is_serializable,
     print::{Form, Members, Said, say},
 };
+use crate::{failure::Failure, go};
 
 /// Membership related commands
 #[derive(Subcommand, Clone, Debug)]
@@ -90,10 +88,7 @@ impl Member {
             Self::Remove { member } => {
                 let id = id_of(&member)?;
                 let client = context.open().await?;
-                let path = "/etcdserverpb.Cluster/MemberRemove";
-                let answer: MemberRemoveResponse = context
-                    .ask(&client, path, MemberRemoveRequest { id })
-                    .await?;
+                let answer = context.call(&client, MemberRemoveRequest { id }).await?;
                 let cluster = cluster(answer.header);
                 let line = format!("Member {id:16x} removed from cluster {cluster:16x}");
                 context
@@ -105,8 +100,7 @@ impl Member {
                 let peer_ur_ls = urls(&peer_urls)?;
                 let client = context.open().await?;
                 let request = MemberUpdateRequest { id, peer_ur_ls };
-                let path = "/etcdserverpb.Cluster/MemberUpdate";
-                let answer: MemberUpdateResponse = context.ask(&client, path, request).await?;
+                let answer = context.call(&client, request).await?;
                 let cluster = cluster(answer.header);
                 let line = format!("Member {id:16x} updated in cluster {cluster:16x}");
                 context
@@ -117,17 +111,13 @@ impl Member {
                 let linearizable = !is_serializable(&consistency)?;
                 let client = context.open().await?;
                 let request = MemberListRequest { linearizable };
-                let path = "/etcdserverpb.Cluster/MemberList";
-                let answer: MemberListResponse = context.ask(&client, path, request).await?;
+                let answer = context.call(&client, request).await?;
                 context.printer.print(&Members(answer))
             }
             Self::Promote { member } => {
                 let id = id_of(&member)?;
                 let client = context.open().await?;
-                let path = "/etcdserverpb.Cluster/MemberPromote";
-                let answer: MemberPromoteResponse = context
-                    .ask(&client, path, MemberPromoteRequest { id })
-                    .await?;
+                let answer = context.call(&client, MemberPromoteRequest { id }).await?;
                 let cluster = cluster(answer.header);
                 let line = format!("Member {id:16x} promoted in cluster {cluster:16x}");
                 context
@@ -157,8 +147,7 @@ impl Add {
             is_learner: self.learner,
         };
         let client = context.open().await?;
-        let path = "/etcdserverpb.Cluster/MemberAdd";
-        let answer: MemberAddResponse = context.ask(&client, path, request).await?;
+        let answer = context.call(&client, request).await?;
         let (added, cluster) = (
             answer.member.clone().unwrap_or_default(),
             cluster(answer.header),

@@ -1,8 +1,6 @@
 //! Reads the metrics page of a member.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-use super::{client::Client, dial::Dialer};
+use fated_client::Client;
 
 /// Text of a metrics page.
 #[derive(Clone, Default, Debug)]
@@ -11,7 +9,7 @@ pub struct Metrics(String);
 impl Metrics {
     /// Reads the page from the endpoint of a client.
     pub async fn fetch(client: &Client) -> Result<Self, String> {
-        page(client.dialer()).await.map(Self)
+        client.fetch_metrics().await.map(Self)
     }
 
     /// Returns the value of a metric without labels.
@@ -67,22 +65,6 @@ impl Metrics {
         found
             .filter(|(bound, _)| total > 0.0 && bound.is_finite())
             .map(|(bound, _)| bound)
-    }
-}
-
-/// Reads the metrics page from the first endpoint of a dialer.
-pub async fn page(dialer: &Dialer) -> Result<String, String> {
-    let fetch = |error: std::io::Error| format!("fetch error: {error}");
-    let socket = dialer.plain().await;
-    let mut socket = socket.map_err(|reason| format!("fetch error: {reason}"))?;
-    let request = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
-    socket.write_all(request).await.map_err(fetch)?;
-    let mut whole = Vec::new();
-    socket.read_to_end(&mut whole).await.map_err(fetch)?;
-    let whole = String::from_utf8_lossy(&whole);
-    match whole.split_once("\r\n\r\n") {
-        Some((_, page)) => Ok(page.to_owned()),
-        None => Err("fetch error: the answer is no page".to_owned()),
     }
 }
 

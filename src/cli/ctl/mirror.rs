@@ -10,23 +10,19 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
+use fated_client::{Client, Login};
 use fated_proto::{
     etcdserverpb::{
-        DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-        TxnRequest, TxnResponse, WatchCreateRequest, request_op::Request,
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+        request_op::Request,
     },
     mvccpb::event::EventType,
 };
 
 use super::{
-    Context,
-    client::{Client, Login},
-    events::Events,
-    failure::Failure,
-    flags::{Global, number},
-    print::say,
-    range::with_prefix,
+    Context, connect::read_login, events::Events, global::Global, print::say, range::with_prefix,
 };
+use crate::{failure::Failure, flags::number};
 
 /// Maximum number of keys in a read.
 const PAGE: i64 = 1000;
@@ -83,8 +79,8 @@ pub struct Access {
 impl Access {
     pub async fn open(self, endpoint: &str, global: &Global) -> Result<Client, Failure> {
         let login = match &*self.dest_user {
-            "" => Login::Nobody,
-            user => Login::ask(user, &self.dest_password, "Destination Password: ")?,
+            "" => Login::Anonymous,
+            user => read_login(user, &self.dest_password, "Destination Password: ")?,
         };
         let other = Global {
             endpoints: vec![endpoint.to_owned()],
@@ -95,7 +91,7 @@ impl Access {
             insecure_skip_tls_verify: false,
             ..global.clone()
         };
-        Client::connect_with_login(&other, &login).await
+        other.connect(&login).await
     }
 }
 
@@ -116,8 +112,8 @@ impl MakeMirror {
             .clone()
             .open(destination, &context.global)
             .await?
-            .waiting();
-        let from = context.open().await?.waiting();
+            .wait_for_ready();
+        let from = context.open().await?.wait_for_ready();
         let total = Arc::new(AtomicU64::new(0));
         let counted = Arc::clone(&total);
         let report = tokio::spawn(async move {
@@ -157,7 +153,7 @@ impl MakeMirror {
                 revision,
                 ..Default::default()
             };
-            let page: RangeResponse = from.call("/etcdserverpb.KV/Range", request).await?;
+            let page = from.call(request).await?;
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
             }
@@ -170,7 +166,7 @@ impl MakeMirror {
                     value: found.value,
                     ..Default::default()
                 };
-                let _: PutResponse = to.call("/etcdserverpb.KV/Put", request).await?;
+                to.call(request).await?;
                 total.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -236,6 +232,6 @@ async fn send(to: &Client, success: Vec<RequestOp>) -> Result<(), Failure> {
         success,
         ..Default::default()
     };
-    let _: TxnResponse = to.call("/etcdserverpb.KV/Txn", request).await?;
+    to.call(request).await?;
     Ok(())
 }

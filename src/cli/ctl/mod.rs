@@ -1,35 +1,28 @@
 //! `fatedctl`: a replacement for `etcdctl` with the same commands, flags, variables, output and
 //! exit codes. If it is started as `etcdctl`, it uses that name in its output.
 //!
-//! A command is a struct with its flags and a `run` method. `client` calls the cluster over a
-//! channel that `dial` connects. `events` is a watch that survives the loss of connections, `print`
-//! has the output formats, and `go` formats text like Go's library.
+//! A command is a struct with its flags and a `run` method. `connect` creates its client from the
+//! flags in `global`. `events` is a watch that survives the loss of connections, and `print` has
+//! the output formats.
 
 mod auth;
 mod check;
-mod client;
-mod credentials;
-pub(crate) mod dial;
+mod connect;
 mod endpoint;
 mod events;
-pub(crate) mod failure;
-pub(crate) mod flags;
-pub(crate) mod go;
+mod global;
 mod kv;
 mod lease;
 mod maintenance;
 mod member;
-pub(crate) mod metrics;
+mod metrics;
 mod mirror;
-mod outage;
 mod password;
 mod print;
 mod range;
 mod relocation;
 mod session;
 mod snapshot;
-pub(crate) mod subcommands;
-mod target;
 mod top;
 mod txn;
 mod watch;
@@ -47,18 +40,16 @@ use clap::{
     CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind, parser::ValueSource,
 };
 use clap_complete::Shell;
+use fated_client::{Client, UnaryCall};
 use fated_core::kernel::redact::{redact, without_user_info};
 use fated_server::{config::ETCD_VERSION, startup::srv};
-use prost::Message;
 
 use self::{
-    client::{Client, with_command_timeout},
-    failure::Failure,
-    flags::Global,
+    connect::with_command_timeout,
+    global::Global,
     print::{Printer, emit, say},
-    subcommands::CommandLine,
 };
-use super::utl;
+use crate::{failure::Failure, flags, subcommands::CommandLine, utl};
 
 const NAME: &str = "fatedctl";
 /// Name under which the program reports the compatible version of etcd. Scripts derive the
@@ -139,16 +130,16 @@ struct Context {
 
 impl Context {
     async fn open(&self) -> Result<Client, Failure> {
-        Client::open(&self.global).await
+        self.global.connect(&self.global.login()?).await
     }
 
     /// Sends a request, with the timeout of short commands.
-    async fn ask<Q, A>(&self, client: &Client, path: &'static str, request: Q) -> Result<A, Failure>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-    {
-        with_command_timeout(&self.global, client, client.call(path, request)).await
+    async fn call<Q: UnaryCall>(
+        &self,
+        client: &Client,
+        request: Q,
+    ) -> Result<Q::Response, Failure> {
+        with_command_timeout(&self.global, client, client.call(request)).await
     }
 }
 
@@ -177,7 +168,7 @@ pub fn main() -> ExitCode {
 
 fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
     let plain = flags::as_etcdctl(Arguments::command().name(name).bin_name(name));
-    let command = flags::with_environment(plain.clone());
+    let command = global::with_environment(plain.clone());
     let line = CommandLine::read(&command, arguments.iter().cloned());
     let advice = || line.advice(&utl::command());
     if line.is_unknown() {
@@ -195,7 +186,7 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
         }
         _ => Failure::error(flags::told(&error)).with_advice(advice()),
     };
-    let terse = flags::without_global_help(command.clone(), name);
+    let terse = global::without_global_help(command.clone(), name);
     let matches = terse
         .clone()
         .try_get_matches_from(&line.arguments)
@@ -227,7 +218,7 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
             say(&format!("{name} version: {version}\nAPI version: {api}"))
         }
         Some(asked) => {
-            flags::check_environment(&command, &matches)?;
+            global::check_environment(&command, &matches)?;
             if global.debug {
                 let _ = writeln!(std::io::stderr(), "{:#?}", global.shown());
             }

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use super::failure::Failure;
+use crate::failure::Failure;
 
 /// Prompts for a password. Without a terminal, reads the next line of standard input.
 pub fn ask(prompt: &str) -> Result<String, Failure> {

@@ -6,10 +6,11 @@ use std::{ffi::OsString, io::ErrorKind, os::unix::process::ExitStatusExt};
 
 use bytes::Bytes;
 use clap::Args;
+use fated_client::Client;
 use fated_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
-        ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader,
+        TxnRequest, WatchCreateRequest,
         compare::{CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         request_op::Request,
@@ -23,12 +24,9 @@ use tokio::{
     task::{JoinError, JoinHandle},
 };
 
-use super::{
-    Context, client::Client, events::Events, failure::Failure, flags::number, go, kv::bytes, lease,
-    range::prefix_end,
-};
+use super::{Context, events::Events, kv::bytes, lease, range::prefix_end};
+use crate::{failure::Failure, flags::number, go};
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
 const DEFAULT_TTL: i64 = 60;
 
 /// A lease that is kept alive, with the client of the command.
@@ -49,7 +47,7 @@ struct Place {
 
 impl Session {
     async fn new(context: &Context, ttl: i64) -> Result<Self, Failure> {
-        let client = context.open().await?.waiting();
+        let client = context.open().await?.wait_for_ready();
         let ttl = if ttl > 0 { ttl } else { DEFAULT_TTL };
         let lease = lease::grant(context, &client, ttl).await?.id;
         let own = client.clone();
@@ -82,7 +80,7 @@ impl Session {
             success: vec![Request::RequestPut(put).into()],
             failure: vec![Request::RequestRange(get).into()],
         };
-        let answer: TxnResponse = self.client.call("/etcdserverpb.KV/Txn", request).await?;
+        let answer = self.client.call(request).await?;
         let header = answer.header.unwrap_or_default();
         let own = answer
             .responses
@@ -111,7 +109,7 @@ impl Session {
                 sort_target: SortTarget::Create.into(),
                 ..Default::default()
             };
-            let answer: RangeResponse = self.client.call(RANGE, request).await?;
+            let answer = self.client.call(request).await?;
             let Some(before) = answer.kvs.into_iter().next() else {
                 return Ok(has_waited);
             };
@@ -145,7 +143,7 @@ impl Session {
             key: key.clone(),
             ..Default::default()
         };
-        Ok(self.client.call(RANGE, request).await?)
+        Ok(self.client.call(request).await?)
     }
 
     /// Deletes the key of this participant.
@@ -154,10 +152,9 @@ impl Session {
             key: place.key.clone(),
             ..Default::default()
         };
-        let path = "/etcdserverpb.KV/DeleteRange";
         // Limited by the command timeout, because the process may have to exit. If the call fails,
         // the lease expires.
-        let _: DeleteRangeResponse = self.context.ask(&self.client, path, request).await?;
+        self.context.call(&self.client, request).await?;
         Ok(())
     }
 }
@@ -349,7 +346,7 @@ async fn observe(context: &Context, session: &Session, prefix: &Bytes) -> Result
             sort_target: SortTarget::Create.into(),
             ..Default::default()
         };
-        let found: RangeResponse = session.client.call(RANGE, request).await?;
+        let found = session.client.call(request).await?;
         let mut header = found.header.unwrap_or_default();
         let leader = match found.kvs.into_iter().next() {
             Some(leader) => leader,

@@ -9,10 +9,11 @@ use std::{
 };
 
 use clap::Subcommand;
-use fated_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use fated_client::Client;
+use fated_proto::etcdserverpb::SnapshotRequest;
 
-use super::{Context, client::Client, failure::Failure, go, print::say};
-use crate::progress;
+use super::{Context, print::say};
+use crate::{failure::Failure, go, progress};
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
 const SECTOR: u64 = 512;
@@ -89,10 +90,7 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     let mut file = options
         .open(&part.0)
         .map_err(|error| told("open", &error))?;
-    let path_of_call = "/etcdserverpb.Maintenance/Snapshot";
-    let mut parts = client
-        .download::<_, SnapshotResponse>(path_of_call, SnapshotRequest {})
-        .await?;
+    let mut parts = client.server_streaming(SnapshotRequest {}).await?;
     let mut version = String::new();
     let mut bytes = 0;
     let mut bar = None;

@@ -10,26 +10,16 @@ use std::{
 };
 
 use clap::Args;
+use fated_client::{Client, Login};
 use fated_proto::{
-    etcdserverpb::{
-        LeaseLeasesRequest, LeaseLeasesResponse, MemberListRequest, MemberListResponse,
-        StatusRequest, StatusResponse,
-    },
-    fated::inspect::{PrefixesRequest, PrefixesResponse},
+    etcdserverpb::{LeaseLeasesRequest, MemberListRequest, StatusRequest, StatusResponse},
+    fated::inspect::PrefixesRequest,
 };
 use fated_server::size_text;
 
-use super::{
-    Context,
-    client::{Client, Login},
-    failure::Failure,
-    flags::duration,
-    metrics::Metrics,
-    print::emit,
-};
-use crate::table::table;
+use super::{Context, metrics::Metrics, print::emit};
+use crate::{failure::Failure, flags::duration, table::table};
 
-const PREFIXES: &str = "/fated.inspect.Inspect/Prefixes";
 /// Minimum interval between counts of keys, because a member has to visit each key.
 const PREFIX_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of prefixes that are split into longer ones.
@@ -44,13 +34,13 @@ pub struct Top {
     #[arg(long, default_value = "1s", value_parser = duration)]
     interval: Duration,
     /// Number of updates; 0 continues until interrupted. Without a terminal, one is shown
-    #[arg(long, default_value = "0", value_parser = super::flags::number)]
+    #[arg(long, default_value = "0", value_parser = crate::flags::number)]
     count: i64,
     /// Show only prefixes that begin with this
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
     /// Number of prefixes to show
-    #[arg(long, default_value = "10", value_parser = super::flags::number)]
+    #[arg(long, default_value = "10", value_parser = crate::flags::number)]
     prefixes: i64,
 }
 
@@ -95,9 +85,9 @@ struct Member {
 
 impl Top {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
-        let login = Login::of(&context.global)?;
+        let login = context.global.login()?;
         let is_live = std::io::stdout().is_terminal();
-        let client = Client::connect_with_login(&context.global, &login).await?;
+        let client = context.global.connect(&login).await?;
         let mut members = members(context, &client).await?;
         let mut prefixes: Option<Counted> = None;
         let mut rates: BTreeMap<String, f64> = BTreeMap::new();
@@ -212,8 +202,7 @@ impl Top {
 
 async fn members(context: &Context, client: &Client) -> Result<Vec<Member>, Failure> {
     let request = MemberListRequest { linearizable: true };
-    let path = "/etcdserverpb.Cluster/MemberList";
-    let answer: MemberListResponse = context.ask(client, path, request).await?;
+    let answer = context.call(client, request).await?;
     let known = answer.members.into_iter().filter_map(|member| {
         Some(Member {
             endpoint: member.client_ur_ls.into_iter().next()?,
@@ -230,13 +219,11 @@ async fn ask(context: &Context, login: &Login, member: &mut Member) -> Option<Lo
     if member.client.is_none() {
         let mut global = context.global.clone();
         global.command_timeout = global.dial_timeout.min(Duration::from_millis(500));
-        member.client = Client::connect_endpoint(&global, &member.endpoint, login)
-            .await
-            .ok();
+        member.client = global.connect_endpoint(&member.endpoint, login).await.ok();
     }
     let client = member.client.as_ref()?;
     let at = Instant::now();
-    let call = client.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
+    let call = client.call(StatusRequest {});
     let status = tokio::time::timeout(context.global.dial_timeout, call).await;
     let Ok(Ok(status)) = status else {
         member.client = None;
@@ -335,7 +322,7 @@ async fn count_in(client: &Client, prefix: &str) -> Result<Counted, Failure> {
         ..Default::default()
     };
     loop {
-        let answer: PrefixesResponse = client.call(PREFIXES, request.clone()).await?;
+        let answer = client.call(request.clone()).await?;
         for count in answer.prefixes {
             let name = String::from_utf8_lossy(&count.prefix).into_owned();
             let known = prefixes.entry(name).or_default();
@@ -345,8 +332,7 @@ async fn count_in(client: &Client, prefix: &str) -> Result<Counted, Failure> {
             known.sampled_bytes += count.sampled_bytes;
         }
         if answer.next.is_empty() {
-            let path = "/etcdserverpb.Lease/LeaseLeases";
-            let leases: LeaseLeasesResponse = client.call(path, LeaseLeasesRequest {}).await?;
+            let leases = client.call(LeaseLeasesRequest {}).await?;
             return Ok(Counted {
                 at: Instant::now(),
                 leases: leases.leases.len(),

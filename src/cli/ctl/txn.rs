@@ -7,16 +7,15 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand};
-use fated_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op::Request};
+use fated_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 
 use super::{
     Context,
-    failure::Failure,
-    flags,
     kv::{Del, Get, Put},
     print::say,
     words,
 };
+use crate::{failure::Failure, flags};
 
 /// Txn processes all the requests in one transaction
 ///
@@ -66,7 +65,7 @@ impl Txn {
             success,
             failure,
         };
-        let answer: TxnResponse = client.call("/etcdserverpb.KV/Txn", request).await?;
+        let answer = client.call(request).await?;
         context.printer.print(&answer)
     }
 }

@@ -4,6 +4,7 @@ use std::{env, ffi::OsString, os::unix::ffi::OsStringExt};
 
 use bytes::Bytes;
 use clap::{Args, Parser};
+use fated_client::Client;
 use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -13,15 +14,16 @@ use tokio::{
 
 use super::{
     Context,
-    client::Client,
     events::{Events, reason},
-    failure::Failure,
-    flags::{self, number},
-    go,
     kv::bytes,
     print::{Printer, event_type, say},
     range::with_prefix,
     words,
+};
+use crate::{
+    failure::Failure,
+    flags::{self, number},
+    go,
 };
 
 /// Watches events stream on keys or prefixes
@@ -120,11 +122,11 @@ impl Watch {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
         let preset = Preset::read()?;
         if self.interactive {
-            let client = Client::connect_without_timeout(&context.global).await?;
+            let client = context.global.connect_without_timeout().await?;
             return converse(context, &client, &preset).await;
         }
         let request = self.request(&preset)?;
-        let client = Client::connect_without_timeout(&context.global).await?;
+        let client = context.global.connect_without_timeout().await?;
         let mut events = Events::new(&client, request, true);
         follow(&mut events, context.printer, &self.command, None).await?;
         Err(Failure::interrupted("watch is canceled by the server"))
@@ -154,7 +156,7 @@ async fn follow(
         let response = match next {
             Ok(response) => response,
             Err(status) => {
-                eprintln!("watch was canceled ({})", super::failure::text_of(&status));
+                eprintln!("watch was canceled ({})", crate::failure::text_of(&status));
                 return Ok(());
             }
         };

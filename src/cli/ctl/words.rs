@@ -6,7 +6,7 @@ use fated_proto::etcdserverpb::{
     compare::{CompareResult, CompareTarget, TargetUnion},
 };
 
-use super::{failure::Failure, go};
+use crate::{failure::Failure, go};
 
 /// Splits a line into words. Quotes keep spaces, and Go's escapes apply within double quotes.
 pub fn split(line: &str) -> Result<Vec<Vec<u8>>, Failure> {

@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use super::endpoints;
-use crate::ctl::flags::duration;
+use crate::flags::duration;
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

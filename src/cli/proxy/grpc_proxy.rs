@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use fated_client::{ClientOptions, Dialer};
 use fated_core::{kernel::Fault, reactor};
 use fated_net::{ListenOptions, TcpListener};
 use fated_platform as platform;
@@ -33,9 +34,9 @@ use super::{
     registration,
     upstream::{Members, Upstream},
 };
-use crate::ctl::{
-    dial::Dialer,
-    flags::{Global, duration},
+use crate::{
+    failure::Failure,
+    flags::{TlsFileFlags, client_options, duration},
 };
 
 /// Time for clients to receive pending responses during shutdown.
@@ -145,14 +146,16 @@ impl Start {
         let (domain, service) = (&self.discovery_srv, &self.discovery_srv_name);
         let found = endpoints(domain, service, &self.endpoints, log)?;
         let found: Vec<String> = found.into_iter().map(|target| target.url).collect();
-        let dialer = Dialer::new(&self.global(&found));
-        let dialer = dialer.map_err(|failure| failure.text.unwrap_or_default())?;
+        let options = self
+            .client_options(&found)
+            .map_err(|failure| failure.reason())?;
+        let dialer = Dialer::new(&options).map_err(|error| error.to_string())?;
         let tls = self.tls.open(&self.listen_addr, &self.data_dir, log)?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| format!("cannot start the runtime: {error}"))?;
-        runtime.block_on(self.serve(found, dialer, tls, log, supervisor))
+        runtime.block_on(self.serve(options, dialer, tls, log, supervisor))
     }
 
     /// Rejects flags that contradict each other.
@@ -180,19 +183,19 @@ impl Start {
         }
     }
 
-    /// Returns the settings for connections to members as flags of `fatedctl`.
-    fn global(&self, endpoints: &[String]) -> Global {
-        Global {
-            endpoints: endpoints.to_vec(),
-            cert: self.cert.clone(),
-            key: self.key.clone(),
-            cacert: self.cacert.clone(),
-            insecure_skip_tls_verify: self.insecure_skip_tls_verify,
-            max_recv_bytes: self.max_recv_bytes,
-            keepalive_time: self.dial_keepalive_time,
-            keepalive_timeout: self.dial_keepalive_timeout,
-            ..Global::unasked()
-        }
+    /// Returns the options for connections to members.
+    fn client_options(&self, endpoints: &[String]) -> Result<ClientOptions, Failure> {
+        let files = TlsFileFlags {
+            cert: &self.cert,
+            key: &self.key,
+            cacert: &self.cacert,
+        };
+        let mut options = client_options(endpoints, &files)?;
+        options.tls.insecure_skip_verify = self.insecure_skip_tls_verify;
+        options.response_bytes_max = usize::try_from(self.max_recv_bytes).unwrap_or(usize::MAX);
+        options.keepalive_interval = self.dial_keepalive_time;
+        options.keepalive_timeout = self.dial_keepalive_timeout;
+        Ok(options)
     }
 
     fn settings(&self, endpoints: Vec<String>) -> ProxySettings {
@@ -226,12 +229,13 @@ impl Start {
 
     async fn serve(
         &self,
-        found: Vec<String>,
+        options: ClientOptions,
         dialer: Dialer,
         tls: Option<Tls>,
         log: &Log,
         supervisor: &Supervisor,
     ) -> Result<Fault, String> {
+        let found = options.endpoints.clone();
         let listeners = self.listen(tls.as_ref()).await?;
         let queue = events();
         signal::listen(queue.0.clone(), log.clone(), supervisor.clone())
@@ -244,7 +248,7 @@ impl Start {
         let shown = Arc::new(Shown::default());
         handle.logins().keep(Arc::clone(&shown));
         let (answers, answered) = unbounded_channel();
-        let members = Members::new(dialer, self.global(&found), shown, answers.clone());
+        let members = Members::new(dialer, options, shown, answers.clone());
         let members = Arc::new(members);
         for endpoint in &found {
             members.add(endpoint)?;

@@ -20,7 +20,7 @@ use fated_server::{
 };
 use serde_json::json;
 
-use super::ctl::{
+use crate::{
     flags::{as_etcdctl, told},
     subcommands::CommandLine,
 };

@@ -9,17 +9,17 @@ use std::{
     },
 };
 
+use fated_client::{ClientOptions, Dialer, StreamingCall, UnaryCall};
 use fated_core::kernel::{ApiError, CallId, Credentials, Identity, Request, Response, StreamId};
 use fated_proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-    watch_request::RequestUnion,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchProgressRequest,
+    WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use fated_proxy::{Failure, ProxyEvent};
 use fated_server::api::{behind::Behind, login::Shown, status};
 use futures_util::future::BoxFuture;
 use http::{Request as HttpRequest, Response as HttpResponse, uri::PathAndQuery};
 use http_body_util::{BodyExt, Full, Limited};
-use prost::Message;
 use tokio::{
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     task::AbortHandle,
@@ -32,8 +32,6 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
 
-use crate::ctl::{dial::Dialer, flags::Global, metrics};
-
 /// Maximum size of a request body that is forwarded without decoding. Members have their own
 /// limits.
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -41,7 +39,7 @@ const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Connections to all members, shared by all requests.
 pub(super) struct Members {
     dialer: Dialer,
-    global: Global,
+    options: ClientOptions,
     shown: Arc<Shown>,
     /// Members by number. `None` if the address is invalid.
     all: Mutex<Vec<Option<Member>>>,
@@ -65,13 +63,13 @@ impl Members {
     /// Creates an empty set of members.
     pub fn new(
         dialer: Dialer,
-        global: Global,
+        options: ClientOptions,
         shown: Arc<Shown>,
         events: UnboundedSender<ProxyEvent>,
     ) -> Self {
         Self {
             dialer,
-            global,
+            options,
             shown,
             all: Mutex::default(),
             current: AtomicUsize::new(0),
@@ -81,10 +79,10 @@ impl Members {
 
     /// Adds a member, which gets the next number. An invalid address takes a number, too.
     pub fn add(&self, endpoint: &str) -> Result<(), String> {
-        let dialer = self.dialer.alone(endpoint);
+        let dialer = self.dialer.for_endpoint(endpoint);
         let member = dialer.map(|dialer| {
             let dialer = Arc::new(dialer);
-            let channel = dialer.channel(&self.global);
+            let channel = dialer.channel(&self.options);
             Member { dialer, channel }
         });
         let (member, outcome) = match member {
@@ -165,7 +163,7 @@ impl Behind for Members {
         Box::pin(async move {
             let mut failure = "no member can be reached".to_owned();
             for (_, member) in members {
-                match metrics::page(&member.dialer).await {
+                match member.dialer.fetch_metrics().await {
                     Ok(page) => return Ok(page),
                     Err(error) => failure = error,
                 }
@@ -309,7 +307,7 @@ async fn watch(
     if let Err(error) = grpc.ready().await {
         return failure(&Status::from_error(error.into()));
     }
-    let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+    let path = PathAndQuery::from_static(WatchRequest::PATH);
     let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
     let mut responses = match grpc.streaming(request, path, codec).await {
         Ok(responses) => responses.into_inner(),
@@ -325,9 +323,8 @@ async fn watch(
 }
 
 fn grpc(member: &Member, members: &Members) -> Grpc<Channel> {
-    let bytes_max = usize::try_from(members.global.max_recv_bytes).unwrap_or(usize::MAX);
     Grpc::new(member.channel.clone())
-        .max_decoding_message_size(bytes_max)
+        .max_decoding_message_size(members.options.response_bytes_max)
         .max_encoding_message_size(usize::MAX)
 }
 
@@ -337,13 +334,11 @@ async fn answer(
     credentials: &Credentials,
     request: Request,
 ) -> Result<Response, Failure> {
-    let path = request.kind().rpc;
     macro_rules! asked {
         ($($kind:ident)*) => {
             match request {
                 $(Request::$kind(message) => {
-                    let path = path.expect("clients ask for it by this path");
-                    let answer = call(members, member, credentials, (path, message)).await;
+                    let answer = call(members, member, credentials, message).await;
                     answer.map(Response::$kind)
                 })*
                 Request::LeaseKeepAlive(message) => {
@@ -370,22 +365,18 @@ async fn answer(
     }
 }
 
-async fn call<Q, A>(
+async fn call<Q: UnaryCall>(
     members: &Members,
     member: &Member,
     credentials: &Credentials,
-    (path, message): (&'static str, Q),
-) -> Result<A, Failure>
-where
-    Q: Message + 'static,
-    A: Message + Default + 'static,
-{
+    message: Q,
+) -> Result<Q::Response, Failure> {
     let request = members.sign(credentials, message).map_err(Failure::Said)?;
     let mut grpc = grpc(member, members);
     let ready = grpc.ready().await;
     ready.map_err(|error| failure(&Status::from_error(error.into())))?;
-    let path = PathAndQuery::from_static(path);
-    let codec = ProstCodec::<Q, A>::default();
+    let path = PathAndQuery::from_static(Q::PATH);
+    let codec = ProstCodec::<Q, Q::Response>::default();
     let answer = grpc.unary(request, path, codec).await;
     answer
         .map(tonic::Response::into_inner)
@@ -397,7 +388,7 @@ async fn renew(
     members: &Members,
     member: &Member,
     credentials: &Credentials,
-    message: fated_proto::etcdserverpb::LeaseKeepAliveRequest,
+    message: LeaseKeepAliveRequest,
 ) -> Result<Response, Failure> {
     let id = message.id;
     let messages = tokio_stream::once(message);
@@ -405,12 +396,12 @@ async fn renew(
     let mut grpc = grpc(member, members);
     let ready = grpc.ready().await;
     ready.map_err(|error| failure(&Status::from_error(error.into())))?;
-    let path = PathAndQuery::from_static("/etcdserverpb.Lease/LeaseKeepAlive");
+    let path = PathAndQuery::from_static(LeaseKeepAliveRequest::PATH);
     let answers = grpc.streaming(request, path, ProstCodec::default()).await;
     let answers = answers.map_err(|status| failure(&status))?;
     match answers.into_inner().next().await {
         Some(Ok(answer)) => {
-            let answer: fated_proto::etcdserverpb::LeaseKeepAliveResponse = answer;
+            let answer: LeaseKeepAliveResponse = answer;
             assert_eq!(answer.id, id, "a stream answers what was asked on it");
             Ok(Response::LeaseKeepAlive(answer))
         }

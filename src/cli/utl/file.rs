@@ -14,7 +14,7 @@ use fated_core::{
 use indicatif::ProgressBar;
 use sha2::{Digest, Sha256};
 
-use crate::{ctl::go::file_error, progress};
+use crate::{go::file_error, progress};
 
 const DIGEST_BYTES: u64 = 32;
 /// Length unit of saved data in bytes. A remainder shows that a checksum follows.

@@ -26,7 +26,7 @@ use fated_core::kernel::redact::redact;
 use fated_server::config::{ETCD_VERSION, values::parse_duration};
 
 use self::stopped::{Place, Stopped};
-use super::ctl::{
+use crate::{
     failure::Failure,
     flags::{as_etcdctl, told},
     subcommands::CommandLine,

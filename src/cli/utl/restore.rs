@@ -31,7 +31,7 @@ use super::{
     file::{self, Saved},
     one_file,
 };
-use crate::ctl::{failure::Failure, go::parse_uint};
+use crate::{failure::Failure, go::parse_uint};
 
 const PIECE_BYTES: usize = 1 << 20;
 

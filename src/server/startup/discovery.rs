@@ -14,10 +14,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fated_client::Connector;
 use fated_core::kernel::{
     Fault, MemberId,
     redact::{REDACTED, redact_url},
 };
+use fated_net::ProxyRules;
 use fated_proto::etcdserverpb::{
     AuthenticateRequest, PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
 };
@@ -29,7 +31,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{channel, join::run};
+use super::join::run;
 use crate::{config::security, host::log::Log};
 
 const PREFIX: &str = "/_etcd/registry";
@@ -140,11 +142,9 @@ fn channels(
             opened = Some(security::open(Party::Clients, &settings, log)?);
         }
         let tls = opened.clone().filter(|_| is_secure);
-        channels.push(channel::connect_lazy(
-            &endpoint,
-            discovery.dial_timeout,
-            tls,
-        ));
+        let connector = Connector::new(discovery.dial_timeout, tls)
+            .with_proxies(ProxyRules::from_environment());
+        channels.push(connector.connect_lazy(&endpoint));
     }
     Ok(channels)
 }

@@ -8,6 +8,7 @@
 
 use std::time::{Duration, Instant};
 
+use fated_client::Connector;
 use fated_core::{
     kernel::{ApiError, ClusterId, Fault, MemberId},
     membership::Member,
@@ -23,7 +24,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{channel, cluster_info::Running};
+use super::cluster_info::Running;
 use crate::{config::urls::Url, host::log::Log};
 
 /// Time without any response after which joining fails. The cluster may be starting, too.
@@ -190,7 +191,8 @@ async fn ask(url: &Url, tls: Option<&Tls>, applicant: &Applicant<'_>) -> Outcome
 async fn list(url: &Url, tls: Option<&Tls>) -> Result<(ClusterClient<Channel>, Running), String> {
     let endpoint = Endpoint::from_shared(url.to_string()).map_err(|error| error.to_string())?;
     let tls = tls.filter(|_| url.is_secure()).cloned();
-    let channel = channel::connect(endpoint, CONNECT_LIMIT, tls)
+    let channel = Connector::new(CONNECT_LIMIT, tls)
+        .connect(&endpoint)
         .await
         .map_err(|error| {
             // The text of the error itself is only "transport error".

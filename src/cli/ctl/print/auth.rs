@@ -10,7 +10,7 @@ use fated_proto::{
 use prost::Message;
 
 use super::{Answer, Printer, lines::Lines};
-use crate::ctl::{go, range::prefix_end};
+use crate::{ctl::range::prefix_end, go};
 
 const ROOT: &str = "root";
 

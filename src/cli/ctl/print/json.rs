@@ -9,7 +9,7 @@ use fated_server::api::descriptors::POOL;
 use prost::Message;
 use prost_reflect::{DynamicMessage, ReflectMessage, Value};
 
-use crate::ctl::go;
+use crate::go;
 
 /// Encodes a message of the API. `name` is its name without the package.
 pub fn message(name: &str, message: &impl Message) -> String {

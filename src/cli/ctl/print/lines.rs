@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 
 use fated_proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};
 
-use crate::ctl::go;
+use crate::go;
 
 /// Text of the output, to which lines are appended.
 #[derive(Debug)]

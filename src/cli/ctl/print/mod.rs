@@ -13,18 +13,19 @@ mod lines;
 
 use std::io::{self, ErrorKind, Write};
 
+use fated_proto::etcdserverpb::LeaseRevokeResponse;
 use prost::Message;
 
 use self::lines::Lines;
+use super::global::Global;
+use crate::failure::Failure;
+
 pub use self::{
     auth::{AuthStatusOutput, RoleDetails, Roles, UserDetails, Users},
     cluster::{Alarms, EndpointHash, EndpointStatus, Health, Members},
     kv::type_name as event_type,
     lease::{Leases, Renewed, TimeToLive},
 };
-use fated_proto::etcdserverpb::LeaseRevokeResponse;
-
-use super::{failure::Failure, flags::Global};
 
 /// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,18 +6,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use crate::ctl::{client::Client, failure::Failure};
+use crate::failure::Failure;
 
-const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 /// TTL in seconds for a lease that has expired before its TTL could be read. Its keys will be
 /// deleted soon.
 const ENDED_TTL: i64 = 60;
@@ -31,14 +30,13 @@ pub struct Leases {
 }
 
 async fn list(client: &Client) -> Result<BTreeSet<i64>, Failure> {
-    let path = "/etcdserverpb.Lease/LeaseLeases";
-    let answer: LeaseLeasesResponse = client.call(path, LeaseLeasesRequest {}).await?;
+    let answer = client.call(LeaseLeasesRequest {}).await?;
     Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
 }
 
 async fn look(client: &Client, id: i64) -> Result<LeaseTimeToLiveResponse, Failure> {
     let request = LeaseTimeToLiveRequest { id, keys: true };
-    Ok(client.call(TIME_TO_LIVE, request).await?)
+    Ok(client.call(request).await?)
 }
 
 impl Leases {
@@ -66,8 +64,7 @@ impl Leases {
             ttl => ttl,
         };
         let request = LeaseGrantRequest { id, ttl };
-        let path = "/etcdserverpb.Lease/LeaseGrant";
-        let _: LeaseGrantResponse = self.to.call(path, request).await?;
+        self.to.call(request).await?;
         self.known.insert(id, (ttl, Instant::now()));
         Ok(())
     }
@@ -107,8 +104,7 @@ impl Leases {
         }
         drop(requests);
         let queue = UnboundedReceiverStream::new(queue);
-        let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-        let mut answers = self.to.streaming(path, queue, false).await?;
+        let mut answers = self.to.streaming(queue, false).await?;
         while let Some(LeaseKeepAliveResponse { id, ttl, .. }) = answers.message().await? {
             match ttl {
                 gone if gone <= 0 => drop(self.known.remove(&id)),
@@ -129,8 +125,7 @@ impl Leases {
             // An expired lease has no keys left. One with keys was not created by this command.
             if look(&self.to, *id).await?.keys.is_empty() {
                 let request = LeaseRevokeRequest { id: *id };
-                let path = "/etcdserverpb.Lease/LeaseRevoke";
-                let _: LeaseRevokeResponse = self.to.call(path, request).await?;
+                self.to.call(request).await?;
                 self.known.remove(id);
             }
         }

@@ -19,10 +19,10 @@ use std::{
 };
 
 use clap::Args;
+use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, AuthStatusRequest, AuthStatusResponse,
-    CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, RangeRequest,
-    RangeResponse, StatusRequest, StatusResponse, alarm_request::AlarmAction,
+    AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, HashKvRequest, HashKvResponse,
+    RangeRequest, StatusRequest, alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -32,19 +32,10 @@ use self::{
     replay::{Progress, Replay},
 };
 use super::{
-    Context,
-    client::{Client, Login},
-    failure::Failure,
-    flags::Global,
-    mirror::Access,
-    print::say,
-    session::termination_signal,
-    snapshot,
+    Context, global::Global, mirror::Access, print::say, session::termination_signal, snapshot,
 };
-use crate::progress;
+use crate::{failure::Failure, progress};
 
-const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
-const HASH: &str = "/etcdserverpb.Maintenance/HashKV";
 /// Timeout of each attempt to connect to the new cluster, and interval of progress updates.
 const LOOK: Duration = Duration::from_millis(500);
 /// Time without changes before the clusters are compared.
@@ -89,24 +80,23 @@ async fn revision(client: &Client) -> Result<i64, Failure> {
         count_only: true,
         ..Default::default()
     };
-    let answer: RangeResponse = client.call("/etcdserverpb.KV/Range", request).await?;
+    let answer = client.call(request).await?;
     Ok(answer.header.map_or(0, |header| header.revision))
 }
 
 async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Failure> {
-    Ok(client.call(HASH, HashKvRequest { revision }).await?)
+    Ok(client.call(HashKvRequest { revision }).await?)
 }
 
 async fn users(client: &Client) -> Result<u64, Failure> {
-    let path = "/etcdserverpb.Auth/AuthStatus";
-    let status: AuthStatusResponse = client.call(path, AuthStatusRequest {}).await?;
+    let status = client.call(AuthStatusRequest {}).await?;
     Ok(status.auth_revision)
 }
 
 impl Move {
     pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
-        let login = Login::of(&context.global)?;
-        let from = Client::connect_endpoint(&context.global, &self.from, &login).await?;
+        let login = context.global.login()?;
+        let from = context.global.connect_endpoint(&self.from, &login).await?;
         let ends = match self.find(context).await {
             Some(to) => Ends { from, to },
             None => {
@@ -243,8 +233,7 @@ async fn fence(client: &Client, action: AlarmAction, member: Option<u64>) -> Res
     let member = match member {
         Some(member) => member,
         None => {
-            let path = "/etcdserverpb.Maintenance/Status";
-            let status: StatusResponse = client.call(path, StatusRequest {}).await?;
+            let status = client.call(StatusRequest {}).await?;
             status.header.map_or(0, |header| header.member_id)
         }
     };
@@ -253,7 +242,7 @@ async fn fence(client: &Client, action: AlarmAction, member: Option<u64>) -> Res
         member_id: member,
         alarm: AlarmType::Nospace.into(),
     };
-    let _: AlarmResponse = client.call(ALARM, request).await?;
+    client.call(request).await?;
     Ok(member)
 }
 
@@ -301,7 +290,7 @@ impl Ends {
                 revision: old.compact_revision,
                 physical: true,
             };
-            let _: CompactionResponse = self.to.call("/etcdserverpb.KV/Compact", request).await?;
+            self.to.call(request).await?;
             new = hash(&self.to, revision).await?;
         }
         if old.hash == new.hash {

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use fated_client::Client;
 use fated_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse,
@@ -29,9 +30,8 @@ use futures_util::{StreamExt, stream::FuturesOrdered};
 use tonic::{Code, Status};
 
 use super::{leases::Leases, revision};
-use crate::ctl::{
-    client::Client,
-    events::{Events, reason},
+use crate::{
+    ctl::events::{Events, reason},
     failure::Failure,
 };
 
@@ -161,10 +161,7 @@ impl Replay {
                 }
                 let request = transaction(step, before);
                 let to = self.to.clone();
-                answers.push_back(async move {
-                    to.call::<_, TxnResponse>("/etcdserverpb.KV/Txn", request)
-                        .await
-                });
+                answers.push_back(async move { to.call(request).await });
                 self.sent += 1;
             }
             tokio::select! {

@@ -1,9 +1,9 @@
 //! Connections to the members of a cluster, one at a time. If a connection is lost, the next one
 //! goes to the next endpoint that accepts it.
 
+mod error;
 mod handshake;
 mod probe;
-mod refusal;
 
 use std::{
     io,
@@ -14,29 +14,26 @@ use std::{
     time::Duration,
 };
 
-use fated_net::Socket;
+use fated_core::kernel::effect::LogLevel;
+use fated_net::{ProxyRules, Socket};
+use fated_tls as tls;
+use fated_tls::{Party, Protocol, Tls};
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use tokio::{net::UnixStream, time::timeout};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
 use tonic::transport::{Channel, Endpoint};
 
-use self::refusal::GivenFiles;
-pub use self::refusal::Refusal;
-use fated_core::kernel::effect::LogLevel;
-use fated_net as net;
-use fated_net::ProxyRules;
-use fated_server::startup::names;
-use fated_tls as tls;
-use fated_tls::{
-    Party, Protocol, Tls,
-    settings::{KeyPair, Settings},
-};
-
+use self::error::GivenFiles;
 use super::{
-    failure::Failure,
-    flags::Global,
+    ClientError, ClientOptions,
+    connector::{Connector, TransportError},
     target::{Place, Target},
 };
+
+pub use self::error::DialError;
 
 /// Pause between two rounds over all endpoints.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -49,8 +46,7 @@ pub struct Dialer {
     targets: Vec<Target>,
     /// Whether endpoints without a scheme use TLS.
     is_secure: bool,
-    tls: Option<Tls>,
-    sockets: net::Dialer,
+    connector: Connector,
     given: GivenFiles,
     limit: Duration,
     /// Number of rounds so far. Determines the first endpoint of the next one.
@@ -58,32 +54,25 @@ pub struct Dialer {
     /// Established connection that is not in use yet.
     ready: Mutex<Option<Box<dyn Socket>>>,
     /// Reason why the last attempt to connect failed. `None` if it succeeded.
-    last: Mutex<Option<Refusal>>,
+    last: Mutex<Option<DialError>>,
 }
 
 impl Dialer {
     /// Parses the endpoints and reads the TLS files.
-    pub fn new(global: &Global) -> Result<Self, Failure> {
-        let settings = settings(global)?;
-        let is_secure = settings.is_some() || !global.insecure_transport;
-        let targets = targets(&global.endpoints, is_secure)?;
-        let tls = match targets.iter().any(|target| target.is_secure) {
-            true => Some(open(settings.unwrap_or_else(|| Settings {
-                insecure: global.insecure_skip_tls_verify,
-                ..Settings::default()
-            }))?),
-            false => None,
-        };
+    pub fn new(options: &ClientOptions) -> Result<Self, ClientError> {
+        let is_secure = options.tls.is_enabled();
+        let targets = parse_targets(&options.endpoints, is_secure)?;
+        let needs_tls = targets.iter().any(|target| target.is_secure);
+        let tls = needs_tls.then(|| open_tls(options)).transpose()?;
         Ok(Self {
             is_secure,
-            tls,
-            sockets: net::Dialer::within(global.dial_timeout).through(proxies(&targets)),
+            connector: Connector::new(options.dial_timeout, tls).with_proxies(proxies(&targets)),
             targets,
             given: GivenFiles {
-                authority: !global.cacert.is_empty(),
-                certificate: !global.cert.is_empty(),
+                authority: options.tls.trusted_ca.is_some(),
+                certificate: options.tls.key_pair.is_some(),
             },
-            limit: global.dial_timeout,
+            limit: options.dial_timeout,
             next: AtomicUsize::new(0),
             ready: Mutex::default(),
             last: Mutex::default(),
@@ -91,9 +80,9 @@ impl Dialer {
     }
 
     /// Returns a dialer for another endpoint, with the same TLS files.
-    pub fn alone(&self, endpoint: &str) -> Result<Self, String> {
+    pub fn for_endpoint(&self, endpoint: &str) -> Result<Self, String> {
         let target = Target::parse(endpoint, self.is_secure)?;
-        if target.is_secure && self.tls.is_none() {
+        if target.is_secure && !self.connector.has_tls() {
             return Err(format!(
                 "{endpoint}: no other endpoint speaks TLS, so no files are there"
             ));
@@ -101,8 +90,7 @@ impl Dialer {
         Ok(Self {
             targets: vec![target],
             is_secure: self.is_secure,
-            tls: self.tls.clone(),
-            sockets: self.sockets.clone(),
+            connector: self.connector.clone(),
             given: self.given,
             limit: self.limit,
             next: AtomicUsize::new(0),
@@ -112,34 +100,34 @@ impl Dialer {
     }
 
     /// Retries until one of the endpoints accepts a connection, because a member may be starting.
-    pub async fn wait(&self, limit: Duration) -> Result<(), Failure> {
+    pub(crate) async fn preconnect(&self, limit: Duration) -> Result<(), ClientError> {
         let connect = async {
             loop {
                 match self.round().await {
                     Ok(socket) => return Ok(socket),
                     Err(refusal) if refusal.is_final => {
-                        return Err(Failure::connection_failure(&refusal));
+                        return Err(ClientError::Unreachable(refusal));
                     }
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 }
             }
         };
         let connected = timeout(limit, connect).await;
-        let socket = connected.unwrap_or_else(|_| Err(self.late()))?;
+        let socket = connected.unwrap_or_else(|_| Err(self.timeout_error()))?;
         *self.ready.lock().unwrap_or_else(PoisonError::into_inner) = Some(socket);
         Ok(())
     }
 
     /// Returns a channel that reconnects to any endpoint when its connection is lost.
-    pub fn channel(self: &Arc<Self>, global: &Global) -> Channel {
+    pub fn channel(self: &Arc<Self>, options: &ClientOptions) -> Channel {
         let target = &self.targets[0];
         let host = target.place.authority();
         let scheme = if target.is_secure { "https" } else { "http" };
         let origin = Uri::try_from(format!("{scheme}://{host}"));
         let endpoint = Endpoint::from_static("http://localhost")
             .origin(origin.unwrap_or_else(|_| Uri::from_static("http://localhost")))
-            .http2_keep_alive_interval(global.keepalive_time.max(PING_INTERVAL_MIN))
-            .keep_alive_timeout(global.keepalive_timeout);
+            .http2_keep_alive_interval(options.keepalive_interval.max(PING_INTERVAL_MIN))
+            .keep_alive_timeout(options.keepalive_timeout);
         let dialer = Arc::clone(self);
         endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
             let dialer = Arc::clone(&dialer);
@@ -148,7 +136,7 @@ impl Dialer {
     }
 
     /// Returns a connection to any endpoint that replies.
-    async fn open(&self) -> Result<Box<dyn Socket>, Refusal> {
+    async fn open(&self) -> Result<Box<dyn Socket>, DialError> {
         let ready = self
             .ready
             .lock()
@@ -160,21 +148,21 @@ impl Dialer {
         }
     }
 
-    fn set_last(&self, refusal: Option<Refusal>) {
+    fn set_last(&self, refusal: Option<DialError>) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
     }
 
-    /// Returns the failure of a command that took too long.
-    pub fn late(&self) -> Failure {
+    /// Returns the error for an expired deadline.
+    pub(crate) fn timeout_error(&self) -> ClientError {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         match &*last {
-            Some(refusal) => Failure::connection_failure(refusal),
-            None => Failure::late(),
+            Some(refusal) => ClientError::Unreachable(refusal.clone()),
+            None => ClientError::Timeout,
         }
     }
 
     /// Tries each endpoint once.
-    async fn round(&self) -> Result<Box<dyn Socket>, Refusal> {
+    async fn round(&self) -> Result<Box<dyn Socket>, DialError> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let mut refusals = Vec::new();
         for step in 0..self.targets.len() {
@@ -187,13 +175,13 @@ impl Dialer {
                 Err(refusal) => refusals.push(refusal.at(&target.text)),
             }
         }
-        let refusal = Refusal::all(refusals);
+        let refusal = DialError::all(refusals);
         self.set_last(Some(refusal.clone()));
         Err(refusal)
     }
 
     /// Connects to an endpoint and waits until it has answered in HTTP/2.
-    async fn connect(&self, target: &Target) -> Result<Box<dyn Socket>, Refusal> {
+    async fn connect(&self, target: &Target) -> Result<Box<dyn Socket>, DialError> {
         let socket = match self.dial(target, Protocol::Http2).await {
             Ok(socket) => socket,
             Err(refusal) if refusal.may_lack_tls => {
@@ -207,53 +195,50 @@ impl Dialer {
             Err(_) => {
                 // The command may time out before the explanation is complete.
                 self.set_last(Some(
-                    Refusal::from_dial_timeout(self.limit).at(&target.text),
+                    DialError::from_dial_timeout(self.limit).at(&target.text),
                 ));
                 Err(self.explain(target, None).await)
             }
         }
     }
 
-    async fn dial(&self, target: &Target, protocol: Protocol) -> Result<Box<dyn Socket>, Refusal> {
-        let failed = |error: io::Error| Refusal::of_system(&error);
-        let tls = self.tls.as_ref().filter(|_| target.is_secure);
-        let name = target.place.server_name();
-        let shaken = match &target.place {
-            Place::Tcp { .. } => {
-                let address = target.place.authority();
-                let socket = self.sockets.connect(&address).await.map_err(failed)?;
-                match tls {
-                    None => return Ok(Box::new(socket)),
-                    Some(tls) => tls.connect(socket, name, protocol).await,
-                }
+    async fn dial(
+        &self,
+        target: &Target,
+        protocol: Protocol,
+    ) -> Result<Box<dyn Socket>, DialError> {
+        let alpn = target.is_secure.then_some(protocol);
+        let socket = self.connector.open(&target.place, alpn).await;
+        socket.map_err(|error| match error {
+            TransportError::Tls(error) if error.kind() == io::ErrorKind::Other => {
+                DialError::from_tls_failure(&error.to_string(), self.given)
             }
-            Place::Unix(path) => {
-                let socket = UnixStream::connect(path).await.map_err(failed)?;
-                match tls {
-                    None => return Ok(Box::new(socket)),
-                    Some(tls) => tls.connect(socket, name, protocol).await,
-                }
+            TransportError::Tls(error) | TransportError::Socket(error) => {
+                DialError::of_system(&error)
             }
-        };
-        match shaken {
-            Ok(stream) => Ok(Box::new(stream)),
-            Err(error) if error.kind() == io::ErrorKind::Other => {
-                Err(Refusal::from_tls_failure(&error.to_string(), self.given))
-            }
-            Err(error) => Err(failed(error)),
-        }
+        })
     }
 
-    /// Opens a connection to the first endpoint for HTTP/1.
-    pub async fn plain(&self) -> Result<Box<dyn Socket>, String> {
+    /// Reads the metrics page of the first endpoint.
+    pub async fn fetch_metrics(&self) -> Result<String, String> {
+        let fetch = |error: io::Error| format!("fetch error: {error}");
         // Without a protocol in the TLS handshake, the server uses HTTP/1.
-        let dialled = self.dial(&self.targets[0], Protocol::Link).await;
-        dialled.map_err(|refusal| refusal.to_string())
+        let socket = self.dial(&self.targets[0], Protocol::Link).await;
+        let mut socket = socket.map_err(|reason| format!("fetch error: {reason}"))?;
+        let request = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
+        socket.write_all(request).await.map_err(fetch)?;
+        let mut whole = Vec::new();
+        socket.read_to_end(&mut whole).await.map_err(fetch)?;
+        let whole = String::from_utf8_lossy(&whole);
+        match whole.split_once("\r\n\r\n") {
+            Some((_, page)) => Ok(page.to_owned()),
+            None => Err("fetch error: the answer is no page".to_owned()),
+        }
     }
 }
 
 /// Parses the endpoints. Ignores invalid ones if at least one is valid.
-fn targets(endpoints: &[String], is_secure: bool) -> Result<Vec<Target>, Failure> {
+fn parse_targets(endpoints: &[String], is_secure: bool) -> Result<Vec<Target>, ClientError> {
     let mut wrong = None;
     let mut targets = Vec::new();
     for text in endpoints.iter().filter(|text| !text.trim().is_empty()) {
@@ -264,8 +249,8 @@ fn targets(endpoints: &[String], is_secure: bool) -> Result<Vec<Target>, Failure
     }
     if targets.is_empty() {
         return Err(match wrong {
-            Some(reason) => Failure::arguments(reason),
-            None => Failure::connection("etcdclient: no available endpoints"),
+            Some(reason) => ClientError::InvalidOptions(reason),
+            None => ClientError::NoEndpoints,
         });
     }
     Ok(targets)
@@ -273,50 +258,28 @@ fn targets(endpoints: &[String], is_secure: bool) -> Result<Vec<Target>, Failure
 
 /// Returns the HTTP proxy that the environment names. As in gRPC clients of Go, no connection uses
 /// it if the first endpoint is excluded from it.
-fn proxies(targets: &[Target]) -> Option<Arc<ProxyRules>> {
+fn proxies(targets: &[Target]) -> Option<ProxyRules> {
     let rules = ProxyRules::from_environment()?;
     let is_excluded = match &targets[0].place {
         place @ Place::Tcp { .. } => rules.for_address(&place.authority()).is_none(),
         Place::Unix(_) => false,
     };
-    (!is_excluded).then(|| Arc::new(rules))
+    (!is_excluded).then_some(rules)
 }
 
-/// Returns the TLS settings of the flags. `None` if no such flag is set.
-fn settings(global: &Global) -> Result<Option<Settings>, Failure> {
-    let Global {
-        cert, key, cacert, ..
-    } = global;
-    let server_name = Some(global.discovery_srv.clone());
-    let server_name = server_name.filter(|name| !name.is_empty() && !global.insecure_discovery);
-    if cert.is_empty() && key.is_empty() && cacert.is_empty() && server_name.is_none() {
-        return Ok(None);
-    }
-    if cert.is_empty() != key.is_empty() {
-        let text = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
-        return Err(Failure::arguments(text).with_advice("give both --cert and --key"));
-    }
-    Ok(Some(Settings {
-        client: (!cert.is_empty()).then(|| KeyPair {
-            certificate: cert.into(),
-            key: key.into(),
-        }),
-        trusted_ca: (!cacert.is_empty()).then(|| cacert.into()),
-        insecure: global.insecure_skip_tls_verify,
-        server_name,
-        ..Settings::default()
-    }))
-}
-
-fn open(settings: Settings) -> Result<Tls, Failure> {
-    let write: tls::Write = Arc::new(|level, message, fields| {
+fn open_tls(options: &ClientOptions) -> Result<Tls, ClientError> {
+    let on_warning = Arc::clone(&options.on_warning);
+    let write: tls::Write = Arc::new(move |level, message, fields| {
         if matches!(level, LogLevel::Warn | LogLevel::Error) {
             let fields = fields
                 .iter()
                 .map(|(name, value)| format!("{name}: {value}"));
             let fields: Vec<String> = fields.collect();
-            eprintln!("Warning: {message} ({})", fields.join(", "));
+            on_warning(&format!("{message} ({})", fields.join(", ")));
         }
     });
-    Tls::open(Party::Clients, settings, names::of, write).map_err(Failure::arguments)
+    let settings = options.tls.to_settings();
+    // Only listeners need reverse lookups.
+    Tls::open(Party::Clients, settings, |_| Ok(Vec::new()), write)
+        .map_err(ClientError::InvalidOptions)
 }

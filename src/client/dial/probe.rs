@@ -11,8 +11,8 @@ use tokio::{
 
 use super::{
     Dialer, Place, Target,
+    error::DialError,
     handshake::{Mismatch, verify},
-    refusal::Refusal,
 };
 
 /// Timeout of each probe.
@@ -44,7 +44,7 @@ impl Target {
 
 impl Dialer {
     /// Explains why a port that accepts connections did not answer in HTTP/2.
-    pub(super) async fn explain(&self, target: &Target, mismatch: Option<Mismatch>) -> Refusal {
+    pub(super) async fn explain(&self, target: &Target, mismatch: Option<Mismatch>) -> DialError {
         let inquiry = Handshake::INQUIRY.encode();
         let (speaks_tls, is_peer_port) = tokio::join!(
             async {
@@ -55,33 +55,37 @@ impl Dialer {
         );
         if speaks_tls {
             let url = target.url(true);
-            return Refusal::lasting(
+            return DialError::lasting(
                 "the port speaks TLS",
                 format!("use {url}, with --cacert if its CA is not one of the system"),
             );
         }
         if is_peer_port {
-            return Refusal::lasting(
+            return DialError::lasting(
                 "this is the port for other members (--listen-peer-urls)",
                 "use a client URL of the member (--listen-client-urls, port 2379 by default)",
             );
         }
         match mismatch {
-            None => Refusal::from_dial_timeout(self.limit),
+            None => DialError::from_dial_timeout(self.limit),
             Some(mismatch) => {
-                Refusal::from_protocol_mismatch(&mismatch, target.is_secure.then_some(self.given))
+                DialError::from_protocol_mismatch(&mismatch, target.is_secure.then_some(self.given))
             }
         }
     }
 
     /// Explains a failed TLS handshake if the port uses HTTP without TLS.
-    pub(super) async fn explain_without_tls(&self, target: &Target, refusal: Refusal) -> Refusal {
+    pub(super) async fn explain_without_tls(
+        &self,
+        target: &Target,
+        refusal: DialError,
+    ) -> DialError {
         let plain = target.by(false);
         let Ok(socket) = self.dial(&plain, Protocol::Http2).await else {
             return refusal;
         };
         match timeout(LIMIT, verify(socket)).await {
-            Ok(Ok(_) | Err(Mismatch::Http1)) => Refusal::lasting(
+            Ok(Ok(_) | Err(Mismatch::Http1)) => DialError::lasting(
                 "the port does not speak TLS",
                 format!("use {}", target.url(false)),
             ),

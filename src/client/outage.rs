@@ -1,34 +1,45 @@
-//! Warnings of commands that repeat their attempts while the cluster is unavailable.
+//! Warnings for callers that repeat their attempts while the cluster is unavailable.
 
 use std::time::{Duration, Instant};
+
+use crate::WarningSink;
 
 /// Time without a connection before the first warning. The restart of a member takes less.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 /// Interval between warnings with the same cause.
 const REMIND: Duration = Duration::from_secs(60);
 
-/// Prints each cause of an outage once, and again after `REMIND`.
-#[derive(Default, Debug)]
+/// Reports each cause of an outage once, and again every minute.
 pub struct OutageReport {
+    on_warning: WarningSink,
     began: Option<Instant>,
     printed: Option<(String, Instant)>,
 }
 
 impl OutageReport {
-    /// Records a failed attempt that will be repeated. Prints a warning if one is due.
+    pub(crate) fn new(on_warning: WarningSink) -> Self {
+        Self {
+            on_warning,
+            began: None,
+            printed: None,
+        }
+    }
+
+    /// Records a failed attempt that will be repeated. Emits a warning if one is due.
     pub fn on_failure(&mut self, reason: &str) {
         if self.is_due(reason, Instant::now()) {
             let what = match reason.starts_with("etcdserver: ") {
                 true => "the cluster cannot serve this command",
                 false => "cannot reach the cluster",
             };
-            eprintln!("Warning: {what}, trying again: {reason}");
+            (self.on_warning)(&format!("{what}, trying again: {reason}"));
         }
     }
 
     /// Records a response of the cluster, which ends the outage.
     pub fn on_success(&mut self) {
-        *self = Self::default();
+        self.began = None;
+        self.printed = None;
     }
 
     fn is_due(&mut self, reason: &str, now: Instant) -> bool {
@@ -51,7 +62,7 @@ mod tests {
 
     #[test]
     fn each_cause_is_printed_once_a_minute_and_a_restart_is_not() {
-        let mut report = OutageReport::default();
+        let mut report = OutageReport::new(std::sync::Arc::new(|_| {}));
         let now = Instant::now();
         assert!(!report.is_due("refused", now));
         assert!(report.is_due("refused", now + WARN_AFTER));

@@ -2,9 +2,8 @@
 
 use std::{fmt::Display, io};
 
+use fated_client::ClientError;
 use tonic::{Code, Status};
-
-use super::{client::refusal_of, dial::Refusal};
 
 /// Text of etcd's client for every timeout.
 const DEADLINE: &str = "context deadline exceeded";
@@ -27,20 +26,6 @@ impl Failure {
             text: Some(text.to_string()),
             advice: None,
         }
-    }
-
-    /// Creates the failure of a command that exceeded `--command-timeout`.
-    pub fn late() -> Self {
-        Self::error(DEADLINE).with_advice(
-            "the cluster did not reply in time; check it with `endpoint status`, or raise \
-             --command-timeout",
-        )
-    }
-
-    /// Creates the failure of a command that could not connect to any endpoint. Scripts search for
-    /// the first line, which is that of etcd's client. The second line contains the cause.
-    pub fn connection_failure(refusal: &Refusal) -> Self {
-        Self::error(DEADLINE).with_advice(refusal)
     }
 
     /// Creates a failure for an error of the server or a missing response.
@@ -102,9 +87,22 @@ impl Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        match refusal_of(&status) {
-            Some(refusal) => Self::connection_failure(refusal),
-            None => Self::error(text_of(&status)),
+        ClientError::from(status).into()
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::InvalidOptions(reason) => Self::arguments(reason),
+            ClientError::NoEndpoints => Self::connection(error),
+            // Scripts match the first line, which is that of etcd's client. The cause follows it.
+            ClientError::Unreachable(cause) => Self::error(DEADLINE).with_advice(cause),
+            ClientError::Timeout => Self::error(DEADLINE).with_advice(
+                "the cluster did not reply in time; check it with `endpoint status`, or raise \
+                 --command-timeout",
+            ),
+            ClientError::Status(status) => Self::error(text_of(&status)),
         }
     }
 }

@@ -3,23 +3,25 @@
 use std::{error::Error, fmt, io, time::Duration};
 
 use fated_tls as tls;
+use tonic::Status;
 
 use super::handshake::Mismatch;
+use crate::error::sources;
 
 const SILENCE_REMEDY: &str =
     "check that the member runs and that no firewall drops its packets, or raise --dial-timeout";
 
 /// Reason why there is no connection. No request was sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refusal {
-    /// Cause, preceded by the endpoint after a call of [`Refusal::at`].
+pub struct DialError {
+    /// Cause, preceded by the endpoint after a call of [`DialError::at`].
     cause: String,
     /// Action for the user. Empty if the cause is sufficient.
     remedy: String,
     /// Whether further attempts will fail until the configuration is changed.
-    pub is_final: bool,
+    pub(crate) is_final: bool,
     /// Whether the server did not reply with TLS, so that the port may not support it.
-    pub may_lack_tls: bool,
+    pub(crate) may_lack_tls: bool,
 }
 
 /// TLS files that the flags name.
@@ -31,7 +33,7 @@ pub struct GivenFiles {
     pub certificate: bool,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for DialError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.cause)?;
         match &*self.remedy {
@@ -41,11 +43,16 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl Error for Refusal {}
+impl Error for DialError {}
 
-impl Refusal {
+impl DialError {
+    /// Returns the reason why a call was not sent, if there was no connection.
+    pub fn from_status(status: &Status) -> Option<&Self> {
+        sources(status).find_map(|error| error.downcast_ref())
+    }
+
     /// Creates a refusal that may resolve itself.
-    pub fn transient(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub(super) fn transient(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             cause: cause.into(),
             remedy: remedy.into(),
@@ -55,7 +62,7 @@ impl Refusal {
     }
 
     /// Creates a refusal that lasts until the configuration is changed.
-    pub fn lasting(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub(super) fn lasting(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             is_final: true,
             ..Self::transient(cause, remedy)
@@ -63,7 +70,7 @@ impl Refusal {
     }
 
     /// Converts an error of the operating system.
-    pub fn of_system(error: &io::Error) -> Self {
+    pub(super) fn of_system(error: &io::Error) -> Self {
         let text = error.to_string();
         let mut parts = text.split(" (os error ");
         let mut text = parts.next().unwrap_or_default().to_owned();
@@ -85,12 +92,12 @@ impl Refusal {
     }
 
     /// Reports that no reply came within `--dial-timeout`.
-    pub fn from_dial_timeout(limit: Duration) -> Self {
+    pub(super) fn from_dial_timeout(limit: Duration) -> Self {
         Self::transient(format!("no answer within {limit:?}"), SILENCE_REMEDY)
     }
 
     /// Converts the reason of a failed TLS handshake.
-    pub fn from_tls_failure(reason: &str, given: GivenFiles) -> Self {
+    pub(super) fn from_tls_failure(reason: &str, given: GivenFiles) -> Self {
         let has = |part| reason.contains(part);
         if reason == "EOF" || has("first record") {
             let cause = "the connection was closed during the handshake of TLS";
@@ -120,7 +127,7 @@ impl Refusal {
     }
 
     /// Reports that a connection was established but does not support HTTP/2.
-    pub fn from_protocol_mismatch(mismatch: &Mismatch, given: Option<GivenFiles>) -> Self {
+    pub(super) fn from_protocol_mismatch(mismatch: &Mismatch, given: Option<GivenFiles>) -> Self {
         match (mismatch, given) {
             (Mismatch::Failed(error), Some(given)) if error.get_ref().is_some() => {
                 Self::from_tls_failure(&tls::reason_of(error), given)
@@ -147,14 +154,14 @@ impl Refusal {
     }
 
     /// Puts the endpoint in front of the cause.
-    pub fn at(mut self, endpoint: &str) -> Self {
+    pub(super) fn at(mut self, endpoint: &str) -> Self {
         self.cause = format!("{endpoint}: {}", self.cause);
         self
     }
 
     /// Combines the refusals of several endpoints, with each remedy once. The result is final if
     /// all of them are.
-    pub fn all(refusals: Vec<Self>) -> Self {
+    pub(super) fn all(refusals: Vec<Self>) -> Self {
         let is_final = refusals.iter().all(|refusal| refusal.is_final);
         let mut causes = Vec::new();
         let mut remedies = Vec::new();
@@ -179,8 +186,8 @@ mod tests {
 
     #[test]
     fn several_endpoints_share_a_remedy() {
-        let refused = Refusal::of_system(&io::ErrorKind::ConnectionRefused.into());
-        let all = Refusal::all(vec![refused.clone().at("a:1"), refused.at("b:2")]);
+        let refused = DialError::of_system(&io::ErrorKind::ConnectionRefused.into());
+        let all = DialError::all(vec![refused.clone().at("a:1"), refused.at("b:2")]);
         assert_eq!(
             all.to_string(),
             "a:1: connection refused; b:2: connection refused; start the member, or correct the \
@@ -196,7 +203,7 @@ mod tests {
                 authority,
                 certificate,
             };
-            Refusal::from_tls_failure(reason, given).remedy
+            DialError::from_tls_failure(reason, given).remedy
         };
         let unknown = "tls: failed to verify certificate: x509: certificate signed by unknown \
                        authority";

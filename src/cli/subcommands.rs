@@ -178,7 +178,7 @@ mod tests {
     use clap::ArgAction;
 
     use super::*;
-    use crate::ctl::flags::as_etcdctl;
+    use crate::flags::as_etcdctl;
 
     fn program() -> Command {
         let switch = |name| Arg::new(name).long(name).action(ArgAction::SetTrue);

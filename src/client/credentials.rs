@@ -1,10 +1,13 @@
 //! The login of a client and the token that the cluster has issued for it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{
+    fmt,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 use tonic::metadata::AsciiMetadataValue;
 
-use super::{failure::Failure, flags::Global, password};
+use super::ClientError;
 
 /// Errors that a new token can resolve: the token has expired, the member has restarted, users were
 /// changed, or authentication was enabled after this client had connected.
@@ -14,45 +17,43 @@ const TOKEN_REFUSALS: [&str; 3] = [
     "etcdserver: user name is empty",
 ];
 
-/// Login from the flags.
-#[derive(Clone, PartialEq, Eq)]
+/// Identity with which a client authenticates.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub enum Login {
-    Nobody,
-    Password { name: String, password: String },
+    /// No token is sent. A client certificate may still identify a user.
+    #[default]
+    Anonymous,
+    /// The client requests a token, and a new one whenever the cluster rejects it.
+    Password {
+        /// Name of the user.
+        name: String,
+        /// Password of the user.
+        password: String,
+    },
+    /// A token that was issued elsewhere. It is never renewed.
     Token(String),
 }
 
-impl Login {
-    /// Returns the login of the flags. Prompts for a missing password.
-    pub fn of(global: &Global) -> Result<Self, Failure> {
-        match (&*global.auth_jwt_token, &*global.user) {
-            ("", "") => Ok(Self::Nobody),
-            ("", user) => Self::ask(user, &global.password, "Password: "),
-            (token, _) => Ok(Self::Token(token.to_owned())),
-        }
-    }
-
-    /// Reads a user as `name` or `name:password`. Prompts for a missing password.
-    pub fn ask(user: &str, password: &str, prompt: &str) -> Result<Self, Failure> {
-        let (name, password) = match (password, user.split_once(':')) {
-            ("", Some((name, password))) => (name, password.to_owned()),
-            ("", None) => (user, password::ask(prompt)?),
-            (password, _) => (user, password.to_owned()),
-        };
-        Ok(Self::Password {
-            name: name.to_owned(),
-            password,
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The name is omitted too, because it may have been given as `name:password`.
+        f.write_str(match self {
+            Self::Anonymous => "Anonymous",
+            Self::Password { .. } => "Password { .. }",
+            Self::Token(_) => "Token(..)",
         })
     }
+}
 
+impl Login {
     /// Returns name and password if tokens can be requested with them. As in etcd's client, an
     /// empty name or password means that there is no user.
-    pub fn pair(&self) -> Option<(&str, &str)> {
+    pub fn name_and_password(&self) -> Option<(&str, &str)> {
         match self {
             Self::Password { name, password } if !name.is_empty() && !password.is_empty() => {
                 Some((name, password))
             }
-            Self::Password { .. } | Self::Nobody | Self::Token(_) => None,
+            Self::Password { .. } | Self::Anonymous | Self::Token(_) => None,
         }
     }
 }
@@ -74,13 +75,13 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Starts with the token of the flags, or without one.
-    pub fn new(login: &Login) -> Result<Self, Failure> {
+    /// Starts with the token of the login, or without one.
+    pub fn new(login: &Login) -> Result<Self, ClientError> {
         let token = Token {
             number: 0,
             value: match login {
-                Login::Token(token) => Some(value_of(token).map_err(Failure::arguments)?),
-                Login::Nobody | Login::Password { .. } => None,
+                Login::Token(token) => Some(value_of(token).map_err(ClientError::InvalidOptions)?),
+                Login::Anonymous | Login::Password { .. } => None,
             },
         };
         Ok(Self {
@@ -108,9 +109,9 @@ impl Credentials {
 }
 
 /// Converts a token to the value of a header.
-pub fn value_of(token: &str) -> Result<AsciiMetadataValue, &'static str> {
+pub fn value_of(token: &str) -> Result<AsciiMetadataValue, String> {
     let value = token.parse();
-    value.map_err(|_| "the token has characters that no header may have")
+    value.map_err(|_| "the token has characters that no header may have".to_owned())
 }
 
 /// Returns true if a new token can resolve an error with this text.

@@ -1,0 +1,108 @@
+//! Creates clients from the global flags, with the exit codes of `etcdctl` for failures.
+
+use fated_client::{Client, ClientError, ClientOptions, Login};
+use tonic::Status;
+
+use super::{global::Global, password};
+use crate::{
+    failure::Failure,
+    flags::{TlsFileFlags, client_options},
+};
+
+impl Global {
+    /// Returns the login of the flags. Prompts for a missing password.
+    pub fn login(&self) -> Result<Login, Failure> {
+        match (&*self.auth_jwt_token, &*self.user) {
+            ("", "") => Ok(Login::Anonymous),
+            ("", user) => read_login(user, &self.password, "Password: "),
+            (token, _) => Ok(Login::Token(token.to_owned())),
+        }
+    }
+
+    /// Connects to any of the endpoints.
+    pub async fn connect(&self, login: &Login) -> Result<Client, Failure> {
+        let result = Client::connect(&self.client_options(login)?).await;
+        result.map_err(|error| {
+            let is_invalid = matches!(error, ClientError::InvalidOptions(_));
+            let mut failure = Failure::from(error);
+            // `etcdctl` logs in while it connects, so it reports a connection failure.
+            if !is_invalid && login.name_and_password().is_some() {
+                failure.code = 2;
+            }
+            failure
+        })
+    }
+
+    /// Connects to the given endpoint instead of those of the flags.
+    pub async fn connect_endpoint(&self, endpoint: &str, login: &Login) -> Result<Client, Failure> {
+        let flags = Self {
+            endpoints: vec![endpoint.to_owned()],
+            ..self.clone()
+        };
+        flags.connect(login).await
+    }
+
+    /// Connects for a command that waits for the cluster without limit. As in etcd's client, the
+    /// timeout still applies if a login is required first.
+    pub async fn connect_without_timeout(&self) -> Result<Client, Failure> {
+        let login = self.login()?;
+        let client = match login.name_and_password() {
+            Some(_) => self.connect(&login).await?,
+            None => Client::connect_lazy(&self.client_options(&login)?)?,
+        };
+        Ok(client.wait_for_ready())
+    }
+
+    fn client_options(&self, login: &Login) -> Result<ClientOptions, Failure> {
+        let files = TlsFileFlags {
+            cert: &self.cert,
+            key: &self.key,
+            cacert: &self.cacert,
+        };
+        let mut options = client_options(&self.endpoints, &files)?;
+        options.tls.secure_by_default = !self.insecure_transport;
+        options.tls.insecure_skip_verify = self.insecure_skip_tls_verify;
+        if !self.discovery_srv.is_empty() && !self.insecure_discovery {
+            options.tls.server_name = Some(self.discovery_srv.clone());
+        }
+        let limit = |value: i64, default| match usize::try_from(value) {
+            Ok(0) | Err(_) => default,
+            Ok(value) => value,
+        };
+        Ok(ClientOptions {
+            login: login.clone(),
+            dial_timeout: self.dial_timeout,
+            connect_timeout: self.command_timeout,
+            keepalive_interval: self.keepalive_time,
+            keepalive_timeout: self.keepalive_timeout,
+            request_bytes_max: limit(self.max_request_bytes, options.request_bytes_max),
+            response_bytes_max: limit(self.max_recv_bytes, options.response_bytes_max),
+            ..options
+        })
+    }
+}
+
+/// Reads a user as `name` or `name:password`. Prompts for a missing password.
+pub fn read_login(user: &str, password: &str, prompt: &str) -> Result<Login, Failure> {
+    let (name, password) = match (password, user.split_once(':')) {
+        ("", Some((name, password))) => (name, password.to_owned()),
+        ("", None) => (user, password::ask(prompt)?),
+        (password, _) => (user, password.to_owned()),
+    };
+    Ok(Login::Password {
+        name: name.to_owned(),
+        password,
+    })
+}
+
+/// Limits the duration of a command to `--command-timeout`.
+pub async fn with_command_timeout<T>(
+    global: &Global,
+    client: &Client,
+    work: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Failure> {
+    match tokio::time::timeout(global.command_timeout, work).await {
+        Ok(done) => Ok(done?),
+        Err(_) => Err(client.timeout_error().into()),
+    }
+}

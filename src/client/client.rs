@@ -1,0 +1,270 @@
+//! Calls to a cluster.
+//!
+//! A call waits for a connection. If the server rejects its token, the client requests a new one
+//! and repeats the call. After other failures, it repeats the call only if that cannot apply a
+//! change twice: the call is a read, or was never sent.
+
+use std::{fmt::Debug, sync::Arc, time::Duration};
+
+use fated_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use http::uri::PathAndQuery;
+use prost::Message;
+use tokio_stream::Stream;
+use tonic::{
+    Code, Request, Status, Streaming, client::Grpc, metadata::AsciiMetadataValue,
+    transport::Channel,
+};
+use tonic_prost::ProstCodec;
+
+use super::{
+    ClientError, ClientOptions, DialError, ServerStreamingCall, StreamingCall, UnaryCall,
+    WarningSink,
+    credentials::{Credentials, is_token_refused, value_of},
+    dial::Dialer,
+    error::normalize_status,
+    outage::OutageReport,
+};
+
+/// Number of times that a call is repeated, and the pause before each.
+const REPEATS: usize = 50;
+const REPEAT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Connection to a cluster. Clones share the connection and the token.
+#[derive(Clone)]
+pub struct Client {
+    channel: Channel,
+    dialer: Arc<Dialer>,
+    credentials: Arc<Credentials>,
+    /// Whether calls wait for a connection without limit, with warnings.
+    waits_for_cluster: bool,
+    sent_bytes_max: usize,
+    received_bytes_max: usize,
+    on_warning: WarningSink,
+}
+
+impl Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Connects to one of the endpoints, and logs in if the options contain a password.
+    pub async fn connect(options: &ClientOptions) -> Result<Self, ClientError> {
+        let client = Self::connect_lazy(options)?;
+        client.dialer.preconnect(options.connect_timeout).await?;
+        client.renew_token(client.token_number()).await?;
+        Ok(client)
+    }
+
+    /// Returns a client that connects at its first call, and logs in when the cluster requires it.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a tokio runtime.
+    pub fn connect_lazy(options: &ClientOptions) -> Result<Self, ClientError> {
+        let dialer = Arc::new(Dialer::new(options)?);
+        Ok(Self {
+            channel: dialer.channel(options),
+            dialer,
+            credentials: Arc::new(Credentials::new(&options.login)?),
+            waits_for_cluster: false,
+            sent_bytes_max: options.request_bytes_max,
+            received_bytes_max: options.response_bytes_max,
+            on_warning: Arc::clone(&options.on_warning),
+        })
+    }
+
+    /// Makes unary calls wait for a connection without limit, with warnings.
+    #[must_use]
+    pub fn wait_for_ready(mut self) -> Self {
+        self.waits_for_cluster = true;
+        self
+    }
+
+    /// Reads the metrics page of the first endpoint.
+    pub async fn fetch_metrics(&self) -> Result<String, String> {
+        self.dialer.fetch_metrics().await
+    }
+
+    /// Returns the error for an expired deadline of the caller: that of the last connection attempt
+    /// if it failed, otherwise [`ClientError::Timeout`].
+    pub fn timeout_error(&self) -> ClientError {
+        self.dialer.timeout_error()
+    }
+
+    /// Returns a report for a retry loop, which sends its warnings to this client's callback.
+    pub fn outage_report(&self) -> OutageReport {
+        OutageReport::new(Arc::clone(&self.on_warning))
+    }
+
+    /// Sends a request and returns the response. The call has no deadline of its own.
+    pub async fn call<Q: UnaryCall>(&self, request: Q) -> Result<Q::Response, Status> {
+        self.check_size(&request)?;
+        let mut repeats = REPEATS;
+        let mut outage = self.outage_report();
+        loop {
+            let token = self.credentials.token();
+            let status = match self.attempt(request.clone(), token.value).await {
+                Ok(answer) => return Ok(answer),
+                Err(status) => status,
+            };
+            let refusal = DialError::from_status(&status);
+            match refusal {
+                Some(refusal) if self.waits_for_cluster => outage.on_failure(&refusal.to_string()),
+                Some(refusal) if refusal.is_final => return Err(status),
+                Some(_) | None => {}
+            }
+            let is_unsent = refusal.is_some();
+            if !(is_unsent && self.waits_for_cluster) {
+                if repeats == 0 {
+                    return Err(status);
+                }
+                repeats -= 1;
+            }
+            if self.recover(token.number, status.message()).await? {
+                continue;
+            }
+            let may_repeat = is_unsent || (Q::IDEMPOTENT && status.code() == Code::Unavailable);
+            if !may_repeat {
+                return Err(status);
+            }
+            tokio::time::sleep(REPEAT_PAUSE).await;
+        }
+    }
+
+    async fn attempt<Q: UnaryCall>(
+        &self,
+
+        request: Q,
+        token: Option<AsciiMetadataValue>,
+    ) -> Result<Q::Response, Status> {
+        let path = PathAndQuery::from_static(Q::PATH);
+        let codec = ProstCodec::<Q, Q::Response>::default();
+        let answer = self
+            .grpc()
+            .await?
+            .unary(signed(request, token), path, codec)
+            .await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(normalize_status)
+    }
+
+    /// Identifies the token that a stream begins with, for [`Client::recover`].
+    pub fn token_number(&self) -> u64 {
+        self.credentials.token().number
+    }
+
+    /// Logs in again if a call or stream was rejected because of its token. Returns true if the
+    /// caller should repeat it.
+    pub async fn recover(&self, token: u64, refusal: &str) -> Result<bool, Status> {
+        match is_token_refused(refusal) {
+            true => self.renew_token(token).await,
+            false => Ok(false),
+        }
+    }
+
+    /// Replaces the rejected token, unless another call has done so. Returns false if the login
+    /// has no password.
+    async fn renew_token(&self, refused: u64) -> Result<bool, Status> {
+        let Some((name, password)) = self.credentials.login.name_and_password() else {
+            return Ok(false);
+        };
+        let _alone = self.credentials.renewal.lock().await;
+        if self.token_number() != refused {
+            return Ok(true);
+        }
+        let request = AuthenticateRequest {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        };
+        for repeats in (0..=REPEATS).rev() {
+            match self.attempt(request.clone(), None).await {
+                Ok(AuthenticateResponse { token, .. }) => {
+                    let token = value_of(&token).map_err(Status::internal)?;
+                    self.credentials.set(Some(token));
+                    break;
+                }
+                Err(status) if status.message().ends_with("authentication is not enabled") => {
+                    self.credentials.set(None);
+                    break;
+                }
+                Err(status) if status.code() == Code::Unavailable && repeats > 0 => {
+                    tokio::time::sleep(REPEAT_PAUSE).await;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Sends a request and returns the stream of its responses.
+    pub async fn server_streaming<Q: ServerStreamingCall>(
+        &self,
+
+        request: Q,
+    ) -> Result<Streaming<Q::Response>, Status> {
+        self.check_size(&request)?;
+        let path = PathAndQuery::from_static(Q::PATH);
+        let codec = ProstCodec::<Q, Q::Response>::default();
+        let answer = self
+            .grpc()
+            .await?
+            .server_streaming(self.signed(request), path, codec)
+            .await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(normalize_status)
+    }
+
+    /// Opens a stream in both directions. With `needs_leader`, the server ends it if it has no
+    /// leader.
+    pub async fn streaming<Q: StreamingCall>(
+        &self,
+
+        requests: impl Stream<Item = Q> + Send + 'static,
+        needs_leader: bool,
+    ) -> Result<Streaming<Q::Response>, Status> {
+        let mut request = self.signed(requests);
+        if needs_leader {
+            let has_leader = AsciiMetadataValue::from_static("true");
+            request.metadata_mut().insert("hasleader", has_leader);
+        }
+        let path = PathAndQuery::from_static(Q::PATH);
+        let codec = ProstCodec::<Q, Q::Response>::default();
+        let answer = self.grpc().await?.streaming(request, path, codec).await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(normalize_status)
+    }
+
+    async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
+        let grpc = Grpc::new(self.channel.clone());
+        let mut grpc = grpc.max_decoding_message_size(self.received_bytes_max);
+        let ready = grpc.ready().await;
+        ready.map_err(|error| normalize_status(Status::from_error(Box::new(error))))?;
+        Ok(grpc)
+    }
+
+    fn signed<T>(&self, message: T) -> Request<T> {
+        signed(message, self.credentials.token().value)
+    }
+
+    fn check_size(&self, request: &impl Message) -> Result<(), Status> {
+        let (size, max) = (request.encoded_len(), self.sent_bytes_max);
+        if size <= max {
+            return Ok(());
+        }
+        let text = format!("trying to send message larger than max ({size} vs. {max})");
+        Err(Status::resource_exhausted(text))
+    }
+}
+
+fn signed<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token);
+    }
+    request
+}
