@@ -6,7 +6,7 @@ use fated_client::ClientError;
 use tonic::{Code, Status};
 
 /// Text of etcd's client for every timeout.
-const DEADLINE: &str = "context deadline exceeded";
+const DEADLINE_TEXT: &str = "context deadline exceeded";
 
 /// Failure of a command, with its exit code and texts.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl Failure {
     /// otherwise the text itself.
     pub fn reason(&self) -> String {
         let reason = match (&self.text, &self.advice) {
-            (Some(text), Some(advice)) if text == DEADLINE => Some(advice),
+            (Some(text), Some(advice)) if text == DEADLINE_TEXT => Some(advice),
             (text, _) => text.as_ref(),
         };
         reason.cloned().unwrap_or_default()
@@ -97,12 +97,12 @@ impl From<ClientError> for Failure {
             ClientError::InvalidOptions(reason) => Self::arguments(reason),
             ClientError::NoEndpoints => Self::connection(error),
             // Scripts match the first line, which is that of etcd's client. The cause follows it.
-            ClientError::Unreachable(cause) => Self::error(DEADLINE).with_advice(cause),
-            ClientError::Timeout => Self::error(DEADLINE).with_advice(
+            ClientError::Unreachable(cause) => Self::error(DEADLINE_TEXT).with_advice(cause),
+            ClientError::Timeout => Self::error(DEADLINE_TEXT).with_advice(
                 "the cluster did not reply in time; check it with `endpoint status`, or raise \
                  --command-timeout",
             ),
-            ClientError::Status(status) => Self::error(text_of(&status)),
+            ClientError::Status(status) => Self::error(status_text(&status)),
         }
     }
 }
@@ -114,14 +114,14 @@ impl From<io::Error> for Failure {
 }
 
 /// Formats an error of a server like etcd's client: etcd's own errors consist of their text only.
-pub fn text_of(status: &Status) -> String {
+pub fn status_text(status: &Status) -> String {
     let message = status.message();
     if message.starts_with("etcdserver: ") {
         return message.to_owned();
     }
     let code = match status.code() {
         Code::Cancelled => "Canceled".to_owned(),
-        Code::DeadlineExceeded => return DEADLINE.to_owned(),
+        Code::DeadlineExceeded => return DEADLINE_TEXT.to_owned(),
         code => format!("{code:?}"),
     };
     format!("rpc error: code = {code} desc = {message}")

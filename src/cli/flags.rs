@@ -26,8 +26,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     } else {
         "invalid duration"
     };
-    let told = || format!("time: {reason} {}", go::quoted(text.as_bytes()));
-    parse_duration(text).ok_or_else(told)
+    let error_text = || format!("time: {reason} {}", go::quoted(text.as_bytes()));
+    parse_duration(text).ok_or_else(error_text)
 }
 
 /// Parses a signed number.
@@ -35,21 +35,21 @@ pub fn number(text: &str) -> Result<i64, String> {
     go::parse_int(text, 10)
 }
 
-fn switch(text: &str) -> Result<bool, String> {
+fn parse_switch(text: &str) -> Result<bool, String> {
     let syntax = "invalid syntax";
-    let told = || {
+    let error_text = || {
         format!(
             "strconv.ParseBool: parsing {}: {syntax}",
             go::quoted(text.as_bytes())
         )
     };
-    parse_bool(text).ok_or_else(told)
+    parse_bool(text).ok_or_else(error_text)
 }
 
 /// Makes a command and its subcommands parse flags as `etcdctl` does.
 pub fn as_etcdctl(command: Command) -> Command {
-    let takes_words = command.get_positionals().next().is_some() || command.has_subcommands();
-    let command = match takes_words {
+    let has_positionals = command.get_positionals().next().is_some() || command.has_subcommands();
+    let command = match has_positionals {
         true => command,
         // Superfluous arguments are ignored.
         false => command.arg(Arg::new("ignored").num_args(0..).hide(true)),
@@ -71,7 +71,7 @@ pub fn as_etcdctl(command: Command) -> Command {
                     .require_equals(true);
                 let arg = arg.default_missing_value("true").hide_default_value(true);
                 arg.value_name("BOOL")
-                    .value_parser(ValueParser::from(switch))
+                    .value_parser(ValueParser::from(parse_switch))
             }
             ArgAction::Set | ArgAction::Append => arg.allow_hyphen_values(true),
             _ => arg,
@@ -80,7 +80,7 @@ pub fn as_etcdctl(command: Command) -> Command {
 }
 
 /// Formats an error of the flags like `etcdctl`.
-pub fn told(error: &clap::Error) -> String {
+pub fn error_text(error: &clap::Error) -> String {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.as_str(),
         _ => "",
@@ -128,8 +128,8 @@ pub fn told(error: &clap::Error) -> String {
             format!("unknown command {command}")
         }
         _ => {
-            let whole = error.to_string();
-            let first = whole.lines().next().unwrap_or_default();
+            let message = error.to_string();
+            let first = message.lines().next().unwrap_or_default();
             first.trim_start_matches("error: ").to_owned()
         }
     }

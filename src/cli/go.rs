@@ -17,7 +17,7 @@ pub fn quoted(bytes: &[u8]) -> String {
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
                 '\x0b' => text.push_str("\\v"),
-                shown if is_printable(shown) => text.push(shown),
+                printable if is_printable(printable) => text.push(printable),
                 ' '..='\u{7f}' | '\0'..='\x1f' => {
                     let _ = write!(text, "\\x{:02x}", u32::from(character));
                 }
@@ -41,9 +41,9 @@ pub fn quoted(bytes: &[u8]) -> String {
 /// mark is printable there.
 fn is_printable(character: char) -> bool {
     let mut escaped = ['a', character].iter().collect::<String>();
-    let whole = escaped.clone();
+    let original = escaped.clone();
     escaped = escaped.escape_debug().collect();
-    escaped == whole
+    escaped == original
 }
 
 /// Appends a string like `encoding/json`, with escapes for HTML.
@@ -99,7 +99,7 @@ pub fn duration(duration: Duration) -> String {
 
 /// Parses a signed number. Errors have Go's text.
 pub fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
-    let told = |reason| {
+    let error_text = |reason| {
         format!(
             "strconv.ParseInt: parsing {}: {reason}",
             quoted(text.as_bytes())
@@ -110,31 +110,35 @@ pub fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
         || text.len() > digits.len() + 1
         || !digits.chars().all(|c| c.is_digit(radix))
     {
-        return Err(told("invalid syntax"));
+        return Err(error_text("invalid syntax"));
     }
-    i64::from_str_radix(text, radix).map_err(|_| told("value out of range"))
+    i64::from_str_radix(text, radix).map_err(|_| error_text("value out of range"))
 }
 
 /// Parses an unsigned number. Errors have Go's text.
 pub fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
-    let told = |reason| {
+    let error_text = |reason| {
         format!(
             "strconv.ParseUint: parsing {}: {reason}",
             quoted(text.as_bytes())
         )
     };
     if text.is_empty() || !text.chars().all(|c| c.is_digit(radix)) {
-        return Err(told("invalid syntax"));
+        return Err(error_text("invalid syntax"));
     }
-    u64::from_str_radix(text, radix).map_err(|_| told("value out of range"))
+    u64::from_str_radix(text, radix).map_err(|_| error_text("value out of range"))
 }
 
 /// Formats the error of a file operation: `open FILE: no such file or directory`.
-pub fn file_error(what: &str, path: &Path, error: &io::Error) -> String {
+pub fn file_error(operation: &str, path: &Path, error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
-    format!("{what} {}: {}{rest}", path.display(), first.to_lowercase())
+    format!(
+        "{operation} {}: {}{rest}",
+        path.display(),
+        first.to_lowercase()
+    )
 }
 
 #[cfg(test)]

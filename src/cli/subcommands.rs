@@ -36,16 +36,16 @@ impl CommandLine {
         let mut path = vec![root.get_name().to_owned()];
         let mut unknown = None;
         while current.has_subcommands() {
-            let Some(place) = first_word(current, &rest) else {
+            let Some(index) = first_word(current, &rest) else {
                 break;
             };
-            let word = rest[place].to_string_lossy().into_owned();
+            let word = rest[index].to_string_lossy().into_owned();
             let Some(found) = subcommand(current, &word) else {
                 unknown = Some(word);
                 break;
             };
             path.push(found.get_name().to_owned());
-            names.push(rest.remove(place));
+            names.push(rest.remove(index));
             current = found;
         }
         let similar = unknown.as_ref().map(|word| suggestions(current, word));
@@ -83,10 +83,10 @@ impl CommandLine {
 
     /// Returns the line that follows an error. If the subcommand exists in another program, the
     /// line names that program.
-    pub fn advice(&self, others: &Command) -> String {
+    pub fn advice(&self, other_program: &Command) -> String {
         let words = self.path.iter().skip(1).chain(&self.unknown);
-        let mut found = Some(others);
-        let mut path = others.get_name().to_owned();
+        let mut found = Some(other_program);
+        let mut path = other_program.get_name().to_owned();
         for word in words {
             found = found.and_then(|command| command.find_subcommand(word));
             path += &format!(" {word}");
@@ -101,14 +101,14 @@ impl CommandLine {
 /// Returns the index of the first argument that is neither a flag nor the value of one. An unknown
 /// flag is treated as one with a value, because it may belong to a subcommand.
 fn first_word(command: &Command, arguments: &[OsString]) -> Option<usize> {
-    let mut place = 0;
-    while let Some(argument) = arguments.get(place) {
+    let mut index = 0;
+    while let Some(argument) = arguments.get(index) {
         let text = argument.to_string_lossy();
         if text == "--" {
             return None;
         }
         if !text.is_empty() && !text.starts_with('-') {
-            return Some(place);
+            return Some(index);
         }
         let flag = match text.strip_prefix("--") {
             _ if text.contains('=') => None,
@@ -124,13 +124,13 @@ fn first_word(command: &Command, arguments: &[OsString]) -> Option<usize> {
             }
         };
         let has_value = flag.is_some_and(|flag| flag.is_none_or(takes_value));
-        place += if has_value { 2 } else { 1 };
+        index += if has_value { 2 } else { 1 };
     }
     None
 }
 
-fn find(command: &Command, is_meant: impl Fn(&Arg) -> bool) -> Option<&Arg> {
-    command.get_arguments().find(|arg| is_meant(arg))
+fn find(command: &Command, predicate: impl Fn(&Arg) -> bool) -> Option<&Arg> {
+    command.get_arguments().find(|arg| predicate(arg))
 }
 
 /// Returns true if the argument after a flag is its value.
@@ -141,9 +141,9 @@ fn takes_value(flag: &Arg) -> bool {
 
 /// Returns the subcommand with this name, or the only one whose name starts with it.
 fn subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
-    let begins = |found: &&Command| found.get_name().starts_with(word);
+    let has_prefix = |found: &&Command| found.get_name().starts_with(word);
     command.find_subcommand(word).or_else(|| {
-        let mut found = command.get_subcommands().filter(begins);
+        let mut found = command.get_subcommands().filter(has_prefix);
         found.next().filter(|_| found.next().is_none())
     })
 }
@@ -153,19 +153,19 @@ fn suggestions(command: &Command, word: &str) -> Vec<String> {
     let names = command.get_subcommands().map(Command::get_name);
     names
         .filter(|name| *name != "help")
-        .filter(|name| name.starts_with(&word) || distance(name, &word) <= DISTANCE_MAX)
+        .filter(|name| name.starts_with(&word) || edit_distance(name, &word) <= DISTANCE_MAX)
         .map(str::to_owned)
         .collect()
 }
 
 /// Returns the number of letters to insert, remove or replace to turn one word into another.
-fn distance(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (line, letter) in one.chars().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], line + 1);
-        for (column, wanted) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *wanted);
+        for (column, other_letter) in other.iter().enumerate() {
+            let replaced = diagonal + usize::from(letter != *other_letter);
             diagonal = row[column + 1];
             row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
         }
@@ -262,14 +262,14 @@ mod tests {
 
     #[test]
     fn the_command_of_another_program_is_named() {
-        let others = Command::new("fatedutl")
+        let other_program = Command::new("fatedutl")
             .subcommand(Command::new("lease").subcommand(Command::new("dump")));
         assert_eq!(
-            read("lease dump x").advice(&others),
+            read("lease dump x").advice(&other_program),
             "Use 'fatedutl lease dump', which needs no server."
         );
         assert_eq!(
-            read("lease gramt x").advice(&others),
+            read("lease gramt x").advice(&other_program),
             "Run 'etcdctl lease --help' for usage."
         );
     }
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn distances_count_letters() {
         for (one, other, expected) in [("get", "gett", 1), ("lease", "laese", 2), ("", "ab", 2)] {
-            assert_eq!(distance(one, other), expected);
+            assert_eq!(edit_distance(one, other), expected);
         }
     }
 }

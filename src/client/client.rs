@@ -19,15 +19,15 @@ use tonic_prost::ProstCodec;
 use super::{
     ClientError, ClientOptions, DialError, ServerStreamingCall, StreamingCall, UnaryCall,
     WarningSink,
-    credentials::{Credentials, is_token_refused, value_of},
+    credentials::{Credentials, is_token_error, to_header_value},
     dial::Dialer,
     error::normalize_status,
     outage::OutageReport,
 };
 
 /// Number of times that a call is repeated, and the pause before each.
-const REPEATS: usize = 50;
-const REPEAT_PAUSE: Duration = Duration::from_millis(100);
+const RETRIES_MAX: usize = 50;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Connection to a cluster. Clones share the connection and the token.
 #[derive(Clone)]
@@ -36,9 +36,9 @@ pub struct Client {
     dialer: Arc<Dialer>,
     credentials: Arc<Credentials>,
     /// Whether calls wait for a connection without limit, with warnings.
-    waits_for_cluster: bool,
-    sent_bytes_max: usize,
-    received_bytes_max: usize,
+    wait_for_ready: bool,
+    request_bytes_max: usize,
+    response_bytes_max: usize,
     on_warning: WarningSink,
 }
 
@@ -68,9 +68,9 @@ impl Client {
             channel: dialer.channel(options),
             dialer,
             credentials: Arc::new(Credentials::new(&options.login)?),
-            waits_for_cluster: false,
-            sent_bytes_max: options.request_bytes_max,
-            received_bytes_max: options.response_bytes_max,
+            wait_for_ready: false,
+            request_bytes_max: options.request_bytes_max,
+            response_bytes_max: options.response_bytes_max,
             on_warning: Arc::clone(&options.on_warning),
         })
     }
@@ -78,7 +78,7 @@ impl Client {
     /// Makes unary calls wait for a connection without limit, with warnings.
     #[must_use]
     pub fn wait_for_ready(mut self) -> Self {
-        self.waits_for_cluster = true;
+        self.wait_for_ready = true;
         self
     }
 
@@ -101,35 +101,35 @@ impl Client {
     /// Sends a request and returns the response. The call has no deadline of its own.
     pub async fn call<Q: UnaryCall>(&self, request: Q) -> Result<Q::Response, Status> {
         self.check_size(&request)?;
-        let mut repeats = REPEATS;
+        let mut retries_left = RETRIES_MAX;
         let mut outage = self.outage_report();
         loop {
             let token = self.credentials.token();
             let status = match self.attempt(request.clone(), token.value).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(status) => status,
             };
-            let refusal = DialError::from_status(&status);
-            match refusal {
-                Some(refusal) if self.waits_for_cluster => outage.on_failure(&refusal.to_string()),
-                Some(refusal) if refusal.is_final => return Err(status),
+            let cause = DialError::from_status(&status);
+            match cause {
+                Some(cause) if self.wait_for_ready => outage.on_failure(&cause.to_string()),
+                Some(cause) if cause.is_permanent => return Err(status),
                 Some(_) | None => {}
             }
-            let is_unsent = refusal.is_some();
-            if !(is_unsent && self.waits_for_cluster) {
-                if repeats == 0 {
+            let is_unsent = cause.is_some();
+            if !(is_unsent && self.wait_for_ready) {
+                if retries_left == 0 {
                     return Err(status);
                 }
-                repeats -= 1;
+                retries_left -= 1;
             }
-            if self.recover(token.number, status.message()).await? {
+            if self.reauthenticate(token.number, status.message()).await? {
                 continue;
             }
-            let may_repeat = is_unsent || (Q::IDEMPOTENT && status.code() == Code::Unavailable);
-            if !may_repeat {
+            let may_retry = is_unsent || (Q::IDEMPOTENT && status.code() == Code::Unavailable);
+            if !may_retry {
                 return Err(status);
             }
-            tokio::time::sleep(REPEAT_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -141,25 +141,25 @@ impl Client {
     ) -> Result<Q::Response, Status> {
         let path = PathAndQuery::from_static(Q::PATH);
         let codec = ProstCodec::<Q, Q::Response>::default();
-        let answer = self
+        let response = self
             .grpc()
             .await?
-            .unary(signed(request, token), path, codec)
+            .unary(with_token(request, token), path, codec)
             .await;
-        answer
+        response
             .map(tonic::Response::into_inner)
             .map_err(normalize_status)
     }
 
-    /// Identifies the token that a stream begins with, for [`Client::recover`].
+    /// Identifies the token that a stream begins with, for [`Client::reauthenticate`].
     pub fn token_number(&self) -> u64 {
         self.credentials.token().number
     }
 
     /// Logs in again if a call or stream was rejected because of its token. Returns true if the
     /// caller should repeat it.
-    pub async fn recover(&self, token: u64, refusal: &str) -> Result<bool, Status> {
-        match is_token_refused(refusal) {
+    pub async fn reauthenticate(&self, token: u64, cause: &str) -> Result<bool, Status> {
+        match is_token_error(cause) {
             true => self.renew_token(token).await,
             false => Ok(false),
         }
@@ -167,22 +167,22 @@ impl Client {
 
     /// Replaces the rejected token, unless another call has done so. Returns false if the login
     /// has no password.
-    async fn renew_token(&self, refused: u64) -> Result<bool, Status> {
+    async fn renew_token(&self, rejected_token: u64) -> Result<bool, Status> {
         let Some((name, password)) = self.credentials.login.name_and_password() else {
             return Ok(false);
         };
-        let _alone = self.credentials.renewal.lock().await;
-        if self.token_number() != refused {
+        let _guard = self.credentials.renewal.lock().await;
+        if self.token_number() != rejected_token {
             return Ok(true);
         }
         let request = AuthenticateRequest {
             name: name.to_owned(),
             password: password.to_owned(),
         };
-        for repeats in (0..=REPEATS).rev() {
+        for retries_left in (0..=RETRIES_MAX).rev() {
             match self.attempt(request.clone(), None).await {
                 Ok(AuthenticateResponse { token, .. }) => {
-                    let token = value_of(&token).map_err(Status::internal)?;
+                    let token = to_header_value(&token).map_err(Status::internal)?;
                     self.credentials.set(Some(token));
                     break;
                 }
@@ -190,8 +190,8 @@ impl Client {
                     self.credentials.set(None);
                     break;
                 }
-                Err(status) if status.code() == Code::Unavailable && repeats > 0 => {
-                    tokio::time::sleep(REPEAT_PAUSE).await;
+                Err(status) if status.code() == Code::Unavailable && retries_left > 0 => {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(status) => return Err(status),
             }
@@ -208,12 +208,12 @@ impl Client {
         self.check_size(&request)?;
         let path = PathAndQuery::from_static(Q::PATH);
         let codec = ProstCodec::<Q, Q::Response>::default();
-        let answer = self
+        let response = self
             .grpc()
             .await?
-            .server_streaming(self.signed(request), path, codec)
+            .server_streaming(self.with_current_token(request), path, codec)
             .await;
-        answer
+        response
             .map(tonic::Response::into_inner)
             .map_err(normalize_status)
     }
@@ -226,33 +226,33 @@ impl Client {
         requests: impl Stream<Item = Q> + Send + 'static,
         needs_leader: bool,
     ) -> Result<Streaming<Q::Response>, Status> {
-        let mut request = self.signed(requests);
+        let mut request = self.with_current_token(requests);
         if needs_leader {
             let has_leader = AsciiMetadataValue::from_static("true");
             request.metadata_mut().insert("hasleader", has_leader);
         }
         let path = PathAndQuery::from_static(Q::PATH);
         let codec = ProstCodec::<Q, Q::Response>::default();
-        let answer = self.grpc().await?.streaming(request, path, codec).await;
-        answer
+        let response = self.grpc().await?.streaming(request, path, codec).await;
+        response
             .map(tonic::Response::into_inner)
             .map_err(normalize_status)
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
         let grpc = Grpc::new(self.channel.clone());
-        let mut grpc = grpc.max_decoding_message_size(self.received_bytes_max);
+        let mut grpc = grpc.max_decoding_message_size(self.response_bytes_max);
         let ready = grpc.ready().await;
         ready.map_err(|error| normalize_status(Status::from_error(Box::new(error))))?;
         Ok(grpc)
     }
 
-    fn signed<T>(&self, message: T) -> Request<T> {
-        signed(message, self.credentials.token().value)
+    fn with_current_token<T>(&self, message: T) -> Request<T> {
+        with_token(message, self.credentials.token().value)
     }
 
     fn check_size(&self, request: &impl Message) -> Result<(), Status> {
-        let (size, max) = (request.encoded_len(), self.sent_bytes_max);
+        let (size, max) = (request.encoded_len(), self.request_bytes_max);
         if size <= max {
             return Ok(());
         }
@@ -261,7 +261,7 @@ impl Client {
     }
 }
 
-fn signed<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
+fn with_token<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
         request.metadata_mut().insert("token", token);

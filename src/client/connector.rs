@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::service_fn;
 
-use crate::target::Place;
+use crate::target::TargetAddress;
 
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
@@ -66,7 +66,7 @@ impl Connector {
             Some(_) => HTTPS_PORT,
             None => HTTP_PORT,
         };
-        let address = Place::Tcp {
+        let address = TargetAddress::Tcp {
             host: host.to_owned(),
             port: uri.port_u16().unwrap_or(default_port),
         };
@@ -79,13 +79,13 @@ impl Connector {
     /// Opens a socket. `alpn` is the protocol to offer in the TLS handshake; `None` disables TLS.
     pub(crate) async fn open(
         &self,
-        address: &Place,
+        address: &TargetAddress,
         alpn: Option<Protocol>,
     ) -> Result<Box<dyn Socket>, TransportError> {
         let tls = self.tls.as_ref().zip(alpn);
         let name = address.server_name();
         let stream = match address {
-            Place::Tcp { .. } => {
+            TargetAddress::Tcp { .. } => {
                 let socket = self.tcp.connect(&address.authority()).await;
                 let socket = socket.map_err(TransportError::Socket)?;
                 match tls {
@@ -93,7 +93,7 @@ impl Connector {
                     Some((tls, alpn)) => tls.connect(socket, name, alpn).await,
                 }
             }
-            Place::Unix(path) => {
+            TargetAddress::Unix(path) => {
                 let socket = UnixStream::connect(path).await;
                 let socket = socket.map_err(TransportError::Socket)?;
                 match tls {

@@ -11,7 +11,7 @@ use super::ClientError;
 
 /// Errors that a new token can resolve: the token has expired, the member has restarted, users were
 /// changed, or authentication was enabled after this client had connected.
-const TOKEN_REFUSALS: [&str; 3] = [
+const TOKEN_ERRORS: [&str; 3] = [
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
     "etcdserver: user name is empty",
@@ -80,7 +80,9 @@ impl Credentials {
         let token = Token {
             number: 0,
             value: match login {
-                Login::Token(token) => Some(value_of(token).map_err(ClientError::InvalidOptions)?),
+                Login::Token(token) => {
+                    Some(to_header_value(token).map_err(ClientError::InvalidOptions)?)
+                }
                 Login::Anonymous | Login::Password { .. } => None,
             },
         };
@@ -109,12 +111,12 @@ impl Credentials {
 }
 
 /// Converts a token to the value of a header.
-pub fn value_of(token: &str) -> Result<AsciiMetadataValue, String> {
+pub fn to_header_value(token: &str) -> Result<AsciiMetadataValue, String> {
     let value = token.parse();
-    value.map_err(|_| "the token has characters that no header may have".to_owned())
+    value.map_err(|_| "the token contains characters that are invalid in a header".to_owned())
 }
 
 /// Returns true if a new token can resolve an error with this text.
-pub fn is_token_refused(text: &str) -> bool {
-    TOKEN_REFUSALS.iter().any(|refusal| text.ends_with(refusal))
+pub fn is_token_error(text: &str) -> bool {
+    TOKEN_ERRORS.iter().any(|suffix| text.ends_with(suffix))
 }

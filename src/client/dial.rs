@@ -26,17 +26,17 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use self::error::GivenFiles;
+use self::error::TlsFilesInUse;
 use super::{
     ClientError, ClientOptions,
     connector::{Connector, TransportError},
-    target::{Place, Target},
+    target::{Target, TargetAddress},
 };
 
 pub use self::error::DialError;
 
 /// Pause between two rounds over all endpoints.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between pings. Servers close connections with more frequent ones. Go's clients
 /// have the same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -47,14 +47,14 @@ pub struct Dialer {
     /// Whether endpoints without a scheme use TLS.
     is_secure: bool,
     connector: Connector,
-    given: GivenFiles,
+    tls_files: TlsFilesInUse,
     limit: Duration,
     /// Number of rounds so far. Determines the first endpoint of the next one.
-    next: AtomicUsize,
+    rounds: AtomicUsize,
     /// Established connection that is not in use yet.
-    ready: Mutex<Option<Box<dyn Socket>>>,
+    idle_socket: Mutex<Option<Box<dyn Socket>>>,
     /// Reason why the last attempt to connect failed. `None` if it succeeded.
-    last: Mutex<Option<DialError>>,
+    last_error: Mutex<Option<DialError>>,
 }
 
 impl Dialer {
@@ -68,14 +68,14 @@ impl Dialer {
             is_secure,
             connector: Connector::new(options.dial_timeout, tls).with_proxies(proxies(&targets)),
             targets,
-            given: GivenFiles {
+            tls_files: TlsFilesInUse {
                 authority: options.tls.trusted_ca.is_some(),
                 certificate: options.tls.key_pair.is_some(),
             },
             limit: options.dial_timeout,
-            next: AtomicUsize::new(0),
-            ready: Mutex::default(),
-            last: Mutex::default(),
+            rounds: AtomicUsize::new(0),
+            idle_socket: Mutex::default(),
+            last_error: Mutex::default(),
         })
     }
 
@@ -84,18 +84,18 @@ impl Dialer {
         let target = Target::parse(endpoint, self.is_secure)?;
         if target.is_secure && !self.connector.has_tls() {
             return Err(format!(
-                "{endpoint}: no other endpoint speaks TLS, so no files are there"
+                "{endpoint}: TLS is not configured because no initial endpoint uses it"
             ));
         }
         Ok(Self {
             targets: vec![target],
             is_secure: self.is_secure,
             connector: self.connector.clone(),
-            given: self.given,
+            tls_files: self.tls_files,
             limit: self.limit,
-            next: AtomicUsize::new(0),
-            ready: Mutex::default(),
-            last: Mutex::default(),
+            rounds: AtomicUsize::new(0),
+            idle_socket: Mutex::default(),
+            last_error: Mutex::default(),
         })
     }
 
@@ -103,25 +103,28 @@ impl Dialer {
     pub(crate) async fn preconnect(&self, limit: Duration) -> Result<(), ClientError> {
         let connect = async {
             loop {
-                match self.round().await {
+                match self.try_endpoints().await {
                     Ok(socket) => return Ok(socket),
-                    Err(refusal) if refusal.is_final => {
-                        return Err(ClientError::Unreachable(refusal));
+                    Err(error) if error.is_permanent => {
+                        return Err(ClientError::Unreachable(error));
                     }
-                    Err(_) => tokio::time::sleep(PAUSE).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         };
         let connected = timeout(limit, connect).await;
         let socket = connected.unwrap_or_else(|_| Err(self.timeout_error()))?;
-        *self.ready.lock().unwrap_or_else(PoisonError::into_inner) = Some(socket);
+        *self
+            .idle_socket
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(socket);
         Ok(())
     }
 
     /// Returns a channel that reconnects to any endpoint when its connection is lost.
     pub fn channel(self: &Arc<Self>, options: &ClientOptions) -> Channel {
         let target = &self.targets[0];
-        let host = target.place.authority();
+        let host = target.address.authority();
         let scheme = if target.is_secure { "https" } else { "http" };
         let origin = Uri::try_from(format!("{scheme}://{host}"));
         let endpoint = Endpoint::from_static("http://localhost")
@@ -137,67 +140,73 @@ impl Dialer {
 
     /// Returns a connection to any endpoint that replies.
     async fn open(&self) -> Result<Box<dyn Socket>, DialError> {
-        let ready = self
-            .ready
+        let idle_socket = self
+            .idle_socket
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        match ready {
+        match idle_socket {
             Some(socket) => Ok(socket),
-            None => self.round().await,
+            None => self.try_endpoints().await,
         }
     }
 
-    fn set_last(&self, refusal: Option<DialError>) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
+    fn set_last_error(&self, error: Option<DialError>) {
+        *self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = error;
     }
 
     /// Returns the error for an expired deadline.
     pub(crate) fn timeout_error(&self) -> ClientError {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*last {
-            Some(refusal) => ClientError::Unreachable(refusal.clone()),
+        let last_error = self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        match &*last_error {
+            Some(error) => ClientError::Unreachable(error.clone()),
             None => ClientError::Timeout,
         }
     }
 
     /// Tries each endpoint once.
-    async fn round(&self) -> Result<Box<dyn Socket>, DialError> {
-        let first = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut refusals = Vec::new();
+    async fn try_endpoints(&self) -> Result<Box<dyn Socket>, DialError> {
+        let first = self.rounds.fetch_add(1, Ordering::Relaxed);
+        let mut errors = Vec::new();
         for step in 0..self.targets.len() {
             let target = &self.targets[(first + step) % self.targets.len()];
             match self.connect(target).await {
                 Ok(socket) => {
-                    self.set_last(None);
+                    self.set_last_error(None);
                     return Ok(socket);
                 }
-                Err(refusal) => refusals.push(refusal.at(&target.text)),
+                Err(error) => errors.push(error.with_endpoint(&target.text)),
             }
         }
-        let refusal = DialError::all(refusals);
-        self.set_last(Some(refusal.clone()));
-        Err(refusal)
+        let error = DialError::combine(errors);
+        self.set_last_error(Some(error.clone()));
+        Err(error)
     }
 
     /// Connects to an endpoint and waits until it has answered in HTTP/2.
     async fn connect(&self, target: &Target) -> Result<Box<dyn Socket>, DialError> {
         let socket = match self.dial(target, Protocol::Http2).await {
             Ok(socket) => socket,
-            Err(refusal) if refusal.may_lack_tls => {
-                return Err(self.explain_without_tls(target, refusal).await);
+            Err(error) if error.may_lack_tls => {
+                return Err(self.diagnose_missing_tls(target, error).await);
             }
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         };
         match timeout(self.limit, handshake::verify(socket)).await {
             Ok(Ok(verified)) => Ok(Box::new(verified)),
-            Ok(Err(mismatch)) => Err(self.explain(target, Some(mismatch)).await),
+            Ok(Err(mismatch)) => Err(self.diagnose(target, Some(mismatch)).await),
             Err(_) => {
                 // The command may time out before the explanation is complete.
-                self.set_last(Some(
-                    DialError::from_dial_timeout(self.limit).at(&target.text),
+                self.set_last_error(Some(
+                    DialError::from_dial_timeout(self.limit).with_endpoint(&target.text),
                 ));
-                Err(self.explain(target, None).await)
+                Err(self.diagnose(target, None).await)
             }
         }
     }
@@ -208,47 +217,50 @@ impl Dialer {
         protocol: Protocol,
     ) -> Result<Box<dyn Socket>, DialError> {
         let alpn = target.is_secure.then_some(protocol);
-        let socket = self.connector.open(&target.place, alpn).await;
+        let socket = self.connector.open(&target.address, alpn).await;
         socket.map_err(|error| match error {
             TransportError::Tls(error) if error.kind() == io::ErrorKind::Other => {
-                DialError::from_tls_failure(&error.to_string(), self.given)
+                DialError::from_tls_failure(&error.to_string(), self.tls_files)
             }
             TransportError::Tls(error) | TransportError::Socket(error) => {
-                DialError::of_system(&error)
+                DialError::from_io(&error)
             }
         })
     }
 
     /// Reads the metrics page of the first endpoint.
     pub async fn fetch_metrics(&self) -> Result<String, String> {
-        let fetch = |error: io::Error| format!("fetch error: {error}");
+        let fetch_error = |error: io::Error| format!("fetch error: {error}");
         // Without a protocol in the TLS handshake, the server uses HTTP/1.
         let socket = self.dial(&self.targets[0], Protocol::Link).await;
         let mut socket = socket.map_err(|reason| format!("fetch error: {reason}"))?;
         let request = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
-        socket.write_all(request).await.map_err(fetch)?;
-        let mut whole = Vec::new();
-        socket.read_to_end(&mut whole).await.map_err(fetch)?;
-        let whole = String::from_utf8_lossy(&whole);
-        match whole.split_once("\r\n\r\n") {
+        socket.write_all(request).await.map_err(fetch_error)?;
+        let mut response = Vec::new();
+        socket
+            .read_to_end(&mut response)
+            .await
+            .map_err(fetch_error)?;
+        let response = String::from_utf8_lossy(&response);
+        match response.split_once("\r\n\r\n") {
             Some((_, page)) => Ok(page.to_owned()),
-            None => Err("fetch error: the answer is no page".to_owned()),
+            None => Err("fetch error: malformed HTTP response".to_owned()),
         }
     }
 }
 
 /// Parses the endpoints. Ignores invalid ones if at least one is valid.
 fn parse_targets(endpoints: &[String], is_secure: bool) -> Result<Vec<Target>, ClientError> {
-    let mut wrong = None;
+    let mut first_error = None;
     let mut targets = Vec::new();
     for text in endpoints.iter().filter(|text| !text.trim().is_empty()) {
         match Target::parse(text, is_secure) {
             Ok(target) => targets.push(target),
-            Err(reason) => wrong = wrong.or(Some(reason)),
+            Err(reason) => first_error = first_error.or(Some(reason)),
         }
     }
     if targets.is_empty() {
-        return Err(match wrong {
+        return Err(match first_error {
             Some(reason) => ClientError::InvalidOptions(reason),
             None => ClientError::NoEndpoints,
         });
@@ -260,9 +272,9 @@ fn parse_targets(endpoints: &[String], is_secure: bool) -> Result<Vec<Target>, C
 /// it if the first endpoint is excluded from it.
 fn proxies(targets: &[Target]) -> Option<ProxyRules> {
     let rules = ProxyRules::from_environment()?;
-    let is_excluded = match &targets[0].place {
-        place @ Place::Tcp { .. } => rules.for_address(&place.authority()).is_none(),
-        Place::Unix(_) => false,
+    let is_excluded = match &targets[0].address {
+        address @ TargetAddress::Tcp { .. } => rules.for_address(&address.authority()).is_none(),
+        TargetAddress::Unix(_) => false,
     };
     (!is_excluded).then_some(rules)
 }

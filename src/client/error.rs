@@ -51,9 +51,10 @@ pub fn normalize_status(status: Status) -> Status {
         status.code(),
         Code::Unknown | Code::Cancelled | Code::Internal | Code::Unavailable
     );
-    let is_named = sources(&status).any(|error| error.is::<DialError>() || error.is::<Status>());
+    let is_normalized =
+        sources(&status).any(|error| error.is::<DialError>() || error.is::<Status>());
     match sources(&status).last() {
-        Some(cause) if is_lost && !is_named => {
+        Some(cause) if is_lost && !is_normalized => {
             Status::unavailable(format!("error reading from server: {cause}"))
         }
         Some(_) | None => status,

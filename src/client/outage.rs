@@ -7,51 +7,51 @@ use crate::WarningSink;
 /// Time without a connection before the first warning. The restart of a member takes less.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 /// Interval between warnings with the same cause.
-const REMIND: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reports each cause of an outage once, and again every minute.
 pub struct OutageReport {
     on_warning: WarningSink,
-    began: Option<Instant>,
-    printed: Option<(String, Instant)>,
+    start: Option<Instant>,
+    last_warning: Option<(String, Instant)>,
 }
 
 impl OutageReport {
     pub(crate) fn new(on_warning: WarningSink) -> Self {
         Self {
             on_warning,
-            began: None,
-            printed: None,
+            start: None,
+            last_warning: None,
         }
     }
 
     /// Records a failed attempt that will be repeated. Emits a warning if one is due.
     pub fn on_failure(&mut self, reason: &str) {
         if self.is_due(reason, Instant::now()) {
-            let what = match reason.starts_with("etcdserver: ") {
+            let summary = match reason.starts_with("etcdserver: ") {
                 true => "the cluster cannot serve this command",
                 false => "cannot reach the cluster",
             };
-            (self.on_warning)(&format!("{what}, trying again: {reason}"));
+            (self.on_warning)(&format!("{summary}, trying again: {reason}"));
         }
     }
 
     /// Records a response of the cluster, which ends the outage.
     pub fn on_success(&mut self) {
-        self.began = None;
-        self.printed = None;
+        self.start = None;
+        self.last_warning = None;
     }
 
     fn is_due(&mut self, reason: &str, now: Instant) -> bool {
-        let began = *self.began.get_or_insert(now);
-        let is_known = self
-            .printed
+        let start = *self.start.get_or_insert(now);
+        let is_repeated = self
+            .last_warning
             .as_ref()
-            .is_some_and(|(printed, at)| printed == reason && now - *at < REMIND);
-        if is_known || now - began < WARN_AFTER {
+            .is_some_and(|(last_warning, at)| last_warning == reason && now - *at < WARN_INTERVAL);
+        if is_repeated || now - start < WARN_AFTER {
             return false;
         }
-        self.printed = Some((reason.to_owned(), now));
+        self.last_warning = Some((reason.to_owned(), now));
         true
     }
 }
@@ -68,8 +68,8 @@ mod tests {
         assert!(report.is_due("refused", now + WARN_AFTER));
         assert!(!report.is_due("refused", now + 2 * WARN_AFTER));
         assert!(report.is_due("timeout", now + 2 * WARN_AFTER));
-        assert!(report.is_due("timeout", now + 2 * WARN_AFTER + REMIND));
+        assert!(report.is_due("timeout", now + 2 * WARN_AFTER + WARN_INTERVAL));
         report.on_success();
-        assert!(!report.is_due("timeout", now + 2 * REMIND));
+        assert!(!report.is_due("timeout", now + 2 * WARN_INTERVAL));
     }
 }

@@ -7,21 +7,21 @@ pub(super) struct Target {
     /// The endpoint as it was given, without a user name and password.
     pub text: String,
     /// Destination of connections.
-    pub place: Place,
+    pub address: TargetAddress,
     /// Whether the connection uses TLS.
     pub is_secure: bool,
 }
 
 /// Destination of connections.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Place {
+pub(super) enum TargetAddress {
     /// A TCP port. An IPv6 host has no brackets, and an empty host is this machine.
     Tcp { host: String, port: u16 },
     /// Path of a unix socket.
     Unix(String),
 }
 
-impl Place {
+impl TargetAddress {
     /// Returns the name that the certificate of the server must have. The file name of a unix
     /// socket can contain it: `name:anything`.
     pub fn server_name(&self) -> &str {
@@ -71,7 +71,7 @@ impl Target {
         if scheme.starts_with("unix") {
             return Ok(Self {
                 text: text.to_owned(),
-                place: Place::Unix(rest.to_owned()),
+                address: TargetAddress::Unix(rest.to_owned()),
                 is_secure,
             });
         }
@@ -89,16 +89,16 @@ impl Target {
             Some(user) => text.replacen(&format!("{user}@"), "", 1),
             None => text.to_owned(),
         };
-        let place = address(authority).map_err(|reason| format!("{text}: {reason}"))?;
+        let address = parse_address(authority).map_err(|reason| format!("{text}: {reason}"))?;
         Ok(Self {
             text,
-            place,
+            address,
             is_secure,
         })
     }
 }
 
-fn address(authority: &str) -> Result<Place, String> {
+fn parse_address(authority: &str) -> Result<TargetAddress, String> {
     let missing = "missing port in address";
     let (host, port) = authority.rsplit_once(':').ok_or(missing)?;
     let bare = host
@@ -112,25 +112,27 @@ fn address(authority: &str) -> Result<Place, String> {
     }
     let port = match port {
         "" => return Err(missing.to_owned()),
-        port => port.parse().map_err(|_| format!("{port:?} is no port"))?,
+        port => port
+            .parse()
+            .map_err(|_| format!("{port:?} is not a valid port"))?,
     };
     let host = bare.unwrap_or(host).to_owned();
-    Ok(Place::Tcp { host, port })
+    Ok(TargetAddress::Tcp { host, port })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn tcp(host: &str, port: u16) -> Place {
+    fn tcp(host: &str, port: u16) -> TargetAddress {
         let host = host.to_owned();
-        Place::Tcp { host, port }
+        TargetAddress::Tcp { host, port }
     }
 
     #[test]
     fn endpoints_are_read_as_etcds_client_reads_them() {
-        let unix = |path: &str| Place::Unix(path.to_owned());
-        for (text, place, is_secure) in [
+        let unix = |path: &str| TargetAddress::Unix(path.to_owned());
+        for (text, address, is_secure) in [
             ("localhost:2379", tcp("localhost", 2379), false),
             (" localhost:2379 ", tcp("localhost", 2379), false),
             ("https://a.example:1/x", tcp("a.example", 1), true),
@@ -143,8 +145,12 @@ mod tests {
             ("unix:s", unix("s"), false),
             ("unixs:s", unix("s"), true),
         ] {
-            let found = Target::parse(text, false).unwrap();
-            assert_eq!((found.place, found.is_secure), (place, is_secure), "{text}");
+            let target = Target::parse(text, false).unwrap();
+            assert_eq!(
+                (target.address, target.is_secure),
+                (address, is_secure),
+                "{text}"
+            );
         }
         assert!(Target::parse("a:1", true).unwrap().is_secure);
         assert!(!Target::parse("http://a:1", true).unwrap().is_secure);
@@ -160,22 +166,22 @@ mod tests {
             ("", "missing port"),
             ("::1:2379", "too many colons"),
             ("ftp://a:1", "host:port"),
-            ("a:port", "\"port\" is no port"),
+            ("a:port", "\"port\" is not a valid port"),
         ] {
-            let refused = Target::parse(text, false).unwrap_err();
-            assert!(refused.contains(reason), "{text}: {refused}");
+            let error = Target::parse(text, false).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 
     #[test]
     fn passwords_are_left_out() {
-        let found = Target::parse("http://me:secret@a:1/x", false).unwrap();
+        let target = Target::parse("http://me:secret@a:1/x", false).unwrap();
         assert_eq!(
-            (found.text.as_str(), found.place),
+            (target.text.as_str(), target.address),
             ("http://a:1/x", tcp("a", 1))
         );
-        let refused = Target::parse("http://me:secret@a", false).unwrap_err();
-        assert!(!refused.contains("secret"), "{refused}");
+        let error = Target::parse("http://me:secret@a", false).unwrap_err();
+        assert!(!error.contains("secret"), "{error}");
     }
 
     #[test]
@@ -184,7 +190,7 @@ mod tests {
             ("/run/s", "localhost"),
             ("/run/m0.example:m0", "m0.example"),
         ] {
-            assert_eq!(Place::Unix(path.to_owned()).server_name(), name);
+            assert_eq!(TargetAddress::Unix(path.to_owned()).server_name(), name);
         }
         assert_eq!(tcp("", 1).server_name(), "localhost");
         assert_eq!(tcp("::1", 1).authority(), "[::1]:1");

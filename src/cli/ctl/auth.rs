@@ -21,11 +21,13 @@ use fated_proto::{
 use tonic::Status;
 
 use super::{
-    Context,
+    CommandContext,
     connect::with_command_timeout,
     kv::bytes,
     password,
-    print::{AuthStatusOutput, RoleDetails, Roles, Said, UserDetails, Users, say},
+    print::{
+        AuthStatusOutput, Confirmation, RoleDetails, RoleList, UserDetails, UserList, print_line,
+    },
     range::{from_key, prefix_end},
 };
 use crate::failure::Failure;
@@ -53,7 +55,7 @@ pub enum Auth {
 }
 
 impl Auth {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let (Self::Enable { words } | Self::Disable { words } | Self::Status { words }) = &self;
         if !words.is_empty() {
             let name = match self {
@@ -64,19 +66,19 @@ impl Auth {
             let text = format!("auth {name} command does not accept any arguments");
             return Err(Failure::arguments(text));
         }
-        let client = context.open().await?;
+        let client = context.connect().await?;
         match self {
             Self::Enable { .. } => {
                 with_command_timeout(&context.global, &client, enable(&client)).await?;
-                say("Authentication Enabled")
+                print_line("Authentication Enabled")
             }
             Self::Disable { .. } => {
                 context.call(&client, AuthDisableRequest {}).await?;
-                say("Authentication Disabled")
+                print_line("Authentication Disabled")
             }
             Self::Status { .. } => {
-                let answer = context.call(&client, AuthStatusRequest {}).await?;
-                context.printer.print(&AuthStatusOutput(answer))
+                let response = context.call(&client, AuthStatusRequest {}).await?;
+                context.printer.print(&AuthStatusOutput(response))
             }
         }
     }
@@ -85,11 +87,11 @@ impl Auth {
 /// Enables authentication. If only that is missing, creates the role `root` and grants it to the
 /// user `root`.
 async fn enable(client: &Client) -> Result<(), Status> {
-    let ask = || {
+    let try_enable = || {
         let request = AuthEnableRequest {};
         client.call(request)
     };
-    match ask().await {
+    match try_enable().await {
         Ok(_) => return Ok(()),
         Err(status) if status.message() == "etcdserver: root user does not have root role" => {}
         Err(status) => return Err(status),
@@ -108,7 +110,7 @@ async fn enable(client: &Client) -> Result<(), Status> {
         role: ROOT.to_owned(),
     };
     client.call(request).await?;
-    ask().await.map(drop)
+    try_enable().await.map(drop)
 }
 
 /// User related commands
@@ -170,19 +172,19 @@ pub struct UserAdd {
     no_password: bool,
 }
 
-/// Returns the only argument, or an error with the text `few`.
-fn one(mut words: Vec<String>, few: &str) -> Result<String, Failure> {
+/// Returns the only argument, or an error with the text `usage`.
+fn one_argument(mut words: Vec<String>, usage: &str) -> Result<String, Failure> {
     match words.len() {
         1 => Ok(words.remove(0)),
-        _ => Err(Failure::arguments(few)),
+        _ => Err(Failure::arguments(usage)),
     }
 }
 
-fn two(words: Vec<String>, few: &str) -> Result<(String, String), Failure> {
+fn two_arguments(words: Vec<String>, usage: &str) -> Result<(String, String), Failure> {
     let words: Result<[String; 2], _> = words.try_into();
     words
         .map(|[first, second]| (first, second))
-        .map_err(|_| Failure::arguments(few))
+        .map_err(|_| Failure::arguments(usage))
 }
 
 fn new_password(user: &str, interactive: bool) -> Result<String, Failure> {
@@ -199,24 +201,27 @@ fn new_password(user: &str, interactive: bool) -> Result<String, Failure> {
 }
 
 impl User {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Add(add) => add.run(context).await,
             Self::Delete { name } => {
-                let name = one(
+                let name = one_argument(
                     name,
                     "user delete command requires user name as its argument",
                 )?;
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthUserDeleteRequest { name: name.clone() };
-                let answer = client.call(request).await?;
+                let response = client.call(request).await?;
                 let line = format!("User {name} deleted");
-                context
-                    .printer
-                    .print(&Said::with_header("AuthUserDeleteResponse", answer, line))
+                context.printer.print(&Confirmation::with_header(
+                    "AuthUserDeleteResponse",
+                    response,
+                    line,
+                ))
             }
             Self::Get { name, detail } => {
-                let user = one(name, "user get command requires user name as its argument")?;
+                let user =
+                    one_argument(name, "user get command requires user name as its argument")?;
                 show_user(context, user, detail).await
             }
             Self::List { words } => {
@@ -225,77 +230,77 @@ impl User {
                         "user list command requires no arguments",
                     ));
                 }
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthUserListRequest {};
-                let answer = client.call(request).await?;
-                context.printer.print(&Users(answer))
+                let response = client.call(request).await?;
+                context.printer.print(&UserList(response))
             }
             Self::Passwd { name, interactive } => {
-                let name = one(
+                let name = one_argument(
                     name,
                     "user passwd command requires user name as its argument",
                 )?;
                 let password = new_password(&name, interactive)?;
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthUserChangePasswordRequest {
                     name,
                     password,
                     ..Default::default()
                 };
-                let answer = client.call(request).await?;
+                let response = client.call(request).await?;
                 let (name, line) = ("AuthUserChangePasswordResponse", "Password updated");
                 context
                     .printer
-                    .print(&Said::with_header(name, answer, line.to_owned()))
+                    .print(&Confirmation::with_header(name, response, line.to_owned()))
             }
             Self::GrantRole { words } => {
-                let few = "user grant command requires user name and role name as its argument";
-                let (user, role) = two(words, few)?;
+                let usage = "user grant command requires user name and role name as its argument";
+                let (user, role) = two_arguments(words, usage)?;
                 let line = format!("Role {role} is granted to user {user}");
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthUserGrantRoleRequest { user, role };
-                let answer = client.call(request).await?;
+                let response = client.call(request).await?;
                 let name = "AuthUserGrantRoleResponse";
                 context
                     .printer
-                    .print(&Said::with_header(name, answer, line))
+                    .print(&Confirmation::with_header(name, response, line))
             }
             Self::RevokeRole { words } => {
-                let few = "user revoke-role requires user name and role name as its argument";
-                let (name, role) = two(words, few)?;
+                let usage = "user revoke-role requires user name and role name as its argument";
+                let (name, role) = two_arguments(words, usage)?;
                 let line = format!("Role {role} is revoked from user {name}");
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthUserRevokeRoleRequest { name, role };
-                let answer = client.call(request).await?;
+                let response = client.call(request).await?;
                 let name = "AuthUserRevokeRoleResponse";
                 context
                     .printer
-                    .print(&Said::with_header(name, answer, line))
+                    .print(&Confirmation::with_header(name, response, line))
             }
         }
     }
 }
 
-async fn show_user(context: &Context, user: String, detail: bool) -> Result<(), Failure> {
-    let client = context.open().await?;
+async fn show_user(context: &CommandContext, user: String, detail: bool) -> Result<(), Failure> {
+    let client = context.connect().await?;
     let request = AuthUserGetRequest { name: user.clone() };
-    let answer = client.call(request).await?;
+    let response = client.call(request).await?;
     if !detail {
-        return context.printer.print(&UserDetails { user, answer });
+        return context.printer.print(&UserDetails { user, response });
     }
-    say(&format!("User: {user}"))?;
-    for role in answer.roles {
-        say("")?;
+    print_line(&format!("User: {user}"))?;
+    for role in response.roles {
+        print_line("")?;
         let request = AuthRoleGetRequest { role: role.clone() };
-        let answer = client.call(request).await?;
-        context.printer.print(&RoleDetails { role, answer })?;
+        let response = client.call(request).await?;
+        context.printer.print(&RoleDetails { role, response })?;
     }
     Ok(())
 }
 
 impl UserAdd {
-    async fn run(self, context: &Context) -> Result<(), Failure> {
-        let word = one(
+    async fn run(self, context: &CommandContext) -> Result<(), Failure> {
+        let word = one_argument(
             self.name,
             "user add command requires user name as its argument",
         )?;
@@ -309,7 +314,7 @@ impl UserAdd {
                 (word, password)
             }
         };
-        let client = context.open().await?;
+        let client = context.connect().await?;
         let request = AuthUserAddRequest {
             name: name.clone(),
             password,
@@ -318,11 +323,13 @@ impl UserAdd {
             }),
             ..Default::default()
         };
-        let answer = client.call(request).await?;
+        let response = client.call(request).await?;
         let line = format!("User {name} created");
-        context
-            .printer
-            .print(&Said::with_header("AuthUserAddResponse", answer, line))
+        context.printer.print(&Confirmation::with_header(
+            "AuthUserAddResponse",
+            response,
+            line,
+        ))
     }
 }
 
@@ -348,7 +355,7 @@ pub enum Role {
 
 /// Flags that extend a key to a range of keys.
 #[derive(Args, Clone, Debug)]
-struct Span {
+struct RangeFlags {
     /// a prefix permission
     #[arg(long)]
     prefix: bool,
@@ -359,24 +366,24 @@ struct Span {
 
 #[derive(Args, Clone, Debug)]
 pub struct Grant {
-    /// Role, read, write or readwrite, key, and the first key behind a range
+    /// Role, read, write or readwrite, key, and the first key after a range
     #[arg(value_name = "ROLE PERMISSION KEY [ENDKEY]")]
     words: Vec<OsString>,
     #[command(flatten)]
-    span: Span,
+    range_flags: RangeFlags,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct Revoke {
-    /// Role, key, and the first key behind a range
+    /// Role, key, and the first key after a range
     #[arg(value_name = "ROLE KEY [ENDKEY]")]
     words: Vec<OsString>,
     #[command(flatten)]
-    span: Span,
+    range_flags: RangeFlags,
 }
 
-impl Span {
-    fn of(&self, words: &[OsString]) -> Result<(Bytes, Bytes), Failure> {
+impl RangeFlags {
+    fn key_range(&self, words: &[OsString]) -> Result<(Bytes, Bytes), Failure> {
         let exclusive = "--from-key and --prefix flags are mutually exclusive";
         let key = bytes(&words[0]);
         match (words.get(1), self.prefix, self.from_key) {
@@ -416,37 +423,43 @@ fn permission(text: &str) -> Result<Type, Failure> {
 }
 
 impl Role {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Add { role } => {
-                let name = one(role, "role add command requires role name as its argument")?;
+                let name =
+                    one_argument(role, "role add command requires role name as its argument")?;
                 let line = format!("Role {name} created");
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthRoleAddRequest { name };
-                let answer = client.call(request).await?;
-                context
-                    .printer
-                    .print(&Said::with_header("AuthRoleAddResponse", answer, line))
+                let response = client.call(request).await?;
+                context.printer.print(&Confirmation::with_header(
+                    "AuthRoleAddResponse",
+                    response,
+                    line,
+                ))
             }
             Self::Delete { role } => {
-                let role = one(
+                let role = one_argument(
                     role,
                     "role delete command requires role name as its argument",
                 )?;
                 let line = format!("Role {role} deleted");
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthRoleDeleteRequest { role };
-                let answer = client.call(request).await?;
-                context
-                    .printer
-                    .print(&Said::with_header("AuthRoleDeleteResponse", answer, line))
+                let response = client.call(request).await?;
+                context.printer.print(&Confirmation::with_header(
+                    "AuthRoleDeleteResponse",
+                    response,
+                    line,
+                ))
             }
             Self::Get { role } => {
-                let role = one(role, "role get command requires role name as its argument")?;
-                let client = context.open().await?;
+                let role =
+                    one_argument(role, "role get command requires role name as its argument")?;
+                let client = context.connect().await?;
                 let request = AuthRoleGetRequest { role: role.clone() };
-                let answer = client.call(request).await?;
-                context.printer.print(&RoleDetails { role, answer })
+                let response = client.call(request).await?;
+                context.printer.print(&RoleDetails { role, response })
             }
             Self::List { words } => {
                 if !words.is_empty() {
@@ -454,10 +467,10 @@ impl Role {
                         "role list command requires no arguments",
                     ));
                 }
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = AuthRoleListRequest {};
-                let answer = client.call(request).await?;
-                context.printer.print(&Roles(answer))
+                let response = client.call(request).await?;
+                context.printer.print(&RoleList(response))
             }
             Self::GrantPermission(grant) => grant.run(context).await,
             Self::RevokePermission(revoke) => revoke.run(context).await,
@@ -469,7 +482,7 @@ const GRANT_USAGE: &str =
     "role grant command requires role name, permission type, and key [endkey] as its argument";
 
 impl Grant {
-    async fn run(self, context: &Context) -> Result<(), Failure> {
+    async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let [role, kind, keys @ ..] = &self.words[..] else {
             return Err(Failure::arguments(GRANT_USAGE));
         };
@@ -477,10 +490,10 @@ impl Grant {
             return Err(Failure::arguments(GRANT_USAGE));
         }
         let kind = permission(&kind.to_string_lossy())?;
-        let (key, range_end) = self.span.of(keys)?;
+        let (key, range_end) = self.range_flags.key_range(keys)?;
         let name = role.to_string_lossy().into_owned();
         let line = format!("Role {name} updated");
-        let client = context.open().await?;
+        let client = context.connect().await?;
         let perm = Permission {
             perm_type: kind.into(),
             key,
@@ -490,45 +503,48 @@ impl Grant {
             name,
             perm: Some(perm),
         };
-        let answer = client.call(request).await?;
+        let response = client.call(request).await?;
         let name = "AuthRoleGrantPermissionResponse";
         context
             .printer
-            .print(&Said::with_header(name, answer, line))
+            .print(&Confirmation::with_header(name, response, line))
     }
 }
 
 impl Revoke {
-    async fn run(self, context: &Context) -> Result<(), Failure> {
+    async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let [role, keys @ ..] = &self.words[..] else {
             return Err(Failure::arguments(REVOKE_USAGE));
         };
-        let Some(shown) = keys.first() else {
+        let Some(key_text) = keys.first() else {
             return Err(Failure::arguments(REVOKE_USAGE));
         };
-        let (key, range_end) = self.span.of(keys)?;
-        let (role, shown) = (role.to_string_lossy().into_owned(), shown.to_string_lossy());
+        let (key, range_end) = self.range_flags.key_range(keys)?;
+        let (role, key_text) = (
+            role.to_string_lossy().into_owned(),
+            key_text.to_string_lossy(),
+        );
         let line = match &range_end[..] {
-            b"" => format!("Permission of key {shown} is revoked from role {role}"),
+            b"" => format!("Permission of key {key_text} is revoked from role {role}"),
             b"\0" => {
-                format!("Permission of range [{shown}, <open ended> is revoked from role {role}")
+                format!("Permission of range [{key_text}, <open ended> is revoked from role {role}")
             }
             end => {
                 let end = String::from_utf8_lossy(end);
-                format!("Permission of range [{shown}, {end}) is revoked from role {role}")
+                format!("Permission of range [{key_text}, {end}) is revoked from role {role}")
             }
         };
-        let client = context.open().await?;
+        let client = context.connect().await?;
         let request = AuthRoleRevokePermissionRequest {
             role,
             key,
             range_end,
         };
-        let answer = client.call(request).await?;
+        let response = client.call(request).await?;
         let name = "AuthRoleRevokePermissionResponse";
         context
             .printer
-            .print(&Said::with_header(name, answer, line))
+            .print(&Confirmation::with_header(name, response, line))
     }
 }
 

@@ -14,11 +14,11 @@ use fated_proto::etcdserverpb::{
 };
 use indicatif::ProgressBar;
 use tokio::{
-    sync::{Mutex as Turn, mpsc},
+    sync::{Mutex as AsyncMutex, mpsc},
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{Context, metrics::Metrics, print::say, range::with_prefix};
+use super::{CommandContext, metrics::MetricsPage, print::print_line, range::with_prefix};
 use crate::{failure::Failure, go, progress};
 
 const PERF_TIME: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ const SLOWEST_MAX: f64 = 0.5;
 const DEVIATION_MAX: f64 = 0.1;
 /// Part of the requested write rate that the cluster has to reach.
 const RATE_MIN: f64 = 0.9;
-const MEMORY: &str = "process_resident_memory_bytes";
+const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 
 /// commands for checking properties of the etcd cluster
@@ -41,7 +41,7 @@ pub enum Check {
     /// Check the performance of the etcd cluster
     Perf {
         #[command(flatten)]
-        load: Load,
+        load: LoadFlags,
         /// The prefix for writing the performance check's keys.
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
@@ -49,7 +49,7 @@ pub enum Check {
     /// Check the memory usage of holding data for different workloads on a given server endpoint.
     Datascale {
         #[command(flatten)]
-        load: Load,
+        load: LoadFlags,
         /// The prefix for writing the datascale check's keys.
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
@@ -57,7 +57,7 @@ pub enum Check {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct Load {
+pub struct LoadFlags {
     /// Accepted workloads: s(small), m(medium), l(large), xl(xLarge)
     #[arg(long, default_value = "s")]
     load: String,
@@ -69,9 +69,9 @@ pub struct Load {
     auto_defrag: bool,
 }
 
-impl Load {
+impl LoadFlags {
     /// Returns the entry of `models` that `--load` selects. The smallest load comes first.
-    fn pick<T: Copy>(&self, models: [T; 4]) -> Result<T, Failure> {
+    fn select_model<T: Copy>(&self, models: [T; 4]) -> Result<T, Failure> {
         let names = [
             ["s", "small"],
             ["m", "medium"],
@@ -88,14 +88,14 @@ impl Load {
 
 /// Results of many puts.
 #[derive(Default)]
-struct Outcome {
+struct PutStatistics {
     seconds: Vec<f64>,
     errors: BTreeMap<String, usize>,
     total: Duration,
 }
 
 impl Check {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Perf { load, prefix } => perf(context, &load, &prefix).await,
             Self::Datascale { load, prefix } => datascale(context, &load, &prefix).await,
@@ -104,7 +104,11 @@ impl Check {
 }
 
 /// Opens several connections, like separate programs. Returns an error if the prefix contains keys.
-async fn clients(context: &Context, number: usize, prefix: &str) -> Result<Vec<Client>, Failure> {
+async fn clients(
+    context: &CommandContext,
+    number: usize,
+    prefix: &str,
+) -> Result<Vec<Client>, Failure> {
     let login = context.global.login()?;
     let mut clients = Vec::with_capacity(number);
     for _ in 0..number {
@@ -121,9 +125,10 @@ async fn clients(context: &Context, number: usize, prefix: &str) -> Result<Vec<C
     if found.kvs.is_empty() {
         return Ok(clients);
     }
-    let shown = go::quoted(prefix.as_bytes());
-    let text =
-        format!("prefix {shown} has keys. Delete with 'etcdctl del --prefix {prefix}' first");
+    let printed_value = go::quoted(prefix.as_bytes());
+    let text = format!(
+        "prefix {printed_value} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
+    );
     Err(Failure::input(text))
 }
 
@@ -141,29 +146,29 @@ async fn send(
     clients: &[Client],
     requests: mpsc::Receiver<PutRequest>,
     bar: &ProgressBar,
-) -> Outcome {
-    let requests = Arc::new(Turn::new(requests));
-    let outcome = Arc::new(Mutex::new(Outcome::default()));
-    let began = Instant::now();
+) -> PutStatistics {
+    let requests = Arc::new(AsyncMutex::new(requests));
+    let statistics = Arc::new(Mutex::new(PutStatistics::default()));
+    let start = Instant::now();
     let mut workers = tokio::task::JoinSet::new();
     for client in clients {
         let (client, requests) = (client.clone(), Arc::clone(&requests));
-        let (outcome, bar) = (Arc::clone(&outcome), bar.clone());
+        let (statistics, bar) = (Arc::clone(&statistics), bar.clone());
         workers.spawn(async move {
             loop {
                 let Some(request) = requests.lock().await.recv().await else {
                     return;
                 };
-                let began = Instant::now();
-                let answer = client.call(request).await;
-                let seconds = began.elapsed().as_secs_f64();
-                let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
-                match answer {
-                    Ok(_) => outcome.seconds.push(seconds),
+                let start = Instant::now();
+                let response = client.call(request).await;
+                let seconds = start.elapsed().as_secs_f64();
+                let mut statistics = statistics.lock().unwrap_or_else(PoisonError::into_inner);
+                match response {
+                    Ok(_) => statistics.seconds.push(seconds),
                     Err(status) => {
-                        *outcome
+                        *statistics
                             .errors
-                            .entry(crate::failure::text_of(&status))
+                            .entry(crate::failure::status_text(&status))
                             .or_default() += 1;
                     }
                 }
@@ -172,25 +177,26 @@ async fn send(
         });
     }
     workers.join_all().await;
-    let mut outcome = std::mem::take(&mut *outcome.lock().unwrap_or_else(PoisonError::into_inner));
-    outcome.total = began.elapsed();
-    outcome
+    let mut statistics =
+        std::mem::take(&mut *statistics.lock().unwrap_or_else(PoisonError::into_inner));
+    statistics.total = start.elapsed();
+    statistics
 }
 
-async fn perf(context: &Context, load: &Load, prefix: &str) -> Result<(), Failure> {
-    let (rate, number) = load.pick([(150, 50), (1000, 200), (8000, 500), (15000, 1000)])?;
+async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Result<(), Failure> {
+    let (rate, number) = load.select_model([(150, 50), (1000, 200), (8000, 500), (15000, 1000)])?;
     let clients = clients(context, number, prefix).await?;
     let (sender, requests) = mpsc::channel(number);
-    let own = prefix.to_owned();
+    let key_prefix = prefix.to_owned();
     let source = tokio::spawn(async move {
         let value = Bytes::from(vec![0; PERF_VALUE_BYTES]);
-        let mut turns = interval(Duration::from_secs(1) / rate);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Burst);
-        let ended = timeout(PERF_TIME, async {
+        let mut ticker = interval(Duration::from_secs(1) / rate);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Burst);
+        let generator = timeout(PERF_TIME, async {
             loop {
-                turns.tick().await;
+                ticker.tick().await;
                 let request = PutRequest {
-                    key: key(&own, PERF_KEY_BYTES),
+                    key: key(&key_prefix, PERF_KEY_BYTES),
                     value: value.clone(),
                     ..Default::default()
                 };
@@ -199,46 +205,50 @@ async fn perf(context: &Context, load: &Load, prefix: &str) -> Result<(), Failur
                 }
             }
         });
-        let _ = ended.await; // the time of the check is over
+        let _ = generator.await; // the time of the check is over
     });
     let bar = progress::count("writing", Some(u64::from(rate) * PERF_TIME.as_secs()));
-    let outcome = tokio::select! {
-        outcome = send(&clients, requests, &bar) => outcome,
+    let statistics = tokio::select! {
+        statistics = send(&clients, requests, &bar) => statistics,
         _ = tokio::signal::ctrl_c() => {
-            clean(&clients[0], prefix, load).await?;
+            delete_test_keys(&clients[0], prefix, load).await?;
             return Err(Failure::silent(130));
         }
     };
     source.abort();
     bar.finish_and_clear();
-    clean(&clients[0], prefix, load).await?;
+    delete_test_keys(&clients[0], prefix, load).await?;
     if load.auto_defrag {
         defragment(context).await?;
     }
-    verdict(&outcome, f64::from(rate))
+    print_verdict(&statistics, f64::from(rate))
 }
 
 /// Prints the results. Returns an error if the cluster is too slow.
-fn verdict(outcome: &Outcome, asked: f64) -> Result<(), Failure> {
-    let count = outcome.seconds.len().max(1) as f64;
-    let rate = outcome.seconds.len() as f64 / outcome.total.as_secs_f64();
-    let average = outcome.seconds.iter().sum::<f64>() / count;
-    let squares = outcome
+fn print_verdict(statistics: &PutStatistics, target_rate: f64) -> Result<(), Failure> {
+    let count = statistics.seconds.len().max(1) as f64;
+    let rate = statistics.seconds.len() as f64 / statistics.total.as_secs_f64();
+    let average = statistics.seconds.iter().sum::<f64>() / count;
+    let squares = statistics
         .seconds
         .iter()
         .map(|seconds| (seconds - average).powi(2));
     let deviation = (squares.sum::<f64>() / count).sqrt();
-    let slowest = outcome.seconds.iter().copied().fold(0.0, f64::max);
-    let mut passed = print_put_errors(outcome)?;
-    let mut line = |fits: bool, good: String, bad: String| {
-        passed &= fits;
-        say(if fits { &good } else { &bad })
+    let slowest = statistics.seconds.iter().copied().fold(0.0, f64::max);
+    let mut passed = print_put_errors(statistics)?;
+    let mut line = |is_within_limit: bool, pass_text: String, fail_text: String| {
+        passed &= is_within_limit;
+        print_line(if is_within_limit {
+            &pass_text
+        } else {
+            &fail_text
+        })
     };
-    let shown = rate as u64 + 1;
+    let printed_value = rate as u64 + 1;
     line(
-        rate / asked > RATE_MIN,
-        format!("PASS: Throughput is {shown} writes/s"),
-        format!("FAIL: Throughput too low: {shown} writes/s"),
+        rate / target_rate > RATE_MIN,
+        format!("PASS: Throughput is {printed_value} writes/s"),
+        format!("FAIL: Throughput too low: {printed_value} writes/s"),
     )?;
     line(
         slowest <= SLOWEST_MAX,
@@ -250,7 +260,7 @@ fn verdict(outcome: &Outcome, asked: f64) -> Result<(), Failure> {
         format!("PASS: Stddev is {deviation:.6}s"),
         format!("Stddev too high: {deviation:.6}s"),
     )?;
-    say(if passed { "PASS" } else { "FAIL" })?;
+    print_line(if passed { "PASS" } else { "FAIL" })?;
     if passed {
         Ok(())
     } else {
@@ -259,18 +269,18 @@ fn verdict(outcome: &Outcome, asked: f64) -> Result<(), Failure> {
 }
 
 /// Prints the errors of the puts. Returns true if there were none.
-fn print_put_errors(outcome: &Outcome) -> Result<bool, Failure> {
-    if outcome.errors.is_empty() {
+fn print_put_errors(statistics: &PutStatistics) -> Result<bool, Failure> {
+    if statistics.errors.is_empty() {
         return Ok(true);
     }
-    say("FAIL: too many errors")?;
-    for (error, number) in &outcome.errors {
-        say(&format!("FAIL: ERROR({error}) -> {number}"))?;
+    print_line("FAIL: too many errors")?;
+    for (error, number) in &statistics.errors {
+        print_line(&format!("FAIL: ERROR({error}) -> {number}"))?;
     }
     Ok(false)
 }
 
-async fn clean(client: &Client, prefix: &str, load: &Load) -> Result<(), Failure> {
+async fn delete_test_keys(client: &Client, prefix: &str, load: &LoadFlags) -> Result<(), Failure> {
     let (key, range_end) = with_prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let request = DeleteRangeRequest {
         key,
@@ -281,74 +291,78 @@ async fn clean(client: &Client, prefix: &str, load: &Load) -> Result<(), Failure
     let revision = match deleted {
         Ok(Ok(deleted)) => deleted.header.map_or(0, |header| header.revision),
         Ok(Err(status)) => {
-            let reason = crate::failure::text_of(&status);
-            return say(&format!(
+            let reason = crate::failure::status_text(&status);
+            return print_line(&format!(
                 "FAIL: Cleanup failed during key deletion: ERROR({reason})"
             ));
         }
         Err(_) => {
             let reason = "context deadline exceeded";
-            return say(&format!(
+            return print_line(&format!(
                 "FAIL: Cleanup failed during key deletion: ERROR({reason})"
             ));
         }
     };
     if load.auto_compact {
-        say(&format!("Compacting with revision {revision}"))?;
+        print_line(&format!("Compacting with revision {revision}"))?;
         let request = CompactionRequest {
             revision,
             physical: true,
         };
         client.call(request).await?;
-        say(&format!("Compacted with revision {revision}"))?;
+        print_line(&format!("Compacted with revision {revision}"))?;
     }
     Ok(())
 }
 
-async fn defragment(context: &Context) -> Result<(), Failure> {
+async fn defragment(context: &CommandContext) -> Result<(), Failure> {
     let login = context.global.login()?;
     for endpoint in &context.global.endpoints {
-        let shown = go::quoted(endpoint.as_bytes());
-        say(&format!("Defragmenting {shown}"))?;
+        let printed_value = go::quoted(endpoint.as_bytes());
+        print_line(&format!("Defragmenting {printed_value}"))?;
         let client = context.global.connect_endpoint(endpoint, &login).await?;
         client.call(DefragmentRequest {}).await?;
-        say(&format!("Defragmented {shown}"))?;
+        print_line(&format!("Defragmented {printed_value}"))?;
     }
     Ok(())
 }
 
-async fn datascale(context: &Context, load: &Load, prefix: &str) -> Result<(), Failure> {
+async fn datascale(
+    context: &CommandContext,
+    load: &LoadFlags,
+    prefix: &str,
+) -> Result<(), Failure> {
     let models = [
         (10_000, 50),
         (100_000, 200),
         (1_000_000, 500),
         (3_000_000, 1000),
     ];
-    let (limit, number) = load.pick(models)?;
+    let (limit, number) = load.select_model(models)?;
     let clients = clients(context, number, prefix).await?;
     let measure = async |when: &str| match memory(&clients[0]).await {
         Ok(bytes) => Ok(bytes),
         Err(reason) => {
-            say(&reason)?;
-            say(&format!(
-                "FAIL: Could not read {MEMORY} {when} the put operations."
+            print_line(&reason)?;
+            print_line(&format!(
+                "FAIL: Could not read {MEMORY_METRIC} {when} the put operations."
             ))?;
             Err(Failure::silent(1))
         }
     };
     let before = measure("before").await?;
-    say(&format!(
+    print_line(&format!(
         "Start data scale check for work load [{limit} key-value pairs, {} bytes per key-value, \
          {number} concurrent clients].",
         SCALE_KEY_BYTES + SCALE_VALUE_BYTES
     ))?;
     let (sender, requests) = mpsc::channel(number);
-    let own = prefix.to_owned();
+    let key_prefix = prefix.to_owned();
     tokio::spawn(async move {
         let value = Bytes::from(vec![0; SCALE_VALUE_BYTES]);
         for _ in 0..limit {
             let request = PutRequest {
-                key: key(&own, SCALE_KEY_BYTES),
+                key: key(&key_prefix, SCALE_KEY_BYTES),
                 value: value.clone(),
                 ..Default::default()
             };
@@ -358,27 +372,27 @@ async fn datascale(context: &Context, load: &Load, prefix: &str) -> Result<(), F
         }
     });
     let bar = progress::count("writing", Some(limit));
-    let outcome = send(&clients, requests, &bar).await;
+    let statistics = send(&clients, requests, &bar).await;
     bar.finish_and_clear();
     let after = measure("after").await?;
-    clean(&clients[0], prefix, load).await?;
+    delete_test_keys(&clients[0], prefix, load).await?;
     if load.auto_defrag {
         defragment(context).await?;
     }
-    if !print_put_errors(&outcome)? {
+    if !print_put_errors(&statistics)? {
         return Err(Failure::silent(1));
     }
     let used = (after - before) / (1024.0 * 1024.0);
-    say(&format!(
+    print_line(&format!(
         "PASS: Approximate system memory used : {used:.2} MB."
     ))
 }
 
 /// Returns the resident memory of the server in bytes, from its metrics.
 async fn memory(client: &Client) -> Result<f64, String> {
-    let page = Metrics::fetch(client).await?;
+    let page = MetricsPage::fetch(client).await?;
     let value = page
-        .one(MEMORY)
-        .ok_or_else(|| format!("could not find: {MEMORY}"))?;
+        .value(MEMORY_METRIC)
+        .ok_or_else(|| format!("could not find: {MEMORY_METRIC}"))?;
     value.map_err(|error| format!("parse error: {error}"))
 }

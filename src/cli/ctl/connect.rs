@@ -86,7 +86,7 @@ impl Global {
 pub fn read_login(user: &str, password: &str, prompt: &str) -> Result<Login, Failure> {
     let (name, password) = match (password, user.split_once(':')) {
         ("", Some((name, password))) => (name, password.to_owned()),
-        ("", None) => (user, password::ask(prompt)?),
+        ("", None) => (user, password::prompt_password(prompt)?),
         (password, _) => (user, password.to_owned()),
     };
     Ok(Login::Password {
@@ -99,10 +99,10 @@ pub fn read_login(user: &str, password: &str, prompt: &str) -> Result<Login, Fai
 pub async fn with_command_timeout<T>(
     global: &Global,
     client: &Client,
-    work: impl Future<Output = Result<T, Status>>,
+    command: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Failure> {
-    match tokio::time::timeout(global.command_timeout, work).await {
-        Ok(done) => Ok(done?),
+    match tokio::time::timeout(global.command_timeout, command).await {
+        Ok(result) => Ok(result?),
         Err(_) => Err(client.timeout_error().into()),
     }
 }

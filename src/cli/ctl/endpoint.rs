@@ -11,9 +11,9 @@ use fated_proto::etcdserverpb::{
 use tonic::Code;
 
 use super::{
-    Context,
+    CommandContext,
     connect::with_command_timeout,
-    print::{EndpointHash, EndpointStatus, Health, say},
+    print::{EndpointHash, EndpointStatus, Health, print_line},
 };
 use crate::{failure::Failure, flags::number, go};
 
@@ -21,14 +21,14 @@ use crate::{failure::Failure, flags::number, go};
 #[derive(Args, Clone, Debug)]
 pub struct Endpoint {
     #[command(subcommand)]
-    command: Command,
+    command: EndpointCommand,
     /// use all endpoints from the cluster member list
     #[arg(long, global = true)]
     cluster: bool,
 }
 
 #[derive(Subcommand, Clone, Debug)]
-enum Command {
+enum EndpointCommand {
     /// Checks the healthiness of endpoints specified in `--endpoints` flag
     Health,
     /// Prints out the status of endpoints specified in `--endpoints` flag
@@ -51,19 +51,23 @@ pub struct Defrag {
 }
 
 /// Returns the endpoints of the flags, or those of all members with `--cluster`.
-async fn endpoints(context: &Context, login: &Login, whole: bool) -> Result<Vec<String>, Failure> {
-    if !whole {
+async fn endpoints(
+    context: &CommandContext,
+    login: &Login,
+    all_members: bool,
+) -> Result<Vec<String>, Failure> {
+    if !all_members {
         return Ok(context.global.endpoints.clone());
     }
     let client = context.global.connect(login).await?;
     let request = MemberListRequest { linearizable: true };
-    let answer = context.call(&client, request).await.map_err(|failure| {
+    let response = context.call(&client, request).await.map_err(|failure| {
         let reason = failure.text.unwrap_or_default();
-        let what = "failed to fetch endpoints from etcd cluster member list";
-        let text = Some(format!("{what}: {reason}"));
+        let summary = "failed to fetch endpoints from etcd cluster member list";
+        let text = Some(format!("{summary}: {reason}"));
         Failure { text, ..failure }
     })?;
-    Ok(answer
+    Ok(response
         .members
         .into_iter()
         .flat_map(|member| member.client_ur_ls)
@@ -71,31 +75,35 @@ async fn endpoints(context: &Context, login: &Login, whole: bool) -> Result<Vec<
 }
 
 impl Endpoint {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let endpoints = endpoints(context, &login, self.cluster).await?;
         match self.command {
-            Command::Health => health(context, &login, endpoints).await,
-            Command::Status => status(context, &login, endpoints).await,
-            Command::HashKv { rev } => hashes(context, &login, endpoints, rev).await,
+            EndpointCommand::Health => health(context, &login, endpoints).await,
+            EndpointCommand::Status => status(context, &login, endpoints).await,
+            EndpointCommand::HashKv { rev } => hashes(context, &login, endpoints, rev).await,
         }
     }
 }
 
-async fn health(context: &Context, login: &Login, endpoints: Vec<String>) -> Result<(), Failure> {
-    let asked = endpoints.into_iter().map(|endpoint| {
+async fn health(
+    context: &CommandContext,
+    login: &Login,
+    endpoints: Vec<String>,
+) -> Result<(), Failure> {
+    let attempt = endpoints.into_iter().map(|endpoint| {
         let (context, login) = (context.clone(), login.clone());
         tokio::spawn(async move { read_endpoint_health(&context, &login, endpoint).await })
     });
     let (mut list, mut causes) = (Vec::new(), Vec::new());
-    for asked in asked.collect::<Vec<_>>() {
-        let (health, cause) = asked.await.map_err(Failure::error)?;
+    for attempt in attempt.collect::<Vec<_>>() {
+        let (health, cause) = attempt.await.map_err(Failure::error)?;
         list.push(health);
         causes.extend(cause);
     }
-    let is_well = list.iter().all(|health| health.error.is_empty());
+    let all_healthy = list.iter().all(|health| health.error.is_empty());
     context.printer.print(&list)?;
-    match is_well {
+    match all_healthy {
         true => Ok(()),
         false if causes.is_empty() => Err(Failure::error("unhealthy cluster")),
         false => Err(Failure::error("unhealthy cluster").with_advice(causes.join("\n"))),
@@ -104,14 +112,14 @@ async fn health(context: &Context, login: &Login, endpoints: Vec<String>) -> Res
 
 /// Returns the health of one endpoint, and the cause if it cannot be reached.
 async fn read_endpoint_health(
-    context: &Context,
+    context: &CommandContext,
     login: &Login,
     endpoint: String,
 ) -> (Health, Option<String>) {
-    let mut began = Instant::now();
-    let asked = async {
+    let mut start = Instant::now();
+    let attempt = async {
         let client = context.global.connect_endpoint(&endpoint, login).await?;
-        began = Instant::now();
+        start = Instant::now();
         // Any key is suitable, because a linearizable read needs a quorum.
         let request = RangeRequest {
             key: "health".into(),
@@ -121,15 +129,15 @@ async fn read_endpoint_health(
         let allowed = async {
             match call.await {
                 Err(status) if status.code() == Code::PermissionDenied => Ok(()),
-                answer => answer.map(drop),
+                response => response.map(drop),
             }
         };
         with_command_timeout(&context.global, &client, allowed).await?;
         Ok::<_, Failure>(client)
     };
-    let asked = asked.await;
-    let took = go::duration(began.elapsed());
-    let (error, cause) = match asked {
+    let attempt = attempt.await;
+    let took = go::duration(start.elapsed());
+    let (error, cause) = match attempt {
         Ok(client) => (alarms(context, &client).await, None),
         Err(failure) => (failure.text.unwrap_or_default(), failure.advice),
     };
@@ -143,13 +151,13 @@ async fn read_endpoint_health(
 }
 
 /// Returns the alarms of the cluster as `etcdctl` prints them. Empty if there are none.
-async fn alarms(context: &Context, client: &Client) -> String {
-    let asked = context.call(client, AlarmRequest::default()).await;
-    match asked {
-        Ok(answer) if answer.alarms.is_empty() => String::new(),
-        Ok(answer) => {
+async fn alarms(context: &CommandContext, client: &Client) -> String {
+    let attempt = context.call(client, AlarmRequest::default()).await;
+    match attempt {
+        Ok(response) if response.alarms.is_empty() => String::new(),
+        Ok(response) => {
             let mut error = "Active Alarm(s): ".to_owned();
-            for alarm in &answer.alarms {
+            for alarm in &response.alarms {
                 error += match alarm.alarm() {
                     AlarmType::Nospace => "NOSPACE ",
                     AlarmType::Corrupt => "CORRUPT ",
@@ -171,25 +179,29 @@ fn print_failure(line: &str, failure: &Failure) {
     }
 }
 
-async fn status(context: &Context, login: &Login, endpoints: Vec<String>) -> Result<(), Failure> {
+async fn status(
+    context: &CommandContext,
+    login: &Login,
+    endpoints: Vec<String>,
+) -> Result<(), Failure> {
     let mut list = Vec::new();
-    let mut is_whole = true;
+    let mut all_succeeded = true;
     for endpoint in endpoints {
-        let asked = async {
+        let attempt = async {
             let client = context.global.connect_endpoint(&endpoint, login).await?;
             context.call(&client, StatusRequest {}).await
         };
-        match asked.await {
+        match attempt.await {
             Ok(status) => list.push(EndpointStatus { endpoint, status }),
             Err(failure) => {
                 let line = format!("Failed to get the status of endpoint {endpoint}");
                 print_failure(&line, &failure);
-                is_whole = false;
+                all_succeeded = false;
             }
         }
     }
     context.printer.print(&list)?;
-    if is_whole {
+    if all_succeeded {
         Ok(())
     } else {
         Err(Failure::silent(1))
@@ -197,7 +209,7 @@ async fn status(context: &Context, login: &Login, endpoints: Vec<String>) -> Res
 }
 
 async fn hashes(
-    context: &Context,
+    context: &CommandContext,
     login: &Login,
     endpoints: Vec<String>,
     revision: i64,
@@ -205,11 +217,11 @@ async fn hashes(
     let mut list = Vec::new();
     let mut last = Ok(());
     for endpoint in endpoints {
-        let asked = async {
+        let attempt = async {
             let client = context.global.connect_endpoint(&endpoint, login).await?;
             context.call(&client, HashKvRequest { revision }).await
         };
-        match asked.await {
+        match attempt.await {
             Ok(hash) => list.push(EndpointHash { endpoint, hash }),
             Err(failure) => {
                 let line = format!("Failed to get the hash of endpoint {endpoint}");
@@ -226,27 +238,27 @@ async fn hashes(
 }
 
 impl Defrag {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
-        let mut is_done = true;
+        let mut all_succeeded = true;
         for endpoint in endpoints(context, &login, self.cluster).await? {
             let client = context.global.connect_endpoint(&endpoint, &login).await?;
-            let began = Instant::now();
-            let asked = context.call(&client, DefragmentRequest {}).await;
-            let took = go::duration(began.elapsed());
-            match asked {
+            let start = Instant::now();
+            let attempt = context.call(&client, DefragmentRequest {}).await;
+            let took = go::duration(start.elapsed());
+            match attempt {
                 Ok(_) => {
-                    let what = "Finished defragmenting etcd member";
-                    say(&format!("{what}[{endpoint}]. took {took}"))?;
+                    let summary = "Finished defragmenting etcd member";
+                    print_line(&format!("{summary}[{endpoint}]. took {took}"))?;
                 }
                 Err(failure) => {
-                    let what = "Failed to defragment etcd member";
-                    print_failure(&format!("{what}[{endpoint}]. took {took}."), &failure);
-                    is_done = false;
+                    let summary = "Failed to defragment etcd member";
+                    print_failure(&format!("{summary}[{endpoint}]. took {took}."), &failure);
+                    all_succeeded = false;
                 }
             }
         }
-        if is_done {
+        if all_succeeded {
             Ok(())
         } else {
             Err(Failure::silent(1))

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Variables that the command `watch` reads.
-const OF_WATCH: [&str; 2] = ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
+const WATCH_VARIABLES: [&str; 2] = ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 const HEADING: &str = "Global options";
 
 /// Options that all commands have.
@@ -64,7 +64,7 @@ pub struct Global {
     /// Do not check the certificate of the server; for tests only
     #[arg(long, global = true)]
     pub insecure_skip_tls_verify: bool,
-    /// Certificate to show to the server
+    /// Certificate to present to the server
     #[arg(long, global = true, default_value = "")]
     pub cert: String,
     /// Key of that certificate
@@ -92,7 +92,7 @@ pub struct Global {
 
 impl Global {
     /// Returns the options as `--debug` prints them, without passwords, tokens and keys.
-    pub fn shown(&self) -> Self {
+    pub fn redacted(&self) -> Self {
         let hide = |secret: &str| match secret {
             "" => String::new(),
             _ => REDACTED.to_owned(),
@@ -121,7 +121,7 @@ impl Global {
 
 /// Takes the defaults of global flags from the environment.
 pub fn with_environment(command: Command) -> Command {
-    command.mut_args(|arg| match variable(&arg).and_then(env::var_os) {
+    command.mut_args(|arg| match variable_name(&arg).and_then(env::var_os) {
         Some(value) if !value.is_empty() => arg.default_value(value),
         Some(_) | None => arg,
     })
@@ -142,7 +142,7 @@ pub fn without_global_help(command: Command, program: &str) -> Command {
     with_hint(hidden, &hint)
 }
 
-fn variable(arg: &Arg) -> Option<String> {
+fn variable_name(arg: &Arg) -> Option<String> {
     let name = arg.get_long().filter(|_| arg.is_global_set())?;
     Some(format!("{PREFIX}{}", name.replace('-', "_").to_uppercase()))
 }
@@ -151,7 +151,7 @@ fn variable(arg: &Arg) -> Option<String> {
 pub fn check_environment(command: &Command, matches: &ArgMatches) -> Result<(), Failure> {
     let arguments = command.get_arguments();
     let variables: Vec<_> = arguments
-        .filter_map(|arg| Some((variable(arg)?, arg)))
+        .filter_map(|arg| Some((variable_name(arg)?, arg)))
         .collect();
     for (name, arg) in &variables {
         let is_given =
@@ -167,7 +167,7 @@ pub fn check_environment(command: &Command, matches: &ArgMatches) -> Result<(), 
     for (name, _) in env::vars_os() {
         let name = name.to_string_lossy();
         let is_known = variables.iter().any(|(known, _)| *known == name);
-        if name.starts_with(PREFIX) && !is_known && !OF_WATCH.contains(&&*name) {
+        if name.starts_with(PREFIX) && !is_known && !WATCH_VARIABLES.contains(&&*name) {
             eprintln!("Warning: unrecognized environment variable {name}");
         }
     }

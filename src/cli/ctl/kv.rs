@@ -13,9 +13,9 @@ use prost::Message;
 use tonic::Status;
 
 use super::{
-    Context,
+    CommandContext,
     connect::with_command_timeout,
-    print::{Form, say},
+    print::{OutputFormat, print_line},
     range::{from_key, with_prefix},
 };
 use crate::{failure::Failure, flags::number, go};
@@ -34,7 +34,7 @@ pub(super) fn bytes(text: &OsString) -> Bytes {
 /// Gets the key or a range of keys
 #[derive(Args, Clone, Debug)]
 pub struct Get {
-    /// Key, and the first key behind the range
+    /// Key, and the first key after the range
     #[arg(value_name = "KEY [RANGE_END]")]
     keys: Vec<OsString>,
     /// Linearizable(l) or Serializable(s)
@@ -180,43 +180,44 @@ impl Get {
         })
     }
 
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let request = self.request()?;
-        let client = context.open().await?;
-        let answer = match self.stream {
+        let client = context.connect().await?;
+        let response = match self.stream {
             true => {
-                with_command_timeout(&context.global, &client, streamed(&client, request)).await?
+                with_command_timeout(&context.global, &client, range_stream(&client, request))
+                    .await?
             }
             false => context.call(&client, request).await?,
         };
         let mut printer = context.printer;
-        if self.count_only && printer.form != Form::Fields {
+        if self.count_only && printer.format != OutputFormat::Fields {
             return Err(Failure::arguments(
                 "--count-only is only for `--write-out=fields`",
             ));
         }
-        if self.print_value_only && printer.form != Form::Simple {
+        if self.print_value_only && printer.format != OutputFormat::Simple {
             return Err(Failure::arguments(
                 "print-value-only is only for `--write-out=simple`",
             ));
         }
         printer.values_only = self.print_value_only;
-        printer.print(&answer)
+        printer.print(&response)
     }
 }
 
 /// Reads a streamed response and merges its parts.
-async fn streamed(client: &Client, request: RangeRequest) -> Result<RangeResponse, Status> {
+async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeResponse, Status> {
     let mut parts = client.server_streaming(request).await?;
-    let mut whole = RangeResponse::default();
+    let mut merged = RangeResponse::default();
     while let Some(part) = parts.message().await? {
         let part = part.range_response.unwrap_or_default().encode_to_vec();
         // Merging keeps the fields that a part lacks and appends lists.
-        whole
+        merged
             .merge(&*part)
             .map_err(|error| Status::internal(error.to_string()))?;
     }
-    Ok(whole)
+    Ok(merged)
 }
 
 /// Puts the given key into the store
@@ -245,12 +246,12 @@ pub struct Put {
 impl Put {
     /// Validates the arguments and returns the request. Reads a missing value from standard input.
     pub fn request(&self) -> Result<PutRequest, Failure> {
-        let few = "put command needs 1 argument and input from stdin or 2 arguments";
+        let usage = "put command needs 1 argument and input from stdin or 2 arguments";
         let key = self
             .words
             .first()
             .map(bytes)
-            .ok_or_else(|| Failure::arguments(few))?;
+            .ok_or_else(|| Failure::arguments(usage))?;
         if self.ignore_value && self.words.len() > 1 {
             return Err(Failure::arguments(
                 "put command needs only 1 argument when 'ignore-value' is set",
@@ -263,7 +264,7 @@ impl Put {
                 let mut value = Vec::new();
                 std::io::stdin().read_to_end(&mut value)?;
                 if value.is_empty() {
-                    return Err(Failure::arguments(few));
+                    return Err(Failure::arguments(usage));
                 }
                 value.into()
             }
@@ -281,18 +282,18 @@ impl Put {
         })
     }
 
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let request = self.request()?;
-        let client = context.open().await?;
-        let answer = context.call(&client, request).await?;
-        context.printer.print(&answer)
+        let client = context.connect().await?;
+        let response = context.call(&client, request).await?;
+        context.printer.print(&response)
     }
 }
 
 /// Removes the specified key or range of keys [key, range_end)
 #[derive(Args, Clone, Debug)]
 pub struct Del {
-    /// Key, and the first key behind the range
+    /// Key, and the first key after the range
     #[arg(value_name = "KEY [RANGE_END]")]
     keys: Vec<OsString>,
     /// delete keys with matching prefix
@@ -353,11 +354,11 @@ impl Del {
         })
     }
 
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let request = self.request()?;
-        let client = context.open().await?;
-        let answer = context.call(&client, request).await?;
-        context.printer.print(&answer)
+        let client = context.connect().await?;
+        let response = context.call(&client, request).await?;
+        context.printer.print(&response)
     }
 }
 
@@ -372,17 +373,17 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let [revision] = &self.revision[..] else {
             return Err(Failure::arguments("compaction command needs 1 argument"));
         };
         let revision = number(revision).map_err(Failure::error)?;
-        let client = context.open().await?;
+        let client = context.connect().await?;
         let request = CompactionRequest {
             revision,
             physical: self.physical,
         };
         context.call(&client, request).await?;
-        say(&format!("compacted revision {revision}"))
+        print_line(&format!("compacted revision {revision}"))
     }
 }

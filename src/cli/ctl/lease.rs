@@ -11,15 +11,15 @@ use fated_proto::etcdserverpb::{
 use tonic::{Code, Status};
 
 use super::{
-    Context,
-    print::{Form, Leases, Renewed, Said, TimeToLive, say},
+    CommandContext,
+    print::{Confirmation, LeaseList, LeaseRenewal, OutputFormat, TimeToLive, print_line},
 };
 use crate::{failure::Failure, flags::number, go};
 
 /// Pause after a failed renewal.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of the first renewal, before the TTL is known. Equals that of etcd's client.
-const FIRST_RENEWAL: Duration = Duration::from_secs(5);
+const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lease related commands
 #[derive(Subcommand, Clone, Debug)]
@@ -37,7 +37,7 @@ pub enum Lease {
     },
     /// Get lease information
     #[command(name = "timetolive")]
-    TimeToLive(Remaining),
+    TimeToLive(TimeToLiveArgs),
     /// List all active leases
     List,
     /// Keeps leases alive (renew)
@@ -45,7 +45,7 @@ pub enum Lease {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct Remaining {
+pub struct TimeToLiveArgs {
     /// Id in hexadecimal
     lease: Vec<String>,
     /// Get keys attached to this lease
@@ -57,63 +57,65 @@ pub struct Remaining {
 pub struct KeepAlive {
     /// Id in hexadecimal
     lease: Vec<String>,
-    /// Renew it once and end
+    /// Renew the lease once and exit
     #[arg(long)]
     once: bool,
 }
 
-fn one(lease: &[String], few: &str) -> Result<i64, Failure> {
+fn parse_lease_id(lease: &[String], usage: &str) -> Result<i64, Failure> {
     let [lease] = lease else {
-        return Err(Failure::arguments(few));
+        return Err(Failure::arguments(usage));
     };
-    let told = |reason| format!("bad lease ID arg ({reason}), expecting ID in Hex");
-    go::parse_int(lease, 16).map_err(|reason| Failure::arguments(told(reason)))
+    let to_error = |reason| format!("bad lease ID arg ({reason}), expecting ID in Hex");
+    go::parse_int(lease, 16).map_err(|reason| Failure::arguments(to_error(reason)))
 }
 
 impl Lease {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Grant { ttl } => {
                 let [ttl] = &ttl[..] else {
                     return Err(Failure::arguments("lease grant command needs TTL argument"));
                 };
-                let told = |reason| Failure::arguments(format!("bad TTL ({reason})"));
-                let ttl = number(ttl).map_err(told)?;
-                let client = context.open().await?;
-                let asked = grant(context, &client, ttl).await;
+                let to_error = |reason| Failure::arguments(format!("bad TTL ({reason})"));
+                let ttl = number(ttl).map_err(to_error)?;
+                let client = context.connect().await?;
+                let result = grant(context, &client, ttl).await;
                 context
                     .printer
-                    .print(&asked.map_err(|it| about("grant", it))?)
+                    .print(&result.map_err(|failure| with_operation("grant", failure))?)
             }
             Self::Revoke { lease } => {
-                let id = one(&lease, "lease revoke command needs 1 argument")?;
-                let client = context.open().await?;
+                let id = parse_lease_id(&lease, "lease revoke command needs 1 argument")?;
+                let client = context.connect().await?;
                 let request = LeaseRevokeRequest { id };
-                let asked = context.call(&client, request).await;
-                let answer = asked.map_err(|it| about("revoke", it))?;
+                let result = context.call(&client, request).await;
+                let response = result.map_err(|failure| with_operation("revoke", failure))?;
                 let line = format!("lease {id:016x} revoked");
-                let said = Said::with_header("LeaseRevokeResponse", answer, line);
-                context.printer.print(&said)
+                let output = Confirmation::with_header("LeaseRevokeResponse", response, line);
+                context.printer.print(&output)
             }
-            Self::TimeToLive(Remaining { lease, keys }) => {
-                let id = one(
+            Self::TimeToLive(TimeToLiveArgs { lease, keys }) => {
+                let id = parse_lease_id(
                     &lease,
                     "lease timetolive command needs lease ID as argument",
                 )?;
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = LeaseTimeToLiveRequest { id, keys };
-                let asked = client.call(request).await;
-                let answer = asked.map_err(unreachable)?;
-                context.printer.print(&TimeToLive { answer, keys })
+                let result = client.call(request).await;
+                let response = result.map_err(connection_failure)?;
+                context.printer.print(&TimeToLive { response, keys })
             }
             Self::List => {
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = LeaseLeasesRequest {};
-                let asked = client.call(request).await;
-                context.printer.print(&Leases(asked.map_err(unreachable)?))
+                let result = client.call(request).await;
+                context
+                    .printer
+                    .print(&LeaseList(result.map_err(connection_failure)?))
             }
             Self::KeepAlive(KeepAlive { lease, once }) => {
-                let id = one(
+                let id = parse_lease_id(
                     &lease,
                     "lease keep-alive command needs lease ID as argument",
                 )?;
@@ -123,14 +125,14 @@ impl Lease {
     }
 }
 
-fn about(what: &str, failure: Failure) -> Failure {
+fn with_operation(operation: &str, failure: Failure) -> Failure {
     let text = failure
         .text
-        .map(|reason| format!("failed to {what} lease ({reason})"));
+        .map(|reason| format!("failed to {operation} lease ({reason})"));
     Failure { text, ..failure }
 }
 
-fn unreachable(status: Status) -> Failure {
+fn connection_failure(status: Status) -> Failure {
     Failure {
         code: 2,
         ..Failure::from(status)
@@ -139,7 +141,7 @@ fn unreachable(status: Status) -> Failure {
 
 /// Requests a new lease.
 pub async fn grant(
-    context: &Context,
+    context: &CommandContext,
     client: &Client,
     ttl: i64,
 ) -> Result<LeaseGrantResponse, Failure> {
@@ -147,21 +149,24 @@ pub async fn grant(
     context.call(client, request).await
 }
 
-async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), Failure> {
+async fn keep_alive(context: &CommandContext, id: i64, once: bool) -> Result<(), Failure> {
     if once {
-        let client = context.open().await?;
-        let renewed = renew(&client, id).await.map_err(unreachable)?;
+        let client = context.connect().await?;
+        let renewed = renew(&client, id).await.map_err(connection_failure)?;
         if renewed.ttl <= 0 {
             return Err(Failure::connection("etcdserver: requested lease not found"));
         }
-        return context.printer.print(&Renewed(renewed));
+        return context.printer.print(&LeaseRenewal(renewed));
     }
     let client = context.global.connect_without_timeout().await?;
     let printer = context.printer;
-    keep(&client, id, |renewed| printer.print(&Renewed(renewed))).await?;
-    match context.printer.form {
-        Form::Simple => say(&format!("lease {id:016x} expired or revoked.")),
-        Form::Json | Form::Fields | Form::Protobuf | Form::Table => Ok(()),
+    renew_until_expired(&client, id, |renewed| printer.print(&LeaseRenewal(renewed))).await?;
+    match context.printer.format {
+        OutputFormat::Simple => print_line(&format!("lease {id:016x} expired or revoked.")),
+        OutputFormat::Json
+        | OutputFormat::Fields
+        | OutputFormat::Protobuf
+        | OutputFormat::Table => Ok(()),
     }
 }
 
@@ -170,12 +175,12 @@ async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Statu
         let token = client.token_number();
         let renewed = async {
             let request = tokio_stream::once(LeaseKeepAliveRequest { id });
-            let mut answers = client.streaming(request, false).await?;
-            let answer = answers.message().await.map_err(normalize_status)?;
-            answer.ok_or_else(|| Status::unavailable("the stream ended"))
+            let mut responses = client.streaming(request, false).await?;
+            let response = responses.message().await.map_err(normalize_status)?;
+            response.ok_or_else(|| Status::unavailable("the stream ended"))
         };
         match renewed.await {
-            Err(status) if client.recover(token, status.message()).await? => {}
+            Err(status) if client.reauthenticate(token, status.message()).await? => {}
             renewed => return renewed,
         }
     }
@@ -183,45 +188,45 @@ async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Statu
 
 /// Renews a lease three times per TTL until the cluster reports that it no longer exists. Returns
 /// an error if the lease may have expired because no renewal succeeded within its TTL.
-pub async fn keep(
+pub async fn renew_until_expired(
     client: &Client,
     id: i64,
     mut renewed: impl FnMut(LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut left = FIRST_RENEWAL;
-    let mut since = tokio::time::Instant::now();
+    let mut lifetime = FIRST_RENEWAL_TIMEOUT;
+    let mut last_renewal = tokio::time::Instant::now();
     let mut outage = client.outage_report();
     loop {
-        let rest = left.saturating_sub(since.elapsed());
+        let rest = lifetime.saturating_sub(last_renewal.elapsed());
         let failure = match tokio::time::timeout(rest, renew(client, id)).await {
-            Ok(Ok(answer)) if answer.ttl <= 0 => return Ok(()),
-            Ok(Ok(answer)) => {
-                left = Duration::from_secs(answer.ttl.unsigned_abs());
-                since = tokio::time::Instant::now();
+            Ok(Ok(response)) if response.ttl <= 0 => return Ok(()),
+            Ok(Ok(response)) => {
+                lifetime = Duration::from_secs(response.ttl.unsigned_abs());
+                last_renewal = tokio::time::Instant::now();
                 outage.on_success();
-                renewed(answer)?;
-                tokio::time::sleep(left / 3).await;
+                renewed(response)?;
+                tokio::time::sleep(lifetime / 3).await;
                 continue;
             }
-            Ok(Err(status)) if is_refused(&status) => return Err(unreachable(status)),
+            Ok(Err(status)) if is_permanent(&status) => return Err(connection_failure(status)),
             Ok(Err(status)) => Failure::from(status),
             Err(_) => client.timeout_error().into(),
         };
         let reason = failure.reason();
-        if since.elapsed() + PAUSE >= left {
-            let text = format!("lease {id:016x} was not renewed for {left:?}: {reason}");
+        if last_renewal.elapsed() + RETRY_DELAY >= lifetime {
+            let text = format!("lease {id:016x} was not renewed for {lifetime:?}: {reason}");
             let advice = format!(
-                "it may have expired; `lease timetolive {id:x}` tells once the cluster answers"
+                "it may have expired; `lease timetolive {id:x}` shows it once the cluster responds"
             );
             return Err(Failure::connection(text).with_advice(advice));
         }
         outage.on_failure(&reason);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns true if further renewals would fail with the same error.
-fn is_refused(status: &Status) -> bool {
+fn is_permanent(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unauthenticated

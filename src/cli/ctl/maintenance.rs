@@ -7,8 +7,8 @@ use fated_proto::etcdserverpb::{
 };
 
 use super::{
-    Context,
-    print::{Alarms, Said},
+    CommandContext,
+    print::{AlarmList, Confirmation},
 };
 use crate::{failure::Failure, go};
 
@@ -28,7 +28,7 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let (words, name) = match &self {
             Self::Disarm { words } => (words, "disarm"),
             Self::List { words } => (words, "list"),
@@ -37,30 +37,30 @@ impl Alarm {
             let text = format!("alarm {name} command accepts no arguments");
             return Err(Failure::arguments(text));
         }
-        let client = context.open().await?;
+        let client = context.connect().await?;
         let listed = context.call(&client, AlarmRequest::default()).await?;
-        let answer = match self {
+        let response = match self {
             Self::List { .. } => listed,
             Self::Disarm { .. } => {
-                let mut whole = AlarmResponse::default();
+                let mut disarmed = AlarmResponse::default();
                 for alarm in listed.alarms {
                     let request = AlarmRequest {
                         action: AlarmAction::Deactivate.into(),
                         member_id: alarm.member_id,
                         alarm: alarm.alarm,
                     };
-                    let answer = context.call(&client, request).await?;
-                    whole.alarms.extend(answer.alarms);
+                    let response = context.call(&client, request).await?;
+                    disarmed.alarms.extend(response.alarms);
                 }
-                whole
+                disarmed
             }
         };
-        context.printer.print(&Alarms(answer))
+        context.printer.print(&AlarmList(response))
     }
 }
 
 /// Transfers leadership to another etcd cluster node.
-pub async fn move_leader(context: &Context, words: &[String]) -> Result<(), Failure> {
+pub async fn move_leader(context: &CommandContext, words: &[String]) -> Result<(), Failure> {
     let [target] = words else {
         return Err(Failure::arguments("move-leader command needs 1 argument"));
     };
@@ -69,16 +69,16 @@ pub async fn move_leader(context: &Context, words: &[String]) -> Result<(), Fail
     for endpoint in &context.global.endpoints {
         let client = context.global.connect_endpoint(endpoint, &login).await?;
         let status = context.call(&client, StatusRequest {}).await?;
-        let own = status.header.map_or(0, |header| header.member_id);
-        if own != status.leader {
+        let member_id = status.header.map_or(0, |header| header.member_id);
+        if member_id != status.leader {
             continue;
         }
         let request = MoveLeaderRequest { target_id };
-        let answer = context.call(&client, request).await?;
-        let line = format!("Leadership transferred from {own:x} to {target_id:x}");
+        let response = context.call(&client, request).await?;
+        let line = format!("Leadership transferred from {member_id:x} to {target_id:x}");
         return context
             .printer
-            .print(&Said::new("MoveLeaderResponse", answer, line));
+            .print(&Confirmation::new("MoveLeaderResponse", response, line));
     }
     let given = context.global.endpoints.join(" ");
     Err(Failure::arguments(format!(
@@ -107,33 +107,37 @@ pub enum Downgrade {
 }
 
 impl Downgrade {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let (action, name, version) = match self {
-            Self::Validate { target_version } => {
-                (DowngradeAction::Validate, "validate", one(target_version)?)
-            }
-            Self::Enable { target_version } => {
-                (DowngradeAction::Enable, "enable", one(target_version)?)
-            }
+            Self::Validate { target_version } => (
+                DowngradeAction::Validate,
+                "validate",
+                version_argument(target_version)?,
+            ),
+            Self::Enable { target_version } => (
+                DowngradeAction::Enable,
+                "enable",
+                version_argument(target_version)?,
+            ),
             Self::Cancel { .. } => (DowngradeAction::Cancel, "cancel", String::new()),
         };
-        let client = context.open().await?;
+        let client = context.connect().await?;
         let request = DowngradeRequest {
             action: action.into(),
             version,
         };
-        let answer = context.call(&client, request).await?;
+        let response = context.call(&client, request).await?;
         let line = format!(
             "Downgrade {name} success, cluster version {}",
-            answer.version
+            response.version
         );
         context
             .printer
-            .print(&Said::new("DowngradeResponse", answer, line))
+            .print(&Confirmation::new("DowngradeResponse", response, line))
     }
 }
 
-fn one(mut words: Vec<String>) -> Result<String, Failure> {
+fn version_argument(mut words: Vec<String>) -> Result<String, Failure> {
     let text = match words.len() {
         0 => "TARGET_VERSION not provided",
         1 if words[0].is_empty() => "target version not provided",

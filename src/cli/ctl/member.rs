@@ -8,9 +8,9 @@ use fated_proto::etcdserverpb::{
 use fated_server::config::urls::Url;
 
 use super::{
-    Context,
+    CommandContext,
     kv::is_serializable,
-    print::{Form, Members, Said, say},
+    print::{Confirmation, MemberList, OutputFormat, print_line},
 };
 use crate::{failure::Failure, go};
 
@@ -60,12 +60,12 @@ pub struct Update {
     peer_urls: String,
 }
 
-fn id_of(member: &[String]) -> Result<u64, Failure> {
+fn parse_member_id(member: &[String]) -> Result<u64, Failure> {
     let [member] = member else {
         return Err(Failure::arguments("member ID is not provided"));
     };
-    let told = |reason| format!("bad member ID arg ({reason}), expecting ID in Hex");
-    go::parse_uint(member, 16).map_err(|reason| Failure::arguments(told(reason)))
+    let error_text = |reason| format!("bad member ID arg ({reason}), expecting ID in Hex");
+    go::parse_uint(member, 16).map_err(|reason| Failure::arguments(error_text(reason)))
 }
 
 fn urls(text: &str) -> Result<Vec<String>, Failure> {
@@ -82,54 +82,54 @@ fn cluster(header: Option<ResponseHeader>) -> u64 {
 }
 
 impl Member {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Add(add) => add.run(context).await,
             Self::Remove { member } => {
-                let id = id_of(&member)?;
-                let client = context.open().await?;
-                let answer = context.call(&client, MemberRemoveRequest { id }).await?;
-                let cluster = cluster(answer.header);
+                let id = parse_member_id(&member)?;
+                let client = context.connect().await?;
+                let response = context.call(&client, MemberRemoveRequest { id }).await?;
+                let cluster = cluster(response.header);
                 let line = format!("Member {id:16x} removed from cluster {cluster:16x}");
                 context
                     .printer
-                    .print(&Said::new("MemberRemoveResponse", answer, line))
+                    .print(&Confirmation::new("MemberRemoveResponse", response, line))
             }
             Self::Update(Update { member, peer_urls }) => {
-                let id = id_of(&member)?;
+                let id = parse_member_id(&member)?;
                 let peer_ur_ls = urls(&peer_urls)?;
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = MemberUpdateRequest { id, peer_ur_ls };
-                let answer = context.call(&client, request).await?;
-                let cluster = cluster(answer.header);
+                let response = context.call(&client, request).await?;
+                let cluster = cluster(response.header);
                 let line = format!("Member {id:16x} updated in cluster {cluster:16x}");
                 context
                     .printer
-                    .print(&Said::new("MemberUpdateResponse", answer, line))
+                    .print(&Confirmation::new("MemberUpdateResponse", response, line))
             }
             Self::List { consistency } => {
                 let linearizable = !is_serializable(&consistency)?;
-                let client = context.open().await?;
+                let client = context.connect().await?;
                 let request = MemberListRequest { linearizable };
-                let answer = context.call(&client, request).await?;
-                context.printer.print(&Members(answer))
+                let response = context.call(&client, request).await?;
+                context.printer.print(&MemberList(response))
             }
             Self::Promote { member } => {
-                let id = id_of(&member)?;
-                let client = context.open().await?;
-                let answer = context.call(&client, MemberPromoteRequest { id }).await?;
-                let cluster = cluster(answer.header);
+                let id = parse_member_id(&member)?;
+                let client = context.connect().await?;
+                let response = context.call(&client, MemberPromoteRequest { id }).await?;
+                let cluster = cluster(response.header);
                 let line = format!("Member {id:16x} promoted in cluster {cluster:16x}");
                 context
                     .printer
-                    .print(&Said::new("MemberPromoteResponse", answer, line))
+                    .print(&Confirmation::new("MemberPromoteResponse", response, line))
             }
         }
     }
 }
 
 impl Add {
-    async fn run(self, context: &Context) -> Result<(), Failure> {
+    async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let name = match &self.name[..] {
             [] => return Err(Failure::arguments("member name not provided")),
             [name] => name,
@@ -146,11 +146,11 @@ impl Add {
             peer_ur_ls: urls(&self.peer_urls)?,
             is_learner: self.learner,
         };
-        let client = context.open().await?;
-        let answer = context.call(&client, request).await?;
+        let client = context.connect().await?;
+        let response = context.call(&client, request).await?;
         let (added, cluster) = (
-            answer.member.clone().unwrap_or_default(),
-            cluster(answer.header),
+            response.member.clone().unwrap_or_default(),
+            cluster(response.header),
         );
         let learner = if added.is_learner {
             " as learner "
@@ -161,9 +161,9 @@ impl Add {
             "Member {:16x} added{learner}to cluster {cluster:16x}",
             added.id
         );
-        if context.printer.form == Form::Simple {
+        if context.printer.format == OutputFormat::Simple {
             let mut initial = Vec::new();
-            for member in &answer.members {
+            for member in &response.members {
                 let name = if member.id == added.id {
                     name
                 } else {
@@ -179,10 +179,10 @@ impl Add {
                 quoted(&initial.join(",")),
                 quoted(&self.peer_urls)
             );
-            return say(&line);
+            return print_line(&line);
         }
         context
             .printer
-            .print(&Said::new("MemberAddResponse", answer, line))
+            .print(&Confirmation::new("MemberAddResponse", response, line))
     }
 }

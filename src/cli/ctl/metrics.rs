@@ -4,16 +4,16 @@ use fated_client::Client;
 
 /// Text of a metrics page.
 #[derive(Clone, Default, Debug)]
-pub struct Metrics(String);
+pub struct MetricsPage(String);
 
-impl Metrics {
+impl MetricsPage {
     /// Reads the page from the endpoint of a client.
     pub async fn fetch(client: &Client) -> Result<Self, String> {
         client.fetch_metrics().await.map(Self)
     }
 
     /// Returns the value of a metric without labels.
-    pub fn one(&self, name: &str) -> Option<Result<f64, std::num::ParseFloatError>> {
+    pub fn value(&self, name: &str) -> Option<Result<f64, std::num::ParseFloatError>> {
         let mut values = self.0.lines().filter_map(|line| line.strip_prefix(name));
         values.find_map(|rest| rest.strip_prefix(' ').map(|value| value.trim().parse()))
     }
@@ -23,18 +23,18 @@ impl Metrics {
         self.0.lines().filter_map(move |line| {
             let rest = line.strip_prefix(name)?;
             let (labels, value) = rest.rsplit_once(' ')?;
-            let is_whole = labels.is_empty() || labels.starts_with('{');
-            is_whole.then_some((labels, value.parse().ok()?))
+            let is_exact_name = labels.is_empty() || labels.starts_with('{');
+            is_exact_name.then_some((labels, value.parse().ok()?))
         })
     }
 
     /// Returns the sum of all series of a metric that have a label with this value. An empty value
     /// selects all series.
     pub fn sum(&self, name: &str, value: &str) -> f64 {
-        let wanted = format!("=\"{value}\"");
-        let fits = |labels: &str| value.is_empty() || labels.contains(&wanted);
+        let pattern = format!("=\"{value}\"");
+        let has_label = |labels: &str| value.is_empty() || labels.contains(&pattern);
         self.series(name)
-            .filter(|(labels, _)| fits(labels))
+            .filter(|(labels, _)| has_label(labels))
             .map(|(_, value)| value)
             .sum()
     }
@@ -86,12 +86,12 @@ memory 1.5e+06
 
     #[test]
     fn a_page_is_read() {
-        let page = Metrics(PAGE.to_owned());
-        assert_eq!(page.one("memory"), Some(Ok(1.5e6)));
-        assert_eq!(page.one("mem"), None);
+        let page = MetricsPage(PAGE.to_owned());
+        assert_eq!(page.value("memory"), Some(Ok(1.5e6)));
+        assert_eq!(page.value("mem"), None);
         assert_eq!(page.sum("handled", "Put"), 4.0);
         assert_eq!(page.sum("handled", ""), 11.0);
-        let nothing = Metrics::default();
+        let nothing = MetricsPage::default();
         assert_eq!(page.quantile(&nothing, "a", 0.9), Some(0.1));
         assert_eq!(page.quantile(&nothing, "a", 0.95), Some(0.5));
         assert_eq!(page.quantile(&nothing, "a", 1.0), None);

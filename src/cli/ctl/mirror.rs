@@ -20,14 +20,15 @@ use fated_proto::{
 };
 
 use super::{
-    Context, connect::read_login, events::Events, global::Global, print::say, range::with_prefix,
+    CommandContext, connect::read_login, global::Global, print::print_line, range::with_prefix,
+    resumable_watch::ResumableWatch,
 };
 use crate::{failure::Failure, flags::number};
 
 /// Maximum number of keys in a read.
-const PAGE: i64 = 1000;
+const PAGE_KEYS_MAX: i64 = 1000;
 /// Interval at which the number of copied keys is printed.
-const REPORT: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Makes a mirror at the destination etcd cluster
 #[derive(Args, Clone, Debug)]
@@ -50,12 +51,12 @@ pub struct MakeMirror {
     #[arg(long)]
     no_dest_prefix: bool,
     #[command(flatten)]
-    access: Access,
+    destination_flags: DestinationFlags,
 }
 
 /// Settings for connections to the other cluster.
 #[derive(Args, Clone, Debug)]
-pub struct Access {
+pub struct DestinationFlags {
     /// Identify secure client using this TLS certificate file for the destination cluster
     #[arg(long, default_value = "", hide_default_value = true)]
     dest_cert: String,
@@ -76,7 +77,7 @@ pub struct Access {
     dest_password: String,
 }
 
-impl Access {
+impl DestinationFlags {
     pub async fn open(self, endpoint: &str, global: &Global) -> Result<Client, Failure> {
         let login = match &*self.dest_user {
             "" => Login::Anonymous,
@@ -96,7 +97,7 @@ impl Access {
 }
 
 impl MakeMirror {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let [destination] = &self.destination[..] else {
             return Err(Failure::arguments(
                 "make-mirror takes one destination argument",
@@ -108,29 +109,29 @@ impl MakeMirror {
             ));
         }
         let to = self
-            .access
+            .destination_flags
             .clone()
             .open(destination, &context.global)
             .await?
             .wait_for_ready();
-        let from = context.open().await?.wait_for_ready();
+        let from = context.connect().await?.wait_for_ready();
         let total = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&total);
+        let counter = Arc::clone(&total);
         let report = tokio::spawn(async move {
             loop {
-                tokio::time::sleep(REPORT).await;
-                if say(&counted.load(Ordering::Relaxed).to_string()).is_err() {
+                tokio::time::sleep(REPORT_INTERVAL).await;
+                if print_line(&counter.load(Ordering::Relaxed).to_string()).is_err() {
                     return;
                 }
             }
         });
-        let ended = self.copy(&from, &to, &total).await;
+        let result = self.copy(&from, &to, &total).await;
         report.abort();
-        ended
+        result
     }
 
     /// Returns the name of a key in the other cluster.
-    fn name(&self, key: &Bytes) -> Bytes {
+    fn destination_key(&self, key: &Bytes) -> Bytes {
         let new = match (&*self.dest_prefix, self.no_dest_prefix) {
             ("", false) => &self.prefix,
             (new, _) => new,
@@ -149,7 +150,7 @@ impl MakeMirror {
             let request = RangeRequest {
                 key,
                 range_end: end.clone(),
-                limit: PAGE,
+                limit: PAGE_KEYS_MAX,
                 revision,
                 ..Default::default()
             };
@@ -162,7 +163,7 @@ impl MakeMirror {
             }
             for found in page.kvs {
                 let request = PutRequest {
-                    key: self.name(&found.key),
+                    key: self.destination_key(&found.key),
                     value: found.value,
                     ..Default::default()
                 };
@@ -176,21 +177,23 @@ impl MakeMirror {
             start_revision: revision + 1,
             ..Default::default()
         };
-        self.follow(&mut Events::new(from, create, false), to, total)
+        self.follow(&mut ResumableWatch::new(from, create, false), to, total)
             .await
     }
 
     async fn follow(
         &self,
-        events: &mut Events,
+        events: &mut ResumableWatch,
         to: &Client,
         total: &AtomicU64,
     ) -> Result<(), Failure> {
-        let most = usize::try_from(self.max_txn_ops).unwrap_or_default().max(1);
+        let ops_max = usize::try_from(self.max_txn_ops).unwrap_or_default().max(1);
         loop {
             let response = events.next().await?;
             if response.canceled {
-                return Err(Failure::error(super::events::reason(&response)));
+                return Err(Failure::error(super::resumable_watch::cancel_reason(
+                    &response,
+                )));
             }
             let mut parts: Vec<RequestOp> = Vec::new();
             let mut last = 0;
@@ -199,11 +202,11 @@ impl MakeMirror {
                 let pair = event.kv.unwrap_or_default();
                 // Changes of one revision stay in one transaction. Different revisions do not share
                 // one, because a transaction can change each key only once.
-                if !parts.is_empty() && (pair.mod_revision != last || parts.len() == most) {
+                if !parts.is_empty() && (pair.mod_revision != last || parts.len() == ops_max) {
                     send(to, std::mem::take(&mut parts)).await?;
                 }
                 last = pair.mod_revision;
-                let key = self.name(&pair.key);
+                let key = self.destination_key(&pair.key);
                 parts.push(
                     match is_delete {
                         true => Request::RequestDeleteRange(DeleteRangeRequest {

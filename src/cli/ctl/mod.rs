@@ -2,14 +2,13 @@
 //! exit codes. If it is started as `etcdctl`, it uses that name in its output.
 //!
 //! A command is a struct with its flags and a `run` method. `connect` creates its client from the
-//! flags in `global`. `events` is a watch that survives the loss of connections, and `print` has
+//! flags in `global`. `resumable_watch` survives the loss of connections, and `print` has
 //! the output formats.
 
 mod auth;
 mod check;
 mod connect;
 mod endpoint;
-mod events;
 mod global;
 mod kv;
 mod lease;
@@ -21,6 +20,7 @@ mod password;
 mod print;
 mod range;
 mod relocation;
+mod resumable_watch;
 mod session;
 mod snapshot;
 mod top;
@@ -47,14 +47,14 @@ use fated_server::{config::ETCD_VERSION, startup::srv};
 use self::{
     connect::with_command_timeout,
     global::Global,
-    print::{Printer, emit, say},
+    print::{Printer, print_line, write_stdout},
 };
 use crate::{failure::Failure, flags, subcommands::CommandLine, utl};
 
 const NAME: &str = "fatedctl";
 /// Name under which the program reports the compatible version of etcd. Scripts derive the
 /// supported features from it.
-const ETCDS_NAME: &str = "etcdctl";
+const ETCDCTL_NAME: &str = "etcdctl";
 
 /// A command line client for etcd and fated
 #[derive(Parser, Debug)]
@@ -110,7 +110,7 @@ enum Command {
     },
     /// Writes the manual pages of all commands
     Man {
-        /// Folder for them
+        /// Output directory
         directory: PathBuf,
     },
     /// Prints the options of all commands
@@ -121,15 +121,15 @@ enum Command {
 
 /// Settings that all commands share.
 #[derive(Clone, Debug)]
-struct Context {
+struct CommandContext {
     global: Global,
     printer: Printer,
     /// Whether `--command-timeout` is set on the command line.
     has_command_timeout: bool,
 }
 
-impl Context {
-    async fn open(&self) -> Result<Client, Failure> {
+impl CommandContext {
+    async fn connect(&self) -> Result<Client, Failure> {
         self.global.connect(&self.global.login()?).await
     }
 
@@ -146,9 +146,9 @@ impl Context {
 /// Runs the command line.
 pub fn main() -> ExitCode {
     let arguments: Vec<OsString> = env::args_os().collect();
-    let called = arguments.first().map(Path::new).and_then(Path::file_stem);
-    let name = if called.is_some_and(|called| called == ETCDS_NAME) {
-        ETCDS_NAME
+    let program = arguments.first().map(Path::new).and_then(Path::file_stem);
+    let name = if program.is_some_and(|program| program == ETCDCTL_NAME) {
+        ETCDCTL_NAME
     } else {
         NAME
     };
@@ -174,9 +174,9 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
     if line.is_unknown() {
         return Err(Failure::error(line.unknown_command()).with_advice(advice()));
     }
-    let told = |error: clap::Error| match error.kind() {
+    let to_failure = |error: clap::Error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            match emit(error.render().to_string().as_bytes()) {
+            match write_stdout(error.render().to_string().as_bytes()) {
                 Ok(()) => Failure::silent(0),
                 Err(failure) => failure,
             }
@@ -184,48 +184,48 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
         ErrorKind::InvalidSubcommand => {
             Failure::error(line.unknown_command()).with_advice(advice())
         }
-        _ => Failure::error(flags::told(&error)).with_advice(advice()),
+        _ => Failure::error(flags::error_text(&error)).with_advice(advice()),
     };
     let terse = global::without_global_help(command.clone(), name);
     let matches = terse
         .clone()
         .try_get_matches_from(&line.arguments)
-        .map_err(told)?;
-    let parsed = Arguments::from_arg_matches(&matches).map_err(told)?;
+        .map_err(to_failure)?;
+    let parsed = Arguments::from_arg_matches(&matches).map_err(to_failure)?;
     let mut global = parsed.global;
     let endpoints = global.endpoints.iter().map(|url| without_user_info(url));
     global.endpoints = endpoints.collect();
     match parsed.command {
-        None => emit(terse.clone().render_help().to_string().as_bytes()),
+        None => write_stdout(terse.clone().render_help().to_string().as_bytes()),
         Some(Command::Completion { shell }) => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut plain.clone(), name, &mut script);
-            emit(&script)
+            write_stdout(&script)
         }
         Some(Command::Man { directory }) => {
-            let made = clap_mangen::generate_to(plain, &directory);
-            made.map_err(|error| Failure::error(format!("{}: {error}", directory.display())))
+            let result = clap_mangen::generate_to(plain, &directory);
+            result.map_err(|error| Failure::error(format!("{}: {error}", directory.display())))
         }
-        Some(Command::Options) => options(&plain),
+        Some(Command::Options) => print_options(&plain),
         Some(Command::Version) => {
-            let own = env!("CARGO_PKG_VERSION");
-            let version = if name == ETCDS_NAME {
+            let package_version = env!("CARGO_PKG_VERSION");
+            let version = if name == ETCDCTL_NAME {
                 ETCD_VERSION
             } else {
-                own
+                package_version
             };
             let api = ETCD_VERSION.rsplit_once('.').map_or("", |it| it.0);
-            say(&format!("{name} version: {version}\nAPI version: {api}"))
+            print_line(&format!("{name} version: {version}\nAPI version: {api}"))
         }
-        Some(asked) => {
+        Some(subcommand) => {
             global::check_environment(&command, &matches)?;
             if global.debug {
-                let _ = writeln!(std::io::stderr(), "{:#?}", global.shown());
+                let _ = writeln!(std::io::stderr(), "{:#?}", global.redacted());
             }
             if !global.discovery_srv.is_empty() {
-                global.endpoints = discovered(&global)?;
+                global.endpoints = discover_endpoints(&global)?;
             }
-            let context = Context {
+            let context = CommandContext {
                 printer: Printer::new(&global)?,
                 has_command_timeout: matches.value_source("command_timeout")
                     == Some(ValueSource::CommandLine),
@@ -234,16 +234,16 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            let done = runtime.block_on(asked.run(&context));
+            let result = runtime.block_on(subcommand.run(&context));
             // A thread may still be reading standard input. Do not wait for it.
             runtime.shutdown_background();
-            done
+            result
         }
     }
 }
 
 impl Command {
-    async fn run(self, context: &Context) -> Result<(), Failure> {
+    async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Get(get) => get.run(context).await,
             Self::Put(put) => put.run(context).await,
@@ -275,7 +275,7 @@ impl Command {
 }
 
 /// Returns the endpoints that DNS names.
-fn discovered(global: &Global) -> Result<Vec<String>, Failure> {
+fn discover_endpoints(global: &Global) -> Result<Vec<String>, Failure> {
     let found = srv::client_endpoints(&global.discovery_srv, &global.discovery_srv_name);
     let mut endpoints = found.map_err(Failure::error)?;
     if !global.insecure_discovery {
@@ -291,7 +291,7 @@ fn discovered(global: &Global) -> Result<Vec<String>, Failure> {
 }
 
 /// Prints the global options.
-fn options(command: &clap::Command) -> Result<(), Failure> {
+fn print_options(command: &clap::Command) -> Result<(), Failure> {
     let mut text = "The following options can be passed to any command:\n\n".to_owned();
     for arg in command.get_arguments().filter(|arg| arg.is_global_set()) {
         let long = arg.get_long().unwrap_or_default();
@@ -308,7 +308,7 @@ fn options(command: &clap::Command) -> Result<(), Failure> {
             value.unwrap_or_default()
         );
     }
-    emit(text.as_bytes())
+    write_stdout(text.as_bytes())
 }
 
 #[cfg(test)]

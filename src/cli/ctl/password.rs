@@ -7,18 +7,18 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use crate::failure::Failure;
 
 /// Prompts for a password. Without a terminal, reads the next line of standard input.
-pub fn ask(prompt: &str) -> Result<String, Failure> {
+pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
     let stdin = io::stdin();
     eprint!("{prompt}");
     io::stderr().flush()?;
     let mut line = String::new();
     if stdin.is_terminal() {
-        let shown = tcgetattr(&stdin).map_err(io::Error::from)?;
-        let mut hidden = shown.clone();
-        hidden.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Flush, &hidden).map_err(io::Error::from)?;
+        let original = tcgetattr(&stdin).map_err(io::Error::from)?;
+        let mut without_echo = original.clone();
+        without_echo.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&stdin, OptionalActions::Flush, &without_echo).map_err(io::Error::from)?;
         let read = stdin.lock().read_line(&mut line);
-        tcsetattr(&stdin, OptionalActions::Flush, &shown).map_err(io::Error::from)?;
+        tcsetattr(&stdin, OptionalActions::Flush, &original).map_err(io::Error::from)?;
         eprintln!();
         read?;
     } else {
@@ -31,11 +31,11 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
 pub fn prompt_new_password(name: &str) -> Result<String, Failure> {
     // The name may be followed by a password, as other commands accept it.
     let name = name.split(':').next().unwrap_or_default();
-    let first = ask(&format!("Password of {name}: "))?;
+    let first = prompt_password(&format!("Password of {name}: "))?;
     if first.is_empty() {
         return Err(Failure::arguments("empty password"));
     }
-    let second = ask(&format!("Type password of {name} again for confirmation: "))?;
+    let second = prompt_password(&format!("Type password of {name} again for confirmation: "))?;
     if first != second {
         return Err(Failure::arguments("given passwords are different"));
     }

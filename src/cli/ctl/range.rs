@@ -3,16 +3,16 @@
 use bytes::Bytes;
 
 /// End of a range without an upper bound.
-const OPEN: &[u8] = b"\0";
+const OPEN_END: &[u8] = b"\0";
 
 /// Returns the first key after all keys with a prefix, or the mark of an open end if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let kept = prefix.iter().rposition(|byte| *byte < u8::MAX);
-    let Some(kept) = kept else {
-        return OPEN.to_vec();
+    let last_index = prefix.iter().rposition(|byte| *byte < u8::MAX);
+    let Some(last_index) = last_index else {
+        return OPEN_END.to_vec();
     };
-    let mut end = prefix[..=kept].to_vec();
-    end[kept] += 1;
+    let mut end = prefix[..=last_index].to_vec();
+    end[last_index] += 1;
     end
 }
 
@@ -30,11 +30,11 @@ pub fn with_prefix(prefix: Bytes) -> (Bytes, Bytes) {
 /// Returns start and end of the range from a key on.
 pub fn from_key(key: Bytes) -> (Bytes, Bytes) {
     let key = if key.is_empty() {
-        Bytes::from_static(OPEN)
+        Bytes::from_static(OPEN_END)
     } else {
         key
     };
-    (key, Bytes::from_static(OPEN))
+    (key, Bytes::from_static(OPEN_END))
 }
 
 #[cfg(test)]

@@ -24,44 +24,45 @@ use tokio::{
     task::{JoinError, JoinHandle},
 };
 
-use super::{Context, events::Events, kv::bytes, lease, range::prefix_end};
+use super::{CommandContext, kv::bytes, lease, range::prefix_end, resumable_watch::ResumableWatch};
 use crate::{failure::Failure, flags::number, go};
 
 const DEFAULT_TTL: i64 = 60;
 
 /// A lease that is kept alive, with the client of the command.
 struct Session {
-    context: Context,
+    context: CommandContext,
     client: Client,
     lease: i64,
     /// Task that renews the lease. It ends when the lease has expired.
-    alive: JoinHandle<Result<(), Failure>>,
+    renewal: JoinHandle<Result<(), Failure>>,
 }
 
 /// Key of this participant, with its create revision.
-struct Place {
+struct ParticipantKey {
     key: Bytes,
     created: i64,
     header: ResponseHeader,
 }
 
 impl Session {
-    async fn new(context: &Context, ttl: i64) -> Result<Self, Failure> {
-        let client = context.open().await?.wait_for_ready();
+    async fn new(context: &CommandContext, ttl: i64) -> Result<Self, Failure> {
+        let client = context.connect().await?.wait_for_ready();
         let ttl = if ttl > 0 { ttl } else { DEFAULT_TTL };
         let lease = lease::grant(context, &client, ttl).await?.id;
         let own = client.clone();
-        let alive = tokio::spawn(async move { lease::keep(&own, lease, |_| Ok(())).await });
+        let renewal =
+            tokio::spawn(async move { lease::renew_until_expired(&own, lease, |_| Ok(())).await });
         Ok(Self {
             context: context.clone(),
             client,
             lease,
-            alive,
+            renewal,
         })
     }
 
     /// Creates the key of this participant under a prefix.
-    async fn enter(&self, prefix: &Bytes, value: Bytes) -> Result<Place, Failure> {
+    async fn create_key(&self, prefix: &Bytes, value: Bytes) -> Result<ParticipantKey, Failure> {
         let key: Bytes = [&prefix[..], format!("{:x}", self.lease).as_bytes()]
             .concat()
             .into();
@@ -80,16 +81,16 @@ impl Session {
             success: vec![Request::RequestPut(put).into()],
             failure: vec![Request::RequestRange(get).into()],
         };
-        let answer = self.client.call(request).await?;
-        let header = answer.header.unwrap_or_default();
-        let own = answer
+        let response = self.client.call(request).await?;
+        let header = response.header.unwrap_or_default();
+        let own = response
             .responses
             .into_iter()
-            .find_map(|answer| match answer.response {
+            .find_map(|response| match response.response {
                 Some(Response::ResponseRange(found)) => found.kvs.into_iter().next(),
                 _ => None,
             });
-        Ok(Place {
+        Ok(ParticipantKey {
             key,
             created: own.map_or(header.revision, |own| own.create_revision),
             header,
@@ -97,45 +98,49 @@ impl Session {
     }
 
     /// Waits until no older key exists under the prefix. Returns true if it had to wait.
-    async fn turn(&self, prefix: &Bytes, place: &Place) -> Result<bool, Failure> {
+    async fn wait_for_predecessors(
+        &self,
+        prefix: &Bytes,
+        participant: &ParticipantKey,
+    ) -> Result<bool, Failure> {
         let mut has_waited = false;
         loop {
             let request = RangeRequest {
                 key: prefix.clone(),
                 range_end: prefix_end(prefix).into(),
-                max_create_revision: place.created - 1,
+                max_create_revision: participant.created - 1,
                 limit: 1,
                 sort_order: SortOrder::Descend.into(),
                 sort_target: SortTarget::Create.into(),
                 ..Default::default()
             };
-            let answer = self.client.call(request).await?;
-            let Some(before) = answer.kvs.into_iter().next() else {
+            let response = self.client.call(request).await?;
+            let Some(predecessor) = response.kvs.into_iter().next() else {
                 return Ok(has_waited);
             };
             has_waited = true;
-            let revision = answer.header.unwrap_or_default().revision;
-            let mut events = self.watch(before.key, Bytes::new(), revision);
+            let revision = response.header.unwrap_or_default().revision;
+            let mut events = self.watch(predecessor.key, Bytes::new(), revision);
             loop {
                 let response = events.next().await?;
-                let is_gone =
+                let is_delete =
                     |event: &fated_proto::mvccpb::Event| event.r#type() == EventType::Delete;
                 // A cancelled watch may have missed the deletion, so read again.
-                if response.canceled || response.events.iter().any(is_gone) {
+                if response.canceled || response.events.iter().any(is_delete) {
                     break;
                 }
             }
         }
     }
 
-    fn watch(&self, key: Bytes, range_end: Bytes, start_revision: i64) -> Events {
+    fn watch(&self, key: Bytes, range_end: Bytes, start_revision: i64) -> ResumableWatch {
         let create = WatchCreateRequest {
             key,
             range_end,
             start_revision,
             ..Default::default()
         };
-        Events::new(&self.client, create, false)
+        ResumableWatch::new(&self.client, create, false)
     }
 
     async fn get(&self, key: &Bytes) -> Result<RangeResponse, Failure> {
@@ -147,9 +152,9 @@ impl Session {
     }
 
     /// Deletes the key of this participant.
-    async fn leave(&self, place: &Place) -> Result<(), Failure> {
+    async fn delete_key(&self, participant: &ParticipantKey) -> Result<(), Failure> {
         let request = DeleteRangeRequest {
-            key: place.key.clone(),
+            key: participant.key.clone(),
             ..Default::default()
         };
         // Limited by the command timeout, because the process may have to exit. If the call fails,
@@ -160,9 +165,9 @@ impl Session {
 }
 
 /// Returns the failure of an expired session, with the reason why its lease was not renewed.
-fn expired(text: &str, ended: Result<Result<(), Failure>, JoinError>) -> Failure {
+fn expiry_failure(text: &str, exit: Result<Result<(), Failure>, JoinError>) -> Failure {
     let failure = Failure::error(text);
-    match ended {
+    match exit {
         Ok(Err(cause)) => failure.with_advice(cause.reason()),
         Ok(Ok(())) | Err(_) => failure,
     }
@@ -204,47 +209,50 @@ pub struct Lock {
 }
 
 impl Lock {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let Some((name, command)) = self.words.split_first() else {
             let text = "lock takes a lock name argument and an optional command to execute";
             return Err(Failure::arguments(text));
         };
         let mut session = Session::new(context, self.ttl).await?;
         let prefix: Bytes = [&bytes(name)[..], b"/"].concat().into();
-        let place = session.enter(&prefix, Bytes::new()).await?;
-        let turn = tokio::select! {
-            turn = session.turn(&prefix, &place) => turn,
+        let participant = session.create_key(&prefix, Bytes::new()).await?;
+        let result = tokio::select! {
+            result = session.wait_for_predecessors(&prefix, &participant) => result,
             () = termination_signal() => Err(Failure::error("context canceled")),
         };
-        let has_waited = match turn {
+        let has_waited = match result {
             Ok(has_waited) => has_waited,
             Err(failure) => {
-                session.leave(&place).await?;
+                session.delete_key(&participant).await?;
                 return Err(failure);
             }
         };
-        let own = session.get(&place.key).await?;
+        let own = session.get(&participant.key).await?;
         if own.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }
         if command.is_empty() {
             context.printer.print(&own)?;
             return tokio::select! {
-                () = termination_signal() => session.leave(&place).await,
-                ended = &mut session.alive => Err(expired("session expired", ended)),
+                () = termination_signal() => session.delete_key(&participant).await,
+                exit = &mut session.renewal => Err(expiry_failure("session expired", exit)),
             };
         }
-        let header = own.header.filter(|_| has_waited).unwrap_or(place.header);
+        let header = own
+            .header
+            .filter(|_| has_waited)
+            .unwrap_or(participant.header);
         let status = Command::new(&command[0])
             .args(&command[1..])
             .env(
                 "ETCD_LOCK_KEY",
-                OsString::from(String::from_utf8_lossy(&place.key).into_owned()),
+                OsString::from(String::from_utf8_lossy(&participant.key).into_owned()),
             )
             .env("ETCD_LOCK_REV", header.revision.to_string())
             .status()
             .await;
-        session.leave(&place).await?;
+        session.delete_key(&participant).await?;
         match status {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => {
@@ -282,7 +290,7 @@ pub struct Elect {
 }
 
 impl Elect {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let (name, proposal) = match &self.words[..] {
             [name] => (name, None),
             [name, proposal] => (name, Some(bytes(proposal))),
@@ -305,7 +313,7 @@ impl Elect {
         match proposal {
             Some(proposal) => campaign(context, session, &prefix, proposal).await,
             None => tokio::select! {
-                ended = observe(context, &session, &prefix) => ended,
+                exit = observe(context, &session, &prefix) => exit,
                 () = termination_signal() => Ok(()),
             },
         }
@@ -313,29 +321,35 @@ impl Elect {
 }
 
 async fn campaign(
-    context: &Context,
+    context: &CommandContext,
     mut session: Session,
     prefix: &Bytes,
     proposal: Bytes,
 ) -> Result<(), Failure> {
-    let place = session.enter(prefix, proposal).await?;
-    let turn = tokio::select! {
-        turn = session.turn(prefix, &place) => turn,
+    let participant = session.create_key(prefix, proposal).await?;
+    let result = tokio::select! {
+        result = session.wait_for_predecessors(prefix, &participant) => result,
         () = termination_signal() => Err(Failure::error("context canceled")),
     };
-    if let Err(failure) = turn {
-        session.leave(&place).await?;
+    if let Err(failure) = result {
+        session.delete_key(&participant).await?;
         return Err(failure);
     }
-    context.printer.print(&session.get(&place.key).await?)?;
+    context
+        .printer
+        .print(&session.get(&participant.key).await?)?;
     tokio::select! {
-        () = termination_signal() => session.leave(&place).await,
-        ended = &mut session.alive => Err(expired("elect: session expired", ended)),
+        () = termination_signal() => session.delete_key(&participant).await,
+        exit = &mut session.renewal => Err(expiry_failure("elect: session expired", exit)),
     }
 }
 
 /// Prints each leader with its proposal, and each change of the proposal.
-async fn observe(context: &Context, session: &Session, prefix: &Bytes) -> Result<(), Failure> {
+async fn observe(
+    context: &CommandContext,
+    session: &Session,
+    prefix: &Bytes,
+) -> Result<(), Failure> {
     let end: Bytes = prefix_end(prefix).into();
     loop {
         let request = RangeRequest {
@@ -369,7 +383,7 @@ async fn observe(context: &Context, session: &Session, prefix: &Bytes) -> Result
             }
         };
         let key = leader.key.clone();
-        show(context, header, leader)?;
+        print_leader(context, header, leader)?;
         let mut events = session.watch(key, Bytes::new(), header.revision + 1);
         'leader: loop {
             let response = events.next().await?;
@@ -381,13 +395,17 @@ async fn observe(context: &Context, session: &Session, prefix: &Bytes) -> Result
                     break 'leader;
                 }
                 let header = response.header.unwrap_or_default();
-                show(context, header, event.kv.unwrap_or_default())?;
+                print_leader(context, header, event.kv.unwrap_or_default())?;
             }
         }
     }
 }
 
-fn show(context: &Context, header: ResponseHeader, leader: KeyValue) -> Result<(), Failure> {
+fn print_leader(
+    context: &CommandContext,
+    header: ResponseHeader,
+    leader: KeyValue,
+) -> Result<(), Failure> {
     context.printer.print(&RangeResponse {
         header: Some(header),
         kvs: vec![leader],

@@ -12,11 +12,11 @@ use clap::Subcommand;
 use fated_client::Client;
 use fated_proto::etcdserverpb::SnapshotRequest;
 
-use super::{Context, print::say};
+use super::{CommandContext, print::print_line};
 use crate::{failure::Failure, go, progress};
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 const HASH_BYTES: u64 = 32;
 
 /// Manages etcd node snapshots
@@ -30,16 +30,16 @@ pub enum Snapshot {
 }
 
 /// Temporary file, which is removed on drop.
-struct Part(PathBuf);
+struct PartialFile(PathBuf);
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0); // fails if the file has been renamed
     }
 }
 
 impl Snapshot {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let Self::Save { filename } = self;
         let [path] = &filename[..] else {
             return Err(Failure::arguments(
@@ -53,7 +53,7 @@ impl Snapshot {
             return Err(Failure::interrupted(text));
         }
         let save = async {
-            let client = context.open().await?;
+            let client = context.connect().await?;
             save(&client, path).await
         };
         // A snapshot may take long, so only an explicit limit applies.
@@ -67,10 +67,10 @@ impl Snapshot {
             1 | 6 => Failure { code: 5, ..failure },
             _ => failure,
         })?;
-        say(&format!("Snapshot saved at {}", path.display()))?;
+        print_line(&format!("Snapshot saved at {}", path.display()))?;
         match &*version {
             "" => Ok(()),
-            version => say(&format!("Server version {version}")),
+            version => print_line(&format!("Server version {version}")),
         }
     }
 }
@@ -80,16 +80,19 @@ impl Snapshot {
 pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
-    let part = Part(part.into());
-    let told = |what: &str, error: &io::Error| {
-        let reason = go::file_error(what, &part.0, error);
-        Failure::interrupted(format!("could not {what} {} ({reason})", part.0.display()))
+    let part = PartialFile(part.into());
+    let to_failure = |operation: &str, error: &io::Error| {
+        let reason = go::file_error(operation, &part.0, error);
+        Failure::interrupted(format!(
+            "could not {operation} {} ({reason})",
+            part.0.display()
+        ))
     };
     let mut options = OpenOptions::new();
     let options = options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options
         .open(&part.0)
-        .map_err(|error| told("open", &error))?;
+        .map_err(|error| to_failure("open", &error))?;
     let mut parts = client.server_streaming(SnapshotRequest {}).await?;
     let mut version = String::new();
     let mut bytes = 0;
@@ -99,7 +102,7 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
         let bar =
             bar.get_or_insert_with(|| progress::bytes("saving", Some(size + next.remaining_bytes)));
         file.write_all(&next.blob)
-            .map_err(|error| told("write", &error))?;
+            .map_err(|error| to_failure("write", &error))?;
         bytes += size;
         bar.inc(size);
         if !next.version.is_empty() {
@@ -109,12 +112,13 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
-    if bytes % SECTOR != HASH_BYTES {
+    if bytes % SECTOR_BYTES != HASH_BYTES {
         let text = format!("sha256 checksum not found [bytes: {bytes}]");
         return Err(Failure::interrupted(text));
     }
-    file.sync_all().map_err(|error| told("fsync", &error))?;
-    fs::rename(&part.0, path).map_err(|error| told("rename", &error))?;
+    file.sync_all()
+        .map_err(|error| to_failure("fsync", &error))?;
+    fs::rename(&part.0, path).map_err(|error| to_failure("rename", &error))?;
     let parent = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty());

@@ -17,7 +17,7 @@ use fated_proto::{
 };
 use fated_server::size_text;
 
-use super::{Context, metrics::Metrics, print::emit};
+use super::{CommandContext, metrics::MetricsPage, print::write_stdout};
 use crate::{failure::Failure, flags::duration, table::table};
 
 /// Minimum interval between counts of keys, because a member has to visit each key.
@@ -25,7 +25,7 @@ const PREFIX_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of prefixes that are split into longer ones.
 const LEVELS_MAX: usize = 8;
 /// Escape sequence that clears the screen and moves the cursor to its top.
-const CLEAR: &str = "\x1b[H\x1b[2J";
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 /// Shows members, load and the largest prefixes, and updates them
 #[derive(Args, Clone, Debug)]
@@ -45,24 +45,24 @@ pub struct Top {
 }
 
 /// Status and metrics of a member at one time.
-struct Look {
+struct MemberSample {
     at: Instant,
     status: StatusResponse,
-    metrics: Metrics,
+    metrics: MetricsPage,
     /// Duration of the status request.
-    took: Duration,
+    latency: Duration,
 }
 
 /// Number and size of the keys with a prefix.
 #[derive(Clone, Copy, Default)]
-struct Keys {
+struct PrefixUsage {
     keys: u64,
     writes: u64,
     sampled_keys: u64,
     sampled_bytes: u64,
 }
 
-impl Keys {
+impl PrefixUsage {
     fn bytes(&self) -> u64 {
         let average = self.sampled_bytes.checked_div(self.sampled_keys);
         average.unwrap_or_default().saturating_mul(self.keys)
@@ -70,53 +70,53 @@ impl Keys {
 }
 
 /// Number of leases and keys by prefix, with the time of the count.
-struct Counted {
+struct KeyspaceSample {
     at: Instant,
     leases: usize,
-    prefixes: BTreeMap<String, Keys>,
+    prefixes: BTreeMap<String, PrefixUsage>,
 }
 
-struct Member {
+struct MonitoredMember {
     name: String,
     endpoint: String,
     client: Option<Client>,
-    before: Option<Look>,
+    previous: Option<MemberSample>,
 }
 
 impl Top {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let is_live = std::io::stdout().is_terminal();
         let client = context.global.connect(&login).await?;
         let mut members = members(context, &client).await?;
-        let mut prefixes: Option<Counted> = None;
+        let mut prefixes: Option<KeyspaceSample> = None;
         let mut rates: BTreeMap<String, f64> = BTreeMap::new();
         let mut left = if is_live || self.count > 0 {
             self.count
         } else {
             1
         };
-        self.look(context, &login, &mut members).await;
+        self.refresh_members(context, &login, &mut members).await;
         loop {
             let due = prefixes
                 .as_ref()
-                .is_none_or(|it| it.at.elapsed() >= PREFIX_INTERVAL);
-            if due && let Ok(counted) = count(&client, &self.prefix).await {
+                .is_none_or(|last| last.at.elapsed() >= PREFIX_INTERVAL);
+            if due && let Ok(keyspace) = count(&client, &self.prefix).await {
                 rates = prefixes
                     .as_ref()
-                    .map_or(BTreeMap::new(), |old| rate(old, &counted));
-                prefixes = Some(counted);
+                    .map_or(BTreeMap::new(), |old| rate(old, &keyspace));
+                prefixes = Some(keyspace);
             }
             tokio::time::sleep(self.interval).await;
-            let rows = self.look(context, &login, &mut members).await;
+            let rows = self.refresh_members(context, &login, &mut members).await;
             let mut frame = if is_live {
-                CLEAR.to_owned()
+                CLEAR_SCREEN.to_owned()
             } else {
                 String::new()
             };
             frame += &rows;
-            frame += &self.show(prefixes.as_ref(), &rates);
-            emit(frame.as_bytes())?;
+            frame += &self.prefix_table(prefixes.as_ref(), &rates);
+            write_stdout(frame.as_bytes())?;
             match left {
                 1 => return Ok(()),
                 0 => {}
@@ -126,8 +126,13 @@ impl Top {
     }
 
     /// Requests the status of all members. Returns a table with the rates since the last call.
-    async fn look(&self, context: &Context, login: &Login, members: &mut [Member]) -> String {
-        let heads = [
+    async fn refresh_members(
+        &self,
+        context: &CommandContext,
+        login: &Login,
+        members: &mut [MonitoredMember],
+    ) -> String {
+        let headers = [
             "member",
             "role",
             "version",
@@ -143,43 +148,47 @@ impl Top {
             "watchers",
             "errors",
         ];
-        let mut looks = Vec::new();
+        let mut samples = Vec::new();
         for member in members.iter_mut() {
-            looks.push(ask(context, login, member).await);
+            samples.push(sample_member(context, login, member).await);
         }
-        let newest = looks
+        let newest = samples
             .iter()
             .flatten()
-            .map(|look| look.status.raft_index)
+            .map(|sample| sample.status.raft_index)
             .max();
         let mut rows = Vec::new();
         let mut revision = 0;
-        for (member, look) in members.iter_mut().zip(looks) {
-            let Some(look) = look else {
+        for (member, sample) in members.iter_mut().zip(samples) {
+            let Some(sample) = sample else {
                 let mut row = vec![member.name.clone(), "away".to_owned()];
-                row.resize(heads.len(), String::new());
+                row.resize(headers.len(), String::new());
                 rows.push(row);
                 continue;
             };
-            rows.push(row(member, &look, newest.unwrap_or_default()));
-            let header = look.status.header.unwrap_or_default();
+            rows.push(row(member, &sample, newest.unwrap_or_default()));
+            let header = sample.status.header.unwrap_or_default();
             revision = revision.max(header.revision);
-            member.before = Some(look);
+            member.previous = Some(sample);
         }
-        format!("revision {revision}\n{}", table(&heads, &rows))
+        format!("revision {revision}\n{}", table(&headers, &rows))
     }
 
-    fn show(&self, counted: Option<&Counted>, rates: &BTreeMap<String, f64>) -> String {
-        let Some(counted) = counted else {
-            return "keys by prefix: only members of fated tell, and with users only root\n"
+    fn prefix_table(
+        &self,
+        keyspace: Option<&KeyspaceSample>,
+        rates: &BTreeMap<String, f64>,
+    ) -> String {
+        let Some(keyspace) = keyspace else {
+            return "keys by prefix: requires fated, and the role root with authentication\n"
                 .to_owned();
         };
-        let mut found: Vec<_> = counted.prefixes.iter().collect();
-        let busy = |name: &String| rates.get(name).copied().unwrap_or_default();
+        let mut found: Vec<_> = keyspace.prefixes.iter().collect();
+        let write_rate = |name: &String| rates.get(name).copied().unwrap_or_default();
         // Order by write rate, then by size.
         found.sort_by(|(one, a), (other, b)| {
-            busy(other)
-                .total_cmp(&busy(one))
+            write_rate(other)
+                .total_cmp(&write_rate(one))
                 .then(b.bytes().cmp(&a.bytes()))
         });
         found.truncate(usize::try_from(self.prefixes).unwrap_or_default());
@@ -191,31 +200,38 @@ impl Top {
                     name.to_owned(),
                     keys.keys.to_string(),
                     size_text(keys.bytes()),
-                    format!("{:.0}", busy(&name.to_owned())),
+                    format!("{:.0}", write_rate(&name.to_owned())),
                 ]
             })
             .collect();
-        let leases = format!("{} leases\n", counted.leases);
+        let leases = format!("{} leases\n", keyspace.leases);
         leases + &table(&["prefix", "keys", "about", "writes/s"], &rows)
     }
 }
 
-async fn members(context: &Context, client: &Client) -> Result<Vec<Member>, Failure> {
+async fn members(
+    context: &CommandContext,
+    client: &Client,
+) -> Result<Vec<MonitoredMember>, Failure> {
     let request = MemberListRequest { linearizable: true };
-    let answer = context.call(client, request).await?;
-    let known = answer.members.into_iter().filter_map(|member| {
-        Some(Member {
+    let response = context.call(client, request).await?;
+    let known = response.members.into_iter().filter_map(|member| {
+        Some(MonitoredMember {
             endpoint: member.client_ur_ls.into_iter().next()?,
             name: member.name,
             client: None,
-            before: None,
+            previous: None,
         })
     });
     Ok(known.collect())
 }
 
 /// Returns the status of a member, or `None` if it does not respond in time.
-async fn ask(context: &Context, login: &Login, member: &mut Member) -> Option<Look> {
+async fn sample_member(
+    context: &CommandContext,
+    login: &Login,
+    member: &mut MonitoredMember,
+) -> Option<MemberSample> {
     if member.client.is_none() {
         let mut global = context.global.clone();
         global.command_timeout = global.dial_timeout.min(Duration::from_millis(500));
@@ -227,42 +243,42 @@ async fn ask(context: &Context, login: &Login, member: &mut Member) -> Option<Lo
     let status = tokio::time::timeout(context.global.dial_timeout, call).await;
     let Ok(Ok(status)) = status else {
         member.client = None;
-        member.before = None;
+        member.previous = None;
         return None;
     };
-    Some(Look {
+    Some(MemberSample {
         at,
         status,
-        took: at.elapsed(),
-        metrics: Metrics::fetch(client).await.unwrap_or_default(),
+        latency: at.elapsed(),
+        metrics: MetricsPage::fetch(client).await.unwrap_or_default(),
     })
 }
 
-fn row(member: &Member, look: &Look, newest: u64) -> Vec<String> {
-    let status = &look.status;
-    let own = status.header.as_ref().map_or(0, |header| header.member_id);
-    let role = match (own == status.leader, status.is_learner) {
+fn row(member: &MonitoredMember, sample: &MemberSample, newest: u64) -> Vec<String> {
+    let status = &sample.status;
+    let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
+    let role = match (member_id == status.leader, status.is_learner) {
         (true, _) => "leader",
         (false, true) => "learner",
         (false, false) => "follower",
     };
     let size = |bytes: i64| size_text(u64::try_from(bytes).unwrap_or_default());
     let calls = |methods: &[&str]| -> f64 {
-        let sum = |metrics: &Metrics| -> f64 {
+        let sum = |metrics: &MetricsPage| -> f64 {
             methods
                 .iter()
                 .map(|method| metrics.sum("grpc_server_handled_total", method))
                 .sum()
         };
-        let Some(before) = &member.before else {
+        let Some(previous) = &member.previous else {
             return 0.0;
         };
-        let seconds = (look.at - before.at).as_secs_f64();
-        (sum(&look.metrics) - sum(&before.metrics)).max(0.0) / seconds
+        let seconds = (sample.at - previous.at).as_secs_f64();
+        (sum(&sample.metrics) - sum(&previous.metrics)).max(0.0) / seconds
     };
-    let fsync = member.before.as_ref().and_then(|before| {
-        look.metrics.quantile(
-            &before.metrics,
+    let fsync = member.previous.as_ref().and_then(|previous| {
+        sample.metrics.quantile(
+            &previous.metrics,
             "etcd_disk_wal_fsync_duration_seconds",
             0.99,
         )
@@ -281,10 +297,10 @@ fn row(member: &Member, look: &Look, newest: u64) -> Vec<String> {
         fsync.map_or("-".to_owned(), |seconds| {
             format!("{:.1} ms", seconds * 1000.0)
         }),
-        format!("{:.1} ms", look.took.as_secs_f64() * 1000.0),
+        format!("{:.1} ms", sample.latency.as_secs_f64() * 1000.0),
         format!(
             "{:.0}",
-            look.metrics.sum("etcd_debugging_mvcc_watcher_total", "")
+            sample.metrics.sum("etcd_debugging_mvcc_watcher_total", "")
         ),
         status.errors.join(", "),
     ]
@@ -292,11 +308,11 @@ fn row(member: &Member, look: &Look, newest: u64) -> Vec<String> {
 
 /// Counts keys by prefix. A prefix with more than half of all keys is replaced by the prefixes
 /// within it.
-async fn count(client: &Client, prefix: &str) -> Result<Counted, Failure> {
-    let mut counted = count_in(client, prefix).await?;
-    let total: u64 = counted.prefixes.values().map(|keys| keys.keys).sum();
+async fn count(client: &Client, prefix: &str) -> Result<KeyspaceSample, Failure> {
+    let mut keyspace = count_in(client, prefix).await?;
+    let total: u64 = keyspace.prefixes.values().map(|keys| keys.keys).sum();
     for _ in 0..LEVELS_MAX {
-        let large = counted
+        let large = keyspace
             .prefixes
             .iter()
             .find(|(_, keys)| keys.keys * 2 > total);
@@ -308,22 +324,22 @@ async fn count(client: &Client, prefix: &str) -> Result<Counted, Failure> {
         if within.prefixes.contains_key(&name) {
             break;
         }
-        counted.prefixes.remove(&name);
-        counted.prefixes.extend(within.prefixes);
+        keyspace.prefixes.remove(&name);
+        keyspace.prefixes.extend(within.prefixes);
     }
-    Ok(counted)
+    Ok(keyspace)
 }
 
 /// Counts the keys below a prefix, with several requests.
-async fn count_in(client: &Client, prefix: &str) -> Result<Counted, Failure> {
-    let mut prefixes: BTreeMap<String, Keys> = BTreeMap::new();
+async fn count_in(client: &Client, prefix: &str) -> Result<KeyspaceSample, Failure> {
+    let mut prefixes: BTreeMap<String, PrefixUsage> = BTreeMap::new();
     let mut request = PrefixesRequest {
         prefix: prefix.to_owned().into(),
         ..Default::default()
     };
     loop {
-        let answer = client.call(request.clone()).await?;
-        for count in answer.prefixes {
+        let response = client.call(request.clone()).await?;
+        for count in response.prefixes {
             let name = String::from_utf8_lossy(&count.prefix).into_owned();
             let known = prefixes.entry(name).or_default();
             known.keys += count.keys;
@@ -331,26 +347,26 @@ async fn count_in(client: &Client, prefix: &str) -> Result<Counted, Failure> {
             known.sampled_keys += count.sampled_keys;
             known.sampled_bytes += count.sampled_bytes;
         }
-        if answer.next.is_empty() {
+        if response.next.is_empty() {
             let leases = client.call(LeaseLeasesRequest {}).await?;
-            return Ok(Counted {
+            return Ok(KeyspaceSample {
                 at: Instant::now(),
                 leases: leases.leases.len(),
                 prefixes,
             });
         }
-        request.from = answer.next;
+        request.from = response.next;
     }
 }
 
 /// Returns the writes per second for each prefix since the last count.
-fn rate(old: &Counted, new: &Counted) -> BTreeMap<String, f64> {
+fn rate(old: &KeyspaceSample, new: &KeyspaceSample) -> BTreeMap<String, f64> {
     let seconds = (new.at - old.at).as_secs_f64();
     let rates = new.prefixes.iter().map(|(name, keys)| {
-        let before = old.prefixes.get(name).copied().unwrap_or_default();
+        let previous = old.prefixes.get(name).copied().unwrap_or_default();
         (
             name.clone(),
-            keys.writes.saturating_sub(before.writes) as f64 / seconds,
+            keys.writes.saturating_sub(previous.writes) as f64 / seconds,
         )
     });
     rates.collect()

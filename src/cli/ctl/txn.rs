@@ -10,9 +10,9 @@ use clap::{Args, Parser, Subcommand};
 use fated_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 
 use super::{
-    Context,
+    CommandContext,
     kv::{Del, Get, Put},
-    print::say,
+    print::print_line,
     words,
 };
 use crate::{failure::Failure, flags};
@@ -35,43 +35,49 @@ pub struct Txn {
 /// A request of the transaction. It has the flags of the command with the same name.
 #[derive(Parser, Debug)]
 #[command(no_binary_name = true)]
-struct Line {
+struct TxnLine {
     #[command(subcommand)]
-    request: Part,
+    request: TxnOperation,
 }
 
 #[derive(Subcommand, Debug)]
-enum Part {
+enum TxnOperation {
     Get(Get),
     Put(Put),
     Del(Del),
 }
 
 impl Txn {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         if !self.words.is_empty() {
             return Err(Failure::arguments("txn command does not accept argument"));
         }
-        let client = context.open().await?;
-        let prompt = |text: &str| if self.interactive { say(text) } else { Ok(()) };
+        let client = context.connect().await?;
+        let prompt = |text: &str| {
+            if self.interactive {
+                print_line(text)
+            } else {
+                Ok(())
+            }
+        };
         prompt("compares:")?;
-        let compare = block(words::comparison)?;
+        let compare = read_block(words::comparison)?;
         prompt("success requests (get, put, del):")?;
-        let success = block(request)?;
+        let success = read_block(request)?;
         prompt("failure requests (get, put, del):")?;
-        let failure = block(request)?;
+        let failure = read_block(request)?;
         let request = TxnRequest {
             compare,
             success,
             failure,
         };
-        let answer = client.call(request).await?;
-        context.printer.print(&answer)
+        let response = client.call(request).await?;
+        context.printer.print(&response)
     }
 }
 
 /// Reads and parses lines up to an empty one.
-fn block<T>(read: fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
+fn read_block<T>(read: fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut parts = Vec::new();
     loop {
         let mut line = String::new();
@@ -99,18 +105,18 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
             "invalid txn compare request: {line}"
         )));
     }
-    let command = flags::as_etcdctl(<Line as clap::CommandFactory>::command());
+    let command = flags::as_etcdctl(<TxnLine as clap::CommandFactory>::command());
     let words = words.into_iter().map(OsString::from_vec);
-    let told = |error: clap::Error| {
-        let reason = flags::told(&error);
+    let to_failure = |error: clap::Error| {
+        let reason = flags::error_text(&error);
         Failure::input(format!("invalid txn request: {line}")).with_advice(reason)
     };
-    let matches = command.try_get_matches_from(words).map_err(told)?;
-    let line = <Line as clap::FromArgMatches>::from_arg_matches(&matches).map_err(told)?;
+    let matches = command.try_get_matches_from(words).map_err(to_failure)?;
+    let line = <TxnLine as clap::FromArgMatches>::from_arg_matches(&matches).map_err(to_failure)?;
     let request = match line.request {
-        Part::Get(get) => Request::RequestRange(get.request()?),
-        Part::Put(put) => Request::RequestPut(put.request()?),
-        Part::Del(del) => Request::RequestDeleteRange(del.request()?),
+        TxnOperation::Get(get) => Request::RequestRange(get.request()?),
+        TxnOperation::Put(put) => Request::RequestPut(put.request()?),
+        TxnOperation::Del(del) => Request::RequestDeleteRange(del.request()?),
     };
     Ok(RequestOp {
         request: Some(request),

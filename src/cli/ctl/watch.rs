@@ -13,11 +13,11 @@ use tokio::{
 };
 
 use super::{
-    Context,
-    events::{Events, reason},
+    CommandContext,
     kv::bytes,
-    print::{Printer, event_type, say},
+    print::{Printer, event_type, print_line},
     range::with_prefix,
+    resumable_watch::{ResumableWatch, cancel_reason},
     words,
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
 /// ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END.
 #[derive(Args, Clone, Debug)]
 pub struct Watch {
-    /// Key or prefix, and the first key behind the range
+    /// Key or prefix, and the first key after the range
     #[arg(value_name = "KEY [RANGE_END]")]
     keys: Vec<OsString>,
     /// Command to run for each event
@@ -59,38 +59,38 @@ pub struct Watch {
 /// An input line of an interactive watch.
 #[derive(Parser, Debug)]
 #[command(name = "watch")]
-struct Line {
+struct WatchLine {
     #[command(flatten)]
     watch: Watch,
 }
 
 /// Key and range end from environment variables.
-struct Preset {
+struct EnvironmentRange {
     key: Option<OsString>,
     end: Option<OsString>,
 }
 
-impl Preset {
+impl EnvironmentRange {
     fn read() -> Result<Self, Failure> {
         let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
-        let preset = Self {
+        let env_range = Self {
             key: variable("ETCDCTL_WATCH_KEY"),
             end: variable("ETCDCTL_WATCH_RANGE_END"),
         };
-        if let (None, Some(end)) = (&preset.key, &preset.end) {
+        if let (None, Some(end)) = (&env_range.key, &env_range.end) {
             let end = go::quoted(end.as_encoded_bytes());
             let text = format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
             return Err(Failure::arguments(text));
         }
-        Ok(preset)
+        Ok(env_range)
     }
 }
 
 impl Watch {
     /// Validates the arguments and returns the request.
-    fn request(&self, preset: &Preset) -> Result<WatchCreateRequest, Failure> {
-        let (key, end) = match (&self.keys[..], &preset.key) {
-            ([], Some(key)) => (key, preset.end.as_ref()),
+    fn request(&self, env_range: &EnvironmentRange) -> Result<WatchCreateRequest, Failure> {
+        let (key, end) = match (&self.keys[..], &env_range.key) {
+            ([], Some(key)) => (key, env_range.end.as_ref()),
             ([], None) => return Err(Failure::arguments("bad number of arguments")),
             (_, Some(_)) => {
                 let text = "bad number of arguments (found conflicting environment key)";
@@ -119,15 +119,15 @@ impl Watch {
         })
     }
 
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
-        let preset = Preset::read()?;
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
+        let env_range = EnvironmentRange::read()?;
         if self.interactive {
             let client = context.global.connect_without_timeout().await?;
-            return converse(context, &client, &preset).await;
+            return run_interactive(context, &client, &env_range).await;
         }
-        let request = self.request(&preset)?;
+        let request = self.request(&env_range)?;
         let client = context.global.connect_without_timeout().await?;
-        let mut events = Events::new(&client, request, true);
+        let mut events = ResumableWatch::new(&client, request, true);
         follow(&mut events, context.printer, &self.command, None).await?;
         Err(Failure::interrupted("watch is canceled by the server"))
     }
@@ -135,20 +135,20 @@ impl Watch {
 
 /// Prints events until the server cancels the watch.
 async fn follow(
-    events: &mut Events,
+    events: &mut ResumableWatch,
     printer: Printer,
     command: &[OsString],
-    mut asked: Option<broadcast::Receiver<()>>,
+    mut progress_requests: Option<broadcast::Receiver<()>>,
 ) -> Result<(), Failure> {
     loop {
-        let next = match &mut asked {
+        let next = match &mut progress_requests {
             None => events.next().await,
-            Some(asked) => loop {
-                let told = tokio::select! {
+            Some(progress_requests) => loop {
+                let request = tokio::select! {
                     next = events.next() => break next,
-                    told = asked.recv() => told,
+                    request = progress_requests.recv() => request,
                 };
-                if told.is_ok() {
+                if request.is_ok() {
                     events.send_progress_request();
                 }
             },
@@ -156,15 +156,18 @@ async fn follow(
         let response = match next {
             Ok(response) => response,
             Err(status) => {
-                eprintln!("watch was canceled ({})", crate::failure::text_of(&status));
+                eprintln!(
+                    "watch was canceled ({})",
+                    crate::failure::status_text(&status)
+                );
                 return Ok(());
             }
         };
         if response.canceled {
-            eprintln!("watch was canceled ({})", reason(&response));
+            eprintln!("watch was canceled ({})", cancel_reason(&response));
         } else if response.events.is_empty() {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
-            say(&format!("progress notify: {revision}"))?;
+            print_line(&format!("progress notify: {revision}"))?;
         }
         printer.print(&response)?;
         if !command.is_empty() {
@@ -197,26 +200,30 @@ async fn run(command: &[OsString], response: &WatchResponse) -> Result<(), Failu
             Ok(status) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        let shown: Vec<String> = command
+        let arguments: Vec<String> = command
             .iter()
-            .map(|it| go::quoted(it.as_encoded_bytes()))
+            .map(|text| go::quoted(text.as_encoded_bytes()))
             .collect();
-        eprintln!("command [{}] error ({reason})", shown.join(" "));
+        eprintln!("command [{}] error ({reason})", arguments.join(" "));
         return Err(Failure::silent(1));
     }
     Ok(())
 }
 
 /// Reads `watch` and `progress` commands from standard input.
-async fn converse(context: &Context, client: &Client, preset: &Preset) -> Result<(), Failure> {
+async fn run_interactive(
+    context: &CommandContext,
+    client: &Client,
+    env_range: &EnvironmentRange,
+) -> Result<(), Failure> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let (progress, _) = broadcast::channel(16);
     let mut watches = tokio::task::JoinSet::new();
     loop {
         let line = tokio::select! {
             line = lines.next_line() => line.map_err(Failure::input)?,
-            Some(ended) = watches.join_next() => {
-                ended.map_err(Failure::error)??;
+            Some(result) = watches.join_next() => {
+                result.map_err(Failure::error)??;
                 continue;
             }
         };
@@ -226,18 +233,18 @@ async fn converse(context: &Context, client: &Client, preset: &Preset) -> Result
         let words = words::split(&line)?;
         match words.first().map(Vec::as_slice) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
-            Some(b"watch") if words.len() < 2 && preset.key.is_none() => {
+            Some(b"watch") if words.len() < 2 && env_range.key.is_none() => {
                 eprintln!("Invalid command {line} (command type or key is not provided)");
             }
             Some(b"watch") => {
                 let watch = parse(words)?;
-                let request = match watch.request(preset) {
+                let request = match watch.request(env_range) {
                     Ok(request) => request,
                     Err(failure)
                         if failure
                             .text
                             .as_deref()
-                            .is_some_and(|it| it.starts_with('`')) =>
+                            .is_some_and(|text| text.starts_with('`')) =>
                     {
                         let reason = failure.text.unwrap_or_default();
                         eprintln!("Invalid command {line} ({reason})");
@@ -245,10 +252,16 @@ async fn converse(context: &Context, client: &Client, preset: &Preset) -> Result
                     }
                     Err(failure) => return Err(failure),
                 };
-                let mut events = Events::new(client, request, true);
-                let (printer, asked) = (context.printer, progress.subscribe());
+                let mut events = ResumableWatch::new(client, request, true);
+                let (printer, progress_requests) = (context.printer, progress.subscribe());
                 watches.spawn(async move {
-                    follow(&mut events, printer, &watch.command, Some(asked)).await
+                    follow(
+                        &mut events,
+                        printer,
+                        &watch.command,
+                        Some(progress_requests),
+                    )
+                    .await
                 });
             }
             Some(b"progress") => drop(progress.send(())), // fails if there is no watch
@@ -258,10 +271,11 @@ async fn converse(context: &Context, client: &Client, preset: &Preset) -> Result
 }
 
 fn parse(words: Vec<Vec<u8>>) -> Result<Watch, Failure> {
-    let command = flags::as_etcdctl(<Line as clap::CommandFactory>::command());
+    let command = flags::as_etcdctl(<WatchLine as clap::CommandFactory>::command());
     let words = words.into_iter().map(OsString::from_vec);
-    let told = |error: clap::Error| Failure::arguments(flags::told(&error));
-    let matches = command.try_get_matches_from(words).map_err(told)?;
-    let line = <Line as clap::FromArgMatches>::from_arg_matches(&matches).map_err(told)?;
+    let to_failure = |error: clap::Error| Failure::arguments(flags::error_text(&error));
+    let matches = command.try_get_matches_from(words).map_err(to_failure)?;
+    let line =
+        <WatchLine as clap::FromArgMatches>::from_arg_matches(&matches).map_err(to_failure)?;
     Ok(line.watch)
 }

@@ -13,8 +13,8 @@ pub fn split(line: &str) -> Result<Vec<Vec<u8>>, Failure> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
-        let (word, behind) = match first {
-            '"' if closes(rest) => unquote(rest).map_err(Failure::input)?,
+        let (word, remainder) = match first {
+            '"' if has_closing_quote(rest) => unquote(rest).map_err(Failure::input)?,
             '\'' if rest[1..].contains('\'') => {
                 let end = rest[1..].find('\'').unwrap_or_default() + 1;
                 (rest.as_bytes()[1..end].to_vec(), &rest[end + 1..])
@@ -30,12 +30,12 @@ pub fn split(line: &str) -> Result<Vec<Vec<u8>>, Failure> {
             }
         };
         words.push(word);
-        rest = behind.trim_start();
+        rest = remainder.trim_start();
     }
     Ok(words)
 }
 
-fn closes(text: &str) -> bool {
+fn has_closing_quote(text: &str) -> bool {
     let mut is_escaped = false;
     for character in text.chars().skip(1) {
         match character {
@@ -57,30 +57,30 @@ fn unquote(text: &str) -> Result<(Vec<u8>, &str), String> {
         rest = &rest[character.len_utf8()..];
         match character {
             '"' => return Ok((bytes, rest)),
-            '\\' => rest = escape(rest, &mut bytes)?,
+            '\\' => rest = parse_escape(rest, &mut bytes)?,
             _ => bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
 }
 
 /// Parses an escape sequence after its backslash. Returns the text after it.
-fn escape<'a>(text: &'a str, into: &mut Vec<u8>) -> Result<&'a str, String> {
+fn parse_escape<'a>(text: &'a str, into: &mut Vec<u8>) -> Result<&'a str, String> {
     let syntax = || "invalid syntax".to_owned();
     let kind = text.chars().next().ok_or("unexpected EOF")?;
-    let behind = &text[kind.len_utf8()..];
+    let remainder = &text[kind.len_utf8()..];
     let number = |text: &'a str, digits: usize, radix| {
         let number = text.get(..digits).ok_or_else(syntax)?;
         let number = u32::from_str_radix(number, radix).map_err(|_| syntax())?;
         Ok::<_, String>((number, &text[digits..]))
     };
-    let (number, behind) = match kind {
-        'x' => number(behind, 2, 16)?,
+    let (number, remainder) = match kind {
+        'x' => number(remainder, 2, 16)?,
         '0'..='7' => number(text, 3, 8)?,
         'u' | 'U' => {
-            let (number, behind) = number(behind, if kind == 'u' { 4 } else { 8 }, 16)?;
+            let (number, remainder) = number(remainder, if kind == 'u' { 4 } else { 8 }, 16)?;
             let character = char::from_u32(number).ok_or_else(syntax)?;
             into.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
-            return Ok(behind);
+            return Ok(remainder);
         }
         _ => {
             let names = ['a', 'b', 'f', 'n', 'r', 't', 'v', '\\', '"'];
@@ -88,11 +88,11 @@ fn escape<'a>(text: &'a str, into: &mut Vec<u8>) -> Result<&'a str, String> {
                 .iter()
                 .position(|name| *name == kind)
                 .ok_or_else(syntax)?;
-            (u32::from(b"\x07\x08\x0c\n\r\t\x0b\\\""[at]), behind)
+            (u32::from(b"\x07\x08\x0c\n\r\t\x0b\\\""[at]), remainder)
         }
     };
     into.push(u8::try_from(number).map_err(|_| syntax())?);
-    Ok(behind)
+    Ok(remainder)
 }
 
 /// Parses a comparison of a transaction: `mod("key") > "0"`.
@@ -129,8 +129,8 @@ pub fn comparison(line: &str) -> Result<Compare, Failure> {
     };
     let text = String::from_utf8_lossy(&value).into_owned();
     let number = |radix| {
-        let told = |_| Failure::input(format!("invalid txn compare request: {line}"));
-        go::parse_int(&text, radix).map_err(told)
+        let to_failure = |_| Failure::input(format!("invalid txn compare request: {line}"));
+        go::parse_int(&text, radix).map_err(to_failure)
     };
     let (target, union) = match name {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),

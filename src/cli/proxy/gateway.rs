@@ -35,7 +35,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts the gateway
 #[derive(Args, Debug)]
-pub(super) struct Start {
+pub(super) struct GatewayFlags {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:23790")]
     listen_addr: String,
@@ -59,7 +59,7 @@ pub(super) struct Start {
     retry_delay: Duration,
 }
 
-impl Start {
+impl GatewayFlags {
     /// Runs the gateway until a signal stops it.
     pub fn run(&self, log: &Log, supervisor: &Supervisor) -> Result<Fault, String> {
         let (domain, service) = (&self.discovery_srv, &self.discovery_srv_name);
@@ -95,15 +95,15 @@ impl Start {
             );
         }
         let seed = seed()?;
-        let (sender, coming) = unbounded_channel();
+        let (sender, input) = unbounded_channel();
         tokio::spawn(accept(listener, sender.clone()));
-        let mut host = Connections {
+        let mut host = GatewayHost {
             clock: Clock::start(),
-            coming,
+            input,
             sender,
             signals: signals.1,
             clients: BTreeMap::new(),
-            last: LinkId::ZERO,
+            last_connection: LinkId::ZERO,
             addresses: targets
                 .iter()
                 .map(|target| target.address.to_string())
@@ -121,7 +121,7 @@ impl Start {
 
 /// Returns a random seed for choosing members.
 pub(super) fn seed() -> Result<u64, String> {
-    getrandom::u64().map_err(|error| format!("the system gives no random numbers: {error}"))
+    getrandom::u64().map_err(|error| format!("cannot read random numbers from the system: {error}"))
 }
 
 /// Parses the endpoint of a member as host and port, without the scheme and path of a URL.
@@ -147,14 +147,14 @@ fn target(found: &ClientTarget) -> Result<Target, String> {
 /// Rejects endpoints that resolve to the address of the gateway. It would connect to itself until
 /// no file descriptors are left.
 fn reject_own_address(listen: &str, targets: &[Target]) -> Result<(), String> {
-    let named = match listen.strip_prefix(':') {
+    let address = match listen.strip_prefix(':') {
         Some(port) => format!("0.0.0.0:{port}"),
         None => listen.to_owned(),
     };
-    let own = named.to_socket_addrs();
+    let own = address.to_socket_addrs();
     let own = own.map_err(|error| format!("failed to resolve listen host: {listen}: {error}"))?;
     let own: Vec<SocketAddr> = own.collect();
-    let leads_back = |target: SocketAddr| {
+    let is_loop = |target: SocketAddr| {
         own.iter().any(|own| {
             let is_own = own.ip().is_unspecified() && target.ip().is_loopback();
             *own == target || is_own && own.port() == target.port()
@@ -163,7 +163,7 @@ fn reject_own_address(listen: &str, targets: &[Target]) -> Result<(), String> {
     for target in targets {
         // A name that does not resolve yet may resolve later.
         let mut found = target.address.to_socket_addrs().into_iter().flatten();
-        if found.any(leads_back) {
+        if found.any(is_loop) {
             return Err(format!(
                 "endpoint {} should not resolve to the gateway listen addr ({listen})",
                 target.address
@@ -181,11 +181,11 @@ enum GatewayInput {
     Probed(usize, io::Result<()>),
 }
 
-async fn accept(listener: TcpListener, coming: UnboundedSender<GatewayInput>) {
+async fn accept(listener: TcpListener, input: UnboundedSender<GatewayInput>) {
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
-                if coming.send(GatewayInput::Client(client)).is_err() {
+                if input.send(GatewayInput::Client(client)).is_err() {
                     return;
                 }
             }
@@ -196,26 +196,26 @@ async fn accept(listener: TcpListener, coming: UnboundedSender<GatewayInput>) {
 }
 
 /// Host that runs a gateway on the event loop.
-struct Connections {
+struct GatewayHost {
     clock: Clock,
-    coming: UnboundedReceiver<GatewayInput>,
+    input: UnboundedReceiver<GatewayInput>,
     sender: UnboundedSender<GatewayInput>,
     signals: UnboundedReceiver<Event>,
     /// Clients that wait for a connection to a member.
     clients: BTreeMap<LinkId, TcpStream>,
-    last: LinkId,
+    last_connection: LinkId,
     addresses: Vec<String>,
     log: Log,
 }
 
-impl Connections {
-    fn take(&mut self, coming: GatewayInput) -> GatewayEvent {
-        match coming {
+impl GatewayHost {
+    fn on_input(&mut self, input: GatewayInput) -> GatewayEvent {
+        match input {
             GatewayInput::Client(client) => {
-                self.last = self.last.next();
-                self.clients.insert(self.last, client);
+                self.last_connection = self.last_connection.next();
+                self.clients.insert(self.last_connection, client);
                 GatewayEvent::Accepted {
-                    connection: self.last,
+                    connection: self.last_connection,
                 }
             }
             GatewayInput::Failed(connection, client, target, error) => {
@@ -234,7 +234,7 @@ impl Connections {
     }
 }
 
-impl Host<GatewayEvent, GatewayEffect> for Connections {
+impl Host<GatewayEvent, GatewayEffect> for GatewayHost {
     fn now(&self) -> Instant {
         self.clock.now()
     }
@@ -246,8 +246,8 @@ impl Host<GatewayEvent, GatewayEffect> for Connections {
     async fn wait(&mut self, until: Option<Instant>, events: &mut Vec<GatewayEvent>) {
         let clock = self.clock;
         tokio::select! {
-            Some(coming) = self.coming.recv() => {
-                let event = self.take(coming);
+            Some(input) = self.input.recv() => {
+                let event = self.on_input(input);
                 events.push(event);
             }
             Some(_) = self.signals.recv() => events.push(GatewayEvent::Terminate),
@@ -261,7 +261,7 @@ impl Host<GatewayEvent, GatewayEffect> for Connections {
                 let client = self.clients.remove(&connection);
                 let mut client = client.expect("a client waits until it is connected or refused");
                 let address = self.addresses[target].clone();
-                let coming = self.sender.clone();
+                let input = self.sender.clone();
                 tokio::spawn(async move {
                     match connect(&address).await {
                         Ok(mut member) => {
@@ -269,8 +269,8 @@ impl Host<GatewayEvent, GatewayEffect> for Connections {
                             let _ = copy_bidirectional(&mut client, &mut member).await;
                         }
                         Err(error) => {
-                            let _ = coming
-                                .send(GatewayInput::Failed(connection, client, target, error));
+                            let _ =
+                                input.send(GatewayInput::Failed(connection, client, target, error));
                         }
                     }
                 });
@@ -278,14 +278,14 @@ impl Host<GatewayEvent, GatewayEffect> for Connections {
             GatewayEffect::Refuse { connection } => drop(self.clients.remove(&connection)),
             GatewayEffect::Probe { target } => {
                 let address = self.addresses[target].clone();
-                let coming = self.sender.clone();
+                let input = self.sender.clone();
                 tokio::spawn(async move {
                     let outcome = connect(&address).await.map(drop);
-                    let _ = coming.send(GatewayInput::Probed(target, outcome));
+                    let _ = input.send(GatewayInput::Probed(target, outcome));
                 });
             }
             GatewayEffect::Log(line) => self.log.line(&line),
-            GatewayEffect::Halt(fault) => unreachable!("the event loop keeps {fault} to itself"),
+            GatewayEffect::Halt(fault) => unreachable!("the event loop handles Halt: {fault}"),
         }
     }
 }

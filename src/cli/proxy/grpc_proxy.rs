@@ -30,9 +30,9 @@ use tokio::{
 use super::{
     endpoints, gateway,
     host::ProxyHost,
-    own_tls::OwnTls,
+    listener_tls::ListenerTlsFlags,
     registration,
-    upstream::{Members, Upstream},
+    upstream::{MemberPool, Upstream},
 };
 use crate::{
     failure::Failure,
@@ -40,11 +40,11 @@ use crate::{
 };
 
 /// Time for clients to receive pending responses during shutdown.
-const GOODBYE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the proxy
 #[derive(Args, Debug)]
-pub(super) struct Start {
+pub(super) struct GrpcProxyFlags {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:23790")]
     listen_addr: String,
@@ -66,7 +66,7 @@ pub(super) struct Start {
     /// Has no effect: members without TLS from DNS records are always accepted
     #[arg(long)]
     insecure_discovery: bool,
-    /// Certificate to show to members; it must not have a common name
+    /// Certificate to present to members; it must not have a common name
     #[arg(long, default_value = "")]
     cert: String,
     /// Key of that certificate
@@ -79,7 +79,7 @@ pub(super) struct Start {
     #[arg(long)]
     insecure_skip_tls_verify: bool,
     #[command(flatten)]
-    tls: OwnTls,
+    tls: ListenerTlsFlags,
     /// Directory for generated certificates
     #[arg(long, default_value = "default.proxy")]
     data_dir: String,
@@ -139,7 +139,7 @@ pub(super) struct Start {
     pub debug: bool,
 }
 
-impl Start {
+impl GrpcProxyFlags {
     /// Runs the proxy until a signal stops it.
     pub fn run(&self, log: &Log, supervisor: &Supervisor) -> Result<Fault, String> {
         self.check()?;
@@ -173,7 +173,7 @@ impl Start {
         if !self.experimental_leasing_prefix.is_empty() {
             return Err(
                 "--experimental-leasing-prefix is not supported: start without it, and every \
-                 linearizable read asks the members"
+                 linearizable read is forwarded to a member"
                     .to_owned(),
             );
         }
@@ -207,7 +207,7 @@ impl Start {
             sync_interval: (!interval.is_zero()).then_some(interval),
             namespace: self.namespace.clone().into(),
             advertised: (!url.is_empty()).then(|| registration::member(url)),
-            registration: (!prefix.is_empty()).then(|| registration::of(prefix, url, ttl)),
+            registration: (!prefix.is_empty()).then(|| registration::record(prefix, url, ttl)),
             ordered: self.experimental_serializable_ordering,
         }
     }
@@ -242,13 +242,13 @@ impl Start {
             .map_err(|error| format!("cannot listen for signals: {error}"))?;
         let registry = Registry::new();
         let process = registry.register(platform::process_metrics());
-        process.expect("a registry takes one set");
+        process.expect("the registry is empty");
         let instruments = Instruments::new(registry, Detail::Basic, Arc::new(|| Duration::ZERO));
         let handle = Handle::measured(queue.0.clone(), self.limits(), instruments);
-        let shown = Arc::new(Shown::default());
-        handle.logins().keep(Arc::clone(&shown));
-        let (answers, answered) = unbounded_channel();
-        let members = Members::new(dialer, options, shown, answers.clone());
+        let tokens = Arc::new(Shown::default());
+        handle.logins().keep(Arc::clone(&tokens));
+        let (response_sender, responses) = unbounded_channel();
+        let members = MemberPool::new(dialer, options, tokens, response_sender.clone());
         let members = Arc::new(members);
         for endpoint in &found {
             members.add(endpoint)?;
@@ -256,18 +256,18 @@ impl Start {
         handle.stand_before(Arc::clone(&members) as _);
         let (stop, stopped) = watch::channel(false);
         let service = Service::new(handle.clone());
-        let mut serving = JoinSet::new();
+        let mut servers = JoinSet::new();
         for (listener, traffic) in listeners {
-            serving.spawn(service.only(traffic).serve(listener, stopped.clone()));
+            servers.spawn(service.only(traffic).serve(listener, stopped.clone()));
         }
         let fields = [
             ("address", json!(self.listen_addr)),
             ("endpoints", json!(found)),
         ];
         log.info("started gRPC proxy", &fields);
-        let upstream = Upstream::new(members, answers);
+        let upstream = Upstream::new(members, response_sender);
         let mut host = ProxyHost::new(
-            (queue.1, answered),
+            (queue.1, responses),
             upstream,
             handle.clone(),
             log.clone(),
@@ -279,12 +279,12 @@ impl Start {
         handle.close();
         drop(stopped);
         stop.send_replace(true);
-        let farewell = async {
-            while serving.join_next().await.is_some() {}
+        let drain = async {
+            while servers.join_next().await.is_some() {}
             drop(service);
             stop.closed().await;
         };
-        let _ = tokio::time::timeout(GOODBYE, farewell).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
         Ok(fault)
     }
 

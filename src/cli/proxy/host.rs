@@ -60,7 +60,7 @@ impl ProxyHost {
             Effect::Stream { stream, item } => self.handle.stream_item(stream, item),
             Effect::Log(line) => self.log.line(&line),
             Effect::Ready => self.ready(),
-            Effect::Halt(fault) => unreachable!("the event loop keeps {fault} to itself"),
+            Effect::Halt(fault) => unreachable!("the event loop handles Halt: {fault}"),
             Effect::Disk { .. } | Effect::Link(_) => {
                 unreachable!("a proxy has neither disks nor links")
             }
@@ -107,15 +107,17 @@ impl Host<ProxyEvent, ProxyEffect> for ProxyHost {
                 endpoint,
                 credentials,
                 request,
-            } => self.upstream.ask(ask, endpoint, &credentials, request),
-            ProxyEffect::GiveUp { ask } => self.upstream.give_up(ask),
+            } => self
+                .upstream
+                .send_request(ask, endpoint, &credentials, request),
+            ProxyEffect::GiveUp { ask } => self.upstream.cancel_request(ask),
             ProxyEffect::Watch {
                 source,
                 endpoint,
                 credentials,
                 create,
             } => self.upstream.watch(source, endpoint, &credentials, *create),
-            ProxyEffect::Progress { source } => self.upstream.ask_progress(source),
+            ProxyEffect::Progress { source } => self.upstream.request_progress(source),
             ProxyEffect::Unwatch { source } => self.upstream.unwatch(source),
             ProxyEffect::Endpoint { url } => {
                 let fields = [("endpoint", json!(&*url))];
@@ -124,11 +126,11 @@ impl Host<ProxyEvent, ProxyEffect> for ProxyHost {
                     Err(reason) => {
                         let fields = [("endpoint", json!(&*url)), ("error", json!(reason))];
                         self.log
-                            .warn("an endpoint that members name cannot be used", &fields);
+                            .warn("cannot use an endpoint from the member list", &fields);
                     }
                 }
             }
-            ProxyEffect::Turn { endpoint } => self.upstream.turn(endpoint),
+            ProxyEffect::Turn { endpoint } => self.upstream.select_endpoint(endpoint),
         }
     }
 }

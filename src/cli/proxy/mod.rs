@@ -3,7 +3,7 @@
 mod gateway;
 mod grpc_proxy;
 mod host;
-mod own_tls;
+mod listener_tls;
 mod registration;
 mod upstream;
 
@@ -21,7 +21,7 @@ use fated_server::{
 use serde_json::json;
 
 use crate::{
-    flags::{as_etcdctl, told},
+    flags::{as_etcdctl, error_text},
     subcommands::CommandLine,
 };
 
@@ -35,7 +35,7 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Hands connections on to members, whatever is spoken on them
+    /// Forwards TCP connections to members without reading them
     Gateway {
         #[command(subcommand)]
         command: Gateway,
@@ -49,12 +49,12 @@ enum Command {
 
 #[derive(Subcommand, Debug)]
 enum Gateway {
-    Start(gateway::Start),
+    Start(gateway::GatewayFlags),
 }
 
 #[derive(Subcommand, Debug)]
 enum GrpcProxy {
-    Start(Box<grpc_proxy::Start>),
+    Start(Box<grpc_proxy::GrpcProxyFlags>),
 }
 
 /// Returns true if the first argument selects one of the proxies.
@@ -69,7 +69,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
     let parsed = command
         .try_get_matches_from(&line.arguments)
         .and_then(|matches| Arguments::from_arg_matches(&matches));
-    let asked = match parsed {
+    let subcommand = match parsed {
         Ok(Arguments { command }) => command,
         Err(error) => {
             return match error.kind() {
@@ -80,7 +80,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
                 kind => {
                     let text = match kind {
                         ErrorKind::InvalidSubcommand => line.unknown_command(),
-                        _ => told(&error),
+                        _ => error_text(&error),
                     };
                     eprintln!("Error: {text}\nRun '{} --help' for usage.", line.path());
                     ExitCode::FAILURE
@@ -88,7 +88,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
             };
         }
     };
-    let level = match &asked {
+    let level = match &subcommand {
         Command::GrpcProxy {
             command: GrpcProxy::Start(start),
         } if start.debug => LogLevel::Debug,
@@ -102,7 +102,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
         }
     };
     fated_server::startup::start::raise_file_limit();
-    let ended = match asked {
+    let result = match subcommand {
         Command::Gateway {
             command: Gateway::Start(start),
         } => start.run(&log, supervisor),
@@ -110,7 +110,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
             command: GrpcProxy::Start(start),
         } => start.run(&log, supervisor),
     };
-    let code = match ended {
+    let code = match result {
         Ok(Fault::Stopped) => ExitCode::SUCCESS,
         Ok(fault) => {
             log.error(&fault.to_string(), &[]);

@@ -21,7 +21,7 @@ pub(super) fn member(url: &str) -> Member {
 }
 
 /// Returns the registration of this proxy.
-pub(super) fn of(prefix: &str, url: &str, ttl: i64) -> Registration {
+pub(super) fn record(prefix: &str, url: &str, ttl: i64) -> Registration {
     let metadata = json!({ "name": hostname() }).to_string();
     let value = json!({ "Op": 0, "Addr": url, "Metadata": metadata });
     Registration {
@@ -39,7 +39,9 @@ fn read(pair: &KeyValue) -> Option<Member> {
     let address = value.get("Addr")?.as_str()?.to_owned();
     let metadata = value.get("Metadata").and_then(Value::as_str);
     let metadata: Option<Value> = metadata.and_then(|text| serde_json::from_str(text).ok());
-    let name = metadata.as_ref().and_then(|it| it.get("name")?.as_str());
+    let name = metadata
+        .as_ref()
+        .and_then(|value| value.get("name")?.as_str());
     Some(Member {
         name: name.unwrap_or_default().to_owned(),
         client_ur_ls: vec![address],
@@ -53,7 +55,7 @@ mod tests {
 
     #[test]
     fn what_is_stored_is_read_again_and_nothing_else_is() {
-        let stored = of("/proxies", "10.0.0.1:23790", 60);
+        let stored = record("/proxies", "10.0.0.1:23790", 60);
         assert_eq!(&stored.key[..], b"/proxies/10.0.0.1:23790");
         let pair = |value: &Bytes| KeyValue {
             value: value.clone(),

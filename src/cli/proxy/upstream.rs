@@ -37,41 +37,41 @@ use tower::ServiceExt;
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Connections to all members, shared by all requests.
-pub(super) struct Members {
+pub(super) struct MemberPool {
     dialer: Dialer,
     options: ClientOptions,
-    shown: Arc<Shown>,
+    tokens: Arc<Shown>,
     /// Members by number. `None` if the address is invalid.
-    all: Mutex<Vec<Option<Member>>>,
+    connections: Mutex<Vec<Option<MemberConnection>>>,
     current: AtomicUsize,
     events: UnboundedSender<ProxyEvent>,
 }
 
 #[derive(Clone)]
-struct Member {
+struct MemberConnection {
     dialer: Arc<Dialer>,
     channel: Channel,
 }
 
-impl std::fmt::Debug for Members {
+impl std::fmt::Debug for MemberPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Members").finish_non_exhaustive()
     }
 }
 
-impl Members {
+impl MemberPool {
     /// Creates an empty set of members.
     pub fn new(
         dialer: Dialer,
         options: ClientOptions,
-        shown: Arc<Shown>,
+        tokens: Arc<Shown>,
         events: UnboundedSender<ProxyEvent>,
     ) -> Self {
         Self {
             dialer,
             options,
-            shown,
-            all: Mutex::default(),
+            tokens,
+            connections: Mutex::default(),
             current: AtomicUsize::new(0),
             events,
         }
@@ -83,39 +83,48 @@ impl Members {
         let member = dialer.map(|dialer| {
             let dialer = Arc::new(dialer);
             let channel = dialer.channel(&self.options);
-            Member { dialer, channel }
+            MemberConnection { dialer, channel }
         });
         let (member, outcome) = match member {
             Ok(member) => (Some(member), Ok(())),
             Err(reason) => (None, Err(reason)),
         };
-        self.all().push(member);
+        self.connections().push(member);
         outcome
     }
 
-    fn all(&self) -> MutexGuard<'_, Vec<Option<Member>>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    fn connections(&self) -> MutexGuard<'_, Vec<Option<MemberConnection>>> {
+        self.connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn at(&self, endpoint: usize) -> Option<Member> {
-        self.all().get(endpoint).cloned().flatten()
+    fn get(&self, endpoint: usize) -> Option<MemberConnection> {
+        self.connections().get(endpoint).cloned().flatten()
     }
 
     /// Returns all members, beginning with the current one.
-    fn in_turn(&self) -> Vec<(usize, Member)> {
-        let all = self.all();
+    fn in_failover_order(&self) -> Vec<(usize, MemberConnection)> {
+        let connections = self.connections();
         let first = self.current.load(Ordering::Relaxed);
-        let order = (0..all.len()).map(|step| (first + step) % all.len());
+        let order = (0..connections.len()).map(|step| (first + step) % connections.len());
         order
-            .filter_map(|at| Some((at, all[at].clone()?)))
+            .filter_map(|index| Some((index, connections[index].clone()?)))
             .collect()
     }
 
-    fn sign<T>(&self, credentials: &Credentials, message: T) -> Result<Outgoing<T>, ApiError> {
+    fn with_token<T>(
+        &self,
+        credentials: &Credentials,
+        message: T,
+    ) -> Result<Outgoing<T>, ApiError> {
         let mut request = Outgoing::new(message);
         if let Identity::Token(digest) = &credentials.identity {
             // The proxy no longer has the token. This error makes the client log in again.
-            let token = self.shown.token(digest).ok_or(ApiError::InvalidAuthToken)?;
+            let token = self
+                .tokens
+                .token(digest)
+                .ok_or(ApiError::InvalidAuthToken)?;
             let token = AsciiMetadataValue::try_from(&*token);
             let token = token.map_err(|_| ApiError::InvalidAuthToken)?;
             request.metadata_mut().insert("token", token);
@@ -124,9 +133,9 @@ impl Members {
     }
 }
 
-impl Behind for Members {
+impl Behind for MemberPool {
     fn pass(&self, request: HttpRequest<Body>) -> BoxFuture<'static, HttpResponse<Body>> {
-        let members = self.in_turn();
+        let members = self.in_failover_order();
         let events = self.events.clone();
         Box::pin(async move {
             let (head, body) = request.into_parts();
@@ -136,30 +145,30 @@ impl Behind for Members {
             };
             // Only the leader can transfer leadership, so followers are skipped.
             let is_for_leader = head.uri.path().ends_with("/MoveLeader");
-            let mut refused = Status::unavailable("no member can be reached");
+            let mut last_status = Status::unavailable("no member can be reached");
             for (endpoint, member) in members {
-                let whole = Body::new(Full::new(body.clone()));
-                let request = HttpRequest::from_parts(head.clone(), whole);
+                let full_body = Body::new(Full::new(body.clone()));
+                let request = HttpRequest::from_parts(head.clone(), full_body);
                 match member.channel.oneshot(request).await {
                     Ok(response) if is_for_leader && is_follower(&response) => {
-                        refused = status::of(ApiError::NotLeader);
+                        last_status = status::of(ApiError::NotLeader);
                         continue;
                     }
                     Ok(response) => return response,
-                    Err(error) => refused = Status::from_error(error.into()),
+                    Err(error) => last_status = Status::from_error(error.into()),
                 }
                 // Only a request that the member has not received may go to the next member.
-                if !is_connect_error(&refused) {
+                if !is_connect_error(&last_status) {
                     break;
                 }
                 let _ = events.send(ProxyEvent::Unreachable { endpoint });
             }
-            refused.into_http()
+            last_status.into_http()
         })
     }
 
     fn metrics(&self) -> BoxFuture<'static, Result<String, String>> {
-        let members = self.in_turn();
+        let members = self.in_failover_order();
         Box::pin(async move {
             let mut failure = "no member can be reached".to_owned();
             for (_, member) in members {
@@ -175,37 +184,37 @@ impl Behind for Members {
 
 /// Pending requests and open watches at members.
 pub(super) struct Upstream {
-    members: Arc<Members>,
+    members: Arc<MemberPool>,
     events: UnboundedSender<ProxyEvent>,
-    asks: BTreeMap<CallId, AbortHandle>,
+    calls: BTreeMap<CallId, AbortHandle>,
     watches: BTreeMap<StreamId, (UnboundedSender<WatchRequest>, AbortHandle)>,
 }
 
 impl Upstream {
     /// Creates an instance without requests. Responses go to `events`.
-    pub fn new(members: Arc<Members>, events: UnboundedSender<ProxyEvent>) -> Self {
+    pub fn new(members: Arc<MemberPool>, events: UnboundedSender<ProxyEvent>) -> Self {
         Self {
             members,
             events,
-            asks: BTreeMap::new(),
+            calls: BTreeMap::new(),
             watches: BTreeMap::new(),
         }
     }
 
-    /// Adds a member, see `Members::add`.
+    /// Adds a member, see `MemberPool::add`.
     pub fn add(&self, endpoint: &str) -> Result<(), String> {
         self.members.add(endpoint)
     }
 
     /// Selects the member that receives forwarded requests first.
-    pub fn turn(&self, endpoint: usize) {
+    pub fn select_endpoint(&self, endpoint: usize) {
         self.members.current.store(endpoint, Ordering::Relaxed);
     }
 
     /// Removes the tasks of completed requests and watches.
     pub fn on_event(&mut self, event: &ProxyEvent) {
         match event {
-            ProxyEvent::Answered { ask, .. } => drop(self.asks.remove(ask)),
+            ProxyEvent::Answered { ask: call_id, .. } => drop(self.calls.remove(call_id)),
             ProxyEvent::Unwatched { source, .. } => drop(self.watches.remove(source)),
             ProxyEvent::Client(_) | ProxyEvent::Watched { .. } | ProxyEvent::Unreachable { .. } => {
             }
@@ -213,9 +222,9 @@ impl Upstream {
     }
 
     /// Sends a request to a member. The response arrives as an event.
-    pub fn ask(
+    pub fn send_request(
         &mut self,
-        ask: CallId,
+        call_id: CallId,
         endpoint: usize,
         credentials: &Credentials,
         request: Request,
@@ -223,18 +232,21 @@ impl Upstream {
         let (members, events) = (Arc::clone(&self.members), self.events.clone());
         let credentials = credentials.clone();
         let task = tokio::spawn(async move {
-            let outcome = match members.at(endpoint) {
-                Some(member) => answer(&members, &member, &credentials, request).await,
+            let outcome = match members.get(endpoint) {
+                Some(member) => forward(&members, &member, &credentials, request).await,
                 None => Err(Failure::Unreachable),
             };
-            let _ = events.send(ProxyEvent::Answered { ask, outcome });
+            let _ = events.send(ProxyEvent::Answered {
+                ask: call_id,
+                outcome,
+            });
         });
-        self.asks.insert(ask, task.abort_handle());
+        self.calls.insert(call_id, task.abort_handle());
     }
 
     /// Cancels a request.
-    pub fn give_up(&mut self, ask: CallId) {
-        if let Some(task) = self.asks.remove(&ask) {
+    pub fn cancel_request(&mut self, call_id: CallId) {
+        if let Some(task) = self.calls.remove(&call_id) {
             task.abort();
         }
     }
@@ -248,25 +260,31 @@ impl Upstream {
         create: WatchCreateRequest,
     ) {
         let (members, events) = (Arc::clone(&self.members), self.events.clone());
-        let (requests, asked) = unbounded_channel();
+        let (requests, request_queue) = unbounded_channel();
         let create = RequestUnion::CreateRequest(create);
         let _ = requests.send(WatchRequest {
             request_union: Some(create),
         });
         let credentials = credentials.clone();
         let task = tokio::spawn(async move {
-            let watching = watch(&members, endpoint, &credentials, asked, |response| {
-                let response = Box::new(response);
-                let _ = events.send(ProxyEvent::Watched { source, response });
-            });
-            let failure = watching.await;
+            let stream_task = watch(
+                &members,
+                endpoint,
+                &credentials,
+                request_queue,
+                |response| {
+                    let response = Box::new(response);
+                    let _ = events.send(ProxyEvent::Watched { source, response });
+                },
+            );
+            let failure = stream_task.await;
             let _ = events.send(ProxyEvent::Unwatched { source, failure });
         });
         self.watches.insert(source, (requests, task.abort_handle()));
     }
 
     /// Requests a progress notification for a watch.
-    pub fn ask_progress(&self, source: StreamId) {
+    pub fn request_progress(&self, source: StreamId) {
         if let Some((requests, _)) = self.watches.get(&source) {
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             // The stream may have just ended.
@@ -286,16 +304,16 @@ impl Upstream {
 
 /// Passes on the responses of a watch until its stream ends. Returns the reason.
 async fn watch(
-    members: &Members,
+    members: &MemberPool,
     endpoint: usize,
     credentials: &Credentials,
-    asked: UnboundedReceiver<WatchRequest>,
-    tell: impl Fn(WatchResponse),
+    request_queue: UnboundedReceiver<WatchRequest>,
+    on_response: impl Fn(WatchResponse),
 ) -> Failure {
-    let Some(member) = members.at(endpoint) else {
+    let Some(member) = members.get(endpoint) else {
         return Failure::Unreachable;
     };
-    let request = members.sign(credentials, UnboundedReceiverStream::new(asked));
+    let request = members.with_token(credentials, UnboundedReceiverStream::new(request_queue));
     let mut request = match request {
         Ok(request) => request,
         Err(error) => return Failure::Said(error),
@@ -305,41 +323,41 @@ async fn watch(
     request.metadata_mut().insert("hasleader", has_leader);
     let mut grpc = grpc(&member, members);
     if let Err(error) = grpc.ready().await {
-        return failure(&Status::from_error(error.into()));
+        return classify_status(&Status::from_error(error.into()));
     }
     let path = PathAndQuery::from_static(WatchRequest::PATH);
     let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
     let mut responses = match grpc.streaming(request, path, codec).await {
         Ok(responses) => responses.into_inner(),
-        Err(status) => return failure(&status),
+        Err(status) => return classify_status(&status),
     };
     loop {
         match responses.message().await {
-            Ok(Some(response)) => tell(response),
+            Ok(Some(response)) => on_response(response),
             Ok(None) => return Failure::Lost,
-            Err(status) => return failure(&status),
+            Err(status) => return classify_status(&status),
         }
     }
 }
 
-fn grpc(member: &Member, members: &Members) -> Grpc<Channel> {
+fn grpc(member: &MemberConnection, members: &MemberPool) -> Grpc<Channel> {
     Grpc::new(member.channel.clone())
         .max_decoding_message_size(members.options.response_bytes_max)
         .max_encoding_message_size(usize::MAX)
 }
 
-async fn answer(
-    members: &Members,
-    member: &Member,
+async fn forward(
+    members: &MemberPool,
+    member: &MemberConnection,
     credentials: &Credentials,
     request: Request,
 ) -> Result<Response, Failure> {
-    macro_rules! asked {
+    macro_rules! dispatch {
         ($($kind:ident)*) => {
             match request {
                 $(Request::$kind(message) => {
-                    let answer = call(members, member, credentials, message).await;
-                    answer.map(Response::$kind)
+                    let response = call(members, member, credentials, message).await;
+                    response.map(Response::$kind)
                 })*
                 Request::LeaseKeepAlive(message) => {
                     renew(members, member, credentials, message).await
@@ -358,7 +376,7 @@ async fn answer(
             }
         };
     }
-    asked! {
+    dispatch! {
         Range Put DeleteRange Txn Compact LeaseGrant LeaseRevoke LeaseTimeToLive LeaseLeases
         MemberList MemberAdd MemberRemove MemberUpdate MemberPromote Alarm Status Defragment Hash
         HashKv MoveLeader Downgrade
@@ -366,46 +384,50 @@ async fn answer(
 }
 
 async fn call<Q: UnaryCall>(
-    members: &Members,
-    member: &Member,
+    members: &MemberPool,
+    member: &MemberConnection,
     credentials: &Credentials,
     message: Q,
 ) -> Result<Q::Response, Failure> {
-    let request = members.sign(credentials, message).map_err(Failure::Said)?;
+    let request = members
+        .with_token(credentials, message)
+        .map_err(Failure::Said)?;
     let mut grpc = grpc(member, members);
     let ready = grpc.ready().await;
-    ready.map_err(|error| failure(&Status::from_error(error.into())))?;
+    ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
     let path = PathAndQuery::from_static(Q::PATH);
     let codec = ProstCodec::<Q, Q::Response>::default();
-    let answer = grpc.unary(request, path, codec).await;
-    answer
+    let response = grpc.unary(request, path, codec).await;
+    response
         .map(tonic::Response::into_inner)
-        .map_err(|status| failure(&status))
+        .map_err(|status| classify_status(&status))
 }
 
 /// Sends one keep-alive. Each has a separate stream.
 async fn renew(
-    members: &Members,
-    member: &Member,
+    members: &MemberPool,
+    member: &MemberConnection,
     credentials: &Credentials,
     message: LeaseKeepAliveRequest,
 ) -> Result<Response, Failure> {
     let id = message.id;
     let messages = tokio_stream::once(message);
-    let request = members.sign(credentials, messages).map_err(Failure::Said)?;
+    let request = members
+        .with_token(credentials, messages)
+        .map_err(Failure::Said)?;
     let mut grpc = grpc(member, members);
     let ready = grpc.ready().await;
-    ready.map_err(|error| failure(&Status::from_error(error.into())))?;
+    ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
     let path = PathAndQuery::from_static(LeaseKeepAliveRequest::PATH);
-    let answers = grpc.streaming(request, path, ProstCodec::default()).await;
-    let answers = answers.map_err(|status| failure(&status))?;
-    match answers.into_inner().next().await {
-        Some(Ok(answer)) => {
-            let answer: LeaseKeepAliveResponse = answer;
-            assert_eq!(answer.id, id, "a stream answers what was asked on it");
-            Ok(Response::LeaseKeepAlive(answer))
+    let responses = grpc.streaming(request, path, ProstCodec::default()).await;
+    let responses = responses.map_err(|status| classify_status(&status))?;
+    match responses.into_inner().next().await {
+        Some(Ok(response)) => {
+            let response: LeaseKeepAliveResponse = response;
+            assert_eq!(response.id, id, "the response is for the requested lease");
+            Ok(Response::LeaseKeepAlive(response))
         }
-        Some(Err(status)) => Err(failure(&status)),
+        Some(Err(status)) => Err(classify_status(&status)),
         None => Err(Failure::Lost),
     }
 }
@@ -428,7 +450,7 @@ fn is_connect_error(status: &Status) -> bool {
 }
 
 /// Converts a status to a failure. Errors of etcd are identified by their texts.
-fn failure(status: &Status) -> Failure {
+fn classify_status(status: &Status) -> Failure {
     if is_connect_error(status) {
         return Failure::Unreachable;
     }

@@ -40,16 +40,16 @@ use self::secret::Secret;
 /// certificates that it signs.
 const CA_YEARS: u32 = 10;
 /// Hosts in the certificates of all members, for connections from their own machine.
-const OWN_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Purposes of a member's certificate. Members connect to each other, so they are clients, too.
-const MEMBER: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
+const MEMBER_KEY_USAGES: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
 
 /// Makes certificates for TLS between members and with clients
 ///
 /// The folder gets ca.crt, and server, peer and client, each with a .crt and a .key. Members and
 /// clients need all files except ca.key: anybody who has that one can issue valid certificates.
 ///
-/// Called again, it keeps the CA and all keys, and issues the certificates anew: for more time, and
+/// Called again, it keeps the CA and all keys, and reissues the certificates: for more time, and
 /// for further hosts if some are given. Running members notice within ten seconds.
 #[derive(Args, Debug)]
 pub struct Certificates {
@@ -78,7 +78,7 @@ fn check_host(text: &str) -> Result<(), String> {
     match text.parse::<IpAddr>().is_ok() || DnsName::try_from(name).is_ok() {
         true => Ok(()),
         false => Err(format!(
-            "{text:?} is no host: give a name or an address, without scheme and port"
+            "{text:?} is not a valid host: give a name or an address, without scheme and port"
         )),
     }
 }
@@ -98,7 +98,7 @@ impl Certificates {
     /// Creates missing files and reissues the certificates.
     pub fn run(&self) -> Result<(), String> {
         self.hosts.iter().try_for_each(|host| check_host(host))?;
-        fs::create_dir_all(&self.dir).map_err(|error| failed(&self.dir, &error))?;
+        fs::create_dir_all(&self.dir).map_err(|error| path_error(&self.dir, &error))?;
         match self.secret.as_deref().map(Secret::open).transpose()? {
             Some(mut secret) => {
                 secret.unpack(&self.dir)?;
@@ -111,21 +111,21 @@ impl Certificates {
 
     fn issue(&self) -> Result<(), String> {
         let ca = Ca::open(&self.dir)?;
-        let ends = SystemTime::now() + DAY * 365 * self.years;
+        let expiry = SystemTime::now() + DAY * 365 * self.years;
         let client = self.user.as_deref().unwrap_or("client");
         for (name, purposes) in [
-            ("server", MEMBER),
-            ("peer", MEMBER),
+            ("server", MEMBER_KEY_USAGES),
+            ("peer", MEMBER_KEY_USAGES),
             (client, &[ClientAuth]),
         ] {
             let path = self.dir.join(format!("{name}.crt"));
             let mut hosts = ca.hosts_of(&path)?;
-            let mut params = params(ends.min(ca.ends));
+            let mut params = params(expiry.min(ca.expiry));
             params.extended_key_usages = purposes.to_vec();
             params.use_authority_key_identifier_extension = true;
-            if purposes == MEMBER {
+            if purposes == MEMBER_KEY_USAGES {
                 let given = self.hosts.iter().cloned();
-                let given = OWN_HOSTS.map(str::to_owned).into_iter().chain(given);
+                let given = LOOPBACK_HOSTS.map(str::to_owned).into_iter().chain(given);
                 for host in given {
                     if !hosts.contains(&host) {
                         hosts.push(host);
@@ -136,17 +136,17 @@ impl Certificates {
                 params.distinguished_name.push(DnType::CommonName, user);
             }
             let key = key(&path.with_extension("key"))?;
-            let made = params
+            let certificate = params
                 .signed_by(&key, &ca.issuer)
                 .map_err(certificate_error)?;
-            ca.check(made.der())?;
-            replace(&path, &made.pem())?;
-            let whom = match hosts.is_empty() {
+            ca.check(certificate.der())?;
+            replace(&path, &certificate.pem())?;
+            let hosts_text = match hosts.is_empty() {
                 true => String::new(),
                 false => format!(" for {}", hosts.join(", ")),
             };
             let until = params.not_after.date();
-            eprintln!("issued {}{whom}, until {until}", path.display());
+            eprintln!("issued {}{hosts_text}, until {until}", path.display());
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ struct Ca {
     path: PathBuf,
     /// Encoded subject of the CA's certificate.
     subject: Vec<u8>,
-    ends: SystemTime,
+    expiry: SystemTime,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -175,20 +175,20 @@ impl Ca {
                 params.use_authority_key_identifier_extension = true;
                 params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
                 params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-                let made = params.self_signed(&key).map_err(certificate_error)?;
-                replace(&path, &made.pem())?;
-                eprintln!("made a CA, {}; keep its ca.key to yourself", path.display());
+                let certificate = params.self_signed(&key).map_err(certificate_error)?;
+                replace(&path, &certificate.pem())?;
+                eprintln!("created a CA, {}; keep its ca.key secret", path.display());
             }
             (true, false) => {
                 return Err(format!(
-                    "{} is there without its ca.key: make certificates where that key lies, or \
+                    "{} exists without its ca.key: issue certificates where that key is stored, or \
                      give another --dir for a new CA",
                     path.display()
                 ));
             }
             (false, true) => {
                 return Err(format!(
-                    "{} is there without its ca.crt: put that back, or give another --dir for a \
+                    "{} exists without its ca.crt: restore that file, or give another --dir for a \
                      new CA",
                     key_path.display()
                 ));
@@ -200,20 +200,20 @@ impl Ca {
     fn read(path: PathBuf, key: KeyPair) -> Result<Self, String> {
         let der = certificate(&path)?;
         let parsed = parse(&path, &der)?;
-        let wrong = |what: &str| Err(format!("{}: {what}", path.display()));
+        let invalid = |reason: &str| Err(format!("{}: {reason}", path.display()));
         if !parsed.is_ca() {
-            return wrong("this is not the certificate of a CA; give another --dir");
+            return invalid("this is not the certificate of a CA; give another --dir");
         }
         if parsed.public_key().raw != key.subject_public_key_info() {
-            return wrong("ca.key beside it belongs to another certificate");
+            return invalid("ca.key beside it belongs to another certificate");
         }
-        let ends = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
-        let ends = UNIX_EPOCH + Duration::from_secs(ends);
-        if ends < SystemTime::now() {
-            return wrong("this CA has run out; give another --dir for a new one");
+        let expiry = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
+        let expiry = UNIX_EPOCH + Duration::from_secs(expiry);
+        if expiry < SystemTime::now() {
+            return invalid("this CA has expired; give another --dir for a new one");
         }
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished(parsed.subject())
+        params.distinguished_name = to_distinguished_name(parsed.subject())
             .map_err(|reason| format!("{}: its subject: {reason}", path.display()))?;
         // Issued certificates refer to the CA's key by the identifier in the CA's own certificate.
         for extension in parsed.extensions() {
@@ -224,7 +224,7 @@ impl Ca {
         let subject = parsed.subject().as_raw().to_vec();
         Ok(Self {
             subject,
-            ends,
+            expiry,
             issuer: Issuer::new(params, key),
             path,
         })
@@ -246,7 +246,7 @@ impl Ca {
         }
         let names = parsed.subject_alternative_name().ok().flatten();
         let names = names.iter().flat_map(|names| &names.value.general_names);
-        Ok(names.filter_map(text_of).collect())
+        Ok(names.filter_map(host_text).collect())
     }
 
     /// Rejects an issued certificate if the encoding of its issuer differs from the CA's subject.
@@ -255,15 +255,15 @@ impl Ca {
         match parse(&self.path, issued)?.issuer().as_raw() == self.subject {
             true => Ok(()),
             false => Err(format!(
-                "{}: its subject is written in a way that cannot be repeated here; issue \
-                 certificates with what has made it, or give another --dir for a new CA",
+                "{}: the encoding of its subject is not supported; issue \
+                 certificates with the tool that created it, or give another --dir for a new CA",
                 self.path.display()
             )),
         }
     }
 }
 
-fn text_of(name: &GeneralName<'_>) -> Option<String> {
+fn host_text(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => match bytes.len() {
@@ -276,10 +276,13 @@ fn text_of(name: &GeneralName<'_>) -> Option<String> {
 }
 
 /// Converts the subject of a CA. Each attribute keeps its string type.
-fn distinguished(name: &X509Name<'_>) -> Result<DistinguishedName, String> {
+fn to_distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, String> {
     let mut found = DistinguishedName::new();
     for part in name.iter_attributes() {
-        let kind = part.attr_type().iter().ok_or("a part of an odd kind")?;
+        let kind = part
+            .attr_type()
+            .iter()
+            .ok_or("unsupported attribute type")?;
         let text = part.as_str().map_err(|error| error.to_string())?;
         let value = match part.attr_value().header.tag() {
             Tag::PrintableString => {
@@ -295,14 +298,14 @@ fn distinguished(name: &X509Name<'_>) -> Result<DistinguishedName, String> {
 
 /// Returns the first certificate of a file.
 fn certificate(path: &Path) -> Result<CertificateDer<'static>, String> {
-    let file = fs::read(path).map_err(|error| failed(path, &error))?;
+    let file = fs::read(path).map_err(|error| path_error(path, &error))?;
     let found = PemFile::read(&file).certificates();
-    let found = found.map_err(|error| unusable(path, &error))?;
+    let found = found.map_err(|error| unusable_file_error(path, &error))?;
     Ok(found.into_iter().next().expect("there is at least one"))
 }
 
 /// Formats the error for a file that cannot be used, with the remedy.
-fn unusable(path: &Path, reason: &dyn std::fmt::Display) -> String {
+fn unusable_file_error(path: &Path, reason: &dyn std::fmt::Display) -> String {
     format!(
         "{}: {reason}; or move it away for a new one",
         path.display()
@@ -312,8 +315,8 @@ fn unusable(path: &Path, reason: &dyn std::fmt::Display) -> String {
 fn parse<'a>(path: &Path, der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
     let parsed = X509Certificate::from_der(der);
     // The parser's error may contain bytes of the file.
-    let parsed =
-        parsed.map_err(|_| unusable(path, &"the certificate is damaged; copy it again"))?;
+    let parsed = parsed
+        .map_err(|_| unusable_file_error(path, &"the certificate is damaged; copy it again"))?;
     Ok(parsed.1)
 }
 
@@ -322,17 +325,17 @@ fn key(path: &Path) -> Result<KeyPair, String> {
     match fs::read(path) {
         Ok(file) => {
             let found = PemFile::read(&file).private_key();
-            let found = found.map_err(|error| unusable(path, &error))?;
+            let found = found.map_err(|error| unusable_file_error(path, &error))?;
             // The library's error may contain bytes of the key.
-            KeyPair::try_from(&found).map_err(|_| unusable(path, &fault_of(&found)))
+            KeyPair::try_from(&found).map_err(|_| unusable_file_error(path, &fault_of(&found)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let key = KeyPair::generate().map_err(certificate_error)?;
             let written = create(path, key.serialize_pem().as_bytes());
-            written.map_err(|error| failed(path, &error))?;
+            written.map_err(|error| path_error(path, &error))?;
             Ok(key)
         }
-        Err(error) => Err(failed(path, &error)),
+        Err(error) => Err(path_error(path, &error)),
     }
 }
 
@@ -347,14 +350,14 @@ fn create(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Replaces a certificate atomically, because members may read it at the same time.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
-    let beside = path.with_extension("crt.new");
-    let written = fs::write(&beside, text)
-        .and_then(|()| fs::set_permissions(&beside, Permissions::from_mode(0o644)))
-        .and_then(|()| fs::rename(&beside, path));
-    written.map_err(|error| failed(path, &error))
+    let temporary = path.with_extension("crt.new");
+    let written = fs::write(&temporary, text)
+        .and_then(|()| fs::set_permissions(&temporary, Permissions::from_mode(0o644)))
+        .and_then(|()| fs::rename(&temporary, path));
+    written.map_err(|error| path_error(path, &error))
 }
 
-fn failed(path: &Path, error: &io::Error) -> String {
+fn path_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {error}", path.display())
 }
 

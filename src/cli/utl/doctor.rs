@@ -11,7 +11,7 @@ use fated_server::{
     startup::data_dir::{etcd_data_error, find_etcd_data, has_member},
 };
 
-use super::stopped::{Place, Stopped};
+use super::offline::{MemberDirs, OfflineMember};
 
 /// Percentage of data in a store below which a defragmentation is recommended.
 const USED_MIN_PERCENT: u64 = 50;
@@ -22,7 +22,7 @@ const SMALL_BYTES: u64 = 64 << 20;
 #[derive(Args, Debug)]
 pub struct Doctor {
     #[command(flatten)]
-    place: Place,
+    dirs: MemberDirs,
 }
 
 /// Results of the examination.
@@ -34,38 +34,38 @@ struct Findings {
 }
 
 impl Findings {
-    fn fact(&mut self, name: &'static str, value: impl Display) {
+    fn add_fact(&mut self, name: &'static str, value: impl Display) {
         self.facts.push((name, value.to_string()));
     }
 }
 
 impl Doctor {
     /// Prints the findings. Returns an error if the directory has no usable member.
-    pub fn run(&self, patient: Duration) -> Result<(), String> {
-        let directory = &self.place.data_dir;
+    pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let directory = &self.dirs.data_dir;
         println!("{}", directory.display());
         let text = |fault: fated_core::kernel::Fault| fault.to_string();
         if !has_member(directory).map_err(text)? {
             return Err(match find_etcd_data(directory).map_err(text)? {
                 Some(found) => etcd_data_error(directory, &found, ""),
                 None => format!(
-                    "{} holds no member: a start founds a new one there, with nothing in it",
+                    "{} holds no member: starting the server creates a new, empty member there",
                     directory.display()
                 ),
             });
         }
-        let stopped = Stopped::open(&self.place, patient)?;
-        let mut found = Findings::default();
-        log(&mut found, stopped.log.as_ref());
-        let machine = stopped.state().map_err(text)?;
-        store(&mut found, &machine, stopped.log.as_ref());
-        size(&mut found, &stopped.store, directory);
-        for (name, value) in &found.facts {
+        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let mut findings = Findings::default();
+        log(&mut findings, member.log.as_ref());
+        let machine = member.state().map_err(text)?;
+        store(&mut findings, &machine, member.log.as_ref());
+        size(&mut findings, &member.store, directory);
+        for (name, value) in &findings.facts {
             println!("  {name:<12} {value}");
         }
-        match found.advice.is_empty() {
-            true => println!("All is well: start the member as always."),
-            false => found
+        match findings.advice.is_empty() {
+            true => println!("No problems found: start the member as usual."),
+            false => findings
                 .advice
                 .iter()
                 .for_each(|advice| println!("- {advice}")),
@@ -74,10 +74,10 @@ impl Doctor {
     }
 }
 
-fn log(found: &mut Findings, log: Option<&Recovered>) {
+fn log(findings: &mut Findings, log: Option<&Recovered>) {
     let Some(log) = log else {
-        found.fact("log", "none");
-        found.advice.push(
+        findings.add_fact("log", "none");
+        findings.advice.push(
             "There is a store but no log: what was written last may be missing. Bring the log \
              back (--wal-dir), or remove the directory and let the member join again."
                 .to_owned(),
@@ -85,10 +85,10 @@ fn log(found: &mut Findings, log: Option<&Recovered>) {
         return;
     };
     let (cluster, member) = log.header;
-    found.fact("cluster", format_args!("{:x}", cluster.get()));
-    found.fact("member", format_args!("{:x}", member.get()));
+    findings.add_fact("cluster", format_args!("{:x}", cluster.get()));
+    findings.add_fact("member", format_args!("{:x}", member.get()));
     let last = log.entries.last().map_or(log.first, |entry| entry.id);
-    found.fact(
+    findings.add_fact(
         "log",
         format_args!(
             "entries {} to {}, term {}, committed up to {}",
@@ -99,44 +99,50 @@ fn log(found: &mut Findings, log: Option<&Recovered>) {
         ),
     );
     if let Some(torn) = &log.torn {
-        found.fact("torn end", torn);
-        found.advice.push(
-            "The last write was cut by a crash or a power failure. Nobody had been told of it, and \
-             the start goes on without it."
+        findings.add_fact("torn end", torn);
+        findings.advice.push(
+            "The last write was cut by a crash or a power failure. It was not acknowledged, and \
+             the member discards it at startup."
                 .to_owned(),
         );
     }
 }
 
-fn store(found: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&Recovered>) {
+fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&Recovered>) {
     let everything = RangeRequest {
         key: b"\0"[..].into(),
         range_end: b"\0"[..].into(),
         count_only: true,
         ..Default::default()
     };
-    let keys = machine.range(&everything).map_or(0, |answer| answer.count);
+    let keys = machine
+        .range(&everything)
+        .map_or(0, |response| response.count);
     let store = machine.store();
     let compacted = match store.compact_revision() {
         none if none <= 0 => String::new(),
         revision => format!(", history from {revision} on"),
     };
-    found.fact("revision", format_args!("{}{compacted}", store.revision()));
-    found.fact("keys", keys);
-    found.fact("leases", machine.lessor().len());
+    findings.add_fact("revision", format_args!("{}{compacted}", store.revision()));
+    findings.add_fact("keys", keys);
+    findings.add_fact("leases", machine.lessor().len());
     let users = machine.auth().users().count();
     let state = if machine.auth().is_enabled() {
         "have to log in"
     } else {
         "need not log in"
     };
-    found.fact("users", format_args!("{users}, clients {state}"));
-    let own = log.map_or(MemberId::new(0), |log| log.header.1);
+    findings.add_fact("users", format_args!("{users}, clients {state}"));
+    let local_id = log.map_or(MemberId::new(0), |log| log.header.1);
     let members: Vec<String> = machine
         .cluster()
         .members()
         .map(|member| {
-            let mark = if member.id == own { " (this one)" } else { "" };
+            let mark = if member.id == local_id {
+                " (this one)"
+            } else {
+                ""
+            };
             format!(
                 "{:x} {} {}{mark}",
                 member.id.get(),
@@ -145,37 +151,37 @@ fn store(found: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&Recove
             )
         })
         .collect();
-    found.fact("members", members.join("; "));
-    if machine.cluster().is_removed(own) {
-        found.advice.push(
+    findings.add_fact("members", members.join("; "));
+    if machine.cluster().is_removed(local_id) {
+        findings.advice.push(
             "This member was removed from its cluster and does not start again. Remove the \
-             directory; to bring the member back, add it anew."
+             directory; to bring the member back, add it again."
                 .to_owned(),
         );
     } else if members.is_empty() {
-        found.advice.push(
-            "It knows no members yet: it waits for its first snapshot from the others.".to_owned(),
-        );
+        findings
+            .advice
+            .push("The member list is empty: the member waits for its first snapshot.".to_owned());
     }
     for (kind, advice) in [
         (
             AlarmType::Nospace,
-            "An alarm of missing space stands, and puts are refused: compact, \
+            "The NOSPACE alarm is active, and puts are rejected: compact, \
             defragment, and then fatedctl alarm disarm.",
         ),
         (
             AlarmType::Corrupt,
-            "An alarm of corruption stands: members do not hold the same. Find \
-            out which with fatedctl endpoint hashkv, and let that one join anew.",
+            "The CORRUPT alarm is active: the data of members differs. Find \
+            out which with fatedctl endpoint hashkv, and let that one join again.",
         ),
     ] {
         if machine.alarms().any(kind) {
-            found.advice.push(advice.to_owned());
+            findings.advice.push(advice.to_owned());
         }
     }
 }
 
-fn size(found: &mut Findings, store: &Lmdb, directory: &Path) {
+fn size(findings: &mut Findings, store: &Lmdb, directory: &Path) {
     let Ok(size) = store.size() else {
         return;
     };
@@ -185,9 +191,9 @@ fn size(found: &mut Findings, store: &Lmdb, directory: &Path) {
         size_text(size.file_bytes),
         size_text(used)
     );
-    found.fact("store", text);
+    findings.add_fact("store", text);
     if size.file_bytes > SMALL_BYTES && used * 100 < size.file_bytes * USED_MIN_PERCENT {
-        found.advice.push(format!(
+        findings.advice.push(format!(
             "More than half of the store is free space: fatedutl defrag --data-dir {}",
             directory.display()
         ));

@@ -20,16 +20,16 @@ use fated_server::api::descriptors::POOL;
 use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 
-use super::stopped::{Place, Stopped};
+use super::offline::{MemberDirs, OfflineMember};
 
 /// Fields that are never printed.
-const SECRET: [&str; 4] = ["password", "hashedPassword", "token", "tokens"];
+const SECRET_FIELDS: [&str; 4] = ["password", "hashedPassword", "token", "tokens"];
 
 /// Prints the log of a stopped member, one entry per line
 #[derive(Args, Debug)]
 pub struct Log {
     #[command(flatten)]
-    place: Place,
+    dirs: MemberDirs,
     /// Index of the first printed entry.
     #[arg(long, default_value_t = 0)]
     from: u64,
@@ -39,21 +39,21 @@ pub struct Log {
 #[derive(Args, Debug)]
 pub struct Records {
     #[command(flatten)]
-    place: Place,
+    dirs: MemberDirs,
     /// Only this bucket, such as key, lease, members or authUsers.
     #[arg(long)]
     bucket: Option<String>,
 }
 
 /// Writes a line to standard output. Returns false if the reader has closed the pipe.
-fn line(out: &mut impl Write, value: &Value) -> Result<bool, String> {
+fn write_line(out: &mut impl Write, value: &Value) -> Result<bool, String> {
     match writeln!(out, "{value}") {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
         written => written.map(|()| true).map_err(|error| error.to_string()),
     }
 }
 
-fn end(mut out: impl Write) -> Result<(), String> {
+fn flush_output(mut out: impl Write) -> Result<(), String> {
     match out.flush() {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.to_string()),
         Ok(()) | Err(_) => Ok(()),
@@ -67,30 +67,30 @@ fn message(name: &str, bytes: &[u8]) -> Value {
     let read = descriptor.and_then(|found| DynamicMessage::decode(found, bytes).ok());
     match read.map(serde_json::to_value) {
         Some(Ok(mut value)) => {
-            hide(&mut value);
+            remove_secrets(&mut value);
             value
         }
         Some(Err(_)) | None => json!(STANDARD.encode(bytes)),
     }
 }
 
-fn hide(value: &mut Value) {
+fn remove_secrets(value: &mut Value) {
     match value {
         Value::Object(fields) => {
-            fields.retain(|name, _| !SECRET.contains(&&**name));
-            fields.values_mut().for_each(hide);
+            fields.retain(|name, _| !SECRET_FIELDS.contains(&&**name));
+            fields.values_mut().for_each(remove_secrets);
         }
-        Value::Array(values) => values.iter_mut().for_each(hide),
+        Value::Array(values) => values.iter_mut().for_each(remove_secrets),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
 
 impl Log {
     /// Prints the entries.
-    pub fn run(&self, patient: Duration) -> Result<(), String> {
-        let stopped = Stopped::open(&self.place, patient)?;
-        let Some(log) = stopped.log else {
-            return Err(format!("{} holds no log", self.place.log().display()));
+    pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let Some(log) = member.log else {
+            return Err(format!("{} holds no log", self.dirs.log().display()));
         };
         let mut out = BufWriter::new(io::stdout().lock());
         let committed = log.hard_state.commit;
@@ -103,24 +103,24 @@ impl Log {
                 EntryKind::Auth => ("auth", "fated.command.Command"),
                 EntryKind::ConfChange => ("confChange", "fated.command.ConfChangeCommand"),
             };
-            let whole = json!({
+            let object = json!({
                 "index": entry.id.index.get(),
                 "term": entry.id.term.get(),
                 "committed": entry.id.index <= committed,
                 "kind": kind,
                 "command": message(name, &entry.data),
             });
-            if !line(&mut out, &whole)? {
+            if !write_line(&mut out, &object)? {
                 break;
             }
         }
-        end(out)
+        flush_output(out)
     }
 }
 
 impl Records {
     /// Prints the records.
-    pub fn run(&self, patient: Duration) -> Result<(), String> {
+    pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
         let buckets = Bucket::ALL.into_iter().filter(|bucket| {
             self.bucket
                 .as_ref()
@@ -131,16 +131,13 @@ impl Records {
             let names: Vec<&str> = Bucket::ALL.iter().map(|bucket| bucket.name()).collect();
             return Err(format!("--bucket is one of {}", names.join(", ")));
         }
-        let stopped = Stopped::open(&self.place, patient)?;
-        let snapshot = stopped
-            .store
-            .snapshot()
-            .map_err(|error| error.to_string())?;
+        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let snapshot = member.store.snapshot().map_err(|error| error.to_string())?;
         let mut out = BufWriter::new(io::stdout().lock());
         let mut written = Ok(true);
         for bucket in buckets {
             let read = snapshot.range(bucket, &[], None, &mut |key, value| {
-                written = line(&mut out, &record(bucket, key, value));
+                written = write_line(&mut out, &record(bucket, key, value));
                 match written {
                     Ok(true) => ControlFlow::Continue(()),
                     Ok(false) | Err(_) => ControlFlow::Break(()),
@@ -151,7 +148,7 @@ impl Records {
                 break;
             }
         }
-        end(out)
+        flush_output(out)
     }
 }
 
@@ -164,14 +161,14 @@ fn record(bucket: Bucket, key: &[u8], value: &[u8]) -> Value {
             let key = json!({ "revision": revision, "deleted": deleted });
             (key, message("mvccpb.KeyValue", mvcc::plain(value)))
         }
-        Bucket::AuthUsers => (named(key), message("authpb.User", value)),
-        Bucket::AuthRoles => (named(key), message("authpb.Role", value)),
+        Bucket::AuthUsers => (key_as_text(key), message("authpb.User", value)),
+        Bucket::AuthRoles => (key_as_text(key), message("authpb.Role", value)),
         Bucket::Members => (
             json!(STANDARD.encode(key)),
             message("etcdserverpb.Member", value),
         ),
         // The records contain tokens.
-        Bucket::Auth => (named(key), Value::Null),
+        Bucket::Auth => (key_as_text(key), Value::Null),
         Bucket::Meta | Bucket::Lease | Bucket::Alarm | Bucket::Cluster | Bucket::MembersRemoved => {
             (json!(STANDARD.encode(key)), json!(STANDARD.encode(value)))
         }
@@ -179,6 +176,6 @@ fn record(bucket: Bucket, key: &[u8], value: &[u8]) -> Value {
     json!({ "bucket": bucket.name(), "key": key, "value": value })
 }
 
-fn named(key: &[u8]) -> Value {
+fn key_as_text(key: &[u8]) -> Value {
     json!(String::from_utf8_lossy(key))
 }

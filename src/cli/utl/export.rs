@@ -15,7 +15,7 @@ use fated_core::{
 use fated_lmdb::sync_path;
 use sha2::{Digest, Sha256};
 
-use super::stopped::{Place, Stopped};
+use super::offline::{MemberDirs, OfflineMember};
 use crate::progress;
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -26,31 +26,28 @@ pub struct Export {
     /// File to create.
     filename: PathBuf,
     #[command(flatten)]
-    place: Place,
+    dirs: MemberDirs,
 }
 
 impl Export {
     /// Writes the file. On failure, an existing file remains unchanged.
-    pub fn run(&self, patient: Duration) -> Result<(), String> {
-        let stopped = Stopped::open(&self.place, patient)?;
-        let machine = stopped.state().map_err(|fault| fault.to_string())?;
+    pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();
         drop(machine);
-        let snapshot = stopped
-            .store
-            .snapshot()
-            .map_err(|error| error.to_string())?;
+        let snapshot = member.store.snapshot().map_err(|error| error.to_string())?;
         let mut part = self.filename.clone().into_os_string();
         part.push(".part");
         let part = PathBuf::from(part);
-        let made = write(&snapshot, &part).and_then(|()| {
-            fs::rename(&part, &self.filename).map_err(|error| told(&self.filename, &error))
+        let result = write(&snapshot, &part).and_then(|()| {
+            fs::rename(&part, &self.filename).map_err(|error| path_error(&self.filename, &error))
         });
-        if made.is_err() {
+        if result.is_err() {
             // An incomplete file is useless.
             let _ = fs::remove_file(&part);
         }
-        made?;
+        result?;
         let parent = self
             .filename
             .parent()
@@ -62,7 +59,7 @@ impl Export {
     }
 }
 
-fn told(path: &Path, error: &io::Error) -> String {
+fn path_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {error}", path.display())
 }
 
@@ -73,37 +70,37 @@ fn write<S: ReadSnapshot>(snapshot: &S, path: &Path) -> Result<(), String> {
     // The beginning of the file contains the position of its last page, so a first pass measures
     // it.
     let measuring = export::Export::measuring(raised);
-    let (layout, _) = pass(snapshot, measuring, &mut |_| Ok(()))?;
-    let failed = |error: io::Error| told(path, &error);
-    let mut file = BufWriter::new(File::create(path).map_err(failed)?);
+    let (layout, _) = export_records(snapshot, measuring, &mut |_| Ok(()))?;
+    let error_text = |error: io::Error| path_error(path, &error);
+    let mut file = BufWriter::new(File::create(path).map_err(error_text)?);
     let mut digest = Sha256::new();
     let bar = progress::bytes("writing", Some(layout.bytes()));
-    let mut take = |ready: &[u8]| {
+    let mut sink = |ready: &[u8]| {
         digest.update(ready);
         bar.inc(ready.len() as u64);
-        file.write_all(ready).map_err(failed)
+        file.write_all(ready).map_err(error_text)
     };
-    let (_, rest) = pass(snapshot, export::Export::writing(layout, raised), &mut take)?;
-    take(&rest)?;
+    let (_, rest) = export_records(snapshot, export::Export::writing(layout, raised), &mut sink)?;
+    sink(&rest)?;
     bar.finish_and_clear();
-    file.write_all(&digest.finalize()).map_err(failed)?;
+    file.write_all(&digest.finalize()).map_err(error_text)?;
     let file = file
         .into_inner()
-        .map_err(|error| failed(error.into_error()))?;
-    file.sync_all().map_err(failed)
+        .map_err(|error| error_text(error.into_error()))?;
+    file.sync_all().map_err(error_text)
 }
 
-/// Passes all records to an export, and the finished parts of the file to `take`.
-fn pass<S: ReadSnapshot>(
+/// Passes all records to an export, and the finished parts of the file to `sink`.
+fn export_records<S: ReadSnapshot>(
     snapshot: &S,
     mut export: export::Export,
-    take: &mut dyn FnMut(&[u8]) -> Result<(), String>,
+    sink: &mut dyn FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(Layout, Vec<u8>), String> {
     let mut cursor = None;
     loop {
         let read = read_chunk(snapshot, cursor.as_ref(), CHUNK_BYTES);
         let (chunk, next) = read.map_err(|error| error.to_string())?;
-        take(&export.add(&chunk).map_err(|error| error.to_string())?)?;
+        sink(&export.add(&chunk).map_err(|error| error.to_string())?)?;
         cursor = next;
         if cursor.is_none() {
             return Ok(export.finish());

@@ -19,10 +19,10 @@ use crate::{go::file_error, progress};
 const DIGEST_BYTES: u64 = 32;
 /// Length unit of saved data in bytes. A remainder shows that a checksum follows.
 const UNIT_BYTES: u64 = 512;
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// An opened snapshot file.
-pub enum Saved {
+pub enum SnapshotFile {
     /// A snapshot in etcd's format.
     Etcd(Reader<FileSource>),
     /// The stream format that members of fated exchange and that earlier versions saved, with its
@@ -52,36 +52,36 @@ impl Source for FileSource {
     }
 }
 
-/// Opens a snapshot. With `checks`, the file must end with a valid checksum. A file that was copied
-/// from a data directory has none.
-pub fn open(path: &Path, checks: bool) -> Result<Saved, String> {
-    let failed = |error: io::Error| file_error("open", path, &error);
-    let file = File::open(path).map_err(failed)?;
-    let length = file.metadata().map_err(failed)?.len();
-    if checks && length % UNIT_BYTES != DIGEST_BYTES {
+/// Opens a snapshot. With `requires_checksum`, the file must end with a valid checksum. A file that
+/// was copied from a data directory has none.
+pub fn open(path: &Path, requires_checksum: bool) -> Result<SnapshotFile, String> {
+    let error_text = |error: io::Error| file_error("open", path, &error);
+    let file = File::open(path).map_err(error_text)?;
+    let length = file.metadata().map_err(error_text)?.len();
+    if requires_checksum && length % UNIT_BYTES != DIGEST_BYTES {
         return Err(format!(
-            "snapshot missing hash but --skip-hash-check=false: {} was not saved whole, or copied \
+            "snapshot missing hash but --skip-hash-check=false: {} is truncated, or was copied \
              from a data directory; in the second case give --skip-hash-check",
             path.display()
         ));
     }
-    if checks {
+    if requires_checksum {
         verify(path)?;
     }
-    let saved = open_unchecked(path)?;
-    match saved {
-        Saved::Etcd(mut reader) => {
+    let snapshot = open_unchecked(path)?;
+    match snapshot {
+        SnapshotFile::Etcd(mut reader) => {
             // A damaged page would hide records.
-            let damage = reader.check_buckets().map_err(failed)?;
-            refuse(&damage)?;
-            Ok(Saved::Etcd(reader))
+            let damage = reader.check_buckets().map_err(error_text)?;
+            reject_damage(&damage)?;
+            Ok(SnapshotFile::Etcd(reader))
         }
-        Saved::Stream(..) => Ok(saved),
+        SnapshotFile::Stream(..) => Ok(snapshot),
     }
 }
 
 /// Rejects a damaged file with etcd's error text.
-pub fn refuse(damage: &Damage) -> Result<(), String> {
+pub fn reject_damage(damage: &Damage) -> Result<(), String> {
     match damage.count {
         0 => Ok(()),
         count => Err(format!(
@@ -92,44 +92,44 @@ pub fn refuse(damage: &Damage) -> Result<(), String> {
 }
 
 /// Opens a snapshot without checking for damage.
-pub fn open_unchecked(path: &Path) -> Result<Saved, String> {
-    let failed = |error: io::Error| file_error("open", path, &error);
-    let file = File::open(path).map_err(failed)?;
-    let length = file.metadata().map_err(failed)?.len();
+pub fn open_unchecked(path: &Path) -> Result<SnapshotFile, String> {
+    let error_text = |error: io::Error| file_error("open", path, &error);
+    let file = File::open(path).map_err(error_text)?;
+    let length = file.metadata().map_err(error_text)?.len();
     let bytes = match length % UNIT_BYTES {
         DIGEST_BYTES => length - DIGEST_BYTES,
         _ => length,
     };
-    let mut begin = [0; MAGIC.len()];
-    let is_stream = file.read_exact_at(&mut begin, 0).is_ok() && begin == MAGIC;
+    let mut magic = [0; MAGIC.len()];
+    let is_stream = file.read_exact_at(&mut magic, 0).is_ok() && magic == MAGIC;
     if is_stream {
-        return Ok(Saved::Stream(file, bytes));
+        return Ok(SnapshotFile::Stream(file, bytes));
     }
     // The file is read twice: to find damage, and for its records.
     let bar = progress::bytes("reading", Some(2 * bytes));
     let reader = Reader::open(FileSource { file, bar }, bytes);
     let reader = reader.map_err(|error| format!("{}: {error}", path.display()))?;
-    Ok(Saved::Etcd(reader))
+    Ok(SnapshotFile::Etcd(reader))
 }
 
 /// Compares a file with the checksum at its end. Accepts a file without a checksum, which ends with
 /// a complete page because it was copied from a data directory.
 pub fn verify(path: &Path) -> Result<(), String> {
-    let failed = |error: io::Error| file_error("open", path, &error);
-    let mut file = File::open(path).map_err(failed)?;
-    let length = file.metadata().map_err(failed)?.len();
+    let error_text = |error: io::Error| file_error("open", path, &error);
+    let mut file = File::open(path).map_err(error_text)?;
+    let length = file.metadata().map_err(error_text)?.len();
     match length % UNIT_BYTES {
         0 => return Ok(()),
         DIGEST_BYTES => {}
         rest => {
             return Err(format!(
-                "{} was not saved whole: {rest} bytes at its end are neither a page nor a \
+                "{} is truncated: {rest} bytes at its end are neither a page nor a \
                  checksum; save it again",
                 path.display()
             ));
         }
     }
-    let (expected, found) = digests(&mut file, length - DIGEST_BYTES).map_err(failed)?;
+    let (expected, found) = digests(&mut file, length - DIGEST_BYTES).map_err(error_text)?;
     if expected == found {
         return Ok(());
     }
@@ -148,14 +148,14 @@ type Digest32 = [u8; DIGEST_BYTES as usize];
 fn digests(file: &mut File, bytes: u64) -> io::Result<(Digest32, Digest32)> {
     let bar = progress::bytes("checking", Some(bytes));
     let mut digest = Sha256::new();
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut rest = file.take(bytes);
     loop {
-        match rest.read(&mut piece)? {
+        match rest.read(&mut chunk)? {
             0 => break,
-            read => digest.update(&piece[..read]),
+            read => digest.update(&chunk[..read]),
         }
-        bar.inc(PIECE_BYTES as u64);
+        bar.inc(CHUNK_BYTES as u64);
     }
     bar.finish_and_clear();
     let mut expected = [0; DIGEST_BYTES as usize];

@@ -6,9 +6,9 @@ mod dump;
 mod export;
 mod file;
 mod hashkv;
+mod offline;
 mod restore;
 mod status;
-mod stopped;
 
 use std::{
     env,
@@ -25,10 +25,10 @@ use clap_complete::Shell;
 use fated_core::kernel::redact::redact;
 use fated_server::config::{ETCD_VERSION, values::parse_duration};
 
-use self::stopped::{Place, Stopped};
+use self::offline::{MemberDirs, OfflineMember};
 use crate::{
     failure::Failure,
-    flags::{as_etcdctl, told},
+    flags::{as_etcdctl, error_text},
     subcommands::CommandLine,
 };
 
@@ -38,7 +38,7 @@ use crate::{
 struct Arguments {
     /// Format of the output.
     #[arg(short = 'w', long, global = true, value_enum, default_value = "simple")]
-    write_out: Form,
+    write_out: ReportFormat,
     /// Time to wait while another process uses the data directory; 0 waits without limit.
     #[arg(long, global = true, default_value = "10s", value_parser = timeout)]
     timeout: Duration,
@@ -47,11 +47,11 @@ struct Arguments {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "it is a number with a unit, such as 10s".to_owned())
+    parse_duration(text).ok_or_else(|| "expected a number with a unit, such as 10s".to_owned())
 }
 
 #[derive(Clone, Copy, ValueEnum, Debug)]
-enum Form {
+enum ReportFormat {
     Fields,
     Json,
     Simple,
@@ -68,7 +68,7 @@ enum Command {
     #[command(name = "hashkv")]
     HashKv(hashkv::HashKv),
     /// Defragments the storage of a member that does not run
-    Defrag(Place),
+    Defrag(MemberDirs),
     Migrate(Migrate),
     Doctor(doctor::Doctor),
     Certificates(certificates::Certificates),
@@ -80,7 +80,7 @@ enum Command {
     },
     /// Writes the manual pages of all commands, and of the server
     Man {
-        /// Folder for them
+        /// Output directory
         directory: PathBuf,
     },
     /// The version of this program.
@@ -100,13 +100,13 @@ enum Snapshot {
     Export(export::Export),
 }
 
-/// Makes a data directory fit for another version
+/// Migrates a data directory to another version
 ///
 /// There is nothing to do: each version of fated opens the stores of earlier versions.
 #[derive(Args, Debug)]
 struct Migrate {
     #[command(flatten)]
-    place: Place,
+    dirs: MemberDirs,
     /// Version to migrate to, such as 3.6.
     #[arg(long)]
     target_version: String,
@@ -116,7 +116,7 @@ struct Migrate {
 }
 
 impl Migrate {
-    fn run(&self, patient: Duration) -> Result<(), Failure> {
+    fn run(&self, lock_timeout: Duration) -> Result<(), Failure> {
         let parts: Vec<_> = self
             .target_version
             .split('.')
@@ -128,16 +128,16 @@ impl Migrate {
                 "wrong target version format, expected \"X.Y\", got {given:?}"
             )));
         };
-        let own = ETCD_VERSION.rsplit_once('.').map_or("", |it| it.0);
+        let api_version = ETCD_VERSION.rsplit_once('.').map_or("", |it| it.0);
         if (major, minor) < (3, 5) {
             return Err(Failure::arguments(format!(
                 "target version \"{major}.{minor}\" not supported. Minimal \"3.5\""
             )));
         }
-        Stopped::open(&self.place, patient).map_err(Failure::error)?;
+        OfflineMember::open(&self.dirs, lock_timeout).map_err(Failure::error)?;
         println!(
-            "nothing to migrate: this store serves clients of {own} and of all versions before it. \
-             To go back to etcd, use fatedutl snapshot export"
+            "nothing to migrate: this store serves clients of {api_version} and of all versions \
+             before it. To go back to etcd, use fatedutl snapshot export"
         );
         Ok(())
     }
@@ -162,7 +162,7 @@ fn parse() -> Result<Arguments, ExitCode> {
         kind => {
             let (text, code) = match kind {
                 ErrorKind::InvalidSubcommand => (line.unknown_command(), 1),
-                _ => refusal(&error, kind),
+                _ => usage_error(&error, kind),
             };
             eprintln!("Error: {text}\nRun '{} --help' for usage.", line.path());
             ExitCode::from(code)
@@ -171,7 +171,7 @@ fn parse() -> Result<Arguments, ExitCode> {
 }
 
 /// Returns the error text and exit code of etcdutl for invalid flags and arguments.
-fn refusal(error: &clap::Error, kind: ErrorKind) -> (String, u8) {
+fn usage_error(error: &clap::Error, kind: ErrorKind) -> (String, u8) {
     let argument = error.get(ContextKind::InvalidArg);
     match (kind, argument) {
         (ErrorKind::MissingRequiredArgument, Some(ContextValue::Strings(missing))) => {
@@ -181,7 +181,7 @@ fn refusal(error: &clap::Error, kind: ErrorKind) -> (String, u8) {
             });
             let names: Vec<String> = names.collect();
             match names.is_empty() {
-                true => (told(error), 128),
+                true => (error_text(error), 128),
                 false => (format!("required flag(s) {} not set", names.join(", ")), 1),
             }
         }
@@ -191,7 +191,7 @@ fn refusal(error: &clap::Error, kind: ErrorKind) -> (String, u8) {
             let known = "fields, json, simple or table";
             (format!("unsupported output format; choose {known}"), 4)
         }
-        _ => (told(error), 1),
+        _ => (error_text(error), 1),
     }
 }
 
@@ -205,7 +205,7 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let done = match command {
+    let result = match command {
         Command::Snapshot { command } => match command {
             Snapshot::Status { filename } => {
                 return exit_code(print_status(&filename, write_out));
@@ -214,7 +214,7 @@ pub fn main() -> ExitCode {
             Snapshot::Export(export) => export.run(timeout),
         },
         Command::HashKv(hashkv) => hashkv.run(write_out, timeout).map(|text| print!("{text}")),
-        Command::Defrag(place) => defragment(&place, timeout),
+        Command::Defrag(dirs) => defragment(&dirs, timeout),
         Command::Migrate(migrate) => return exit_code(migrate.run(timeout)),
         Command::Doctor(doctor) => doctor.run(timeout),
         Command::Certificates(certificates) => certificates.run(),
@@ -237,12 +237,12 @@ pub fn main() -> ExitCode {
             Ok(())
         }
     };
-    exit_code(done.map_err(Failure::error))
+    exit_code(result.map_err(Failure::error))
 }
 
 /// Prints the error and returns the exit code of the process.
-fn exit_code(done: Result<(), Failure>) -> ExitCode {
-    let Err(failure) = done else {
+fn exit_code(result: Result<(), Failure>) -> ExitCode {
+    let Err(failure) = result else {
         return ExitCode::SUCCESS;
     };
     if let Some(text) = &failure.text {
@@ -251,10 +251,10 @@ fn exit_code(done: Result<(), Failure>) -> ExitCode {
     ExitCode::from(failure.code)
 }
 
-fn print_status(filename: &[PathBuf], form: Form) -> Result<(), Failure> {
+fn print_status(filename: &[PathBuf], format: ReportFormat) -> Result<(), Failure> {
     let filename = one_file(filename, "snapshot status")?;
-    let status = status::of(filename).map_err(Failure::error)?;
-    print!("{}", status.text(form));
+    let status = status::read(filename).map_err(Failure::error)?;
+    print!("{}", status.text(format));
     Ok(())
 }
 
@@ -268,17 +268,17 @@ fn one_file<'a>(filename: &'a [PathBuf], command: &str) -> Result<&'a Path, Fail
     }
 }
 
-fn defragment(place: &Place, patient: Duration) -> Result<(), String> {
-    let stopped = Stopped::open(place, patient)?;
-    let size = stopped.store.defragment().map_err(|error| {
+fn defragment(dirs: &MemberDirs, lock_timeout: Duration) -> Result<(), String> {
+    let member = OfflineMember::open(dirs, lock_timeout)?;
+    let size = member.store.defragment().map_err(|error| {
         format!(
             "Failed to defragment etcd data[{}] ({error})",
-            place.data_dir.display()
+            dirs.data_dir.display()
         )
     })?;
     eprintln!(
         "finished defragmenting directory {}; the store now takes {}",
-        place.data_dir.display(),
+        dirs.data_dir.display(),
         fated_server::size_text(size.file_bytes)
     );
     Ok(())

@@ -28,12 +28,12 @@ use fated_server::{
 };
 
 use super::{
-    file::{self, Saved},
+    file::{self, SnapshotFile},
     one_file,
 };
 use crate::{failure::Failure, go::parse_uint};
 
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Makes the data directory of a member of a new cluster.
 ///
@@ -80,7 +80,7 @@ fn revisions(text: &str) -> Result<u64, String> {
 }
 
 /// Identity of the restored member.
-struct Identity {
+struct RestoredIdentity {
     /// Id that a new cluster of the same members gets.
     initial_cluster: ClusterId,
     member: MemberId,
@@ -102,8 +102,8 @@ impl Restore {
 
     fn restore(&self, filename: &Path) -> Result<(), String> {
         let identity = self.identity()?;
-        let named = PathBuf::from(format!("{}.etcd", self.name));
-        let data_dir = self.data_dir.clone().unwrap_or(named);
+        let default_dir = PathBuf::from(format!("{}.etcd", self.name));
+        let data_dir = self.data_dir.clone().unwrap_or(default_dir);
         for (flag, directory) in [
             ("data-dir", Some(&data_dir)),
             ("wal-dir", self.wal_dir.as_ref()),
@@ -120,19 +120,19 @@ impl Restore {
                 ));
             }
         }
-        let saved = file::open(filename, !self.skip_hash_check)?;
+        let snapshot = file::open(filename, !self.skip_hash_check)?;
         // The data directory may be a mount point, and a rename cannot leave a file system.
-        let unfinished = data_dir.join("restoring");
-        let made = self
-            .fill(&unfinished, (filename, saved), &identity)
+        let staging_dir = data_dir.join("restoring");
+        let result = self
+            .build_directory(&staging_dir, (filename, snapshot), &identity)
             .and_then(|restored| {
-                let moved = fs::rename(unfinished.join("member"), data_dir.join("member"));
+                let moved = fs::rename(staging_dir.join("member"), data_dir.join("member"));
                 moved.map_err(|error| format!("{}: {error}", data_dir.display()))?;
                 Ok(restored)
             });
         // Remaining files would block the next attempt or the start of the member.
-        let _ = fs::remove_dir_all(&unfinished);
-        if made.is_err() {
+        let _ = fs::remove_dir_all(&staging_dir);
+        if result.is_err() {
             for directory in [Some(&data_dir), self.wal_dir.as_ref()]
                 .into_iter()
                 .flatten()
@@ -140,7 +140,7 @@ impl Restore {
                 let _ = fs::remove_dir_all(directory);
             }
         }
-        let (revision, cluster) = made?;
+        let (revision, cluster) = result?;
         for member in &identity.members {
             let (id, urls) = (member.id.get(), member.peer_urls.join(","));
             eprintln!("added member {id:x} ({}) at {urls}", member.name);
@@ -153,7 +153,7 @@ impl Restore {
         Ok(())
     }
 
-    fn identity(&self) -> Result<Identity, String> {
+    fn identity(&self) -> Result<RestoredIdentity, String> {
         let text = |error: fated_core::membership::BootstrapError| error.to_string();
         let initial = parse_initial_cluster(&self.initial_cluster).map_err(text)?;
         verify_local(&initial, &self.name).map_err(text)?;
@@ -162,34 +162,34 @@ impl Restore {
         verify_advertised(&initial, &self.name, &advertised).map_err(text)?;
         let (initial_cluster, members) =
             members_of(&initial, &self.initial_cluster_token).map_err(text)?;
-        let own = members.iter().find(|member| member.name == self.name);
-        Ok(Identity {
+        let local = members.iter().find(|member| member.name == self.name);
+        Ok(RestoredIdentity {
             initial_cluster,
-            member: own.expect("the local name was verified").id,
+            member: local.expect("the local name was verified").id,
             members,
         })
     }
 
     /// Creates the complete content of a data directory. Returns its revision and the id of the
     /// restored cluster.
-    fn fill(
+    fn build_directory(
         &self,
-        at: &Path,
-        (filename, saved): (&Path, Saved),
-        identity: &Identity,
+        path: &Path,
+        (filename, snapshot): (&Path, SnapshotFile),
+        identity: &RestoredIdentity,
     ) -> Result<(i64, ClusterId), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let member_dir = at.join("member");
+        let member_dir = path.join("member");
         create_private(&member_dir).map_err(|error| text(&error))?;
         let store = Lmdb::open(&member_dir).map_err(|error| text(&error))?;
         let mut import = Import::new(&store);
-        match saved {
-            Saved::Etcd(mut reader) => {
+        match snapshot {
+            SnapshotFile::Etcd(mut reader) => {
                 let read = import.read(&mut reader);
                 read.map_err(|error| format!("{}: {error}", filename.display()))?;
             }
-            Saved::Stream(file, bytes) => {
-                each_batch(file, bytes, &mut |batch| {
+            SnapshotFile::Stream(file, bytes) => {
+                for_each_batch(file, bytes, &mut |batch| {
                     import.add(&batch).map_err(|error| text(&error))
                 })?;
             }
@@ -204,8 +204,8 @@ impl Restore {
             .map_err(|error| text(&error))?;
         machine.commit_now().map_err(|error| text(&error))?;
         let wal_dir = self.wal_dir.clone().unwrap_or(member_dir.join("wal"));
-        begin_log(&wal_dir, cluster, identity.member)?;
-        for directory in [&member_dir, at] {
+        create_log(&wal_dir, cluster, identity.member)?;
+        for directory in [&member_dir, path] {
             sync_path(directory).map_err(|error| text(&error))?;
         }
         Ok((machine.store().revision(), cluster))
@@ -213,24 +213,24 @@ impl Restore {
 }
 
 /// Reads a snapshot in the stream format of earlier versions.
-pub(super) fn each_batch(
+pub(super) fn for_each_batch(
     file: File,
     bytes: u64,
     take: &mut dyn FnMut(WriteBatch) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut decoder = Decoder::new();
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut rest = std::io::BufReader::new(file).take(bytes);
     std::io::Seek::rewind(rest.get_mut()).map_err(|error| error.to_string())?;
     loop {
-        let read = rest.read(&mut piece).map_err(|error| error.to_string())?;
+        let read = rest.read(&mut chunk).map_err(|error| error.to_string())?;
         if read == 0 {
             return decoder
                 .finish()
                 .map(drop)
                 .map_err(|error| error.to_string());
         }
-        let pushed = decoder.push(&piece[..read]);
+        let pushed = decoder.push(&chunk[..read]);
         pushed.map_err(|error| error.to_string())?;
         take(decoder.take())?;
     }
@@ -238,17 +238,17 @@ pub(super) fn each_batch(
 
 /// Creates a log with the ids of the cluster and the member, so that the member ignores the flags
 /// for a new cluster.
-fn begin_log(at: &Path, cluster: ClusterId, member: MemberId) -> Result<(), String> {
-    let dir = WalDir::open(at, true).map_err(|error| error.to_string())?;
-    let mut keeper = SegmentWorker::new(dir.clone());
+fn create_log(path: &Path, cluster: ClusterId, member: MemberId) -> Result<(), String> {
+    let dir = WalDir::open(path, true).map_err(|error| error.to_string())?;
+    let mut segment_worker = SegmentWorker::new(dir.clone());
     let mut writer = WalWriter::new(dir, Metrics::default());
     let segment_bytes = limits::SEGMENT_BYTES;
     let mut encoder = Encoder::create(cluster, member, segment_bytes);
-    let promise = HardState::default();
-    let first = Record::HardState(&promise);
+    let hard_state = HardState::default();
+    let first = Record::HardState(&hard_state);
     while let Some(prepare) = encoder.take_prepare(first.encoded_bytes()) {
         let (segment, bytes) = (prepare.segment, prepare.bytes);
-        let prepared = keeper.run(DiskOp::WalPrepare { segment, bytes });
+        let prepared = segment_worker.run(DiskOp::WalPrepare { segment, bytes });
         prepared.map_err(|error| error.to_string())?;
         encoder.on_prepared(segment);
     }

@@ -7,13 +7,13 @@ use fated_server::size_text;
 use serde_json::json;
 
 use super::{
-    Form,
-    file::{self, Saved},
+    ReportFormat,
+    file::{self, SnapshotFile},
 };
 use crate::table::table;
 
 /// Summary of a snapshot.
-pub struct Status {
+pub struct SnapshotStatus {
     hash: u32,
     revision: i64,
     keys: usize,
@@ -23,18 +23,18 @@ pub struct Status {
 }
 
 /// Reads a complete snapshot. Rejects a damaged one.
-pub fn of(path: &Path) -> Result<Status, String> {
-    let told = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let Saved::Etcd(mut reader) = file::open_unchecked(path)? else {
+pub fn read(path: &Path) -> Result<SnapshotStatus, String> {
+    let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let SnapshotFile::Etcd(mut reader) = file::open_unchecked(path)? else {
         return Err(format!(
-            "{} was saved by an earlier version of fated; restore it, and save it anew",
+            "{} was saved by an earlier version of fated; restore it, and save it again",
             path.display()
         ));
     };
-    let damage = reader.check().map_err(|error| told(&error))?;
-    file::refuse(&damage)?;
+    let damage = reader.check().map_err(|error| error_text(&error))?;
+    file::reject_damage(&damage)?;
     file::verify(path)?;
-    let mut status = Status {
+    let mut status = SnapshotStatus {
         hash: 0,
         revision: 0,
         keys: 0,
@@ -42,9 +42,9 @@ pub fn of(path: &Path) -> Result<Status, String> {
         version: String::new(),
     };
     // Keys that are not deleted.
-    let mut living = BTreeSet::new();
+    let mut live_keys = BTreeSet::new();
     let mut damaged = None;
-    for bucket in reader.buckets().map_err(|error| told(&error))? {
+    for bucket in reader.buckets().map_err(|error| error_text(&error))? {
         status.hash = crc32c::crc32c_append(status.hash, &bucket);
         let is_keys = bucket == b"key";
         let visited = reader.visit(&bucket, &mut |key, value| {
@@ -60,8 +60,8 @@ pub fn of(path: &Path) -> Result<Status, String> {
                         // The marker of a raised revision has an empty key, which etcd counts as a
                         // key.
                         match outline.is_deletion {
-                            true => living.remove(&outline.key),
-                            false => living.insert(outline.key),
+                            true => live_keys.remove(&outline.key),
+                            false => live_keys.insert(outline.key),
                         };
                     }
                     Err(error) => {
@@ -72,39 +72,39 @@ pub fn of(path: &Path) -> Result<Status, String> {
             }
             ControlFlow::Continue(())
         });
-        visited.map_err(|error| told(&error))?;
+        visited.map_err(|error| error_text(&error))?;
     }
     if let Some(error) = damaged {
-        return Err(told(&error));
+        return Err(error_text(&error));
     }
-    status.keys = living.len();
+    status.keys = live_keys.len();
     Ok(status)
 }
 
-impl Status {
+impl SnapshotStatus {
     /// Returns the text to print.
-    pub fn text(&self, form: Form) -> String {
+    pub fn text(&self, format: ReportFormat) -> String {
         let hash = format!("{:x}", self.hash);
         let (revision, keys) = (self.revision.to_string(), self.keys.to_string());
         let (size, version) = (size_text(self.bytes), &self.version);
-        match form {
-            Form::Simple => format!("{hash}, {revision}, {keys}, {size}, {version}\n"),
-            Form::Json => {
-                let whole = json!({
+        match format {
+            ReportFormat::Simple => format!("{hash}, {revision}, {keys}, {size}, {version}\n"),
+            ReportFormat::Json => {
+                let object = json!({
                     "hash": self.hash,
                     "revision": self.revision,
                     "totalKey": self.keys,
                     "totalSize": self.bytes,
                     "version": version,
                 });
-                format!("{whole}\n")
+                format!("{object}\n")
             }
-            Form::Fields => format!(
+            ReportFormat::Fields => format!(
                 "\"Hash\" : {}\n\"Revision\" : {revision}\n\"Keys\" : {keys}\n\"Size\" : {}\n\
                  \"Version\" : {version}\n",
                 self.hash, self.bytes
             ),
-            Form::Table => table(
+            ReportFormat::Table => table(
                 &["hash", "revision", "total keys", "total size", "version"],
                 &[vec![hash, revision, keys, size, version.clone()]],
             ),

@@ -5,28 +5,28 @@ use std::{error::Error, fmt, io, time::Duration};
 use fated_tls as tls;
 use tonic::Status;
 
-use super::handshake::Mismatch;
+use super::handshake::HandshakeError;
 use crate::error::sources;
 
-const SILENCE_REMEDY: &str =
+const TIMEOUT_REMEDY: &str =
     "check that the member runs and that no firewall drops its packets, or raise --dial-timeout";
 
 /// Reason why there is no connection. No request was sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DialError {
-    /// Cause, preceded by the endpoint after a call of [`DialError::at`].
+    /// Cause, preceded by the endpoint after a call of [`DialError::with_endpoint`].
     cause: String,
     /// Action for the user. Empty if the cause is sufficient.
     remedy: String,
     /// Whether further attempts will fail until the configuration is changed.
-    pub(crate) is_final: bool,
+    pub(crate) is_permanent: bool,
     /// Whether the server did not reply with TLS, so that the port may not support it.
     pub(crate) may_lack_tls: bool,
 }
 
 /// TLS files that the flags name.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct GivenFiles {
+pub struct TlsFilesInUse {
     /// Whether `--cacert` is set.
     pub authority: bool,
     /// Whether `--cert` is set.
@@ -51,26 +51,26 @@ impl DialError {
         sources(status).find_map(|error| error.downcast_ref())
     }
 
-    /// Creates a refusal that may resolve itself.
+    /// Creates an error that may resolve itself.
     pub(super) fn transient(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             cause: cause.into(),
             remedy: remedy.into(),
-            is_final: false,
+            is_permanent: false,
             may_lack_tls: false,
         }
     }
 
-    /// Creates a refusal that lasts until the configuration is changed.
-    pub(super) fn lasting(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
+    /// Creates an error that lasts until the configuration is changed.
+    pub(super) fn permanent(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
-            is_final: true,
+            is_permanent: true,
             ..Self::transient(cause, remedy)
         }
     }
 
     /// Converts an error of the operating system.
-    pub(super) fn of_system(error: &io::Error) -> Self {
+    pub(super) fn from_io(error: &io::Error) -> Self {
         let text = error.to_string();
         let mut parts = text.split(" (os error ");
         let mut text = parts.next().unwrap_or_default().to_owned();
@@ -84,7 +84,7 @@ impl DialError {
             }
             io::ErrorKind::NotFound => "start the member, or correct the path in --endpoints",
             io::ErrorKind::PermissionDenied => "run as a user who may write to the socket",
-            io::ErrorKind::TimedOut => SILENCE_REMEDY,
+            io::ErrorKind::TimedOut => TIMEOUT_REMEDY,
             _ => "check the address in --endpoints and the network",
         };
         let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
@@ -93,26 +93,26 @@ impl DialError {
 
     /// Reports that no reply came within `--dial-timeout`.
     pub(super) fn from_dial_timeout(limit: Duration) -> Self {
-        Self::transient(format!("no answer within {limit:?}"), SILENCE_REMEDY)
+        Self::transient(format!("no answer within {limit:?}"), TIMEOUT_REMEDY)
     }
 
     /// Converts the reason of a failed TLS handshake.
-    pub(super) fn from_tls_failure(reason: &str, given: GivenFiles) -> Self {
+    pub(super) fn from_tls_failure(reason: &str, tls_files: TlsFilesInUse) -> Self {
         let has = |part| reason.contains(part);
         if reason == "EOF" || has("first record") {
-            let cause = "the connection was closed during the handshake of TLS";
+            let cause = "the connection was closed during the TLS handshake";
             return Self {
                 may_lack_tls: true,
                 ..Self::transient(cause, "check that the port of the member speaks TLS")
             };
         }
         let remedy = if has("remote error") && has("certificate") {
-            match given.certificate {
+            match tls_files.certificate {
                 false => "the member requires a certificate: set --cert and --key",
-                true => "the member refuses the certificate in --cert, and its log says why",
+                true => "the member refuses the certificate in --cert; see its log for the reason",
             }
         } else if has("unknown authority") {
-            match given.authority {
+            match tls_files.authority {
                 false => "set --cacert to the CA that signed the certificate of the member",
                 true => "the CA in --cacert did not sign the certificate of the member",
             }
@@ -123,49 +123,54 @@ impl DialError {
         } else {
             ""
         };
-        Self::lasting(reason, remedy)
+        Self::permanent(reason, remedy)
     }
 
     /// Reports that a connection was established but does not support HTTP/2.
-    pub(super) fn from_protocol_mismatch(mismatch: &Mismatch, given: Option<GivenFiles>) -> Self {
-        match (mismatch, given) {
-            (Mismatch::Failed(error), Some(given)) if error.get_ref().is_some() => {
-                Self::from_tls_failure(&tls::reason_of(error), given)
+    pub(super) fn from_protocol_mismatch(
+        mismatch: &HandshakeError,
+        tls_files: Option<TlsFilesInUse>,
+    ) -> Self {
+        match (mismatch, tls_files) {
+            (HandshakeError::Failed(error), Some(tls_files)) if error.get_ref().is_some() => {
+                Self::from_tls_failure(&tls::reason_of(error), tls_files)
             }
-            (Mismatch::Failed(_) | Mismatch::Closed, Some(given)) => {
-                let remedy = match given.certificate {
+            (HandshakeError::Failed(_) | HandshakeError::Closed, Some(tls_files)) => {
+                let remedy = match tls_files.certificate {
                     false => "if the member requires a certificate, set --cert and --key",
-                    true => "the log of the member may say why",
+                    true => "see the log of the member for the reason",
                 };
                 Self::transient(
                     "the member closed the connection after the handshake",
                     remedy,
                 )
             }
-            (Mismatch::Failed(_) | Mismatch::Closed, None) => Self::transient(
-                "the connection was closed without an answer",
+            (HandshakeError::Failed(_) | HandshakeError::Closed, None) => Self::transient(
+                "the connection was closed without a response",
                 "correct the port in --endpoints, or wait until the member has started",
             ),
-            (Mismatch::Tls | Mismatch::Http1 | Mismatch::Unknown, _) => Self::lasting(
-                "the port does not speak HTTP/2",
-                "use a client URL of the member (--listen-client-urls, port 2379 by default)",
-            ),
+            (HandshakeError::Tls | HandshakeError::Http1 | HandshakeError::Unknown, _) => {
+                Self::permanent(
+                    "the port does not speak HTTP/2",
+                    "use a client URL of the member (--listen-client-urls, port 2379 by default)",
+                )
+            }
         }
     }
 
     /// Puts the endpoint in front of the cause.
-    pub(super) fn at(mut self, endpoint: &str) -> Self {
+    pub(super) fn with_endpoint(mut self, endpoint: &str) -> Self {
         self.cause = format!("{endpoint}: {}", self.cause);
         self
     }
 
-    /// Combines the refusals of several endpoints, with each remedy once. The result is final if
+    /// Combines the errors of several endpoints, with each remedy once. The result is final if
     /// all of them are.
-    pub(super) fn all(refusals: Vec<Self>) -> Self {
-        let is_final = refusals.iter().all(|refusal| refusal.is_final);
+    pub(super) fn combine(errors: Vec<Self>) -> Self {
+        let is_permanent = errors.iter().all(|error| error.is_permanent);
         let mut causes = Vec::new();
         let mut remedies = Vec::new();
-        for Self { cause, remedy, .. } in refusals {
+        for Self { cause, remedy, .. } in errors {
             causes.push(cause);
             if !remedy.is_empty() && !remedies.contains(&remedy) {
                 remedies.push(remedy);
@@ -174,7 +179,7 @@ impl DialError {
         Self {
             cause: causes.join("; "),
             remedy: remedies.join("; "),
-            is_final,
+            is_permanent,
             may_lack_tls: false,
         }
     }
@@ -186,24 +191,27 @@ mod tests {
 
     #[test]
     fn several_endpoints_share_a_remedy() {
-        let refused = DialError::of_system(&io::ErrorKind::ConnectionRefused.into());
-        let all = DialError::all(vec![refused.clone().at("a:1"), refused.at("b:2")]);
+        let refused = DialError::from_io(&io::ErrorKind::ConnectionRefused.into());
+        let all = DialError::combine(vec![
+            refused.clone().with_endpoint("a:1"),
+            refused.with_endpoint("b:2"),
+        ]);
         assert_eq!(
             all.to_string(),
             "a:1: connection refused; b:2: connection refused; start the member, or correct the \
              address in --endpoints"
         );
-        assert!(!all.is_final);
+        assert!(!all.is_permanent);
     }
 
     #[test]
     fn a_refused_certificate_names_the_flag_that_helps() {
         let remedy = |reason, authority, certificate| {
-            let given = GivenFiles {
+            let tls_files = TlsFilesInUse {
                 authority,
                 certificate,
             };
-            DialError::from_tls_failure(reason, given).remedy
+            DialError::from_tls_failure(reason, tls_files).remedy
         };
         let unknown = "tls: failed to verify certificate: x509: certificate signed by unknown \
                        authority";

@@ -3,8 +3,9 @@
 //! It detects whether the port supports HTTP/2 and whether the server accepts this client's
 //! certificate, which TLS 1.3 reports only after the handshake. [`verify`] sends a preface with
 //! empty settings and reads until the server has acknowledged them. The gRPC library repeats the
-//! exchange on the same connection: [`Verified`] withholds the second preface, and has removed the
-//! acknowledgement that the library does not expect. A second settings frame is valid at any time.
+//! exchange on the same connection: [`VerifiedSocket`] withholds the second preface, and has
+//! removed the acknowledgement that the library does not expect. A second settings frame is valid
+//! at any time.
 
 use std::{
     io,
@@ -24,13 +25,13 @@ const FRAME_BYTES_MAX: usize = 16 * 1024;
 const SETTINGS: u8 = 4;
 const EMPTY_SETTINGS: [u8; HEADER_BYTES] = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
 /// Flag of a settings frame that acknowledges the settings of the other side.
-const ACKNOWLEDGED: u8 = 1;
+const ACK_FLAG: u8 = 1;
 /// First byte of a TLS alert.
 const TLS_ALERT: u8 = 0x15;
 
 /// Reason why a connection cannot carry HTTP/2.
 #[derive(Debug)]
-pub enum Mismatch {
+pub enum HandshakeError {
     /// The server sent a TLS alert on a connection without TLS.
     Tls,
     /// The server replied in HTTP/1.
@@ -45,19 +46,19 @@ pub enum Mismatch {
 
 /// A connection on which the server has replied in HTTP/2.
 #[derive(Debug)]
-pub struct Verified<S> {
+pub struct VerifiedSocket<S> {
     socket: S,
     /// Frames of the server that the library has not read yet.
     received: BytesMut,
     /// Bytes of the library's preface that are still to be withheld.
-    withheld: usize,
+    preface_bytes_left: usize,
 }
 
 /// Exchanges settings with the server.
-pub async fn verify<S: Socket>(mut socket: S) -> Result<Verified<S>, Mismatch> {
-    let opening = [PREFACE, &EMPTY_SETTINGS].concat();
+pub async fn verify<S: Socket>(mut socket: S) -> Result<VerifiedSocket<S>, HandshakeError> {
+    let client_preface = [PREFACE, &EMPTY_SETTINGS].concat();
     let sent = async {
-        socket.write_all(&opening).await?;
+        socket.write_all(&client_preface).await?;
         socket.flush().await
     };
     // Even if the write fails, the server may have sent its reason before it closed the connection.
@@ -66,47 +67,47 @@ pub async fn verify<S: Socket>(mut socket: S) -> Result<Verified<S>, Mismatch> {
     let mut received = BytesMut::new();
     loop {
         while let Some(frame) = next_frame(&mut unread, received.is_empty())? {
-            if frame[3] == SETTINGS && frame[4] & ACKNOWLEDGED != 0 {
+            if frame[3] == SETTINGS && frame[4] & ACK_FLAG != 0 {
                 received.unsplit(unread);
-                return Ok(Verified {
+                return Ok(VerifiedSocket {
                     socket,
                     received,
-                    withheld: PREFACE.len(),
+                    preface_bytes_left: PREFACE.len(),
                 });
             }
             received.unsplit(frame);
         }
         match (socket.read_buf(&mut unread).await, &sent) {
-            (Ok(0), Ok(())) => return Err(Mismatch::Closed),
-            (Ok(0), Err(error)) => return Err(Mismatch::Failed(error.kind().into())),
+            (Ok(0), Ok(())) => return Err(HandshakeError::Closed),
+            (Ok(0), Err(error)) => return Err(HandshakeError::Failed(error.kind().into())),
             (Ok(_), _) => {}
-            (Err(error), _) => return Err(Mismatch::Failed(error)),
+            (Err(error), _) => return Err(HandshakeError::Failed(error)),
         }
     }
 }
 
 /// Removes a complete frame from the received bytes. The first frame must contain settings.
-fn next_frame(unread: &mut BytesMut, is_first: bool) -> Result<Option<BytesMut>, Mismatch> {
+fn next_frame(unread: &mut BytesMut, is_first: bool) -> Result<Option<BytesMut>, HandshakeError> {
     match unread.first() {
         None => return Ok(None),
         // The highest byte of the length is zero, because the length is limited.
         Some(0) => {}
-        Some(&TLS_ALERT) if is_first => return Err(Mismatch::Tls),
-        Some(b'H') if is_first => return Err(Mismatch::Http1),
-        Some(_) => return Err(Mismatch::Unknown),
+        Some(&TLS_ALERT) if is_first => return Err(HandshakeError::Tls),
+        Some(b'H') if is_first => return Err(HandshakeError::Http1),
+        Some(_) => return Err(HandshakeError::Unknown),
     }
     let Some(header) = unread.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
     let length = usize::from(header[1]) << 8 | usize::from(header[2]);
     if length > FRAME_BYTES_MAX || (is_first && header[3] != SETTINGS) {
-        return Err(Mismatch::Unknown);
+        return Err(HandshakeError::Unknown);
     }
-    let whole = HEADER_BYTES + length;
-    Ok((unread.len() >= whole).then(|| unread.split_to(whole)))
+    let frame_bytes = HEADER_BYTES + length;
+    Ok((unread.len() >= frame_bytes).then(|| unread.split_to(frame_bytes)))
 }
 
-impl<S: Socket> AsyncRead for Verified<S> {
+impl<S: Socket> AsyncRead for VerifiedSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -122,17 +123,17 @@ impl<S: Socket> AsyncRead for Verified<S> {
     }
 }
 
-impl<S: Socket> AsyncWrite for Verified<S> {
+impl<S: Socket> AsyncWrite for VerifiedSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.withheld == 0 {
+        if self.preface_bytes_left == 0 {
             return Pin::new(&mut self.socket).poll_write(cx, bytes);
         }
-        let length = self.withheld.min(bytes.len());
-        self.withheld -= length;
+        let length = self.preface_bytes_left.min(bytes.len());
+        self.preface_bytes_left -= length;
         Poll::Ready(Ok(length))
     }
 
@@ -141,7 +142,7 @@ impl<S: Socket> AsyncWrite for Verified<S> {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.withheld == 0 {
+        if self.preface_bytes_left == 0 {
             return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
         }
         let first = parts.iter().find(|part| !part.is_empty());
@@ -165,7 +166,7 @@ impl<S: Socket> AsyncWrite for Verified<S> {
 mod tests {
     use super::*;
 
-    const ACKNOWLEDGEMENT: [u8; 9] = [0, 0, 0, SETTINGS, ACKNOWLEDGED, 0, 0, 0, 0];
+    const ACKNOWLEDGEMENT: [u8; 9] = [0, 0, 0, SETTINGS, ACK_FLAG, 0, 0, 0, 0];
     const SERVER_SETTINGS: [u8; 15] = [0, 0, 6, SETTINGS, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 9];
     const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 9];
 

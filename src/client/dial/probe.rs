@@ -10,21 +10,21 @@ use tokio::{
 };
 
 use super::{
-    Dialer, Place, Target,
+    Dialer, Target, TargetAddress,
     error::DialError,
-    handshake::{Mismatch, verify},
+    handshake::{HandshakeError, verify},
 };
 
 /// Timeout of each probe.
-const LIMIT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Empty TLS client hello. A TLS server replies with an alert.
 const TLS_HELLO: [u8; 9] = [0x16, 3, 1, 0, 4, 1, 0, 0, 0];
 /// First bytes of a TLS handshake and of a TLS alert.
-const OF_TLS: [u8; 2] = [0x16, 0x15];
+const TLS_RECORD_TYPES: [u8; 2] = [0x16, 0x15];
 
 impl Target {
     /// Returns the same target with or without TLS.
-    fn by(&self, is_secure: bool) -> Self {
+    fn with_tls(&self, is_secure: bool) -> Self {
         Self {
             is_secure,
             ..self.clone()
@@ -33,75 +33,83 @@ impl Target {
 
     /// Returns the URL of the target with or without TLS.
     fn url(&self, is_secure: bool) -> String {
-        match (&self.place, is_secure) {
-            (Place::Tcp { .. }, false) => format!("http://{}", self.place.authority()),
-            (Place::Tcp { .. }, true) => format!("https://{}", self.place.authority()),
-            (Place::Unix(path), false) => format!("unix:{path}"),
-            (Place::Unix(path), true) => format!("unixs:{path}"),
+        match (&self.address, is_secure) {
+            (TargetAddress::Tcp { .. }, false) => format!("http://{}", self.address.authority()),
+            (TargetAddress::Tcp { .. }, true) => format!("https://{}", self.address.authority()),
+            (TargetAddress::Unix(path), false) => format!("unix:{path}"),
+            (TargetAddress::Unix(path), true) => format!("unixs:{path}"),
         }
     }
 }
 
 impl Dialer {
     /// Explains why a port that accepts connections did not answer in HTTP/2.
-    pub(super) async fn explain(&self, target: &Target, mismatch: Option<Mismatch>) -> DialError {
+    pub(super) async fn diagnose(
+        &self,
+        target: &Target,
+        mismatch: Option<HandshakeError>,
+    ) -> DialError {
         let inquiry = Handshake::INQUIRY.encode();
-        let (speaks_tls, is_peer_port) = tokio::join!(
+        let (uses_tls, is_peer_port) = tokio::join!(
             async {
-                matches!(mismatch, Some(Mismatch::Tls))
-                    || (!target.is_secure && self.replies(target, &TLS_HELLO, &OF_TLS).await)
+                matches!(mismatch, Some(HandshakeError::Tls))
+                    || (!target.is_secure
+                        && self
+                            .reply_starts_with(target, &TLS_HELLO, &TLS_RECORD_TYPES)
+                            .await)
             },
-            self.replies(target, &inquiry, &inquiry[..1]),
+            self.reply_starts_with(target, &inquiry, &inquiry[..1]),
         );
-        if speaks_tls {
+        if uses_tls {
             let url = target.url(true);
-            return DialError::lasting(
+            return DialError::permanent(
                 "the port speaks TLS",
                 format!("use {url}, with --cacert if its CA is not one of the system"),
             );
         }
         if is_peer_port {
-            return DialError::lasting(
+            return DialError::permanent(
                 "this is the port for other members (--listen-peer-urls)",
                 "use a client URL of the member (--listen-client-urls, port 2379 by default)",
             );
         }
         match mismatch {
             None => DialError::from_dial_timeout(self.limit),
-            Some(mismatch) => {
-                DialError::from_protocol_mismatch(&mismatch, target.is_secure.then_some(self.given))
-            }
+            Some(mismatch) => DialError::from_protocol_mismatch(
+                &mismatch,
+                target.is_secure.then_some(self.tls_files),
+            ),
         }
     }
 
     /// Explains a failed TLS handshake if the port uses HTTP without TLS.
-    pub(super) async fn explain_without_tls(
+    pub(super) async fn diagnose_missing_tls(
         &self,
         target: &Target,
-        refusal: DialError,
+        error: DialError,
     ) -> DialError {
-        let plain = target.by(false);
+        let plain = target.with_tls(false);
         let Ok(socket) = self.dial(&plain, Protocol::Http2).await else {
-            return refusal;
+            return error;
         };
-        match timeout(LIMIT, verify(socket)).await {
-            Ok(Ok(_) | Err(Mismatch::Http1)) => DialError::lasting(
+        match timeout(PROBE_TIMEOUT, verify(socket)).await {
+            Ok(Ok(_) | Err(HandshakeError::Http1)) => DialError::permanent(
                 "the port does not speak TLS",
                 format!("use {}", target.url(false)),
             ),
-            Ok(Err(_)) | Err(_) => refusal,
+            Ok(Err(_)) | Err(_) => error,
         }
     }
 
-    /// Returns true if the first byte of the port's reply to `question` is one of `expected`.
-    async fn replies(&self, target: &Target, question: &[u8], expected: &[u8]) -> bool {
-        let ask = async {
+    /// Returns true if the first byte of the port's reply to `request` is one of `expected`.
+    async fn reply_starts_with(&self, target: &Target, request: &[u8], expected: &[u8]) -> bool {
+        let exchange = async {
             let mut socket = self.dial(target, Protocol::Link).await.ok()?;
-            socket.write_all(question).await.ok()?;
+            socket.write_all(request).await.ok()?;
             socket.flush().await.ok()?;
             socket.read_u8().await.ok()
         };
-        let first = timeout(LIMIT, ask).await.ok().flatten();
+        let first = timeout(PROBE_TIMEOUT, exchange).await.ok().flatten();
         first.is_some_and(|first| expected.contains(&first))
     }
 }

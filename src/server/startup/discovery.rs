@@ -36,7 +36,7 @@ use crate::{config::security, host::log::Log};
 
 const PREFIX: &str = "/_etcd/registry";
 /// Interval between requests for the registered members.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of times that the pause after a failed request doubles. It begins with 2 s.
 const DOUBLINGS_MAX: u32 = 8;
 /// Minimum interval between pings. The service closes connections with more frequent ones. Go's
@@ -63,11 +63,11 @@ pub struct Discovery {
 }
 
 /// Reason why a request failed.
-enum End {
+enum DiscoveryError {
     /// Repeating the request would not help.
-    Final(&'static str),
+    Permanent(&'static str),
     /// The service did not respond, or responded with an error.
-    Unanswered(String),
+    Transient(String),
 }
 
 /// Registers this member at the service and waits for the others. Returns all of them as
@@ -76,18 +76,18 @@ pub(crate) fn join(
     discovery: &Discovery,
     tls: Option<&Settings>,
     member: MemberId,
-    own: &str,
+    own_urls: &str,
     log: &Log,
 ) -> Result<String, Fault> {
     run(async {
-        let mut service = Service {
+        let mut service = DiscoveryClient {
             channels: channels(discovery, tls, log)?,
-            at: 0,
+            current: 0,
             discovery,
-            pass: None,
+            auth_token: None,
             log,
         };
-        let found = service.join(member, own).await;
+        let found = service.join(member, own_urls).await;
         found.map_err(|reason| {
             let fields = [
                 ("discovery-token", json!(REDACTED)),
@@ -113,7 +113,7 @@ fn channels(
     log: &Log,
 ) -> Result<Vec<Channel>, Fault> {
     let mut channels = Vec::new();
-    let mut opened: Option<Tls> = None;
+    let mut shared_tls: Option<Tls> = None;
     for text in &discovery.endpoints {
         let url = match (text.contains("://"), tls) {
             (true, _) => text.clone(),
@@ -137,11 +137,11 @@ fn channels(
             .timeout(discovery.request_timeout)
             .http2_keep_alive_interval(discovery.keepalive_time.max(PING_INTERVAL_MIN))
             .keep_alive_timeout(discovery.keepalive_timeout);
-        if is_secure && opened.is_none() {
+        if is_secure && shared_tls.is_none() {
             let settings = tls.cloned().unwrap_or_default();
-            opened = Some(security::open(Party::Clients, &settings, log)?);
+            shared_tls = Some(security::open(Party::Clients, &settings, log)?);
         }
-        let tls = opened.clone().filter(|_| is_secure);
+        let tls = shared_tls.clone().filter(|_| is_secure);
         let connector = Connector::new(discovery.dial_timeout, tls)
             .with_proxies(ProxyRules::from_environment());
         channels.push(connector.connect_lazy(&endpoint));
@@ -149,57 +149,63 @@ fn channels(
     Ok(channels)
 }
 
-struct Service<'a> {
+struct DiscoveryClient<'a> {
     channels: Vec<Channel>,
     /// Index of the current endpoint. It changes after a failure.
-    at: usize,
+    current: usize,
     discovery: &'a Discovery,
     /// Token for the requests of a user.
-    pass: Option<AsciiMetadataValue>,
+    auth_token: Option<AsciiMetadataValue>,
     log: &'a Log,
 }
 
 /// A registered member.
-struct Registered {
+struct RegistryEntry {
     key: String,
     urls: String,
     revision: i64,
 }
 
-impl Service<'_> {
-    async fn join(&mut self, member: MemberId, own: &str) -> Result<String, &'static str> {
+impl DiscoveryClient<'_> {
+    async fn join(&mut self, member: MemberId, own_urls: &str) -> Result<String, &'static str> {
         let key = format!("{}/{:x}", self.members_key(), member.get());
-        self.retry_until_response(member, &key, own, Step::Look)
+        self.retry_until_response(member, &key, own_urls, DiscoveryRequest::ListMembers)
             .await?;
-        self.retry_until_response(member, &key, own, Step::Register)
+        self.retry_until_response(member, &key, own_urls, DiscoveryRequest::Register)
             .await?;
         self.log.info(
             "register member itself successfully",
             // The key is omitted because it contains the token.
             &[
                 ("memberID", json!(format!("{:x}", member.get()))),
-                ("memberInfo", json!(own)),
+                ("memberInfo", json!(own_urls)),
             ],
         );
-        let mut told = usize::MAX;
+        let mut logged_count = usize::MAX;
         loop {
             let (size, members) = self
-                .retry_until_response(member, &key, own, Step::Look)
+                .retry_until_response(member, &key, own_urls, DiscoveryRequest::ListMembers)
                 .await?;
             if members.len() >= size {
-                let urls: Vec<String> =
-                    members.into_iter().take(size).map(|one| one.urls).collect();
+                let urls: Vec<String> = members
+                    .into_iter()
+                    .take(size)
+                    .map(|entry| entry.urls)
+                    .collect();
                 self.log
                     .info("found all needed peers from discovery service", &[]);
                 return Ok(urls.join(","));
             }
-            if told != members.len() {
-                told = members.len();
-                let fields = [("clusterSize", json!(size)), ("found-peers", json!(told))];
+            if logged_count != members.len() {
+                logged_count = members.len();
+                let fields = [
+                    ("clusterSize", json!(size)),
+                    ("found-peers", json!(logged_count)),
+                ];
                 self.log
                     .info("waiting for peers from discovery service", &fields);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -208,24 +214,24 @@ impl Service<'_> {
         &mut self,
         member: MemberId,
         key: &str,
-        own: &str,
-        step: Step,
-    ) -> Result<(usize, Vec<Registered>), &'static str> {
-        let mut failed = 0;
+        own_urls: &str,
+        step: DiscoveryRequest,
+    ) -> Result<(usize, Vec<RegistryEntry>), &'static str> {
+        let mut failures = 0;
         let mut rounds = 0;
         loop {
-            let done = match step {
-                Step::Look => self.look(key).await,
-                Step::Register => self.register(key, own).await,
+            let result = match step {
+                DiscoveryRequest::ListMembers => self.list_members(key).await,
+                DiscoveryRequest::Register => self.register(key, own_urls).await,
             };
-            match done {
+            match result {
                 Ok(found) => return Ok(found),
-                Err(End::Final(reason)) => return Err(reason),
-                Err(End::Unanswered(reason)) => {
-                    self.pass = None;
-                    self.at = (self.at + 1) % self.channels.len();
-                    failed += 1;
-                    if failed % self.channels.len() != 0 {
+                Err(DiscoveryError::Permanent(reason)) => return Err(reason),
+                Err(DiscoveryError::Transient(reason)) => {
+                    self.auth_token = None;
+                    self.current = (self.current + 1) % self.channels.len();
+                    failures += 1;
+                    if failures % self.channels.len() != 0 {
                         continue; // another endpoint may respond
                     }
                     rounds = (rounds + 1).min(DOUBLINGS_MAX);
@@ -244,7 +250,7 @@ impl Service<'_> {
     }
 
     fn client(&self) -> KvClient<Channel> {
-        KvClient::new(self.channels[self.at].clone())
+        KvClient::new(self.channels[self.current].clone())
     }
 
     fn members_key(&self) -> String {
@@ -253,14 +259,17 @@ impl Service<'_> {
 
     /// Returns the size of the cluster and the registered members, in the order of their
     /// registration.
-    async fn look(&mut self, own_key: &str) -> Result<(usize, Vec<Registered>), End> {
+    async fn list_members(
+        &mut self,
+        own_key: &str,
+    ) -> Result<(usize, Vec<RegistryEntry>), DiscoveryError> {
         let size_key = format!("{PREFIX}/{}/_config/size", self.discovery.token);
         let size = self.range(size_key, false).await?;
         let size = size
             .first()
-            .ok_or(End::Final("discovery: size key not found"))?;
+            .ok_or(DiscoveryError::Permanent("discovery: size key not found"))?;
         let size = size.urls.parse::<usize>().ok().filter(|size| *size > 0);
-        let size = size.ok_or(End::Final("discovery: size key is bad"))?;
+        let size = size.ok_or(DiscoveryError::Permanent("discovery: size key is bad"))?;
         let mut members = self.range(self.members_key(), true).await?;
         members.retain(|member| member.urls.contains('='));
         members.sort_by_key(|member| member.revision);
@@ -269,23 +278,31 @@ impl Service<'_> {
             .take(size)
             .any(|member| member.key == own_key);
         if members.len() >= size && !among_first {
-            return Err(End::Final("discovery: cluster is full"));
+            return Err(DiscoveryError::Permanent("discovery: cluster is full"));
         }
         Ok((size, members))
     }
 
-    async fn register(&mut self, key: &str, own: &str) -> Result<(usize, Vec<Registered>), End> {
+    async fn register(
+        &mut self,
+        key: &str,
+        own_urls: &str,
+    ) -> Result<(usize, Vec<RegistryEntry>), DiscoveryError> {
         let request = PutRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
-            value: Bytes::copy_from_slice(own.as_bytes()),
+            value: Bytes::copy_from_slice(own_urls.as_bytes()),
             ..Default::default()
         };
-        let request = self.signed(request).await?;
-        self.client().put(request).await.map_err(unanswered)?;
+        let request = self.with_token(request).await?;
+        self.client().put(request).await.map_err(transient_error)?;
         Ok((0, Vec::new()))
     }
 
-    async fn range(&mut self, key: String, prefix: bool) -> Result<Vec<Registered>, End> {
+    async fn range(
+        &mut self,
+        key: String,
+        prefix: bool,
+    ) -> Result<Vec<RegistryEntry>, DiscoveryError> {
         let range_end = match prefix {
             true => end_of_prefix(&key),
             false => Bytes::new(),
@@ -295,33 +312,41 @@ impl Service<'_> {
             range_end,
             ..Default::default()
         };
-        let request = self.signed(request).await?;
-        let answer = self.client().range(request).await.map_err(unanswered)?;
+        let request = self.with_token(request).await?;
+        let response = self
+            .client()
+            .range(request)
+            .await
+            .map_err(transient_error)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let found = answer.into_inner().kvs.into_iter().map(|kv| Registered {
-            key: text(&kv.key),
-            urls: text(&kv.value),
-            revision: kv.create_revision,
-        });
+        let found = response
+            .into_inner()
+            .kvs
+            .into_iter()
+            .map(|kv| RegistryEntry {
+                key: text(&kv.key),
+                urls: text(&kv.value),
+                revision: kv.create_revision,
+            });
         Ok(found.collect())
     }
 
     /// Creates a request with the token of the configured user. Logs in first if necessary.
-    async fn signed<T>(&mut self, request: T) -> Result<Request<T>, End> {
+    async fn with_token<T>(&mut self, request: T) -> Result<Request<T>, DiscoveryError> {
         let mut request = Request::new(request);
         if let Some((name, password)) = &self.discovery.user {
-            if self.pass.is_none() {
-                let mut client = AuthClient::new(self.channels[self.at].clone());
-                let who = AuthenticateRequest {
+            if self.auth_token.is_none() {
+                let mut client = AuthClient::new(self.channels[self.current].clone());
+                let login = AuthenticateRequest {
                     name: name.clone(),
                     password: password.clone(),
                 };
-                let answer = client.authenticate(who).await.map_err(unanswered)?;
-                let pass = AsciiMetadataValue::try_from(answer.into_inner().token);
-                self.pass = pass.ok();
+                let response = client.authenticate(login).await.map_err(transient_error)?;
+                let auth_token = AsciiMetadataValue::try_from(response.into_inner().token);
+                self.auth_token = auth_token.ok();
             }
-            if let Some(pass) = &self.pass {
-                request.metadata_mut().insert("token", pass.clone());
+            if let Some(auth_token) = &self.auth_token {
+                request.metadata_mut().insert("token", auth_token.clone());
             }
         }
         Ok(request)
@@ -329,14 +354,14 @@ impl Service<'_> {
 }
 
 #[derive(Clone, Copy)]
-enum Step {
-    Look,
+enum DiscoveryRequest {
+    ListMembers,
     Register,
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "it stands in map_err")]
-fn unanswered(status: Status) -> End {
-    End::Unanswered(status.message().to_owned())
+#[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
+fn transient_error(status: Status) -> DiscoveryError {
+    DiscoveryError::Transient(status.message().to_owned())
 }
 
 /// Returns the first key after all keys with this prefix.

@@ -14,7 +14,7 @@ use fated_core::{
     membership::Member,
 };
 use fated_proto::etcdserverpb::{
-    Member as Wire, MemberAddRequest, MemberListRequest, ResponseHeader,
+    Member as WireMember, MemberAddRequest, MemberListRequest, ResponseHeader,
     cluster_client::ClusterClient,
 };
 use fated_tls::Tls;
@@ -30,12 +30,12 @@ use crate::{config::urls::Url, host::log::Log};
 /// Time without any response after which joining fails. The cluster may be starting, too.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a call, after which the next member is tried.
-const CALL_LIMIT: Duration = Duration::from_secs(8);
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two rounds over all members.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which the same reason for waiting is logged again.
-const REMIND: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Membership that was assigned to this process.
 pub(crate) struct Slot {
@@ -61,14 +61,14 @@ pub(crate) struct Members<'a> {
 }
 
 /// Result of an attempt to join.
-enum Outcome {
-    Done(Slot),
+enum JoinOutcome {
+    Joined(Slot),
     /// Repeating the attempt would not help.
-    Refused(String),
+    Rejected(String),
     /// The cluster cannot add a member now.
     Busy(String),
     /// The member did not respond.
-    Silent(String),
+    Unreachable(String),
 }
 
 /// Has this process added to the cluster. Repeats the attempt until it succeeds or cannot succeed.
@@ -78,17 +78,19 @@ pub(crate) fn take_slot(
     log: &Log,
 ) -> Result<Slot, Fault> {
     run(async {
-        let mut hopes = JoinRetryLog::new(log);
+        let mut retry_log = JoinRetryLog::new(log);
         loop {
             for url in members.urls {
-                match ask(url, members.tls, applicant).await {
-                    Outcome::Done(slot) => return Ok(slot),
-                    Outcome::Refused(reason) => return Err(Fault::State(reason)),
-                    Outcome::Busy(reason) => hopes.busy(&reason),
-                    Outcome::Silent(reason) => hopes.silent(&format!("{url}: {reason}"))?,
+                match try_join(url, members.tls, applicant).await {
+                    JoinOutcome::Joined(slot) => return Ok(slot),
+                    JoinOutcome::Rejected(reason) => return Err(Fault::State(reason)),
+                    JoinOutcome::Busy(reason) => retry_log.on_rejection(&reason),
+                    JoinOutcome::Unreachable(reason) => {
+                        retry_log.on_no_response(&format!("{url}: {reason}"))?
+                    }
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     })
 }
@@ -96,15 +98,15 @@ pub(crate) fn take_slot(
 /// Returns all members of the cluster.
 pub(crate) fn look(members: Members<'_>, log: &Log) -> Result<Running, Fault> {
     run(async {
-        let mut hopes = JoinRetryLog::new(log);
+        let mut retry_log = JoinRetryLog::new(log);
         loop {
             for url in members.urls {
-                match list(url, members.tls).await {
+                match member_list(url, members.tls).await {
                     Ok((_, running)) => return Ok(running),
-                    Err(reason) => hopes.silent(&format!("{url}: {reason}"))?,
+                    Err(reason) => retry_log.on_no_response(&format!("{url}: {reason}"))?,
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     })
 }
@@ -122,76 +124,81 @@ pub(crate) fn run<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, 
 struct JoinRetryLog<'a> {
     log: &'a Log,
     /// Time of the last response, even if it was a rejection.
-    heard: Instant,
-    told: Option<(String, Instant)>,
+    last_response: Instant,
+    last_warning: Option<(String, Instant)>,
 }
 
 impl<'a> JoinRetryLog<'a> {
     fn new(log: &'a Log) -> Self {
         Self {
             log,
-            heard: Instant::now(),
-            told: None,
+            last_response: Instant::now(),
+            last_warning: None,
         }
     }
 
-    fn busy(&mut self, reason: &str) {
-        self.heard = Instant::now();
-        self.tell(reason);
+    fn on_rejection(&mut self, reason: &str) {
+        self.last_response = Instant::now();
+        self.log_reason(reason);
     }
 
-    fn silent(&mut self, reason: &str) -> Result<(), Fault> {
-        if self.heard.elapsed() > TIMEOUT {
+    fn on_no_response(&mut self, reason: &str) -> Result<(), Fault> {
+        if self.last_response.elapsed() > TIMEOUT {
             return Err(Fault::State(format!(
                 "cannot join: no member answers at the URLs of --join ({reason}); start a member \
                  of the cluster, or give client URLs of members that run"
             )));
         }
-        self.tell(reason);
+        self.log_reason(reason);
         Ok(())
     }
 
-    fn tell(&mut self, reason: &str) {
-        let recent = |told: &(String, Instant)| told.0 == reason && told.1.elapsed() < REMIND;
-        if !self.told.as_ref().is_some_and(recent) {
+    fn log_reason(&mut self, reason: &str) {
+        let recent = |last_warning: &(String, Instant)| {
+            last_warning.0 == reason && last_warning.1.elapsed() < WARN_INTERVAL
+        };
+        if !self.last_warning.as_ref().is_some_and(recent) {
             let message = "waiting to be added to the cluster";
             self.log.warn(message, &[("reason", json!(reason))]);
-            self.told = Some((reason.to_owned(), Instant::now()));
+            self.last_warning = Some((reason.to_owned(), Instant::now()));
         }
     }
 }
 
-async fn ask(url: &Url, tls: Option<&Tls>, applicant: &Applicant<'_>) -> Outcome {
-    let (mut client, running) = match list(url, tls).await {
-        Ok(answer) => answer,
-        Err(reason) => return Outcome::Silent(reason),
+async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &Applicant<'_>) -> JoinOutcome {
+    let (mut client, running) = match member_list(url, tls).await {
+        Ok(response) => response,
+        Err(reason) => return JoinOutcome::Unreachable(reason),
     };
     match find_slot(&running.members, applicant) {
-        Err(reason) => return Outcome::Refused(reason),
-        Ok(Some(member)) => return Outcome::Done(Slot { member, running }),
+        Err(reason) => return JoinOutcome::Rejected(reason),
+        Ok(Some(member)) => return JoinOutcome::Joined(Slot { member, running }),
         Ok(None) => {}
     }
     let request = MemberAddRequest {
         peer_ur_ls: applicant.peer_urls.to_vec(),
         is_learner: true,
     };
-    let added = match within(client.member_add(request)).await {
+    let added = match with_call_timeout(client.member_add(request)).await {
         Ok(added) => added,
-        Err(status) => return refusal(&status),
+        Err(status) => return classify_rejection(&status),
     };
-    match (added.member, running_of(added.header, added.members)) {
-        (Some(member), Some(running)) => Outcome::Done(Slot {
+    match (added.member, cluster_from_wire(added.header, added.members)) {
+        (Some(member), Some(running)) => JoinOutcome::Joined(Slot {
             member: MemberId::new(member.id),
             running,
         }),
-        (None, _) | (_, None) => Outcome::Busy("an answer without a member".to_owned()),
+        (None, _) | (_, None) => JoinOutcome::Busy("the response contains no member".to_owned()),
     }
 }
 
-async fn list(url: &Url, tls: Option<&Tls>) -> Result<(ClusterClient<Channel>, Running), String> {
+async fn member_list(
+    url: &Url,
+    tls: Option<&Tls>,
+) -> Result<(ClusterClient<Channel>, Running), String> {
     let endpoint = Endpoint::from_shared(url.to_string()).map_err(|error| error.to_string())?;
     let tls = tls.filter(|_| url.is_secure()).cloned();
-    let channel = Connector::new(CONNECT_LIMIT, tls)
+    let channel = Connector::new(CONNECT_TIMEOUT, tls)
         .connect(&endpoint)
         .await
         .map_err(|error| {
@@ -201,24 +208,24 @@ async fn list(url: &Url, tls: Option<&Tls>) -> Result<(ClusterClient<Channel>, R
         })?;
     let mut client = ClusterClient::new(channel);
     let request = MemberListRequest { linearizable: true };
-    let list = within(client.member_list(request)).await;
-    let list = list.map_err(|status| status.message().to_owned())?;
-    match running_of(list.header, list.members) {
+    let member_list = with_call_timeout(client.member_list(request)).await;
+    let member_list = member_list.map_err(|status| status.message().to_owned())?;
+    match cluster_from_wire(member_list.header, member_list.members) {
         Some(running) => Ok((client, running)),
-        None => Err("it knows of no members".to_owned()),
+        None => Err("the member list is empty".to_owned()),
     }
 }
 
-async fn within<T>(
+async fn with_call_timeout<T>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, Status> {
-    match tokio::time::timeout(CALL_LIMIT, call).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+    match tokio::time::timeout(CALL_TIMEOUT, call).await {
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer in time")),
     }
 }
 
-fn running_of(header: Option<ResponseHeader>, members: Vec<Wire>) -> Option<Running> {
+fn cluster_from_wire(header: Option<ResponseHeader>, members: Vec<WireMember>) -> Option<Running> {
     let running = Running {
         cluster: ClusterId::new(header?.cluster_id),
         members: members.into_iter().map(Member::from_wire).collect(),
@@ -230,19 +237,19 @@ fn running_of(header: Option<ResponseHeader>, members: Vec<Wire>) -> Option<Runn
 /// URL belongs to another member.
 fn find_slot(members: &[Member], applicant: &Applicant<'_>) -> Result<Option<MemberId>, String> {
     let Applicant { name, peer_urls } = applicant;
-    let named = |member: &&Member| member.name == *name;
-    if let Some(other) = members.iter().find(named) {
+    let has_name = |member: &&Member| member.name == *name;
+    if let Some(other) = members.iter().find(has_name) {
         return Err(format!(
             "cannot join: member {:x} at {} has the name {name:?} already; give this one another \
-             --name, or, if that member is gone for good, remove it first (etcdctl member remove \
+             --name, or, if that member no longer exists, remove it first (etcdctl member remove \
              {:x})",
             other.id.get(),
             other.peer_urls.join(","),
             other.id.get()
         ));
     }
-    let shares = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
-    let Some(other) = members.iter().find(shares) else {
+    let shares_url = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
+    let Some(other) = members.iter().find(shares_url) else {
         return Ok(None);
     };
     if !other.started() && other.peer_urls == *peer_urls {
@@ -250,7 +257,7 @@ fn find_slot(members: &[Member], applicant: &Applicant<'_>) -> Result<Option<Mem
     }
     Err(format!(
         "cannot join: member {:x} ({:?}) has the peer URL {} already; give this one another \
-         --initial-advertise-peer-urls, or, if that member is gone for good, remove it first \
+         --initial-advertise-peer-urls, or, if that member no longer exists, remove it first \
          (etcdctl member remove {:x})",
         other.id.get(),
         other.name,
@@ -260,25 +267,25 @@ fn find_slot(members: &[Member], applicant: &Applicant<'_>) -> Result<Option<Mem
 }
 
 /// Decides whether a rejected addition should be repeated.
-fn refusal(status: &Status) -> Outcome {
+fn classify_rejection(status: &Status) -> JoinOutcome {
     let reason = status.message().to_owned();
     match status.code() {
-        Code::InvalidArgument => Outcome::Refused(format!(
+        Code::InvalidArgument => JoinOutcome::Rejected(format!(
             "cannot join: {reason}; correct --initial-advertise-peer-urls"
         )),
-        Code::PermissionDenied | Code::Unauthenticated => Outcome::Refused(format!(
-            "cannot join: {reason}; add the member with a client that may (etcdctl member add \
+        Code::PermissionDenied | Code::Unauthenticated => JoinOutcome::Rejected(format!(
+            "cannot join: {reason}; add the member with an authorized client (etcdctl member add \
              --learner), and start this one with --initial-cluster-state=existing"
         )),
         Code::FailedPrecondition if reason.contains(&ApiError::TooManyLearners.to_string()) => {
-            Outcome::Busy(format!(
+            JoinOutcome::Busy(format!(
                 "{reason}: promote or remove one, or let the members run with a higher \
                  --max-learners"
             ))
         }
         // The cluster is unhealthy, has no leader, or the outcome is unknown. The next list of
         // members will show it.
-        _ => Outcome::Busy(reason),
+        _ => JoinOutcome::Busy(reason),
     }
 }
 
@@ -325,17 +332,17 @@ mod tests {
 
     #[test]
     fn refusals_say_what_to_do_or_are_waited_for() {
-        let outcome = |code, text: &str| match refusal(&Status::new(code, text)) {
-            Outcome::Refused(reason) => (true, reason),
-            Outcome::Busy(reason) => (false, reason),
-            Outcome::Done(_) | Outcome::Silent(_) => panic!("a refusal"),
+        let outcome = |code, text: &str| match classify_rejection(&Status::new(code, text)) {
+            JoinOutcome::Rejected(reason) => (true, reason),
+            JoinOutcome::Busy(reason) => (false, reason),
+            JoinOutcome::Joined(_) | JoinOutcome::Unreachable(_) => panic!("a refusal"),
         };
-        let (ends, reason) = outcome(Code::InvalidArgument, "bad");
-        assert!(ends && reason.contains("--initial-advertise-peer-urls"));
+        let (is_final, reason) = outcome(Code::InvalidArgument, "bad");
+        assert!(is_final && reason.contains("--initial-advertise-peer-urls"));
         assert!(outcome(Code::PermissionDenied, "no").0);
         let full = ApiError::TooManyLearners.to_string();
-        let (ends, reason) = outcome(Code::FailedPrecondition, &full);
-        assert!(!ends && reason.contains("--max-learners"), "{reason}");
+        let (is_final, reason) = outcome(Code::FailedPrecondition, &full);
+        assert!(!is_final && reason.contains("--max-learners"), "{reason}");
         assert!(!outcome(Code::Unavailable, "etcdserver: unhealthy cluster").0);
         assert!(!outcome(Code::DeadlineExceeded, "no answer in time").0);
     }

@@ -9,7 +9,7 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{Answer, Printer, lines::Lines};
+use super::{Printable, Printer, lines::FieldLines};
 use crate::{ctl::range::prefix_end, go};
 
 const ROOT: &str = "root";
@@ -18,7 +18,7 @@ const ROOT: &str = "root";
 #[derive(Debug)]
 pub struct RoleDetails {
     pub role: String,
-    pub answer: AuthRoleGetResponse,
+    pub response: AuthRoleGetResponse,
 }
 
 fn permission(permission: &Permission, out: &mut Vec<u8>) {
@@ -45,7 +45,7 @@ fn permission(permission: &Permission, out: &mut Vec<u8>) {
     out.push(b'\n');
 }
 
-impl Answer for RoleDetails {
+impl Printable for RoleDetails {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         out.extend_from_slice(format!("Role {}\n", self.role).as_bytes());
         let everything = Permission {
@@ -53,22 +53,23 @@ impl Answer for RoleDetails {
             perm_type: Type::Readwrite.into(),
             ..Default::default()
         };
-        let permissions = match self.role == ROOT && self.answer.perm.is_empty() {
+        let permissions = match self.role == ROOT && self.response.perm.is_empty() {
             true => &[everything][..],
-            false => &self.answer.perm,
+            false => &self.response.perm,
         };
         for (head, kind) in [("KV Read:\n", Type::Read), ("KV Write:\n", Type::Write)] {
             out.extend_from_slice(head.as_bytes());
-            let fits = |of: &&Permission| [kind, Type::Readwrite].contains(&of.perm_type());
-            for one in permissions.iter().filter(fits) {
-                permission(one, out);
+            let applies =
+                |entry: &&Permission| [kind, Type::Readwrite].contains(&entry.perm_type());
+            for entry in permissions.iter().filter(applies) {
+                permission(entry, out);
             }
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
-        lines.header(self.answer.header.as_ref());
-        for permission in &self.answer.perm {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
+        lines.header(self.response.header.as_ref());
+        for permission in &self.response.perm {
             let kind = match permission.perm_type() {
                 Type::Read => "READ",
                 Type::Write => "WRITE",
@@ -82,31 +83,31 @@ impl Answer for RoleDetails {
     }
 
     fn wire(&self) -> Option<(&'static str, Vec<u8>)> {
-        Some(("AuthRoleGetResponse", self.answer.encode_to_vec()))
+        Some(("AuthRoleGetResponse", self.response.encode_to_vec()))
     }
 }
 
 /// List of all roles.
 #[derive(Debug)]
-pub struct Roles(pub AuthRoleListResponse);
+pub struct RoleList(pub AuthRoleListResponse);
 
-impl Answer for Roles {
+impl Printable for RoleList {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         for role in &self.0.roles {
             out.extend_from_slice(format!("{role}\n").as_bytes());
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.0.header.as_ref());
         let roles: Vec<String> = self
             .0
             .roles
             .iter()
-            .map(|it| go::quoted(it.as_bytes()))
+            .map(|role| go::quoted(role.as_bytes()))
             .collect();
         match roles.is_empty() {
-            true => lines.bare("\"Roles\" :"),
+            true => lines.raw_line("\"Roles\" :"),
             false => lines.add("Roles", roles.join(" ")),
         }
         Some(())
@@ -121,13 +122,13 @@ impl Answer for Roles {
 #[derive(Debug)]
 pub struct UserDetails {
     pub user: String,
-    pub answer: AuthUserGetResponse,
+    pub response: AuthUserGetResponse,
 }
 
-impl Answer for UserDetails {
+impl Printable for UserDetails {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         let roles: String = self
-            .answer
+            .response
             .roles
             .iter()
             .map(|role| format!(" {role}"))
@@ -135,27 +136,27 @@ impl Answer for UserDetails {
         out.extend_from_slice(format!("User: {}\nRoles:{roles}\n", self.user).as_bytes());
     }
 
-    fn fields(&self, _: &mut Lines) -> Option<()> {
+    fn fields(&self, _: &mut FieldLines) -> Option<()> {
         None
     }
 
     fn wire(&self) -> Option<(&'static str, Vec<u8>)> {
-        Some(("AuthUserGetResponse", self.answer.encode_to_vec()))
+        Some(("AuthUserGetResponse", self.response.encode_to_vec()))
     }
 }
 
 /// List of all users.
 #[derive(Debug)]
-pub struct Users(pub AuthUserListResponse);
+pub struct UserList(pub AuthUserListResponse);
 
-impl Answer for Users {
+impl Printable for UserList {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         for user in &self.0.users {
             out.extend_from_slice(format!("{user}\n").as_bytes());
         }
     }
 
-    fn fields(&self, _: &mut Lines) -> Option<()> {
+    fn fields(&self, _: &mut FieldLines) -> Option<()> {
         None
     }
 
@@ -168,14 +169,14 @@ impl Answer for Users {
 #[derive(Debug)]
 pub struct AuthStatusOutput(pub AuthStatusResponse);
 
-impl Answer for AuthStatusOutput {
+impl Printable for AuthStatusOutput {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         let (enabled, revision) = (self.0.enabled, self.0.auth_revision);
         let text = format!("Authentication Status: {enabled}\nAuthRevision: {revision}\n");
         out.extend_from_slice(text.as_bytes());
     }
 
-    fn fields(&self, _: &mut Lines) -> Option<()> {
+    fn fields(&self, _: &mut FieldLines) -> Option<()> {
         None
     }
 

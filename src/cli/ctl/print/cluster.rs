@@ -8,14 +8,14 @@ use fated_proto::etcdserverpb::{
 use fated_server::size_text;
 use prost::Message;
 
-use super::{Answer, Printer, json, lines::Lines};
+use super::{Printable, Printer, json, lines::FieldLines};
 use crate::table::table;
 
 /// List of all members.
 #[derive(Debug)]
-pub struct Members(pub MemberListResponse);
+pub struct MemberList(pub MemberListResponse);
 
-impl Members {
+impl MemberList {
     fn rows(&self) -> Vec<Vec<String>> {
         let row = |member: &fated_proto::etcdserverpb::Member| {
             let status = if member.name.is_empty() {
@@ -44,12 +44,12 @@ fn rows(rows: &[Vec<String>], out: &mut Vec<u8>) {
     }
 }
 
-impl Answer for Members {
+impl Printable for MemberList {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         rows(&self.rows(), out);
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.0.header.as_ref());
         for member in &self.0.members {
             lines.id("ID", member.id);
@@ -61,7 +61,7 @@ impl Answer for Members {
                 lines.quote("ClientURL", url.as_bytes());
             }
             lines.add("IsLearner", member.is_learner);
-            lines.gap();
+            lines.blank_line();
         }
         Some(())
     }
@@ -71,7 +71,7 @@ impl Answer for Members {
     }
 
     fn table(&self) -> Option<String> {
-        let heads = [
+        let headers = [
             "ID",
             "Status",
             "Name",
@@ -79,13 +79,13 @@ impl Answer for Members {
             "Client Addrs",
             "Is Learner",
         ];
-        Some(table(&heads, &self.rows()))
+        Some(table(&headers, &self.rows()))
     }
 }
 
 /// Active alarms of members.
 #[derive(Debug)]
-pub struct Alarms(pub AlarmResponse);
+pub struct AlarmList(pub AlarmResponse);
 
 fn alarm_name(alarm: AlarmType) -> &'static str {
     match alarm {
@@ -95,7 +95,7 @@ fn alarm_name(alarm: AlarmType) -> &'static str {
     }
 }
 
-impl Answer for Alarms {
+impl Printable for AlarmList {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         for alarm in &self.0.alarms {
             let name = alarm_name(alarm.alarm());
@@ -104,12 +104,12 @@ impl Answer for Alarms {
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.0.header.as_ref());
         for alarm in &self.0.alarms {
             lines.id("MemberID", alarm.member_id);
             lines.add("AlarmType", alarm_name(alarm.alarm()));
-            lines.gap();
+            lines.blank_line();
         }
         Some(())
     }
@@ -128,7 +128,7 @@ pub struct Health {
     pub error: String,
 }
 
-impl Answer for Vec<Health> {
+impl Printable for Vec<Health> {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         for Health {
             endpoint,
@@ -148,19 +148,19 @@ impl Answer for Vec<Health> {
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         for health in self {
             lines.quote("Endpoint", health.endpoint.as_bytes());
             lines.add("Health", health.is_healthy);
             lines.add("Took", &health.took);
             lines.add("Error", &health.error);
-            lines.gap();
+            lines.blank_line();
         }
         Some(())
     }
 
     fn json(&self, _: bool) -> Option<String> {
-        let one = |health: &Health| {
+        let to_json = |health: &Health| {
             let mut text = format!(
                 "{{\"endpoint\":{},\"health\":{},\"took\":{}",
                 json::string(&health.endpoint),
@@ -172,7 +172,7 @@ impl Answer for Vec<Health> {
             }
             text + "}"
         };
-        Some(list(self.iter().map(one)))
+        Some(list(self.iter().map(to_json)))
     }
 
     fn table(&self) -> Option<String> {
@@ -206,7 +206,7 @@ pub struct EndpointStatus {
     pub status: StatusResponse,
 }
 
-const STATUS_HEADS: [&str; 16] = [
+const STATUS_HEADERS: [&str; 16] = [
     "endpoint",
     "ID",
     "version",
@@ -256,7 +256,7 @@ impl EndpointStatus {
     }
 }
 
-impl Answer for Vec<EndpointStatus> {
+impl Printable for Vec<EndpointStatus> {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         rows(
             &self.iter().map(EndpointStatus::row).collect::<Vec<_>>(),
@@ -264,7 +264,7 @@ impl Answer for Vec<EndpointStatus> {
         );
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         for EndpointStatus { endpoint, status } in self {
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             lines.header(status.header.as_ref());
@@ -284,7 +284,7 @@ impl Answer for Vec<EndpointStatus> {
                 downgrade.target_version.as_bytes(),
             );
             lines.add("DowngradeEnabled", downgrade.enabled);
-            lines.gap();
+            lines.blank_line();
         }
         Some(())
     }
@@ -303,7 +303,7 @@ impl Answer for Vec<EndpointStatus> {
 
     fn table(&self) -> Option<String> {
         let rows: Vec<_> = self.iter().map(EndpointStatus::row).collect();
-        Some(table(&STATUS_HEADS, &rows))
+        Some(table(&STATUS_HEADERS, &rows))
     }
 }
 
@@ -325,18 +325,18 @@ impl EndpointHash {
     }
 }
 
-impl Answer for Vec<EndpointHash> {
+impl Printable for Vec<EndpointHash> {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         rows(&self.iter().map(EndpointHash::row).collect::<Vec<_>>(), out);
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         for EndpointHash { endpoint, hash } in self {
             lines.header(hash.header.as_ref());
             lines.quote("Endpoint", endpoint.as_bytes());
             lines.add("Hash", hash.hash);
             lines.add("HashRevision", hash.hash_revision);
-            lines.gap();
+            lines.blank_line();
         }
         Some(())
     }

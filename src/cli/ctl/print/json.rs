@@ -18,15 +18,15 @@ pub fn message(name: &str, message: &impl Message) -> String {
 
 /// Encodes a message of the API from its protobuf encoding.
 pub fn encoded(name: &str, bytes: &[u8]) -> String {
-    written(name, bytes, false)
+    to_json(name, bytes, false)
 }
 
 /// Encodes a message with the ids of members and of the cluster in hexadecimal.
 pub fn with_hex_ids(name: &str, bytes: &[u8]) -> String {
-    written(name, bytes, true)
+    to_json(name, bytes, true)
 }
 
-fn written(name: &str, bytes: &[u8], hex: bool) -> String {
+fn to_json(name: &str, bytes: &[u8], hex: bool) -> String {
     let find = |package: &str| POOL.get_message_by_name(&format!("{package}.{name}"));
     let descriptor = find("etcdserverpb").or_else(|| find("mvccpb"));
     let message = descriptor.and_then(|found| DynamicMessage::decode(found, bytes).ok());
@@ -40,10 +40,10 @@ fn written(name: &str, bytes: &[u8], hex: bool) -> String {
 /// Returns the fields of a header without braces, each followed by a comma. Go encodes embedded
 /// structs in this way.
 pub fn embedded(header: Option<&ResponseHeader>) -> String {
-    let whole = header
+    let object = header
         .map(|header| message("ResponseHeader", header))
         .unwrap_or_default();
-    let inner = whole.trim_start_matches('{').trim_end_matches('}');
+    let inner = object.trim_start_matches('{').trim_end_matches('}');
     match inner {
         "" => String::new(),
         inner => format!("{inner},"),
@@ -86,8 +86,8 @@ fn object(message: &DynamicMessage, hex: bool, text: &mut String) {
     text.push('}');
 }
 
-fn value(value_of: &Value, hex: bool, text: &mut String) {
-    let _ = match value_of {
+fn value(field_value: &Value, hex: bool, text: &mut String) {
+    let _ = match field_value {
         Value::Bool(value) => write!(text, "{value}"),
         Value::I32(value) | Value::EnumNumber(value) => write!(text, "{value}"),
         Value::I64(value) => write!(text, "{value}"),
@@ -106,11 +106,11 @@ fn value(value_of: &Value, hex: bool, text: &mut String) {
         }
         Value::List(values) => {
             text.push('[');
-            for (at, one) in values.iter().enumerate() {
-                if at > 0 {
+            for (index, element) in values.iter().enumerate() {
+                if index > 0 {
                     text.push(',');
                 }
-                value(one, hex, text);
+                value(element, hex, text);
             }
             text.push(']');
             Ok(())
@@ -140,7 +140,7 @@ mod tests {
             create_revision: 2,
             ..Default::default()
         };
-        let answer = RangeResponse {
+        let response = RangeResponse {
             header: Some(header),
             kvs: vec![pair],
             count: 1,
@@ -150,7 +150,7 @@ mod tests {
             r#"{"header":{"cluster_id":1,"revision":7},"#,
             r#""kvs":[{"key":"YQ==","create_revision":2}],"count":1}"#
         );
-        assert_eq!(message("RangeResponse", &answer), text);
+        assert_eq!(message("RangeResponse", &response), text);
         assert_eq!(embedded(Some(&header)), r#""cluster_id":1,"revision":7,"#);
         assert_eq!(string("a<\n"), r#""a\u003c\n""#);
     }
@@ -162,14 +162,14 @@ mod tests {
             name: "m".to_owned(),
             ..Default::default()
         };
-        let answer = MemberListResponse {
+        let response = MemberListResponse {
             header: Some(ResponseHeader::default()),
             members: vec![member],
         };
         let text =
             r#"{"header":{"cluster_id":"0","member_id":"0"},"members":[{"ID":"ff","name":"m"}]}"#;
         assert_eq!(
-            with_hex_ids("MemberListResponse", &answer.encode_to_vec()),
+            with_hex_ids("MemberListResponse", &response.encode_to_vec()),
             text
         );
     }

@@ -11,7 +11,7 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{Answer, Printer, json, lines::Lines};
+use super::{Printable, Printer, json, lines::FieldLines};
 
 /// Appends key and value, each on its own line.
 fn pair(printer: &Printer, pair: &KeyValue, out: &mut Vec<u8>) {
@@ -32,17 +32,17 @@ fn text(printer: &Printer, bytes: &[u8], out: &mut Vec<u8>) {
     out.push(b'\n');
 }
 
-impl Answer for RangeResponse {
+impl Printable for RangeResponse {
     fn simple(&self, printer: &Printer, out: &mut Vec<u8>) {
-        for found in &self.kvs {
-            pair(printer, found, out);
+        for kv in &self.kvs {
+            pair(printer, kv, out);
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.header.as_ref());
-        for found in &self.kvs {
-            lines.pair("", found);
+        for kv in &self.kvs {
+            lines.pair("", kv);
         }
         lines.add("More", self.more);
         lines.add("Count", self.count);
@@ -54,18 +54,18 @@ impl Answer for RangeResponse {
     }
 }
 
-impl Answer for PutResponse {
+impl Printable for PutResponse {
     fn simple(&self, printer: &Printer, out: &mut Vec<u8>) {
         out.extend_from_slice(b"OK\n");
-        if let Some(before) = &self.prev_kv {
-            pair(printer, before, out);
+        if let Some(previous) = &self.prev_kv {
+            pair(printer, previous, out);
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.header.as_ref());
-        if let Some(before) = &self.prev_kv {
-            lines.pair("Prev", before);
+        if let Some(previous) = &self.prev_kv {
+            lines.pair("Prev", previous);
         }
         Some(())
     }
@@ -75,19 +75,19 @@ impl Answer for PutResponse {
     }
 }
 
-impl Answer for DeleteRangeResponse {
+impl Printable for DeleteRangeResponse {
     fn simple(&self, printer: &Printer, out: &mut Vec<u8>) {
         out.extend_from_slice(format!("{}\n", self.deleted).as_bytes());
-        for before in &self.prev_kvs {
-            pair(printer, before, out);
+        for previous in &self.prev_kvs {
+            pair(printer, previous, out);
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.header.as_ref());
         lines.add("Deleted", self.deleted);
-        for before in &self.prev_kvs {
-            lines.pair("Prev", before);
+        for previous in &self.prev_kvs {
+            lines.pair("Prev", previous);
         }
         Some(())
     }
@@ -97,7 +97,7 @@ impl Answer for DeleteRangeResponse {
     }
 }
 
-impl Answer for TxnResponse {
+impl Printable for TxnResponse {
     fn simple(&self, printer: &Printer, out: &mut Vec<u8>) {
         let outcome: &[u8] = if self.succeeded {
             b"SUCCESS\n"
@@ -105,27 +105,27 @@ impl Answer for TxnResponse {
             b"FAILURE\n"
         };
         out.extend_from_slice(outcome);
-        for answer in &self.responses {
+        for response in &self.responses {
             out.push(b'\n');
-            match &answer.response {
-                Some(Response::ResponseRange(answer)) => answer.simple(printer, out),
-                Some(Response::ResponsePut(answer)) => answer.simple(printer, out),
-                Some(Response::ResponseDeleteRange(answer)) => answer.simple(printer, out),
-                Some(Response::ResponseTxn(answer)) => answer.simple(printer, out),
+            match &response.response {
+                Some(Response::ResponseRange(response)) => response.simple(printer, out),
+                Some(Response::ResponsePut(response)) => response.simple(printer, out),
+                Some(Response::ResponseDeleteRange(response)) => response.simple(printer, out),
+                Some(Response::ResponseTxn(response)) => response.simple(printer, out),
                 None => {}
             }
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.header.as_ref());
         lines.add("Succeeded", self.succeeded);
-        for answer in &self.responses {
-            match &answer.response {
-                Some(Response::ResponseRange(answer)) => answer.fields(lines)?,
-                Some(Response::ResponsePut(answer)) => answer.fields(lines)?,
-                Some(Response::ResponseDeleteRange(answer)) => answer.fields(lines)?,
-                Some(Response::ResponseTxn(answer)) => answer.fields(lines)?,
+        for response in &self.responses {
+            match &response.response {
+                Some(Response::ResponseRange(response)) => response.fields(lines)?,
+                Some(Response::ResponsePut(response)) => response.fields(lines)?,
+                Some(Response::ResponseDeleteRange(response)) => response.fields(lines)?,
+                Some(Response::ResponseTxn(response)) => response.fields(lines)?,
                 None => {}
             }
         }
@@ -144,8 +144,12 @@ impl Answer for TxnResponse {
             parts.push("\"succeeded\":true".to_owned());
         }
         if !self.responses.is_empty() {
-            let answers: Vec<String> = self.responses.iter().map(|one| nested(one, hex)).collect();
-            parts.push(format!("\"responses\":[{}]", answers.join(",")));
+            let responses: Vec<String> = self
+                .responses
+                .iter()
+                .map(|op| op_to_json(op, hex))
+                .collect();
+            parts.push(format!("\"responses\":[{}]", responses.join(",")));
         }
         Some(format!("{{{}}}", parts.join(",")))
     }
@@ -155,12 +159,14 @@ impl Answer for TxnResponse {
     }
 }
 
-fn nested(answer: &ResponseOp, hex: bool) -> String {
-    let (name, text) = match &answer.response {
-        Some(Response::ResponseRange(answer)) => ("response_range", answer.json(hex)),
-        Some(Response::ResponsePut(answer)) => ("response_put", answer.json(hex)),
-        Some(Response::ResponseDeleteRange(answer)) => ("response_delete_range", answer.json(hex)),
-        Some(Response::ResponseTxn(answer)) => ("response_txn", answer.json(hex)),
+fn op_to_json(response: &ResponseOp, hex: bool) -> String {
+    let (name, text) = match &response.response {
+        Some(Response::ResponseRange(response)) => ("response_range", response.json(hex)),
+        Some(Response::ResponsePut(response)) => ("response_put", response.json(hex)),
+        Some(Response::ResponseDeleteRange(response)) => {
+            ("response_delete_range", response.json(hex))
+        }
+        Some(Response::ResponseTxn(response)) => ("response_txn", response.json(hex)),
         None => return "{\"Response\":{}}".to_owned(),
     };
     format!(
@@ -169,13 +175,13 @@ fn nested(answer: &ResponseOp, hex: bool) -> String {
     )
 }
 
-impl Answer for WatchResponse {
+impl Printable for WatchResponse {
     fn simple(&self, printer: &Printer, out: &mut Vec<u8>) {
         for event in &self.events {
             out.extend_from_slice(type_name(event.r#type()).as_bytes());
             out.push(b'\n');
-            if let Some(before) = &event.prev_kv {
-                pair(printer, before, out);
+            if let Some(previous) = &event.prev_kv {
+                pair(printer, previous, out);
             }
             pair(
                 printer,
@@ -185,12 +191,12 @@ impl Answer for WatchResponse {
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.header.as_ref());
         for event in &self.events {
             lines.add("Type", type_name(event.r#type()));
-            if let Some(before) = &event.prev_kv {
-                lines.pair("Prev", before);
+            if let Some(previous) = &event.prev_kv {
+                lines.pair("Prev", previous);
             }
             lines.pair("", event.kv.as_ref().unwrap_or(&KeyValue::default()));
         }
@@ -228,12 +234,12 @@ impl Answer for WatchResponse {
 
     fn wire(&self) -> Option<(&'static str, Vec<u8>)> {
         // Watch ids are internal to the client.
-        let shown = Self {
+        let without_id = Self {
             watch_id: 0,
             cancel_reason: String::new(),
             ..self.clone()
         };
-        Some(("WatchResponse", shown.encode_to_vec()))
+        Some(("WatchResponse", without_id.encode_to_vec()))
     }
 }
 

@@ -7,30 +7,30 @@ use fated_proto::etcdserverpb::{
 };
 use prost::Message;
 
-use super::{Answer, Printer, json, lines::Lines};
+use super::{Printable, Printer, json, lines::FieldLines};
 
 /// Response to the renewal of a lease.
 #[derive(Debug)]
-pub struct Renewed(pub LeaseKeepAliveResponse);
+pub struct LeaseRenewal(pub LeaseKeepAliveResponse);
 
 /// Remaining time of a lease, with its keys if they were requested.
 #[derive(Debug)]
 pub struct TimeToLive {
-    pub answer: LeaseTimeToLiveResponse,
+    pub response: LeaseTimeToLiveResponse,
     pub keys: bool,
 }
 
 /// List of all leases.
 #[derive(Debug)]
-pub struct Leases(pub LeaseLeasesResponse);
+pub struct LeaseList(pub LeaseLeasesResponse);
 
-impl Answer for LeaseGrantResponse {
+impl Printable for LeaseGrantResponse {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         let line = format!("lease {:016x} granted with TTL({}s)\n", self.id, self.ttl);
         out.extend_from_slice(line.as_bytes());
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.header.as_ref());
         lines.lease("ID", self.id);
         lines.add("TTL", self.ttl);
@@ -51,7 +51,7 @@ impl Answer for LeaseGrantResponse {
     }
 }
 
-impl Answer for Renewed {
+impl Printable for LeaseRenewal {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         let line = format!(
             "lease {:016x} keepalived with TTL({})\n",
@@ -60,7 +60,7 @@ impl Answer for Renewed {
         out.extend_from_slice(line.as_bytes());
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.0.header.as_ref());
         lines.lease("ID", self.0.id);
         lines.add("TTL", self.0.ttl);
@@ -80,7 +80,7 @@ impl Answer for Renewed {
     }
 }
 
-impl Answer for TimeToLive {
+impl Printable for TimeToLive {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         let LeaseTimeToLiveResponse {
             id,
@@ -88,7 +88,7 @@ impl Answer for TimeToLive {
             granted_ttl,
             keys,
             ..
-        } = &self.answer;
+        } = &self.response;
         if *granted_ttl == 0 && *ttl == -1 {
             out.extend_from_slice(format!("lease {id:016x} already expired\n").as_bytes());
             return;
@@ -103,12 +103,12 @@ impl Answer for TimeToLive {
         out.push(b'\n');
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
-        lines.header(self.answer.header.as_ref());
-        lines.lease("ID", self.answer.id);
-        lines.add("TTL", self.answer.ttl);
-        lines.add("GrantedTTL", self.answer.granted_ttl);
-        for key in &self.answer.keys {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
+        lines.header(self.response.header.as_ref());
+        lines.lease("ID", self.response.id);
+        lines.add("TTL", self.response.ttl);
+        lines.add("GrantedTTL", self.response.granted_ttl);
+        for key in &self.response.keys {
             lines.quote("Key", key);
         }
         Some(())
@@ -121,8 +121,8 @@ impl Answer for TimeToLive {
             granted_ttl,
             keys,
             ..
-        } = &self.answer;
-        let mut text = format!("{{{}", json::embedded(self.answer.header.as_ref()));
+        } = &self.response;
+        let mut text = format!("{{{}", json::embedded(self.response.header.as_ref()));
         let _ = write!(
             text,
             "\"id\":{id},\"ttl\":{ttl},\"granted-ttl\":{granted_ttl},\"keys\":"
@@ -138,11 +138,11 @@ impl Answer for TimeToLive {
     }
 
     fn wire(&self) -> Option<(&'static str, Vec<u8>)> {
-        Some(("LeaseTimeToLiveResponse", self.answer.encode_to_vec()))
+        Some(("LeaseTimeToLiveResponse", self.response.encode_to_vec()))
     }
 }
 
-impl Answer for Leases {
+impl Printable for LeaseList {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         out.extend_from_slice(format!("found {} leases\n", self.0.leases.len()).as_bytes());
         for lease in &self.0.leases {
@@ -150,7 +150,7 @@ impl Answer for Leases {
         }
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         lines.header(self.0.header.as_ref());
         for lease in &self.0.leases {
             lines.lease("ID", lease.id);

@@ -8,12 +8,12 @@ use crate::go;
 
 /// Text of the output, to which lines are appended.
 #[derive(Debug)]
-pub struct Lines {
+pub struct FieldLines {
     text: String,
     hex: bool,
 }
 
-impl Lines {
+impl FieldLines {
     pub(super) fn new(hex: bool) -> Self {
         Self {
             text: String::new(),
@@ -52,12 +52,12 @@ impl Lines {
     }
 
     /// Appends a line without changes.
-    pub fn bare(&mut self, line: &str) {
+    pub fn raw_line(&mut self, line: &str) {
         let _ = writeln!(self.text, "{line}");
     }
 
     /// Appends an empty line, which separates items.
-    pub fn gap(&mut self) {
+    pub fn blank_line(&mut self) {
         self.text.push('\n');
     }
 

@@ -16,20 +16,20 @@ use std::io::{self, ErrorKind, Write};
 use fated_proto::etcdserverpb::LeaseRevokeResponse;
 use prost::Message;
 
-use self::lines::Lines;
+use self::lines::FieldLines;
 use super::global::Global;
 use crate::failure::Failure;
 
 pub use self::{
-    auth::{AuthStatusOutput, RoleDetails, Roles, UserDetails, Users},
-    cluster::{Alarms, EndpointHash, EndpointStatus, Health, Members},
+    auth::{AuthStatusOutput, RoleDetails, RoleList, UserDetails, UserList},
+    cluster::{AlarmList, EndpointHash, EndpointStatus, Health, MemberList},
     kv::type_name as event_type,
-    lease::{Leases, Renewed, TimeToLive},
+    lease::{LeaseList, LeaseRenewal, TimeToLive},
 };
 
 /// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Form {
+pub enum OutputFormat {
     Simple,
     Json,
     Fields,
@@ -37,7 +37,7 @@ pub enum Form {
     Table,
 }
 
-impl Form {
+impl OutputFormat {
     const ALL: [(&str, Self); 5] = [
         ("simple", Self::Simple),
         ("json", Self::Json),
@@ -51,7 +51,7 @@ impl Form {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Printer {
     /// Output format.
-    pub form: Form,
+    pub format: OutputFormat,
     /// Whether keys, values and ids are printed in hexadecimal.
     pub hex: bool,
     /// Whether the simple format omits keys.
@@ -60,11 +60,11 @@ pub struct Printer {
 
 /// A response that can be printed. Methods return `None` if the response does not support their
 /// format.
-pub trait Answer {
+pub trait Printable {
     /// Appends the text of the format `simple`.
     fn simple(&self, printer: &Printer, out: &mut Vec<u8>);
     /// Appends the lines of the format `fields`.
-    fn fields(&self, lines: &mut Lines) -> Option<()>;
+    fn fields(&self, lines: &mut FieldLines) -> Option<()>;
     /// Returns the name and the encoding of the message.
     fn wire(&self) -> Option<(&'static str, Vec<u8>)> {
         None
@@ -86,40 +86,44 @@ pub trait Answer {
 impl Printer {
     /// Creates a printer from the flags.
     pub fn new(global: &Global) -> Result<Self, Failure> {
-        let form = Form::ALL.iter().find(|(name, _)| *name == global.write_out);
-        let (_, form) = form.ok_or_else(|| {
+        let format = OutputFormat::ALL
+            .iter()
+            .find(|(name, _)| *name == global.write_out);
+        let (_, format) = format.ok_or_else(|| {
             Failure::feature("unsupported output format")
                 .with_advice("--write-out is one of fields, json, protobuf, simple, table")
         })?;
         Ok(Self {
-            form: *form,
+            format: *format,
             hex: global.hex,
             values_only: false,
         })
     }
 
     /// Prints a response.
-    pub fn print(&self, answer: &impl Answer) -> Result<(), Failure> {
-        let (name, made) = match self.form {
-            Form::Simple => {
+    pub fn print(&self, response: &impl Printable) -> Result<(), Failure> {
+        let (name, output) = match self.format {
+            OutputFormat::Simple => {
                 let mut out = Vec::new();
-                answer.simple(self, &mut out);
+                response.simple(self, &mut out);
                 ("simple", Some(out))
             }
-            Form::Fields => {
-                let mut lines = Lines::new(self.hex);
-                let made = answer.fields(&mut lines);
-                ("fields", made.map(|()| lines.text().into_bytes()))
+            OutputFormat::Fields => {
+                let mut lines = FieldLines::new(self.hex);
+                let output = response.fields(&mut lines);
+                ("fields", output.map(|()| lines.text().into_bytes()))
             }
-            Form::Json => (
+            OutputFormat::Json => (
                 "json",
-                answer.json(self.hex).map(|text| (text + "\n").into_bytes()),
+                response
+                    .json(self.hex)
+                    .map(|text| (text + "\n").into_bytes()),
             ),
-            Form::Protobuf => ("protobuf", answer.wire().map(|(_, bytes)| bytes)),
-            Form::Table => ("table", answer.table().map(String::into_bytes)),
+            OutputFormat::Protobuf => ("protobuf", response.wire().map(|(_, bytes)| bytes)),
+            OutputFormat::Table => ("table", response.table().map(String::into_bytes)),
         };
-        match made {
-            Some(bytes) => emit(&bytes),
+        match output {
+            Some(bytes) => write_stdout(&bytes),
             None => Err(Failure::feature(format!(
                 "{name} not supported as output format"
             ))),
@@ -129,7 +133,7 @@ impl Printer {
 
 /// Writes to standard output. Ends the command without an error text if the reader has closed the
 /// pipe.
-pub fn emit(bytes: &[u8]) -> Result<(), Failure> {
+pub fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(Failure::silent(141)),
@@ -138,55 +142,55 @@ pub fn emit(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints a line to standard output.
-pub fn say(text: &str) -> Result<(), Failure> {
-    emit(format!("{text}\n").as_bytes())
+pub fn print_line(text: &str) -> Result<(), Failure> {
+    write_stdout(format!("{text}\n").as_bytes())
 }
 
 /// A response that the simple format shows as a single line.
 #[derive(Debug)]
-pub struct Said<M> {
+pub struct Confirmation<M> {
     line: String,
     name: &'static str,
-    answer: M,
+    response: M,
     has_fields: bool,
 }
 
-impl<M: Message> Said<M> {
+impl<M: Message> Confirmation<M> {
     /// Creates a response. `name` is the name of the message.
-    pub fn new(name: &'static str, answer: M, line: String) -> Self {
+    pub fn new(name: &'static str, response: M, line: String) -> Self {
         Self {
             line,
             name,
-            answer,
+            response,
             has_fields: false,
         }
     }
 
     /// Creates a response whose header the format `fields` prints.
-    pub fn with_header(name: &'static str, answer: M, line: String) -> Self {
+    pub fn with_header(name: &'static str, response: M, line: String) -> Self {
         Self {
             has_fields: true,
-            ..Self::new(name, answer, line)
+            ..Self::new(name, response, line)
         }
     }
 }
 
-impl<M: Message> Answer for Said<M> {
+impl<M: Message> Printable for Confirmation<M> {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         out.extend_from_slice(self.line.as_bytes());
         out.push(b'\n');
     }
 
-    fn fields(&self, lines: &mut Lines) -> Option<()> {
+    fn fields(&self, lines: &mut FieldLines) -> Option<()> {
         // Each response has its header in the first field, so it can be decoded as one that
         // contains nothing else.
-        let whole = self.answer.encode_to_vec();
-        let plain = LeaseRevokeResponse::decode(&*whole).ok()?;
+        let bytes = self.response.encode_to_vec();
+        let plain = LeaseRevokeResponse::decode(&*bytes).ok()?;
         lines.header(plain.header.as_ref());
         self.has_fields.then_some(())
     }
 
     fn wire(&self) -> Option<(&'static str, Vec<u8>)> {
-        Some((self.name, self.answer.encode_to_vec()))
+        Some((self.name, self.response.encode_to_vec()))
     }
 }

@@ -19,53 +19,53 @@ use crate::failure::Failure;
 
 /// TTL in seconds for a lease that has expired before its TTL could be read. Its keys will be
 /// deleted soon.
-const ENDED_TTL: i64 = 60;
+const EXPIRED_LEASE_TTL: i64 = 60;
 
 /// Leases of both clusters.
-pub struct Leases {
+pub struct LeaseMirror {
     from: Client,
     to: Client,
     /// Leases of the new cluster, with their TTL in seconds and the time of their last renewal.
-    known: BTreeMap<i64, (i64, Instant)>,
+    mirrored: BTreeMap<i64, (i64, Instant)>,
 }
 
 async fn list(client: &Client) -> Result<BTreeSet<i64>, Failure> {
-    let answer = client.call(LeaseLeasesRequest {}).await?;
-    Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
+    let response = client.call(LeaseLeasesRequest {}).await?;
+    Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-async fn look(client: &Client, id: i64) -> Result<LeaseTimeToLiveResponse, Failure> {
+async fn time_to_live(client: &Client, id: i64) -> Result<LeaseTimeToLiveResponse, Failure> {
     let request = LeaseTimeToLiveRequest { id, keys: true };
     Ok(client.call(request).await?)
 }
 
-impl Leases {
+impl LeaseMirror {
     /// Reads the leases of the new cluster.
-    pub async fn begin(from: &Client, to: &Client) -> Result<Self, Failure> {
-        let mut known = BTreeMap::new();
+    pub async fn load(from: &Client, to: &Client) -> Result<Self, Failure> {
+        let mut mirrored = BTreeMap::new();
         for id in list(to).await? {
-            let granted = look(to, id).await?.granted_ttl;
-            known.insert(id, (granted, Instant::now()));
+            let granted = time_to_live(to, id).await?.granted_ttl;
+            mirrored.insert(id, (granted, Instant::now()));
         }
         Ok(Self {
             from: from.clone(),
             to: to.clone(),
-            known,
+            mirrored,
         })
     }
 
     /// Creates the lease of a key in the new cluster if it does not exist there.
     pub async fn ensure(&mut self, id: i64) -> Result<(), Failure> {
-        if id == 0 || self.known.contains_key(&id) {
+        if id == 0 || self.mirrored.contains_key(&id) {
             return Ok(());
         }
-        let ttl = match look(&self.from, id).await?.granted_ttl {
-            none if none <= 0 => ENDED_TTL,
+        let ttl = match time_to_live(&self.from, id).await?.granted_ttl {
+            ttl if ttl <= 0 => EXPIRED_LEASE_TTL,
             ttl => ttl,
         };
         let request = LeaseGrantRequest { id, ttl };
         self.to.call(request).await?;
-        self.known.insert(id, (ttl, Instant::now()));
+        self.mirrored.insert(id, (ttl, Instant::now()));
         Ok(())
     }
 
@@ -76,22 +76,22 @@ impl Leases {
             at.elapsed() >= Duration::from_secs(ttl.unsigned_abs()) / 3
         };
         let due: Vec<i64> = self
-            .known
+            .mirrored
             .iter()
-            .filter(|(_, it)| is_due(it))
+            .filter(|(_, lease)| is_due(lease))
             .map(|(id, _)| *id)
             .collect();
-        self.renew_these(&due).await
+        self.renew_leases(&due).await
     }
 
-    async fn renew_these(&mut self, due: &[i64]) -> Result<(), Failure> {
+    async fn renew_leases(&mut self, due: &[i64]) -> Result<(), Failure> {
         if due.is_empty() {
             return Ok(());
         }
         loop {
             let token = self.to.token_number();
             match self.renew_once(due).await {
-                Err(status) if self.to.recover(token, status.message()).await? => {}
+                Err(status) if self.to.reauthenticate(token, status.message()).await? => {}
                 renewed => return Ok(renewed?),
             }
         }
@@ -104,11 +104,11 @@ impl Leases {
         }
         drop(requests);
         let queue = UnboundedReceiverStream::new(queue);
-        let mut answers = self.to.streaming(queue, false).await?;
-        while let Some(LeaseKeepAliveResponse { id, ttl, .. }) = answers.message().await? {
+        let mut responses = self.to.streaming(queue, false).await?;
+        while let Some(LeaseKeepAliveResponse { id, ttl, .. }) = responses.message().await? {
             match ttl {
-                gone if gone <= 0 => drop(self.known.remove(&id)),
-                ttl => drop(self.known.insert(id, (ttl, Instant::now()))),
+                ttl if ttl <= 0 => drop(self.mirrored.remove(&id)),
+                ttl => drop(self.mirrored.insert(id, (ttl, Instant::now()))),
             }
         }
         Ok(())
@@ -116,20 +116,20 @@ impl Leases {
 
     /// Creates the remaining leases in the new cluster, revokes those that the old one no longer
     /// has, and renews all others.
-    pub async fn settle(mut self) -> Result<(), Failure> {
+    pub async fn reconcile(mut self) -> Result<(), Failure> {
         let old = list(&self.from).await?;
         for id in &old {
             self.ensure(*id).await?;
         }
         for id in list(&self.to).await?.difference(&old) {
             // An expired lease has no keys left. One with keys was not created by this command.
-            if look(&self.to, *id).await?.keys.is_empty() {
+            if time_to_live(&self.to, *id).await?.keys.is_empty() {
                 let request = LeaseRevokeRequest { id: *id };
                 self.to.call(request).await?;
-                self.known.remove(id);
+                self.mirrored.remove(id);
             }
         }
-        let all: Vec<i64> = self.known.keys().copied().collect();
-        self.renew_these(&all).await
+        let all: Vec<i64> = self.mirrored.keys().copied().collect();
+        self.renew_leases(&all).await
     }
 }

@@ -28,26 +28,27 @@ use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use self::{
-    leases::Leases,
-    replay::{Progress, Replay},
+    leases::LeaseMirror,
+    replay::{Replay, ReplayProgress},
 };
 use super::{
-    Context, global::Global, mirror::Access, print::say, session::termination_signal, snapshot,
+    CommandContext, global::Global, mirror::DestinationFlags, print::print_line,
+    session::termination_signal, snapshot,
 };
 use crate::{failure::Failure, progress};
 
 /// Timeout of each attempt to connect to the new cluster, and interval of progress updates.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without changes before the clusters are compared.
-const QUIET: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// Timeout of the cutover. It is reverted then, because the old cluster rejects writes meanwhile.
-const CUT_TIME: Duration = Duration::from_secs(30);
-const WORD: &str = "cut";
+const CUTOVER_TIMEOUT: Duration = Duration::from_secs(30);
+const CUTOVER_COMMAND: &str = "cut";
 
 /// Moves a running cluster to another one, with its revisions, leases and users
 ///
 /// Saves a snapshot of the old cluster, waits until a new one has begun with it, and keeps the new
-/// one equal while clients go on writing to the old one. Type `cut` to cut over: from then on, the
+/// one equal while clients keep writing to the old one. Type `cut` to cut over: from then on, the
 /// old cluster rejects writes, and the new one has all data. To go back, use the same command with
 /// the clusters exchanged.
 #[derive(Args, Clone, Debug)]
@@ -65,11 +66,11 @@ pub struct Move {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    access: Access,
+    destination_flags: DestinationFlags,
 }
 
 /// Clients of the old and the new cluster.
-struct Ends {
+struct ClusterPair {
     from: Client,
     to: Client,
 }
@@ -80,131 +81,140 @@ async fn revision(client: &Client) -> Result<i64, Failure> {
         count_only: true,
         ..Default::default()
     };
-    let answer = client.call(request).await?;
-    Ok(answer.header.map_or(0, |header| header.revision))
+    let response = client.call(request).await?;
+    Ok(response.header.map_or(0, |header| header.revision))
 }
 
 async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Failure> {
     Ok(client.call(HashKvRequest { revision }).await?)
 }
 
-async fn users(client: &Client) -> Result<u64, Failure> {
+async fn auth_revision(client: &Client) -> Result<u64, Failure> {
     let status = client.call(AuthStatusRequest {}).await?;
     Ok(status.auth_revision)
 }
 
 impl Move {
-    pub(super) async fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
-        let ends = match self.find(context).await {
-            Some(to) => Ends { from, to },
+        let clusters = match self.try_connect(context).await {
+            Some(to) => ClusterPair { from, to },
             None => {
                 let version = snapshot::save(&from, &self.snapshot).await?;
                 let file = self.snapshot.display();
-                say(&format!(
-                    "saved the old cluster ({version}) in {file}. Make the members of the new one \
-                     of it, and start them:\n  fatedutl snapshot restore {file} --data-dir DIR \
+                print_line(&format!(
+                    "saved the old cluster ({version}) in {file}. Restore the new members \
+                     from it, and start them:\n  fatedutl snapshot restore {file} --data-dir DIR \
                      (or etcdutl, for etcd; with --name, --initial-cluster and \
                      --initial-advertise-peer-urls for several)\nwaiting for {}",
                     self.to
                 ))?;
                 loop {
-                    if let Some(to) = self.find(context).await {
-                        break Ends { from, to };
+                    if let Some(to) = self.try_connect(context).await {
+                        break ClusterPair { from, to };
                     }
                 }
             }
         };
-        let begun = ends.check_start().await?;
-        say(&format!(
-            "the new cluster has all up to revision {begun}; following"
+        let start_revision = clusters.check_start().await?;
+        print_line(&format!(
+            "the new cluster has all data up to revision {start_revision}; following"
         ))?;
-        self.follow(&ends, begun).await
+        self.follow(&clusters, start_revision).await
     }
 
     /// Returns a client of the new cluster, or `None` if that does not respond.
-    async fn find(&self, context: &Context) -> Option<Client> {
-        let hasty = Global {
-            command_timeout: LOOK,
+    async fn try_connect(&self, context: &CommandContext) -> Option<Client> {
+        let flags = Global {
+            command_timeout: POLL_INTERVAL,
             ..context.global.clone()
         };
-        self.access.clone().open(&self.to, &hasty).await.ok()
+        self.destination_flags
+            .clone()
+            .open(&self.to, &flags)
+            .await
+            .ok()
     }
 
-    async fn follow(&self, ends: &Ends, begun: i64) -> Result<(), Failure> {
-        let users_before = users(&ends.from).await?;
-        if users(&ends.to).await? != users_before {
-            return Err(Failure::error(USERS));
+    async fn follow(&self, clusters: &ClusterPair, start_revision: i64) -> Result<(), Failure> {
+        let initial_auth_revision = auth_revision(&clusters.from).await?;
+        if auth_revision(&clusters.to).await? != initial_auth_revision {
+            return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
-        let leases = Leases::begin(&ends.from, &ends.to).await?;
-        let mut replay = Replay::new(&ends.from, &ends.to, leases, begun);
+        let leases = LeaseMirror::load(&clusters.from, &clusters.to).await?;
+        let mut replay = Replay::new(&clusters.from, &clusters.to, leases, start_revision);
         let progress = replay.progress();
         let bar = progress::count("following", None);
-        let asked = self.word(&ends.from, &progress, &bar);
+        let confirmation = self.wait_for_cutover(&clusters.from, &progress, &bar);
         tokio::select! {
-            ended = replay.run() => return Err(ended),
-            asked = asked => asked?,
+            failure = replay.run() => return Err(failure),
+            confirmation = confirmation => confirmation?,
         }
         bar.finish_and_clear();
-        if users(&ends.from).await? != users_before {
-            return Err(Failure::error(USERS));
+        if auth_revision(&clusters.from).await? != initial_auth_revision {
+            return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
-        let member = fence(&ends.from, AlarmAction::Activate, None).await?;
-        let cut = async {
+        let member = fence(&clusters.from, AlarmAction::Activate, None).await?;
+        let cutover = async {
             tokio::select! {
-                ended = replay.run() => Err(ended),
-                settled = settle(ends, &progress) => settled,
+                failure = replay.run() => Err(failure),
+                settled = wait_until_equal(clusters, &progress) => settled,
                 () = termination_signal() => Err(Failure::interrupted("interrupted")),
             }
         };
-        let cut = tokio::time::timeout(CUT_TIME, cut).await;
-        let cut = cut.unwrap_or_else(|_| Err(Failure::error("the last writes did not arrive")));
-        let done = match cut {
-            Ok(revision) => match replay.into_leases().settle().await {
-                Ok(()) if users(&ends.from).await? == users_before => Ok(revision),
-                Ok(()) => Err(Failure::error(USERS)),
+        let cutover = tokio::time::timeout(CUTOVER_TIMEOUT, cutover).await;
+        let cutover =
+            cutover.unwrap_or_else(|_| Err(Failure::error("the last writes did not arrive")));
+        let result = match cutover {
+            Ok(revision) => match replay.into_leases().reconcile().await {
+                Ok(()) if auth_revision(&clusters.from).await? == initial_auth_revision => {
+                    Ok(revision)
+                }
+                Ok(()) => Err(Failure::error(AUTH_CHANGED_TEXT)),
                 Err(failure) => Err(failure),
             },
             Err(failure) => Err(failure),
         };
-        match done {
-            Ok(revision) => say(&format!(
+        match result {
+            Ok(revision) => print_line(&format!(
                 "cut over at revision {revision}, with equal hashes. Send all clients to {}. The \
                  old cluster refuses writes: stop it, or take it back with fatedctl --endpoints {} \
                  alarm disarm",
                 self.to, self.from
             )),
             Err(failure) => {
-                fence(&ends.from, AlarmAction::Deactivate, Some(member)).await?;
-                Err(failure.with_advice("the old cluster serves on as before"))
+                fence(&clusters.from, AlarmAction::Deactivate, Some(member)).await?;
+                Err(failure.with_advice("the old cluster continues to serve clients"))
             }
         }
     }
 
     /// Updates the progress, and returns when the user requests the cutover, or with `--yes` when
     /// the clusters are equal.
-    async fn word(
+    async fn wait_for_cutover(
         &self,
         from: &Client,
-        progress: &Progress,
+        progress: &ReplayProgress,
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         let mut lines = BufReader::new(tokio::io::stdin()).lines();
         let mut is_open = !self.yes;
         let mut equal_since = None;
         if is_open && std::io::stdin().is_terminal() {
-            eprintln!("type {WORD} and Enter to cut over");
+            eprintln!("type {CUTOVER_COMMAND} and Enter to cut over");
         }
         loop {
             tokio::select! {
                 line = lines.next_line(), if is_open => match line? {
-                    Some(line) if line.trim() == WORD => return Ok(()),
+                    Some(line) if line.trim() == CUTOVER_COMMAND => return Ok(()),
                     Some(line) if line.trim().is_empty() => {}
-                    Some(_) => eprintln!("type {WORD} to cut over, or press Ctrl-C to give up"),
+                    Some(_) => {
+                        eprintln!("type {CUTOVER_COMMAND} to cut over, or press Ctrl-C to abort");
+                    }
                     None => is_open = false,
                 },
-                () = tokio::time::sleep(LOOK) => {
+                () = tokio::time::sleep(POLL_INTERVAL) => {
                     let newest = revision(from).await?;
                     let written = progress.written();
                     bar.set_position(written.unsigned_abs());
@@ -214,7 +224,7 @@ impl Move {
                     let is_near = progress.is_current(newest);
                     let since = *equal_since.get_or_insert_with(Instant::now);
                     match is_near {
-                        true if self.yes && since.elapsed() >= QUIET => return Ok(()),
+                        true if self.yes && since.elapsed() >= QUIET_PERIOD => return Ok(()),
                         true => {}
                         false => equal_since = None,
                     }
@@ -224,8 +234,8 @@ impl Move {
     }
 }
 
-const USERS: &str = "users or roles were changed since the snapshot was taken, and the new cluster \
-     does not have that; begin anew with another snapshot";
+const AUTH_CHANGED_TEXT: &str = "users or roles were changed since the snapshot was taken, and the \
+     new cluster lacks these changes; start again with a new snapshot";
 
 /// Raises or clears the alarm that makes all members reject puts. Returns the id of the member for
 /// which it is raised.
@@ -247,38 +257,41 @@ async fn fence(client: &Client, action: AlarmAction, member: Option<u64>) -> Res
 }
 
 /// Waits until the old cluster has no new revisions, then compares both. Returns the last revision.
-async fn settle(ends: &Ends, progress: &Progress) -> Result<i64, Failure> {
-    let mut last = revision(&ends.from).await?;
+async fn wait_until_equal(
+    clusters: &ClusterPair,
+    progress: &ReplayProgress,
+) -> Result<i64, Failure> {
+    let mut last = revision(&clusters.from).await?;
     loop {
         while progress.written() < last {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        tokio::time::sleep(QUIET).await;
+        tokio::time::sleep(QUIET_PERIOD).await;
         // Leases may still expire.
-        let now = revision(&ends.from).await?;
+        let now = revision(&clusters.from).await?;
         if now == last {
-            return ends.compare(last).await.map(|()| last);
+            return clusters.compare(last).await.map(|()| last);
         }
         last = now;
     }
 }
 
-impl Ends {
+impl ClusterPair {
     /// Verifies that the new cluster has the history of the old one. Returns its revision.
     async fn check_start(&self) -> Result<i64, Failure> {
-        let begun = revision(&self.to).await?;
+        let start_revision = revision(&self.to).await?;
         let newest = revision(&self.from).await?;
-        if begun > newest || (begun <= 1 && newest > 1) {
+        if start_revision > newest || (start_revision <= 1 && newest > 1) {
             let text = format!(
-                "the new cluster is at revision {begun} and the old one at {newest}: it did not \
-                 begin with a snapshot of the old one"
+                "the new cluster is at revision {start_revision} and the old one at {newest}: it \
+                 did not begin with a snapshot of the old one"
             );
             return Err(Failure::error(text).with_advice(
-                "stop it, remove its data, and run this again: it says how to make the new members",
+                "stop it, remove its data, and run this command again for instructions",
             ));
         }
-        self.compare(begun).await?;
-        Ok(begun)
+        self.compare(start_revision).await?;
+        Ok(start_revision)
     }
 
     /// Compares the hashes of both histories up to a revision.

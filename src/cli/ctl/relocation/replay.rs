@@ -29,31 +29,31 @@ use fated_proto::{
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use tonic::{Code, Status};
 
-use super::{leases::Leases, revision};
+use super::{leases::LeaseMirror, revision};
 use crate::{
-    ctl::events::{Events, reason},
+    ctl::resumable_watch::{ResumableWatch, cancel_reason},
     failure::Failure,
 };
 
 /// Maximum number of transactions in flight. Some servers process the requests of a connection in
-/// any order, which makes transactions fail. Each failure halves the number, and after `SUCCESSES`
-/// transactions it grows by one.
+/// any order, which makes transactions fail. Each failure halves the number, and after
+/// `WINDOW_GROWTH_INTERVAL` transactions it grows by one.
 const WINDOW_MAX: usize = 64;
-const SUCCESSES: usize = 100;
+const WINDOW_GROWTH_INTERVAL: usize = 100;
 /// Number of pending revisions from which no more events are read from the old cluster.
-const WAITING_MAX: usize = 10_000;
+const PENDING_MAX: usize = 10_000;
 /// Interval at which leases are checked.
-const RENEWAL: Duration = Duration::from_secs(1);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a lost response.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Shared progress of a replay.
 #[derive(Clone, Debug)]
-pub struct Progress {
+pub struct ReplayProgress {
     written: Arc<AtomicI64>,
 }
 
-impl Progress {
+impl ReplayProgress {
     /// Returns the last revision that the new cluster has.
     pub fn written(&self) -> i64 {
         self.written.load(Ordering::Relaxed)
@@ -67,7 +67,7 @@ impl Progress {
 
 /// A revision with its events.
 #[derive(Clone, Debug)]
-struct Step {
+struct PendingRevision {
     revision: i64,
     events: Vec<Event>,
 }
@@ -75,11 +75,11 @@ struct Step {
 /// Replays the revisions of the old cluster in the new one.
 pub struct Replay {
     to: Client,
-    events: Events,
-    leases: Leases,
-    progress: Progress,
+    events: ResumableWatch,
+    leases: LeaseMirror,
+    progress: ReplayProgress,
     /// Revisions without a confirmation by the new cluster, in order.
-    steps: VecDeque<Step>,
+    pending: VecDeque<PendingRevision>,
     /// Number of steps in flight.
     sent: usize,
     window: usize,
@@ -87,10 +87,10 @@ pub struct Replay {
     successes: usize,
 }
 
-impl Step {
+impl PendingRevision {
     /// Returns a put whose key shows that the transaction has taken effect. `None` if the revision
     /// only deletes keys.
-    fn mark(&self) -> Option<&Event> {
+    fn first_put(&self) -> Option<&Event> {
         self.events
             .iter()
             .find(|event| event.r#type() == EventType::Put)
@@ -99,7 +99,7 @@ impl Step {
 
 impl Replay {
     /// Creates a replay that starts after the revision `written`, which both clusters have.
-    pub fn new(from: &Client, to: &Client, leases: Leases, written: i64) -> Self {
+    pub fn new(from: &Client, to: &Client, leases: LeaseMirror, written: i64) -> Self {
         let create = WatchCreateRequest {
             key: b"\0"[..].into(),
             range_end: b"\0"[..].into(),
@@ -109,12 +109,12 @@ impl Replay {
         };
         Self {
             to: to.clone(),
-            events: Events::new(from, create, true),
+            events: ResumableWatch::new(from, create, true),
             leases,
-            progress: Progress {
+            progress: ReplayProgress {
                 written: Arc::new(AtomicI64::new(written)),
             },
-            steps: VecDeque::new(),
+            pending: VecDeque::new(),
             sent: 0,
             window: WINDOW_MAX,
             successes: 0,
@@ -122,38 +122,38 @@ impl Replay {
     }
 
     /// Returns a handle to read the progress.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ReplayProgress {
         self.progress.clone()
     }
 
     /// Returns the leases after the end of the replay.
-    pub fn into_leases(self) -> Leases {
+    pub fn into_leases(self) -> LeaseMirror {
         self.leases
     }
 
     /// Replays revisions until an error occurs. The future may be dropped and the method called
     /// again: it then reads from the new cluster which transactions have taken effect.
     pub async fn run(&mut self) -> Failure {
-        match self.work().await {
+        match self.replay_until_error().await {
             Ok(never) => match never {},
             Err(failure) => failure,
         }
     }
 
-    async fn work(&mut self) -> Result<std::convert::Infallible, Failure> {
-        let mut answers = FuturesOrdered::new();
-        let mut renewal = tokio::time::interval(RENEWAL);
-        self.look().await?;
+    async fn replay_until_error(&mut self) -> Result<std::convert::Infallible, Failure> {
+        let mut responses = FuturesOrdered::new();
+        let mut renewal = tokio::time::interval(RENEWAL_INTERVAL);
+        self.sync_progress().await?;
         loop {
-            while self.sent < self.steps.len().min(self.window) {
+            while self.sent < self.pending.len().min(self.window) {
                 let before = match self.sent {
                     0 => None,
-                    sent => match self.steps[sent - 1].mark() {
-                        Some(mark) => Some(mark),
+                    sent => match self.pending[sent - 1].first_put() {
+                        Some(first_put) => Some(first_put),
                         None => break,
                     },
                 };
-                let step = &self.steps[self.sent];
+                let step = &self.pending[self.sent];
                 for event in &step.events {
                     self.leases
                         .ensure(event.kv.as_ref().map_or(0, |kv| kv.lease))
@@ -161,28 +161,29 @@ impl Replay {
                 }
                 let request = transaction(step, before);
                 let to = self.to.clone();
-                answers.push_back(async move { to.call(request).await });
+                responses.push_back(async move { to.call(request).await });
                 self.sent += 1;
             }
             tokio::select! {
-                Some(answer) = answers.next() => {
-                    let was_lost = answer.is_err();
-                    if !self.take(answer)? {
+                Some(response) = responses.next() => {
+                    let was_lost = response.is_err();
+                    if !self.on_response(response)? {
                         // The transactions after a failed one fail, too.
-                        while answers.next().await.is_some() {}
+                        while responses.next().await.is_some() {}
                         if was_lost {
-                            tokio::time::sleep(PAUSE).await;
+                            tokio::time::sleep(RETRY_DELAY).await;
                         }
                         (self.window, self.successes) = ((self.window / 2).max(1), 0);
-                        self.look().await?;
+                        self.sync_progress().await?;
                     }
                 }
-                response = self.events.next(), if self.steps.len() < WAITING_MAX => {
+                response = self.events.next(), if self.pending.len() < PENDING_MAX => {
                     let response = response?;
                     if response.canceled {
-                        let reason = reason(&response);
+                        let reason = cancel_reason(&response);
                         let text = format!("the old cluster ended the watch: {reason}");
-                        return Err(Failure::error(text).with_advice("begin anew with a snapshot"));
+                        let advice = "start again with a new snapshot";
+                        return Err(Failure::error(text).with_advice(advice));
                     }
                     self.add(response.events);
                 }
@@ -195,9 +196,9 @@ impl Replay {
     fn add(&mut self, events: Vec<Event>) {
         for event in events {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            match self.steps.back_mut() {
+            match self.pending.back_mut() {
                 Some(last) if last.revision == revision => last.events.push(event),
-                Some(_) | None => self.steps.push_back(Step {
+                Some(_) | None => self.pending.push_back(PendingRevision {
                     revision,
                     events: vec![event],
                 }),
@@ -206,31 +207,31 @@ impl Replay {
     }
 
     /// Handles a response. Returns true if the first step has taken effect.
-    fn take(&mut self, answer: Result<TxnResponse, Status>) -> Result<bool, Failure> {
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(status) if may_repeat(&status) => return Ok(false),
-            Err(status) => return Err(about(&status)),
+    fn on_response(&mut self, response: Result<TxnResponse, Status>) -> Result<bool, Failure> {
+        let response = match response {
+            Ok(response) => response,
+            Err(status) if may_retry(&status) => return Ok(false),
+            Err(status) => return Err(txn_failure(&status)),
         };
-        if !answer.succeeded {
+        if !response.succeeded {
             return Ok(false);
         }
-        let revision = answer.header.map_or(0, |header| header.revision);
-        let step = self.steps.front().map_or(0, |step| step.revision);
+        let revision = response.header.map_or(0, |header| header.revision);
+        let step = self.pending.front().map_or(0, |step| step.revision);
         if revision != step {
-            return Err(foreign(revision, step));
+            return Err(concurrent_writer(revision, step));
         }
-        self.written();
+        self.confirm_first();
         self.successes += 1;
-        if self.successes >= SUCCESSES {
+        if self.successes >= WINDOW_GROWTH_INTERVAL {
             (self.window, self.successes) = ((self.window + 1).min(WINDOW_MAX), 0);
         }
         Ok(true)
     }
 
     /// Removes the first step and updates the progress.
-    fn written(&mut self) {
-        if let Some(step) = self.steps.pop_front() {
+    fn confirm_first(&mut self) {
+        if let Some(step) = self.pending.pop_front() {
             self.sent = self.sent.saturating_sub(1);
             self.progress
                 .written
@@ -239,32 +240,32 @@ impl Replay {
     }
 
     /// Removes the steps that the new cluster already has, according to its revision.
-    async fn look(&mut self) -> Result<(), Failure> {
+    async fn sync_progress(&mut self) -> Result<(), Failure> {
         self.sent = 0;
-        let there = revision(&self.to).await?;
+        let current_revision = revision(&self.to).await?;
         while self
-            .steps
+            .pending
             .front()
-            .is_some_and(|step| step.revision <= there)
+            .is_some_and(|step| step.revision <= current_revision)
         {
-            self.written();
+            self.confirm_first();
         }
-        match there > self.progress.written() {
-            true => Err(foreign(there, self.progress.written())),
+        match current_revision > self.progress.written() {
+            true => Err(concurrent_writer(current_revision, self.progress.written())),
             false => Ok(()),
         }
     }
 }
 
-fn foreign(found: i64, expected: i64) -> Failure {
+fn concurrent_writer(found: i64, expected: i64) -> Failure {
     let text = format!(
-        "the new cluster is at revision {found}, where {expected} was written last: somebody else \
+        "the new cluster is at revision {found}, where {expected} was written last: another client \
          writes to it"
     );
-    Failure::error(text).with_advice("keep clients away from it until the cut, and begin anew")
+    Failure::error(text).with_advice("keep clients away from it until the cutover, and start again")
 }
 
-fn about(status: &Status) -> Failure {
+fn txn_failure(status: &Status) -> Failure {
     let failure = Failure::from(status.clone());
     match status
         .message()
@@ -277,7 +278,7 @@ fn about(status: &Status) -> Failure {
     }
 }
 
-fn may_repeat(status: &Status) -> bool {
+fn may_retry(status: &Status) -> bool {
     let codes = [
         Code::Unavailable,
         Code::DeadlineExceeded,
@@ -287,9 +288,9 @@ fn may_repeat(status: &Status) -> bool {
     codes.contains(&status.code()) || status.message().contains("too many requests")
 }
 
-fn transaction(step: &Step, before: Option<&Event>) -> TxnRequest {
+fn transaction(step: &PendingRevision, before: Option<&Event>) -> TxnRequest {
     let compare = before
-        .map(is_there)
+        .map(put_applied)
         .into_iter()
         .chain(step.events.first().map(unchanged_since));
     let success = step.events.iter().map(|event| {
@@ -315,7 +316,7 @@ fn transaction(step: &Step, before: Option<&Event>) -> TxnRequest {
     }
 }
 
-fn modified(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
+fn compare_mod_revision(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
     Compare {
         result: result.into(),
         target: CompareTarget::Mod.into(),
@@ -326,9 +327,9 @@ fn modified(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
 }
 
 /// Returns the condition that a put has taken effect.
-fn is_there(put: &Event) -> Compare {
+fn put_applied(put: &Event) -> Compare {
     let pair = put.kv.clone().unwrap_or_default();
-    modified(&pair.key, CompareResult::Equal, pair.mod_revision)
+    compare_mod_revision(&pair.key, CompareResult::Equal, pair.mod_revision)
 }
 
 /// Returns the condition that a key is unchanged since before an event.
@@ -336,10 +337,10 @@ fn unchanged_since(event: &Event) -> Compare {
     let pair = event.kv.clone().unwrap_or_default();
     let is_new = event.r#type() == EventType::Put && pair.create_revision == pair.mod_revision;
     match &event.prev_kv {
-        Some(before) => modified(&pair.key, CompareResult::Equal, before.mod_revision),
-        None if is_new => modified(&pair.key, CompareResult::Equal, 0),
+        Some(before) => compare_mod_revision(&pair.key, CompareResult::Equal, before.mod_revision),
+        None if is_new => compare_mod_revision(&pair.key, CompareResult::Equal, 0),
         // The previous state of the key is compacted.
-        None => modified(&pair.key, CompareResult::Less, pair.mod_revision),
+        None => compare_mod_revision(&pair.key, CompareResult::Less, pair.mod_revision),
     }
 }
 
@@ -366,21 +367,22 @@ mod tests {
     #[test]
     fn replay_txns_compare_the_previous_state() {
         let (put, delete) = (EventType::Put, EventType::Delete);
-        let step = Step {
+        let step = PendingRevision {
             revision: 6,
             events: vec![event(delete, "b", 6, 3), event(put, "c", 6, 0)],
         };
-        assert_eq!(step.mark(), Some(&step.events[1]));
+        assert_eq!(step.first_put(), Some(&step.events[1]));
         let request = transaction(&step, Some(&event(put, "a", 5, 0)));
         assert_eq!(request.success.len(), 2);
-        let equal = |key: &'static str, at| modified(&key.into(), CompareResult::Equal, at);
+        let equal =
+            |key: &'static str, at| compare_mod_revision(&key.into(), CompareResult::Equal, at);
         assert_eq!(request.compare, [equal("a", 5), equal("b", 3)]);
         assert_eq!(unchanged_since(&event(put, "c", 6, 0)), equal("c", 0));
         // A comparison cannot detect a revision that only deletes keys.
-        let deletes = Step {
+        let deletes = PendingRevision {
             revision: 7,
             events: vec![event(delete, "b", 7, 6)],
         };
-        assert_eq!(deletes.mark(), None);
+        assert_eq!(deletes.first_put(), None);
     }
 }

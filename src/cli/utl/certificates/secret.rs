@@ -18,16 +18,16 @@ use fated_tls::{Party, Tls, settings::Settings};
 use serde_json::{Value, json};
 
 /// Directory in each pod with the credentials of its service account.
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 const CONFLICT: u16 = 409;
 const NOT_FOUND: u16 = 404;
 
 /// A Secret, which may not exist yet.
 pub(super) struct Secret {
     name: String,
-    api: Api,
+    api: SecretsClient,
     /// Object as last read. `None` if it does not exist. Its resource version makes the API reject
     /// an update if another job has changed the Secret meanwhile.
     object: Option<Value>,
@@ -43,19 +43,26 @@ impl Secret {
         };
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let port = variable("KUBERNETES_SERVICE_PORT")?;
-        let port = port.parse().map_err(|_| format!("{port:?} is no port"))?;
-        Self::at(host, port, Path::new(ACCOUNT), name)
+        let port = port
+            .parse()
+            .map_err(|_| format!("{port:?} is not a valid port"))?;
+        Self::open_at(host, port, Path::new(SERVICE_ACCOUNT_DIR), name)
     }
 
-    pub(super) fn at(host: String, port: u16, account: &Path, name: &str) -> Result<Self, String> {
-        let api = Api {
+    pub(super) fn open_at(
+        host: String,
+        port: u16,
+        account: &Path,
+        name: &str,
+    ) -> Result<Self, String> {
+        let api = SecretsClient {
             host,
             port,
             account: account.to_owned(),
         };
-        let object = match api.ask("GET", &format!("/{name}"), None)? {
+        let object = match api.request("GET", &format!("/{name}"), None)? {
             (NOT_FOUND, _) => None,
-            answer => Some(good(answer)?),
+            response => Some(success_body(response)?),
         };
         Ok(Self {
             name: name.to_owned(),
@@ -75,7 +82,7 @@ impl Secret {
             }
             let content = BASE64_STANDARD.decode(content.as_str().unwrap_or_default());
             let content = content.map_err(|error| format!("{name}: {error}"))?;
-            super::create(&path, &content).map_err(|error| super::failed(&path, &error))?;
+            super::create(&path, &content).map_err(|error| super::path_error(&path, &error))?;
         }
         Ok(())
     }
@@ -83,63 +90,70 @@ impl Secret {
     /// Stores the certificates and keys of a folder in the Secret.
     pub fn pack(&mut self, dir: &Path) -> Result<(), String> {
         let mut data = BTreeMap::new();
-        for entry in fs::read_dir(dir).map_err(|error| super::failed(dir, &error))? {
-            let path = entry.map_err(|error| super::failed(dir, &error))?.path();
+        for entry in fs::read_dir(dir).map_err(|error| super::path_error(dir, &error))? {
+            let path = entry
+                .map_err(|error| super::path_error(dir, &error))?
+                .path();
             let extension = path.extension().unwrap_or_default();
             if extension == "crt" || extension == "key" {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
-                let content = fs::read(&path).map_err(|error| super::failed(&path, &error))?;
+                let content = fs::read(&path).map_err(|error| super::path_error(&path, &error))?;
                 data.insert(name.into_owned(), BASE64_STANDARD.encode(content));
             }
         }
-        let answer = match self.object.take() {
+        let response = match self.object.take() {
             Some(mut object) => {
                 object["data"] = json!(data);
                 let path = format!("/{}", self.name);
-                self.api.ask("PUT", &path, Some(&object))?
+                self.api.request("PUT", &path, Some(&object))?
             }
             None => {
                 let metadata = json!({"name": self.name});
                 let object = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata,
                     "type": "Opaque", "data": data});
-                self.api.ask("POST", "", Some(&object))?
+                self.api.request("POST", "", Some(&object))?
             }
         };
-        if answer.0 == CONFLICT {
+        if response.0 == CONFLICT {
             let name = &self.name;
             return Err(format!(
-                "somebody else has just written secret {name}; try again"
+                "secret {name} was modified concurrently; try again"
             ));
         }
-        self.object = Some(good(answer)?);
-        eprintln!("put them into secret {}", self.name);
+        self.object = Some(success_body(response)?);
+        eprintln!("stored the files in secret {}", self.name);
         Ok(())
     }
 }
 
 /// Returns the body of a successful response, or the error message of the API.
-fn good((status, answer): (u16, Value)) -> Result<Value, String> {
+fn success_body((status, response): (u16, Value)) -> Result<Value, String> {
     match status {
-        200..300 => Ok(answer),
+        200..300 => Ok(response),
         _ => {
-            let reason = answer["message"].as_str().unwrap_or("it does not say why");
-            Err(format!("Kubernetes answers with {status}: {reason}"))
+            let reason = response["message"].as_str().unwrap_or("no reason given");
+            Err(format!("Kubernetes returned status {status}: {reason}"))
         }
     }
 }
 
 /// Client for the Secrets of one namespace.
-struct Api {
+struct SecretsClient {
     host: String,
     port: u16,
     account: PathBuf,
 }
 
-impl Api {
-    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(u16, Value), String> {
+impl SecretsClient {
+    fn request(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(u16, Value), String> {
         let read = |name: &str| {
             let path = self.account.join(name);
-            fs::read_to_string(&path).map_err(|error| super::failed(&path, &error))
+            fs::read_to_string(&path).map_err(|error| super::path_error(&path, &error))
         };
         let (token, namespace) = (read("token")?, read("namespace")?);
         let (token, namespace) = (token.trim(), namespace.trim());
@@ -151,13 +165,13 @@ impl Api {
             self.host,
             body.len()
         );
-        let answer = self.exchange(request.as_bytes()).map_err(|error| {
+        let response = self.exchange(request.as_bytes()).map_err(|error| {
             let Self { host, port, .. } = self;
-            format!("Kubernetes cannot be asked at {host}:{port}: {error}")
+            format!("cannot reach Kubernetes at {host}:{port}: {error}")
         })?;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+        let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-        let status = status.ok_or("Kubernetes answers with something else than HTTP")?;
+        let status = status.ok_or("Kubernetes returned a malformed HTTP response")?;
         Ok((status, serde_json::from_str(body).unwrap_or_default()))
     }
 
@@ -178,12 +192,15 @@ impl Api {
         socket.set_write_timeout(Some(TIMEOUT))?;
         let mut stream = tls.connect_blocking(socket, &self.host)?;
         stream.write_all(request)?;
-        let mut answer = String::new();
-        match stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer) {
+        let mut response = String::new();
+        match stream
+            .take(RESPONSE_BYTES_MAX)
+            .read_to_string(&mut response)
+        {
             // Some servers close the connection without a TLS alert. A truncated body does not
             // parse.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-            Ok(_) | Err(_) => Ok(answer),
+            Ok(_) | Err(_) => Ok(response),
         }
     }
 }

@@ -42,7 +42,7 @@ fn pair(dir: &Path, name: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<
 }
 
 /// Performs a handshake between a client and a server with the named certificates.
-fn meet(dir: &Path, host: &str, client: &str, server: &str) -> Result<(), String> {
+fn handshake(dir: &Path, host: &str, client: &str, server: &str) -> Result<(), String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(dir), provider.clone());
     let (chain, key) = pair(dir, server);
@@ -82,11 +82,11 @@ fn members_and_clients_trust_each_other() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     make(dir, &["m1", "10.0.0.1"], None).unwrap();
-    meet(dir, "m1", "client", "server").unwrap();
-    meet(dir, "10.0.0.1", "peer", "peer").unwrap();
-    assert!(meet(dir, "m2", "client", "server").is_err());
+    handshake(dir, "m1", "client", "server").unwrap();
+    handshake(dir, "10.0.0.1", "peer", "peer").unwrap();
+    assert!(handshake(dir, "m2", "client", "server").is_err());
     // A client's certificate is not valid for a server.
-    assert!(meet(dir, "m1", "client", "client").is_err());
+    assert!(handshake(dir, "m1", "client", "client").is_err());
     let kept = ["ca.crt", "ca.key", "server.key", "peer.key", "client.key"];
     let before = kept.map(|name| read(dir, name));
     let issued = read(dir, "server.crt");
@@ -94,7 +94,7 @@ fn members_and_clients_trust_each_other() {
     assert_eq!(kept.map(|name| read(dir, name)), before);
     assert_ne!(read(dir, "server.crt"), issued);
     for host in ["m1", "m2", "localhost", "::1", "a.m.example"] {
-        meet(dir, host, "anna", "server").unwrap();
+        handshake(dir, host, "anna", "server").unwrap();
     }
     let der = certificate(&dir.join("anna.crt")).unwrap();
     let parsed = parse(dir, &der).unwrap();
@@ -121,7 +121,7 @@ fn a_ca_of_others_is_used_as_it_is() {
     let made = others.self_signed(&key(&dir.join("ca.key")).unwrap());
     replace(&dir.join("ca.crt"), &made.unwrap().pem()).unwrap();
     make(dir, &["m1"], None).unwrap();
-    meet(dir, "m1", "client", "server").unwrap();
+    handshake(dir, "m1", "client", "server").unwrap();
     let der = certificate(&dir.join("server.crt")).unwrap();
     let server = parse(dir, &der).unwrap();
     let of_key = server.extensions().iter().any(|extension| {
@@ -150,7 +150,7 @@ fn what_is_there_is_not_overwritten() {
     fs::copy(other.join("ca.key"), one.join("ca.key")).unwrap();
     refused("ca.key beside it belongs to another certificate");
     fs::remove_file(one.join("ca.key")).unwrap();
-    refused("make certificates where that key lies");
+    refused("issue certificates where that key is stored");
     assert!(!one.join("ca.key").exists());
     fs::write(one.join("ca.key"), &ca_key).unwrap();
     fs::rename(one.join("ca.crt"), one.join("moved")).unwrap();
@@ -162,10 +162,12 @@ fn what_is_there_is_not_overwritten() {
     refused("move it away for a new one");
     assert_eq!(read(one, "server.key"), "rubbish");
     fs::remove_file(one.join("server.key")).unwrap();
-    let mut stranger = params(SystemTime::now() + DAY);
+    let mut foreign_params = params(SystemTime::now() + DAY);
     let name = DnType::CommonName;
-    stranger.distinguished_name.push(name, "company");
-    let made = stranger.self_signed(&KeyPair::generate().unwrap()).unwrap();
+    foreign_params.distinguished_name.push(name, "company");
+    let made = foreign_params
+        .self_signed(&KeyPair::generate().unwrap())
+        .unwrap();
     fs::write(one.join("server.crt"), made.pem()).unwrap();
     refused("was issued by O=fated, CN=company, and is not replaced");
     for wrong in ["m1:2379", "https://m1", "", "a b", "[::1]"] {
@@ -193,9 +195,9 @@ fn kubernetes(account: &Path, answers: Vec<String>) -> (u16, mpsc::Receiver<Stri
     let config = Arc::new(config);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (asked, questions) = mpsc::channel();
+    let (received, requests) = mpsc::channel();
     thread::spawn(move || {
-        for answer in answers {
+        for response in answers {
             let session = ServerConnection::new(config.clone()).unwrap();
             let mut stream = StreamOwned::new(session, listener.accept().unwrap().0);
             let mut question = String::new();
@@ -210,13 +212,13 @@ fn kubernetes(account: &Path, answers: Vec<String>) -> (u16, mpsc::Receiver<Stri
                     break;
                 }
             }
-            asked.send(question).unwrap();
-            stream.write_all(answer.as_bytes()).unwrap();
+            received.send(question).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
             stream.conn.send_close_notify();
             stream.flush().unwrap();
         }
     });
-    (port, questions)
+    (port, requests)
 }
 
 /// Goal: one job creates a Secret, and another one reissues its certificates with the same CA.
@@ -232,24 +234,24 @@ fn a_secret_of_kubernetes_is_made_and_renewed() {
         "HTTP/1.0 201 Created\r\n\r\n{}",
         "HTTP/1.0 403 Forbidden\r\n\r\n{\"message\": \"secrets is forbidden\"}",
     ];
-    let (port, questions) = kubernetes(account, answers.map(str::to_owned).to_vec());
-    let open = |port| Secret::at("127.0.0.1".to_owned(), port, account, "tls");
+    let (port, requests) = kubernetes(account, answers.map(str::to_owned).to_vec());
+    let open = |port| Secret::open_at("127.0.0.1".to_owned(), port, account, "tls");
     let mut secret = open(port).unwrap();
     secret.unpack(dir).unwrap();
     make(dir, &["m1"], None).unwrap();
     secret.pack(dir).unwrap();
     let refused = open(port).err().unwrap();
     assert!(refused.contains("403: secrets is forbidden"), "{refused}");
-    let asked = questions.recv().unwrap();
-    assert!(asked.starts_with("GET /api/v1/namespaces/blue/secrets/tls HTTP/1.0\r\n"));
-    assert!(asked.contains("Authorization: Bearer secret-token\r\n"));
-    let asked = questions.recv().unwrap();
-    let (head, made) = asked.split_once("\r\n\r\n").unwrap();
+    let received = requests.recv().unwrap();
+    assert!(received.starts_with("GET /api/v1/namespaces/blue/secrets/tls HTTP/1.0\r\n"));
+    assert!(received.contains("Authorization: Bearer secret-token\r\n"));
+    let received = requests.recv().unwrap();
+    let (head, made) = received.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("POST /api/v1/namespaces/blue/secrets HTTP/1.0\r\n"));
 
     let found = format!("HTTP/1.0 200 OK\r\n\r\n{made}");
     let answers = vec![found, "HTTP/1.0 409 Conflict\r\n\r\n{}".to_owned()];
-    let (port, questions) = kubernetes(account, answers);
+    let (port, requests) = kubernetes(account, answers);
     let again = tempfile::tempdir().unwrap();
     let mut secret = open(port).unwrap();
     secret.unpack(again.path()).unwrap();
@@ -257,9 +259,9 @@ fn a_secret_of_kubernetes_is_made_and_renewed() {
     for name in ["ca.crt", "ca.key", "server.key"] {
         assert_eq!(read(again.path(), name), read(dir, name));
     }
-    meet(again.path(), "m1", "client", "server").unwrap();
+    handshake(again.path(), "m1", "client", "server").unwrap();
     let conflict = secret.pack(again.path()).unwrap_err();
     assert!(conflict.contains("try again"), "{conflict}");
-    let asked = questions.iter().nth(1).unwrap();
-    assert!(asked.starts_with("PUT /api/v1/namespaces/blue/secrets/tls HTTP/1.0\r\n"));
+    let received = requests.iter().nth(1).unwrap();
+    assert!(received.starts_with("PUT /api/v1/namespaces/blue/secrets/tls HTTP/1.0\r\n"));
 }

@@ -13,11 +13,11 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 /// Pause before a lost watch is requested again. Each further failure extends it by the same time.
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Stream of watch responses that survives the loss of connections.
-pub struct Events {
+pub struct ResumableWatch {
     client: Client,
     create: WatchCreateRequest,
     needs_leader: bool,
@@ -32,7 +32,7 @@ pub struct Events {
     outage: OutageReport,
 }
 
-impl Events {
+impl ResumableWatch {
     /// Watches the keys of `create`. The request is sent by the first call of `next`.
     pub fn new(client: &Client, create: WatchCreateRequest, needs_leader: bool) -> Self {
         Self {
@@ -62,7 +62,7 @@ impl Events {
                 self.token = self.client.token_number();
                 match self.open().await {
                     Ok(stream) => self.stream = Some(stream),
-                    Err(status) => self.pause(status).await?,
+                    Err(status) => self.back_off(status).await?,
                 }
                 continue;
             }
@@ -95,7 +95,7 @@ impl Events {
                 Ok(None) => self.stream = None,
                 Err(status) => {
                     self.stream = None;
-                    self.pause(status).await?;
+                    self.back_off(status).await?;
                 }
             }
         }
@@ -119,8 +119,8 @@ impl Events {
 
     /// Logs in again if the server cancelled the watch because of its token.
     async fn log_in(&mut self, response: &WatchResponse) -> Result<bool, Status> {
-        let refusal = &response.cancel_reason;
-        match self.client.recover(self.token, refusal).await {
+        let reason = &response.cancel_reason;
+        match self.client.reauthenticate(self.token, reason).await {
             // The next attempt reports the outage and waits for its end.
             Err(status) if is_temporary_failure(&status) => Ok(true),
             recovered => recovered,
@@ -128,8 +128,11 @@ impl Events {
     }
 
     /// Pauses if the next attempt may succeed, otherwise returns the error.
-    async fn pause(&mut self, status: Status) -> Result<(), Status> {
-        let recovered = self.client.recover(self.token, status.message()).await;
+    async fn back_off(&mut self, status: Status) -> Result<(), Status> {
+        let recovered = self
+            .client
+            .reauthenticate(self.token, status.message())
+            .await;
         if matches!(recovered, Ok(true)) {
             return Ok(());
         }
@@ -141,7 +144,7 @@ impl Events {
         let reason = reason.unwrap_or_else(|| status.message().to_owned());
         self.outage.on_failure(&reason);
         self.failures += 1;
-        tokio::time::sleep((PAUSE * self.failures).min(PAUSE_MAX)).await;
+        tokio::time::sleep((RETRY_DELAY * self.failures).min(RETRY_DELAY_MAX)).await;
         Ok(())
     }
 }
@@ -155,7 +158,7 @@ fn is_temporary_failure(status: &Status) -> bool {
 }
 
 /// Returns the reason why the server cancelled a watch.
-pub fn reason(response: &WatchResponse) -> String {
+pub fn cancel_reason(response: &WatchResponse) -> String {
     match &*response.cancel_reason {
         _ if response.compact_revision != 0 => {
             "etcdserver: mvcc: required revision has been compacted".to_owned()

@@ -10,8 +10,8 @@ use fated_tls::{
 };
 
 #[derive(Args, Clone, Debug)]
-pub(super) struct OwnTls {
-    /// Certificate to show to clients
+pub(super) struct ListenerTlsFlags {
+    /// Certificate to present to clients
     #[arg(long, default_value = "")]
     cert_file: String,
     /// Key of that certificate
@@ -40,7 +40,7 @@ pub(super) struct OwnTls {
     tls_max_version: String,
 }
 
-impl OwnTls {
+impl ListenerTlsFlags {
     /// Validates the flags. Returns `None` if clients connect without TLS.
     fn settings(&self, listen: &str, data_dir: &str) -> Result<Option<Settings>, String> {
         let protocol = self.protocol()?;
@@ -82,10 +82,10 @@ impl OwnTls {
     }
 
     fn protocol(&self) -> Result<Protocol, String> {
-        let named = self.listen_cipher_suites.iter().map(String::as_str);
-        let named: Vec<&str> = named.filter(|name| !name.is_empty()).collect();
-        ciphers::check(&named)?;
-        security::protocol_of(&self.tls_min_version, &self.tls_max_version, &named)
+        let names = self.listen_cipher_suites.iter().map(String::as_str);
+        let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
+        ciphers::check(&names)?;
+        security::protocol_of(&self.tls_min_version, &self.tls_max_version, &names)
     }
 
     /// Reads the files and reloads them when they change.

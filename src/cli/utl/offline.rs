@@ -20,13 +20,13 @@ use fated_server::{
 };
 
 /// Interval between attempts to lock a directory that another process uses.
-const PAUSE: Duration = Duration::from_millis(100);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of entries that are applied before a commit.
 const ENTRIES_PER_COMMIT: usize = 1000;
 
 /// Directories of a stopped member.
 #[derive(Args, Clone, Debug)]
-pub struct Place {
+pub struct MemberDirs {
     /// The data directory of a member that does not run.
     #[arg(long)]
     pub data_dir: PathBuf,
@@ -35,7 +35,7 @@ pub struct Place {
     pub wal_dir: Option<PathBuf>,
 }
 
-impl Place {
+impl MemberDirs {
     /// Returns the directory of the log.
     pub fn log(&self) -> PathBuf {
         let inside = || self.data_dir.join("member").join("wal");
@@ -44,7 +44,7 @@ impl Place {
 }
 
 /// Opened and locked data directory of a stopped member.
-pub struct Stopped {
+pub struct OfflineMember {
     /// The store.
     pub store: Lmdb,
     /// The log. `None` if the directory has none.
@@ -52,21 +52,21 @@ pub struct Stopped {
     _lock: DirLock,
 }
 
-impl Stopped {
-    /// Locks and recovers the directory as a start of the member does. Waits up to `patient` for
-    /// another process to release the lock, without limit if it is zero.
-    pub fn open(place: &Place, patient: Duration) -> Result<Self, String> {
+impl OfflineMember {
+    /// Locks and recovers the directory as a start of the member does. Waits up to `lock_timeout`
+    /// for another process to release the lock, without limit if it is zero.
+    pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
         let text = |fault: Fault| fault.to_string();
-        let directory = &place.data_dir;
+        let directory = &dirs.data_dir;
         if !has_member(directory).map_err(text)? {
             return Err(match find_etcd_data(directory).map_err(text)? {
                 Some(found) => etcd_data_error(directory, &found, ""),
                 None => format!("{} holds no member", directory.display()),
             });
         }
-        let lock = lock(directory, patient).map_err(text)?;
-        let wal = WalDir::open(&place.log(), true).map_err(text)?;
-        let store = Lmdb::open(&directory.join("member")).map_err(|it| text(it.into()))?;
+        let lock = lock(directory, lock_timeout).map_err(text)?;
+        let wal = WalDir::open(&dirs.log(), true).map_err(text)?;
+        let store = Lmdb::open(&directory.join("member")).map_err(|error| text(error.into()))?;
         let log = recover(&mut wal.files(), &store).map_err(text)?;
         Ok(Self {
             store,
@@ -83,9 +83,9 @@ impl Stopped {
             return Ok(machine);
         };
         let conf = machine.conf_state();
-        let is_alone = conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
+        let is_sole_voter = conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
         let commit = match log.entries.last() {
-            Some(last) if is_alone => last.id.index,
+            Some(last) if is_sole_voter => last.id.index,
             Some(_) | None => log.hard_state.commit,
         };
         let applied = machine.applied().index;
@@ -102,14 +102,14 @@ impl Stopped {
     }
 }
 
-fn lock(directory: &Path, patient: Duration) -> Result<DirLock, Fault> {
-    let began = Instant::now();
+fn lock(directory: &Path, lock_timeout: Duration) -> Result<DirLock, Fault> {
+    let start = Instant::now();
     loop {
         match DirLock::take(directory) {
-            Err(Fault::State(_)) if patient.is_zero() || began.elapsed() < patient => {
-                thread::sleep(PAUSE);
+            Err(Fault::State(_)) if lock_timeout.is_zero() || start.elapsed() < lock_timeout => {
+                thread::sleep(LOCK_RETRY_DELAY);
             }
-            taken => return taken,
+            result => return result,
         }
     }
 }
