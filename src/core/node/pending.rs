@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
-use super::mail::PeerRequest;
-use crate::kernel::{CallId, Identity, Instant, LeaseId, MemberId, RequestId};
+use super::mail::{Asked, PeerRequest};
+use crate::kernel::{CallId, Identity, Instant, LeaseId, MemberId, Request, RequestId};
 
 /// Bit that marks calls created by this node, to separate their ids from those of the host.
 const INTERNAL_CALL_BIT: u64 = 1 << 63;
@@ -40,7 +40,7 @@ pub struct Chosen {
     /// Requested TTL in seconds.
     pub ttl: i64,
     /// Number of chosen ids that were already in use.
-    pub taken: u32,
+    pub collisions: u32,
 }
 
 /// State of a waiting call.
@@ -65,6 +65,23 @@ pub struct Waiting {
     /// Idempotent request that only a leader can serve. It is sent to the next leader if this one
     /// cannot reply.
     pub asks_leader: Option<PeerRequest>,
+}
+
+impl Waiting {
+    /// Creates the state of a call without a proposal.
+    pub fn new(recipient: ResponseRecipient, leader_changes: u64) -> Self {
+        Self {
+            bytes: 0,
+            kind: Kind::Other,
+            recipient,
+            leader_changes,
+            physical: None,
+            compaction: None,
+            chosen: None,
+            timed: None,
+            asks_leader: None,
+        }
+    }
 }
 
 /// Table of waiting calls.
@@ -113,6 +130,15 @@ impl Pending {
         match self.calls.get(&call).is_none_or(by_clients) {
             true => self.identities.get(&call).cloned().unwrap_or_default(),
             false => Identity::Member,
+        }
+    }
+
+    /// Adds the identity of the caller to a request.
+    pub fn local_read(&self, call: CallId, request: Request) -> Asked {
+        Asked {
+            call,
+            identity: self.identity(call),
+            request,
         }
     }
 

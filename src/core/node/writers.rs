@@ -30,7 +30,7 @@ impl<B: Backend> Node<B> {
         // If revisions with writers exist, members that cannot store them are not admitted.
         let has_any = self.applier.machine().store().has_writers();
         let kept = has_any || self.peers.members_without_writers().next().is_none();
-        self.frontend.writers = Writers { kept };
+        self.frontend.set_writers(Writers { kept });
         self.leases.writers = Writers { kept };
     }
 }

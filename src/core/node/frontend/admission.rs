@@ -4,15 +4,22 @@
 //! pending proposals, the number of unapplied entries and the backlog of the backend. Reads are
 //! limited only by the number of calls. Lease keep-alives and the calls with which an operator
 //! inspects and repairs a member have additional slots, so that other calls cannot block them.
+//!
+//! Requests that would grow the store beyond the quota are rejected before they are proposed. Each
+//! member checks this against its own store. The NOSPACE alarm, which all members must agree on,
+//! goes through the log.
 
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use super::Frontend;
+use super::planted;
 use crate::{
-    apply::txn,
-    kernel::{ApiError, Instant, Load, Request, limits},
+    apply::{cost, txn},
+    kernel::{ApiError, Context, Instant, Load, Request, limits},
     mutant,
-    node::pending::ResponseRecipient,
+    node::{
+        mail::{Mail, MaintenanceInput},
+        pending::{Pending, ResponseRecipient},
+    },
 };
 
 /// Limits for the calls in flight at one member.
@@ -45,29 +52,16 @@ impl Default for AdmissionLimits {
 /// Current load, against which new calls are checked.
 #[derive(Debug)]
 pub(super) struct Admission {
-    pub limits: AdmissionLimits,
+    limits: AdmissionLimits,
     /// Number of committed entries that are not applied yet.
-    pub apply_gap: u64,
+    apply_gap: u64,
     /// Number of bytes that wait for the backend.
-    pub overlay_bytes: usize,
+    overlay_bytes: usize,
     /// Used space in bytes, as counted for the quota.
-    pub live_bytes: u64,
-    pub quota_bytes: i64,
+    live_bytes: u64,
+    quota_bytes: i64,
     /// Time since which writes have been rejected without any progress of the backend.
-    pub full_since: Option<Instant>,
-}
-
-impl Admission {
-    pub fn new(limits: AdmissionLimits, quota_bytes: i64) -> Self {
-        Self {
-            limits,
-            apply_gap: 0,
-            overlay_bytes: 0,
-            live_bytes: 0,
-            quota_bytes,
-            full_since: None,
-        }
-    }
+    full_since: Option<Instant>,
 }
 
 /// Number and size of the requests in flight at one member, for observers.
@@ -88,62 +82,68 @@ pub struct Crowd {
     pub overlay_bytes: usize,
 }
 
-impl Frontend {
-    /// Returns the number and size of the requests in flight, for observers.
-    pub fn crowd(&self) -> Crowd {
-        Crowd {
-            calls: self.pending.len(),
-            of_clients: self.pending.count(ResponseRecipient::Client),
-            refused: 0,
-            proposal_bytes: self.pending.proposal_bytes(),
-            apply_gap: self.admission.apply_gap,
-            overlay_bytes: self.admission.overlay_bytes,
+impl Admission {
+    pub fn new(limits: AdmissionLimits, quota_bytes: i64) -> Self {
+        Self {
+            limits,
+            apply_gap: 0,
+            overlay_bytes: 0,
+            live_bytes: 0,
+            quota_bytes,
+            full_since: None,
         }
     }
 
-    /// Returns true if a call forwarded by another member is admitted. Forwarded calls use the
-    /// slots of vital calls, because all of them renew leases or repair the cluster.
-    pub(super) fn admits_forwarded_call(&self) -> bool {
-        let vital_max = match mutant!("forwarded-keep-alive-without-its-room") {
-            true => 0,
-            false => self.admission.limits.vital_max,
-        };
-        self.pending.len() < self.admission.limits.calls_max.saturating_add(vital_max)
+    /// Stores the backlog and the space usage that the applier has reported.
+    pub fn on_load(&mut self, apply_gap: u64, overlay_bytes: usize, live_bytes: u64, now: Instant) {
+        self.update_store_stall(overlay_bytes, now);
+        self.apply_gap = apply_gap;
+        self.overlay_bytes = overlay_bytes;
+        self.live_bytes = live_bytes;
     }
 
     /// Updates the time since which a full backend has made no progress.
-    pub(super) fn update_store_stall(&mut self, overlay_bytes: usize, now: Instant) {
-        let full = overlay_bytes > self.admission.limits.overlay_bytes_max;
-        let stands = overlay_bytes >= self.admission.overlay_bytes;
-        self.admission.full_since = match (full, stands) {
-            (true, true) => self.admission.full_since.or(Some(now)),
+    fn update_store_stall(&mut self, overlay_bytes: usize, now: Instant) {
+        let full = overlay_bytes > self.limits.overlay_bytes_max;
+        let stands = overlay_bytes >= self.overlay_bytes;
+        self.full_since = match (full, stands) {
+            (true, true) => self.full_since.or(Some(now)),
             (true, false) => Some(now),
             (false, _) => None,
         };
     }
 
-    /// Returns the time since which writes have been rejected because of the backend's backlog,
-    /// without any progress. The backlog may still wait for the batch timer.
-    pub fn full_since(&self) -> Option<Instant> {
-        self.admission.full_since
+    /// Rejects a request that does not fit, and notifies maintenance, which raises the alarm.
+    pub fn check_quota(
+        &self,
+        request: &Request,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), ApiError> {
+        let Ok(quota) = u64::try_from(self.quota_bytes) else {
+            return Ok(());
+        };
+        let cost = cost_of(request);
+        let fits = cost == 0 || quota == 0 || self.live_bytes.saturating_add(cost) < quota;
+        if fits {
+            return Ok(());
+        }
+        cx.tell(Mail::Maintenance(MaintenanceInput::Refused { cost }));
+        Err(ApiError::NoSpace)
     }
 
     /// Rejects a call that would exceed the limits.
-    pub(super) fn check_load_limits(&self, request: &Request) -> Result<(), ApiError> {
-        let limits = &self.admission.limits;
+    pub fn check_load_limits(&self, pending: &Pending, request: &Request) -> Result<(), ApiError> {
+        let limits = &self.limits;
         let load = load(request);
-        let calls = match mutant!("refused-though-there-is-room") {
-            true => self.pending.len() * 2,
-            false => self.pending.len(),
-        };
+        let calls = pending.len() << u32::from(mutant!("refused-though-there-is-room"));
         let crowded = match load {
             Load::Vital => calls >= limits.calls_max.saturating_add(limits.vital_max),
             Load::Read => calls >= limits.calls_max,
             Load::Write => {
                 calls >= limits.calls_max
-                    || self.pending.proposal_bytes() >= limits.proposal_bytes_max
-                    || self.admission.apply_gap > limits.apply_gap_max
-                    || self.admission.overlay_bytes > limits.overlay_bytes_max
+                    || pending.proposal_bytes() >= limits.proposal_bytes_max
+                    || self.apply_gap > limits.apply_gap_max
+                    || self.overlay_bytes > limits.overlay_bytes_max
             }
         };
         match crowded {
@@ -151,14 +151,34 @@ impl Frontend {
             false => Ok(()),
         }
     }
+
+    /// Returns true if a call forwarded by another member is admitted. Forwarded calls use the
+    /// slots of vital calls, because all of them renew leases or repair the cluster.
+    pub fn admits_forwarded_call(&self, pending: &Pending) -> bool {
+        let (calls, limits) = (pending.len(), &self.limits);
+        calls < limits.calls_max
+            || (calls < limits.calls_max.saturating_add(limits.vital_max)
+                && !mutant!("forwarded-keep-alive-without-its-room"))
+    }
+
+    /// Returns the number and size of the requests in flight, for observers.
+    pub fn crowd(&self, pending: &Pending) -> Crowd {
+        Crowd {
+            calls: pending.len(),
+            of_clients: pending.count(ResponseRecipient::Client),
+            refused: 0,
+            proposal_bytes: pending.proposal_bytes(),
+            apply_gap: self.apply_gap,
+            overlay_bytes: self.overlay_bytes,
+        }
+    }
+
+    pub fn full_since(&self) -> Option<Instant> {
+        self.full_since
+    }
 }
 
 fn load(request: &Request) -> Load {
-    if let Request::LeaseKeepAlive(_) = request
-        && mutant!("keep-alive-admitted-behind-writes")
-    {
-        return Load::Write;
-    }
     if let Request::Alarm(request) = request
         && request.action() == AlarmAction::Get
     {
@@ -169,5 +189,18 @@ fn load(request: &Request) -> Load {
     {
         return Load::Read;
     }
-    request.kind().load
+    planted::keep_alive_load(request).unwrap_or(request.kind().load)
+}
+
+/// Returns the number of bytes that a request may add to the store.
+fn cost_of(request: &Request) -> u64 {
+    if let Request::Put(request) = request {
+        cost::put(request)
+    } else if let Request::Txn(request) = request {
+        cost::txn(request)
+    } else if matches!(request, Request::LeaseGrant(_)) {
+        cost::LEASE_BYTES
+    } else {
+        0
+    }
 }

@@ -4,36 +4,52 @@
 //! next one. A retried barrier keeps its id, because each attempt began after all its reads
 //! arrived.
 
-use super::{Frontend, RETRY, route::Behind};
+use super::RETRY;
 use crate::{
-    kernel::{CallId, Context, Instant, LogIndex, ReadId},
+    kernel::{CallId, Context, Instant, LogIndex, ReadId, Request},
     mutant,
-    node::mail::{ApplierInput, ConsensusInput, FrontendInput, Mail},
-    raft::Role,
+    node::{
+        mail::{ApplierInput, ConsensusInput, FrontendInput, Mail},
+        pending::Pending,
+    },
 };
 
 /// Reads that wait for a barrier, and the barrier in progress.
 #[derive(Default, Debug)]
 pub(super) struct ReadBarrier {
     /// Reads that wait for the next barrier.
-    pub waiting: Vec<(CallId, Behind)>,
+    waiting: Vec<(CallId, Behind)>,
     /// The barrier in progress.
-    pub round: Option<Round>,
+    round: Option<Round>,
     /// Number of barriers retried since boot.
-    pub repeated: u64,
+    retries: u64,
+    /// Number of barriers that were not confirmed before all their calls ended.
+    failures: u64,
     /// Id of the latest barrier.
-    pub last_id: ReadId,
+    last_id: ReadId,
 }
 
 /// One barrier and the calls that wait for it.
 #[derive(Debug)]
-pub(super) struct Round {
-    pub id: ReadId,
-    pub calls: Vec<(CallId, Behind)>,
-    pub retry: Instant,
+struct Round {
+    id: ReadId,
+    calls: Vec<(CallId, Behind)>,
+    retry: Instant,
+}
+
+/// Action to take once the read barrier is passed.
+#[derive(Debug)]
+pub(super) enum Behind {
+    Read(Request),
+    Publish,
 }
 
 impl ReadBarrier {
+    /// Adds a call that waits for the next barrier.
+    pub fn push(&mut self, call: CallId, behind: Behind) {
+        self.waiting.push((call, behind));
+    }
+
     /// Removes and returns all matching reads. Drops the barrier in progress if no calls are left.
     pub fn extract(&mut self, matches: impl Fn(&Behind) -> bool) -> Vec<(CallId, Behind)> {
         let wanted = |(_, behind): &mut (CallId, Behind)| matches(behind);
@@ -44,32 +60,23 @@ impl ReadBarrier {
         self.round.take_if(|round| round.calls.is_empty());
         taken
     }
-}
 
-impl Frontend {
     /// Starts a barrier for the waiting reads. Called when the mailbox is empty. Returns true if it
     /// started one.
     pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
-        if self.barrier.round.is_some() || self.barrier.waiting.is_empty() {
+        if self.round.is_some() || self.waiting.is_empty() {
             return false;
         }
-        let calls = std::mem::take(&mut self.barrier.waiting);
-        self.start_round(calls, cx);
-        if mutant!("leader-reads-without-a-round") && self.role.role == Role::Leader {
-            self.on_read_state(self.barrier.last_id, LogIndex::ZERO, cx);
-        }
-        true
-    }
-
-    fn start_round(&mut self, calls: Vec<(CallId, Behind)>, cx: &mut Context<'_, Mail>) {
-        self.barrier.last_id = self.barrier.last_id.next();
+        let calls = std::mem::take(&mut self.waiting);
+        self.last_id = self.last_id.next();
         self.request_read_index(calls, cx);
+        true
     }
 
     /// Requests the read index for these calls, under the id of the current barrier.
     fn request_read_index(&mut self, calls: Vec<(CallId, Behind)>, cx: &mut Context<'_, Mail>) {
-        let id = self.barrier.last_id;
-        self.barrier.round = Some(Round {
+        let id = self.last_id;
+        self.round = Some(Round {
             id,
             calls,
             retry: cx.now.after(RETRY),
@@ -77,47 +84,43 @@ impl Frontend {
         cx.tell(Mail::Consensus(ConsensusInput::ReadIndex { id }));
     }
 
-    /// Returns the number of barriers retried since boot.
-    pub fn barriers_repeated(&self) -> u64 {
-        self.barrier.repeated
-    }
-
     /// Retries the barrier under the same id. If a confirmation takes longer than the retry
     /// interval, that of an earlier attempt is valid too, because it also began after all these
     /// reads arrived.
-    pub(super) fn retry_round(&mut self, cx: &mut Context<'_, Mail>) {
-        let Some(round) = self.barrier.round.take() else {
+    pub fn retry(&mut self, pending: &Pending, cx: &mut Context<'_, Mail>) {
+        let Some(round) = self.round.take() else {
             return;
         };
-        let pending = &self.pending;
+
         let alive = |(call, behind): &(CallId, Behind)| {
             matches!(behind, Behind::Publish) || pending.contains(*call)
         };
         let calls: Vec<_> = round.calls.into_iter().filter(alive).collect();
         if calls.is_empty() {
-            self.metrics.barriers_failed += 1;
+            self.failures += 1;
         } else {
-            self.barrier.repeated += 1;
-            match mutant!("late-confirmation-ignored") {
-                true => self.start_round(calls, cx),
-                false => self.request_read_index(calls, cx),
-            }
+            self.retries += 1;
+            self.last_id =
+                ReadId::new(round.id.get() + u64::from(mutant!("late-confirmation-ignored")));
+            self.request_read_index(calls, cx);
         }
     }
 
-    pub(super) fn on_read_state(
+    /// Passes the reads of a confirmed barrier to the applier.
+    pub fn on_read_state(
         &mut self,
         id: ReadId,
         index: LogIndex,
+        pending: &Pending,
         cx: &mut Context<'_, Mail>,
     ) {
-        let Some(round) = self.barrier.round.take_if(|round| round.id == id) else {
+        let Some(round) = self.round.take_if(|round| round.id == id) else {
             return;
         };
         let mut reads = Vec::with_capacity(round.calls.len());
         for (call, behind) in round.calls {
             match behind {
-                Behind::Read(request) => reads.push(self.asked(call, request)),
+                Behind::Read(request) => reads.push(pending.local_read(call, request)),
                 Behind::Publish => cx.tell(Mail::Frontend(FrontendInput::Published)),
             }
         }
@@ -127,5 +130,39 @@ impl Frontend {
                 calls: reads,
             }));
         }
+    }
+
+    /// Schedules a retry of the read barrier. A new leader triggers it earlier.
+    pub fn on_read_refused(&mut self, id: ReadId, now: Instant) {
+        if let Some(round) = self.round.as_mut().filter(|round| round.id == id) {
+            round.retry = now.after(RETRY);
+        }
+    }
+
+    pub fn last_id(&self) -> ReadId {
+        self.last_id
+    }
+
+    pub fn retries(&self) -> u64 {
+        self.retries
+    }
+
+    pub fn failures(&self) -> u64 {
+        self.failures
+    }
+
+    /// Returns the time at which the barrier in progress is retried.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.round.as_ref().map(|round| round.retry)
+    }
+
+    /// Asserts every invariant.
+    pub fn check(&self) {
+        assert!(
+            self.round
+                .as_ref()
+                .is_none_or(|round| !round.calls.is_empty()),
+            "a barrier is on its way for nobody"
+        );
     }
 }

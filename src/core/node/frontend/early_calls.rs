@@ -10,11 +10,9 @@
 
 use std::collections::VecDeque;
 
-use super::Frontend;
 use crate::{
-    kernel::{CallId, Context, Instant, Request},
+    kernel::{CallId, Instant, Request},
     mutant,
-    node::mail::Mail,
 };
 
 /// Content of a member's own state at startup.
@@ -30,70 +28,56 @@ pub enum Holds {
 
 /// Calls that wait until the member serves, in the order of their deadlines.
 #[derive(Debug)]
-pub(super) struct Early {
+pub(super) struct EarlyCalls {
     holds: Holds,
     calls: VecDeque<(Instant, CallId, Request)>,
 }
 
-impl Early {
-    pub(super) fn new() -> Self {
+impl EarlyCalls {
+    pub fn new(holds: Holds) -> Self {
         Self {
-            holds: Holds::Data,
+            holds,
             calls: VecDeque::new(),
         }
     }
 
-    /// Returns the deadline of the first waiting call.
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        self.calls.front().map(|(until, ..)| *until)
-    }
-}
-
-impl Frontend {
-    /// Sets the content of this member's state at startup.
-    pub fn begin_with(&mut self, holds: Holds) {
-        self.early.holds = holds;
-    }
-
     /// Returns true if the state of this member may be shown to clients.
     pub fn has_data(&self) -> bool {
-        self.ready || self.early.holds == Holds::Data || mutant!("newcomer-shows-its-empty-store")
+        self.holds == Holds::Data || mutant!("newcomer-shows-its-empty-store")
     }
 
     /// Returns true if a call that reads local state must wait until there is some.
-    pub(super) fn is_early(&self, request: &Request) -> bool {
+    pub fn is_early(&self, request: &Request) -> bool {
         // Joining members need the member list to start, and initial members already have it.
         let shows_state = match matches!(request, Request::MemberList(_)) {
-            true => self.early.holds == Holds::Nothing,
+            true => self.holds == Holds::Nothing,
             false => request.kind().shows_state,
         };
         shows_state && !self.has_data()
     }
 
     /// Holds a call until this member serves.
-    pub(super) fn hold_call(&mut self, call: CallId, request: Request, now: Instant) {
-        let until = now.after(self.pending.time_to_live());
-        self.early.calls.push_back((until, call, request));
+    pub fn push(&mut self, call: CallId, request: Request, deadline: Instant) {
+        self.calls.push_back((deadline, call, request));
     }
 
-    /// Runs all held calls. Called when the member starts to serve.
-    pub(super) fn run_held_calls(&mut self, cx: &mut Context<'_, Mail>) {
-        for (_, call, request) in std::mem::take(&mut self.early.calls) {
-            if self.pending.contains(call) {
-                self.run_local(call, request, cx);
-            }
-        }
+    /// Returns all held calls, and holds no further ones. Called when the member starts to serve.
+    pub fn release(&mut self) -> impl Iterator<Item = (CallId, Request)> + use<> {
+        self.holds = Holds::Data;
+        let calls = std::mem::take(&mut self.calls).into_iter();
+        calls.map(|(_, call, request)| (call, request))
     }
 
-    /// Fails the held calls whose deadline has passed.
-    pub(super) fn expire_held_calls(&mut self, cx: &mut Context<'_, Mail>) {
-        while let Some((until, call, _)) = self.early.calls.front()
-            && *until <= cx.now
-        {
-            let call = *call;
-            self.early.calls.pop_front();
-            let error = self.timeout_of(call);
-            self.answer(call, Err(error), cx);
+    /// Removes and returns the next call whose deadline has passed.
+    pub fn next_expired(&mut self, now: Instant) -> Option<CallId> {
+        if self.deadline()? > now {
+            return None;
         }
+        self.calls.pop_front().map(|(_, call, _)| call)
+    }
+
+    /// Returns the deadline of the first waiting call.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.calls.front().map(|(until, ..)| *until)
     }
 }

@@ -3,15 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use super::Frontend;
+use super::{barrier::ReadBarrier, member::LocalMember};
 use crate::{
     apply::txn,
     kernel::{
         ApiError, Instant, Request, Response,
         metric::{Histogram, MetricReport, MetricValue, Scale},
     },
-    node::pending::{Kind, Waiting},
-    raft::Role,
+    node::pending::{Kind, Pending, Waiting},
 };
 
 const REQUEST: Scale = Scale::seconds(1000, 14);
@@ -22,9 +21,7 @@ pub(super) const PROMOTE: &str = "MemberPromote";
 #[derive(Default, Debug)]
 pub(super) struct Metrics {
     /// Number of times a leader appeared.
-    pub leaders_seen: u64,
-    /// Number of barriers that were not confirmed before all their calls ended.
-    pub barriers_failed: u64,
+    leaders_seen: u64,
     proposals_failed: u64,
     durations: BTreeMap<(&'static str, bool), Histogram>,
     promoted: u64,
@@ -32,12 +29,16 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
+    pub fn on_new_leader(&mut self) {
+        self.leaders_seen += 1;
+    }
+
     /// Counts a completed call.
-    pub(super) fn on_answered(
+    pub fn on_answered(
         &mut self,
         waiting: &Waiting,
         result: &Result<Response, ApiError>,
-        role: Role,
+        member: &LocalMember,
         now: Instant,
     ) {
         if let (Kind::Write(_), Err(error)) = (waiting.kind, result) {
@@ -50,7 +51,7 @@ impl Metrics {
             let histogram = self.durations.entry((kind, result.is_ok()));
             let histogram = histogram.or_insert_with(|| Histogram::new(REQUEST));
             histogram.took(now.since(since));
-        } else if role == Role::Leader {
+        } else if member.is_leader() {
             match result {
                 Ok(_) => self.promoted += 1,
                 Err(error) => *self.not_promoted.entry(error.text()).or_default() += 1,
@@ -59,55 +60,35 @@ impl Metrics {
     }
 
     /// Counts a cancelled call.
-    pub(super) fn on_cancelled(&mut self, waiting: &Waiting) {
+    pub fn on_cancelled(&mut self, waiting: &Waiting) {
         self.proposals_failed += u64::from(matches!(waiting.kind, Kind::Write(_)));
     }
-}
 
-/// Returns true if a proposal with this error counts as failed. Other errors are results of an
-/// applied proposal.
-fn lost(error: ApiError) -> bool {
-    [
-        ApiError::Timeout,
-        ApiError::TimeoutDueToLeaderFail,
-        ApiError::TimeoutDueToConnectionLost,
-        ApiError::TooManyRequests,
-        ApiError::Stopped,
-    ]
-    .contains(&error)
-}
-
-/// Returns the etcd label under which the duration of a call is counted.
-pub(super) fn timed(request: &Request) -> Option<&'static str> {
-    if let Request::Txn(request) = request
-        && txn::is_read_only(request)
-    {
-        return Some("ReadonlyTxn");
-    }
-    request.kind().timed
-}
-
-impl Frontend {
     /// Adds the metrics of the frontend to a report.
-    pub fn metrics(&self, report: &mut MetricReport) {
+    pub fn report(
+        &self,
+        member: &LocalMember,
+        pending: &Pending,
+        barrier: &ReadBarrier,
+        report: &mut MetricReport,
+    ) {
         let Metrics {
             leaders_seen,
-            barriers_failed,
             proposals_failed,
             durations,
             promoted,
             not_promoted,
-        } = &self.metrics;
-        let has_leader = u64::from(self.role.leader.is_some());
+        } = self;
+        let has_leader = u64::from(member.leader().is_some());
         let help = "1 if this member knows a leader, else 0.";
         report.gauge("etcd_server_has_leader", has_leader, help);
-        let leads = u64::from(self.role.role == Role::Leader);
+        let leads = u64::from(member.is_leader());
         report.gauge(
             "etcd_server_is_leader",
             leads,
             "1 if this member leads, else 0.",
         );
-        let learner = u64::from(self.learner);
+        let learner = u64::from(member.is_learner());
         report.gauge(
             "etcd_server_is_learner",
             learner,
@@ -116,7 +97,7 @@ impl Frontend {
         let help = "How often this member saw a leader appear.";
         report.counter("etcd_server_leader_changes_seen_total", *leaders_seen, help);
         let help = "Proposals of this member's clients that are not applied yet.";
-        let writes = self.pending.writes() as u64;
+        let writes = pending.writes() as u64;
         report.gauge("etcd_server_proposals_pending", writes, help);
         let help = "Proposals of this member's clients that timed out or were refused or given up.";
         report.counter(
@@ -124,13 +105,13 @@ impl Frontend {
             *proposals_failed,
             help,
         );
-        let slow = self.barrier.repeated + barriers_failed;
+        let slow = barrier.retries() + barrier.failures();
         let help = "Read barriers that were not confirmed in half a second.";
         report.counter("etcd_server_slow_read_indexes_total", slow, help);
         let help = "Read barriers that were not confirmed while anybody waited for them.";
         report.counter(
             "etcd_server_read_indexes_failed_total",
-            *barriers_failed,
+            barrier.failures(),
             help,
         );
         for ((kind, success), histogram) in durations {
@@ -151,4 +132,27 @@ impl Frontend {
             report.add("etcd_server_learner_promote_failures", labels, value, help);
         }
     }
+}
+
+/// Returns true if a proposal with this error counts as failed. Other errors are results of an
+/// applied proposal.
+fn lost(error: ApiError) -> bool {
+    [
+        ApiError::Timeout,
+        ApiError::TimeoutDueToLeaderFail,
+        ApiError::TimeoutDueToConnectionLost,
+        ApiError::TooManyRequests,
+        ApiError::Stopped,
+    ]
+    .contains(&error)
+}
+
+/// Returns the etcd label under which the duration of a call is counted.
+pub(super) fn duration_label(request: &Request) -> Option<&'static str> {
+    if let Request::Txn(request) = request
+        && txn::is_read_only(request)
+    {
+        return Some("ReadonlyTxn");
+    }
+    request.kind().timed
 }

@@ -8,19 +8,13 @@
 
 use std::time::Duration;
 
-use fated_proto::etcdserverpb::MemberPromoteRequest;
-
-use super::Frontend;
 use crate::{
     kernel::{
-        ApiError, CallId, Context, Effect, Instant, Response,
+        ApiError, Context, Effect, Instant, Response,
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
-    node::{
-        mail::{Mail, PeerRequest},
-        pending::ResponseRecipient,
-    },
+    node::mail::Mail,
 };
 
 /// Pause before the next promotion request.
@@ -30,64 +24,48 @@ const PROMOTION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Promotion {
     /// Whether this member is configured to become a voter.
-    wanted: bool,
-    /// The request in progress.
-    asked: Option<CallId>,
+    enabled: bool,
+    /// Whether a request is in progress.
+    in_flight: bool,
     /// Time of the next request.
-    pub retry: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Last error. Used to log each reason once.
-    told: Option<ApiError>,
+    last_error: Option<ApiError>,
 }
 
 impl Promotion {
     /// Creates the state without a request.
-    pub fn new(wanted: bool) -> Self {
+    pub fn new(enabled: bool) -> Self {
         Self {
-            wanted,
-            asked: None,
-            retry: None,
-            told: None,
+            enabled,
+            in_flight: false,
+            retry_at: None,
+            last_error: None,
         }
     }
-}
 
-impl Frontend {
-    /// Requests promotion if it is configured and this member is a serving learner.
-    pub(super) fn maybe_request_promotion(&mut self, cx: &mut Context<'_, Mail>) {
-        let ends = self.stopping.is_some() || self.leaving.is_some() || self.corrupt;
-        let waits = self.promotion.retry.is_some_and(|retry| retry > cx.now);
-        if !self.promotion.wanted || !self.learner || !self.ready || ends || waits {
-            return;
+    /// Marks a request as in progress if one is due. Returns true if the caller must send it.
+    pub fn try_start(&mut self, now: Instant) -> bool {
+        if !self.enabled || self.in_flight || self.retry_at.is_some_and(|at| at > now) {
+            return false;
         }
-        if self.promotion.asked.is_some() {
-            return;
-        }
-        self.promotion.retry = None;
-        let call = self.pending.peer_call();
-        self.promotion.asked = Some(call);
-        self.wait(call, ResponseRecipient::Itself, true, cx.now);
-        let id = self.member.get();
-        self.send_to_leader(call, PeerRequest::Promote(MemberPromoteRequest { id }), cx);
+        self.retry_at = None;
+        self.in_flight = true;
+        true
     }
 
     /// Logs the result and schedules the next request. Requests end once the member set lists this
     /// member as a voter.
-    pub(super) fn on_promotion_response(
-        &mut self,
-        result: Result<Response, ApiError>,
-        cx: &mut Context<'_, Mail>,
-    ) {
-        self.promotion.asked = None;
-        self.promotion.retry = match mutant!("promotion-asked-once") {
-            true => None,
-            false => Some(cx.now.after(PROMOTION_RETRY_INTERVAL)),
-        };
-        let refused = result.err();
-        if refused.is_some() && self.promotion.told == refused {
+    pub fn on_response(&mut self, result: Result<Response, ApiError>, cx: &mut Context<'_, Mail>) {
+        self.in_flight = false;
+        self.retry_at =
+            (!mutant!("promotion-asked-once")).then(|| cx.now.after(PROMOTION_RETRY_INTERVAL));
+        let error = result.err();
+        if error.is_some() && self.last_error == error {
             return;
         }
-        self.promotion.told = refused;
-        let (level, message, fields) = match refused {
+        self.last_error = error;
+        let (level, message, fields) = match error {
             None => (LogLevel::Info, "the cluster lets this member vote", vec![]),
             Some(error) => (
                 LogLevel::Warn,
@@ -101,5 +79,15 @@ impl Frontend {
             message: message.to_owned(),
             fields,
         }));
+    }
+
+    /// Returns the time of the next request.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Ends the pause between two requests.
+    pub fn on_deadline(&mut self) {
+        self.retry_at = None;
     }
 }

@@ -6,7 +6,7 @@ use fated_proto::{
     fated::command::{LeaseRevoke, command::Body},
 };
 
-use super::Frontend;
+use super::{barrier::Behind, grants::LeaseGrants, publication::Publication};
 use crate::{
     apply::{auth::command_of, txn},
     kernel::Request,
@@ -20,93 +20,85 @@ pub(super) enum Route {
     /// A lease with this TTL in seconds, whose id this member chooses.
     Grant(i64),
     Barrier(Behind),
+    /// A request served from local state, and whether its call has a deadline.
     Local(Request, bool),
     Leader(PeerRequest),
     Change(Request),
 }
 
-/// Action to take once the read barrier is passed.
-#[derive(Debug)]
-pub(super) enum Behind {
-    Read(Request),
-    Publish,
-}
-
-impl Frontend {
-    /// Returns the path on which a request is served.
-    pub(super) fn route(&self, request: Request) -> Route {
-        match request {
-            Request::Put(request) => Route::Propose(Body::Put(request)),
-            Request::DeleteRange(request) => Route::Propose(Body::DeleteRange(request)),
-            Request::Txn(request) if txn::is_read_only(&request) => {
-                if txn::is_serializable(&request) || mutant!("read-only-txn-answered-locally") {
-                    Route::Local(Request::Txn(request), true)
-                } else {
-                    Route::Barrier(Behind::Read(Request::Txn(request)))
-                }
+/// Returns the path on which a request is served.
+pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Publication) -> Route {
+    match request {
+        Request::Put(request) => Route::Propose(Body::Put(request)),
+        Request::DeleteRange(request) => Route::Propose(Body::DeleteRange(request)),
+        Request::Txn(request) if txn::is_read_only(&request) => {
+            if txn::is_serializable(&request) || mutant!("read-only-txn-answered-locally") {
+                Route::Local(Request::Txn(request), true)
+            } else {
+                Route::Barrier(Behind::Read(Request::Txn(request)))
             }
-            Request::Txn(request) => Route::Propose(Body::Txn(request)),
-            Request::Compact(request) => Route::Propose(Body::Compact(request)),
-            Request::LeaseGrant(mut request) => {
-                // The minimum is applied here and not when the entry is applied, so that members
-                // with different settings store the same TTL.
-                request.ttl = request.ttl.max(self.min_ttl_seconds);
-                match request.id {
-                    0 => Route::Grant(request.ttl),
-                    _ => Route::Propose(Body::LeaseGrant(request)),
-                }
-            }
-            Request::LeaseRevoke(request) => Route::Propose(Body::LeaseRevoke(LeaseRevoke {
-                ids: vec![request.id],
-                expired: false,
-                grant_indexes: Vec::new(),
-            })),
-            Request::Alarm(request) if request.action() != AlarmAction::Get => {
-                Route::Propose(Body::Alarm(request))
-            }
-            Request::LeaseKeepAlive(request) => Route::Leader(PeerRequest::KeepAlive(request)),
-            Request::LeaseTimeToLive(request) => Route::Leader(PeerRequest::TimeToLive(request)),
-            request @ (Request::MemberAdd(_)
-            | Request::MemberRemove(_)
-            | Request::MemberUpdate(_)) => Route::Change(request),
-            // Only the leader tracks the progress of the learner.
-            Request::MemberPromote(request) => Route::Leader(PeerRequest::Promote(request)),
-            Request::Range(request) if !self.ready && mutant!("reads-before-the-replay-ends") => {
-                Route::Local(Request::Range(request), true)
-            }
-            Request::Range(request) if !request.serializable => {
-                Route::Barrier(Behind::Read(Request::Range(request)))
-            }
-            Request::RangeChunk(chunk) if !chunk.request.serializable && chunk.after.is_none() => {
-                Route::Barrier(Behind::Read(Request::RangeChunk(chunk)))
-            }
-            Request::MemberList(request) if request.linearizable => {
-                Route::Barrier(Behind::Read(Request::MemberList(request)))
-            }
-            Request::Auth(request) => match command_of(request) {
-                Ok(command) => Route::Propose(Body::Auth(command)),
-                Err(request) => Route::Barrier(Behind::Read(Request::Auth(request))),
-            },
-            request @ (Request::Alarm(_)
-            | Request::Downgrade(_)
-            | Request::Revision(_)
-            | Request::Health) => Route::Barrier(Behind::Read(request)),
-            request @ (Request::Range(_)
-            | Request::RangeChunk(_)
-            | Request::MemberList(_)
-            | Request::LeaseLeases(_)
-            | Request::Prefixes(_)) => Route::Local(request, true),
-            request @ (Request::Status(_)
-            | Request::Defragment(_)
-            | Request::Hash(_)
-            | Request::HashKv(_)
-            | Request::MoveLeader(_)
-            | Request::SnapshotOpen
-            | Request::SnapshotRead { .. }
-            | Request::SnapshotClose { .. }) => Route::Local(request, false),
-            Request::Metrics => unreachable!("the node answers it from its actors"),
-            Request::Invalid(..) => unreachable!("it is answered on arrival"),
         }
+        Request::Txn(request) => Route::Propose(Body::Txn(request)),
+        Request::Compact(request) => Route::Propose(Body::Compact(request)),
+        Request::LeaseGrant(mut request) => {
+            // The minimum is applied here and not when the entry is applied, so that members
+            // with different settings store the same TTL.
+            request.ttl = request.ttl.max(grants.min_ttl_seconds());
+            match request.id {
+                0 => Route::Grant(request.ttl),
+                _ => Route::Propose(Body::LeaseGrant(request)),
+            }
+        }
+        Request::LeaseRevoke(request) => Route::Propose(Body::LeaseRevoke(LeaseRevoke {
+            ids: vec![request.id],
+            expired: false,
+            grant_indexes: Vec::new(),
+        })),
+        Request::Alarm(request) if request.action() != AlarmAction::Get => {
+            Route::Propose(Body::Alarm(request))
+        }
+        Request::LeaseKeepAlive(request) => Route::Leader(PeerRequest::KeepAlive(request)),
+        Request::LeaseTimeToLive(request) => Route::Leader(PeerRequest::TimeToLive(request)),
+        request @ (Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberUpdate(_)) => {
+            Route::Change(request)
+        }
+        // Only the leader tracks the progress of the learner.
+        Request::MemberPromote(request) => Route::Leader(PeerRequest::Promote(request)),
+        Request::Range(request)
+            if !request.serializable
+                && (publication.is_complete() || !mutant!("reads-before-the-replay-ends")) =>
+        {
+            Route::Barrier(Behind::Read(Request::Range(request)))
+        }
+        Request::RangeChunk(chunk) if !chunk.request.serializable && chunk.after.is_none() => {
+            Route::Barrier(Behind::Read(Request::RangeChunk(chunk)))
+        }
+        Request::MemberList(request) if request.linearizable => {
+            Route::Barrier(Behind::Read(Request::MemberList(request)))
+        }
+        Request::Auth(request) => match command_of(request) {
+            Ok(command) => Route::Propose(Body::Auth(command)),
+            Err(request) => Route::Barrier(Behind::Read(Request::Auth(request))),
+        },
+        request @ (Request::Alarm(_)
+        | Request::Downgrade(_)
+        | Request::Revision(_)
+        | Request::Health) => Route::Barrier(Behind::Read(request)),
+        request @ (Request::Range(_)
+        | Request::RangeChunk(_)
+        | Request::MemberList(_)
+        | Request::LeaseLeases(_)
+        | Request::Prefixes(_)) => Route::Local(request, true),
+        request @ (Request::Status(_)
+        | Request::Defragment(_)
+        | Request::Hash(_)
+        | Request::HashKv(_)
+        | Request::MoveLeader(_)
+        | Request::SnapshotOpen
+        | Request::SnapshotRead { .. }
+        | Request::SnapshotClose { .. }) => Route::Local(request, false),
+        Request::Metrics => unreachable!("the node answers it from its actors"),
+        Request::Invalid(..) => unreachable!("it is answered on arrival"),
     }
 }
 

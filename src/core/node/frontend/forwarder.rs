@@ -8,28 +8,12 @@ use std::{
     time::Duration,
 };
 
+use super::RETRY;
 use crate::{
-    kernel::{CallId, Instant, MemberId},
-    node::mail::PeerRequest,
+    kernel::{CallId, Context, Instant, MemberId},
+    mutant,
+    node::mail::{Mail, PeerRequest, PeersInput},
 };
-
-/// Calls that only the leader can serve.
-#[derive(Debug)]
-pub(super) struct LeaderCalls {
-    /// Calls that wait for a leader.
-    pub leaderless: Vec<(CallId, PeerRequest)>,
-    /// Calls that were sent to a leader.
-    pub sent: Forwards,
-}
-
-impl LeaderCalls {
-    pub fn new(first: u64, timeout: Duration) -> Self {
-        Self {
-            leaderless: Vec::new(),
-            sent: Forwards::new(first, timeout),
-        }
-    }
-}
 
 /// A call that was sent to a leader.
 #[derive(Clone, Copy, Debug)]
@@ -40,12 +24,14 @@ pub(super) struct Forwarded {
     pub to: MemberId,
 }
 
-/// Table of the forwarded calls.
+/// Calls that only the leader can serve.
 #[derive(Debug)]
-pub(super) struct Forwards {
+pub(super) struct Forwarder {
+    /// Calls that wait for a leader.
+    leaderless: Vec<(CallId, PeerRequest)>,
     /// Calls by the number that this member gave them. Numbers are not reused by later runs.
     calls: BTreeMap<u64, Forwarded>,
-    next: u64,
+    next_id: u64,
     /// Time after which an unanswered request is sent again.
     timeout: Duration,
     /// Retry times and call numbers, in order because all intervals are equal. May contain calls
@@ -53,27 +39,43 @@ pub(super) struct Forwards {
     due: VecDeque<(Instant, u64)>,
 }
 
-impl Forwards {
-    pub fn new(first: u64, timeout: Duration) -> Self {
+impl Forwarder {
+    pub fn new(first_id: u64, election: Duration) -> Self {
         Self {
+            leaderless: Vec::new(),
             calls: BTreeMap::new(),
-            next: first,
-            timeout,
+            next_id: first_id,
+            timeout: timeout(election),
             due: VecDeque::new(),
         }
     }
 
-    /// Adds a call and returns its number.
-    pub fn insert(&mut self, forwarded: Forwarded, now: Instant) -> u64 {
-        let id = self.next;
-        self.next += 1;
-        self.calls.insert(id, forwarded);
-        self.wait(id, now);
-        id
+    /// Sends a call to a leader under a new number.
+    pub fn send(
+        &mut self,
+        call: CallId,
+        request: PeerRequest,
+        to: MemberId,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.calls.insert(id, Forwarded { call, request, to });
+        self.schedule_retry(id, cx.now);
+        cx.tell(Mail::Peers(PeersInput::Call { to, id, request }));
+    }
+
+    /// Holds a call until there is a leader.
+    pub fn wait_for_leader(&mut self, call: CallId, request: PeerRequest) {
+        self.leaderless.push((call, request));
+    }
+
+    pub fn take_leaderless(&mut self) -> Vec<(CallId, PeerRequest)> {
+        std::mem::take(&mut self.leaderless)
     }
 
     /// Schedules the next retry of a call.
-    pub fn wait(&mut self, id: u64, now: Instant) {
+    pub fn schedule_retry(&mut self, id: u64, now: Instant) {
         self.due.push_back((now.after(self.timeout), id));
     }
 
@@ -107,5 +109,22 @@ impl Forwards {
 
     pub fn deadline(&self) -> Option<Instant> {
         self.due.front().map(|(due, _)| *due)
+    }
+}
+
+/// Returns true if a request is idempotent. A second promotion would fail because of the first one.
+pub(super) fn may_repeat(request: &PeerRequest) -> bool {
+    match request {
+        PeerRequest::KeepAlive(_) | PeerRequest::TimeToLive(_) => true,
+        PeerRequest::Promote(_) => mutant!("slow-promotion-sent-again"),
+    }
+}
+
+/// Returns the time after which a forwarded call is retried. A healthy leader replies sooner, and a
+/// short lease could expire during a longer wait.
+fn timeout(election: Duration) -> Duration {
+    match mutant!("lost-questions-wait-for-their-retry") {
+        true => RETRY,
+        false => (election / 5).min(RETRY),
     }
 }

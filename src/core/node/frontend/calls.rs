@@ -1,0 +1,408 @@
+//! The path of a client call through the frontend: admission, routing, the proposal with its
+//! retries, and the response.
+
+use bytes::Bytes;
+use fated_proto::fated::command::{ConfChangeCommand, command::Body};
+
+use super::{
+    Frontend,
+    barrier::Behind,
+    metrics::duration_label,
+    proposer::Proposal,
+    route::{Route, learner_can_serve, route},
+};
+use crate::{
+    kernel::{
+        ApiError, CallId, Context, Credentials, Effect, Identity, Instant, LogIndex, MemberId,
+        Request, RequestId, Response,
+    },
+    mutant,
+    node::{
+        mail::{ApplierInput, ConsensusInput, Mail, PeersInput, RefusalsInput, SnapshotsInput},
+        pending::{Chosen, Kind, ResponseRecipient, Waiting},
+        reconfigure::{Change, Reconfigure},
+    },
+    raft::EntryKind,
+};
+
+impl Frontend {
+    pub(super) fn on_call(
+        &mut self,
+        call: CallId,
+        credentials: &Credentials,
+        request: Request,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let admitted = self.admit(credentials, &request);
+        // An invalid request gets its own error only after the checks of member state and quota, as
+        // in etcd.
+        let (fault, asked) = match &request {
+            Request::Invalid(error, asked) => (Err(*error), asked.as_ref()),
+            request => (Ok(()), request),
+        };
+        let admitted = admitted
+            .and_then(|()| self.admission.check_quota(asked, cx))
+            .and(fault)
+            .and_then(|()| self.admission.check_load_limits(&self.pending, asked));
+        if let Err(error) = admitted {
+            cx.emit(Effect::Reply {
+                call,
+                result: Err(error),
+            });
+            return;
+        }
+        self.pending.identify(call, &credentials.identity);
+        let label = duration_label(&request);
+        match route(request, &self.grants, &self.publication) {
+            Route::Propose(body) => self.propose(call, body, cx),
+            Route::Grant(ttl) => self.grant_with_chosen_id(call, ttl, cx),
+            Route::Barrier(behind) => {
+                self.wait(call, ResponseRecipient::Client, true, cx.now);
+                self.barrier.push(call, behind);
+            }
+            Route::Local(request, _)
+                if self.early.is_early(&request) && !is_probe(credentials, &request) =>
+            {
+                self.wait(call, ResponseRecipient::Client, false, cx.now);
+                let deadline = cx.now.after(self.pending.time_to_live());
+                self.early.push(call, request, deadline);
+            }
+            Route::Local(request, timed) => {
+                self.wait(call, ResponseRecipient::Client, timed, cx.now);
+                self.run_local(call, request, cx);
+            }
+            Route::Change(request) => {
+                self.wait(call, ResponseRecipient::Client, true, cx.now);
+                self.validate_change(call, request, cx);
+            }
+            Route::Leader(request) => {
+                self.wait(call, ResponseRecipient::Client, true, cx.now);
+                self.send_to_leader(call, request, cx);
+            }
+        }
+        self.pending.time(call, label, cx.now);
+    }
+
+    /// Rejects a request that this member cannot serve in its current state.
+    fn admit(&self, credentials: &Credentials, request: &Request) -> Result<(), ApiError> {
+        let looks_only = matches!(request, Request::Status(_) | Request::MemberList(_));
+        if self.shutdown.has_started() && !looks_only {
+            return Err(ApiError::Stopped);
+        }
+        if self.member.is_corrupt() && !looks_only {
+            return Err(ApiError::Corrupt);
+        }
+        if self.member.is_learner() && !learner_can_serve(request) {
+            return Err(ApiError::NotSupportedForLearner);
+        }
+        if credentials.require_leader && self.member.leader().is_none() {
+            return Err(ApiError::NoLeader);
+        }
+        Ok(())
+    }
+
+    /// Adds a call that does not wait for a proposal yet.
+    pub(super) fn wait(
+        &mut self,
+        call: CallId,
+        recipient: ResponseRecipient,
+        timed: bool,
+        now: Instant,
+    ) {
+        let waiting = Waiting::new(recipient, self.member.leader_changes());
+        self.pending.insert(call, waiting, now, timed);
+    }
+
+    pub(super) fn run_local(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
+        match request {
+            Request::Status(_) => cx.tell(Mail::Consensus(ConsensusInput::Status { call })),
+            Request::Defragment(_) => cx.tell(Mail::Applier(ApplierInput::Defragment { call })),
+            Request::MoveLeader(request) => {
+                let to = MemberId::new(request.target_id);
+                cx.tell(Mail::Consensus(ConsensusInput::MoveLeader { call, to }));
+            }
+            Request::SnapshotOpen => cx.tell(Mail::Snapshots(SnapshotsInput::Open { call })),
+            Request::SnapshotRead { id, cursor } => {
+                cx.tell(Mail::Snapshots(SnapshotsInput::Read { call, id, cursor }));
+            }
+            Request::SnapshotClose { id } => {
+                cx.tell(Mail::Snapshots(SnapshotsInput::Close {
+                    call: Some(call),
+                    id,
+                }));
+            }
+            request => cx.tell(Mail::Applier(ApplierInput::Read {
+                index: LogIndex::ZERO,
+                calls: vec![self.pending.local_read(call, request)],
+            })),
+        }
+    }
+
+    // ---- proposals ----
+
+    fn propose(&mut self, call: CallId, body: Body, cx: &mut Context<'_, Mail>) {
+        let physical = if let Body::Compact(request) = &body {
+            request.physical.then_some(request.revision)
+        } else {
+            None
+        };
+        let identity = self.pending.identity(call);
+        match self.proposer.propose_write(&identity, body, cx) {
+            Ok(receipt) => {
+                let waiting = Waiting {
+                    bytes: receipt.bytes,
+                    kind: Kind::Write(receipt.request),
+                    physical,
+                    ..Waiting::new(ResponseRecipient::Client, self.member.leader_changes())
+                };
+                self.pending
+                    .insert(call, waiting, cx.now, physical.is_none());
+            }
+            Err(error) => {
+                self.pending.remove(call);
+                let result = Err(error);
+                cx.emit(Effect::Reply { call, result });
+            }
+        }
+    }
+
+    /// Proposes the command of a call that was validated behind the read barrier.
+    pub(super) fn on_decided(&mut self, call: CallId, body: Body, cx: &mut Context<'_, Mail>) {
+        if !self.pending.contains(call) {
+            return;
+        }
+        let identity = self.pending.identity(call);
+        let receipt = self.proposer.propose_command(&identity, body, cx);
+        self.pending.assign(call, receipt.request);
+    }
+
+    /// Proposes a grant with an id chosen by this member.
+    fn grant_with_chosen_id(&mut self, call: CallId, ttl: i64, cx: &mut Context<'_, Mail>) {
+        let body = self.grants.command(ttl, cx.wall);
+        self.propose(call, body, cx);
+        if let Some(waiting) = self.pending.get_mut(call) {
+            waiting.chosen = Some(Chosen { ttl, collisions: 0 });
+        }
+    }
+
+    /// Proposes a grant again if its chosen id was in use. Returns true if the current result must
+    /// not be sent to the client.
+    fn retry_grant_with_chosen_id(
+        &mut self,
+        call: CallId,
+        result: &Result<Response, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) -> bool {
+        if *result != Err(ApiError::LeaseExist) || mutant!("taken-lease-id-told") {
+            return false;
+        }
+        let Some(waiting) = self.pending.get_mut(call) else {
+            return false;
+        };
+        let Some(chosen) = &mut waiting.chosen else {
+            return false;
+        };
+        if self.shutdown.is_removed() {
+            // A removed member proposes nothing. The call fails when the member stops.
+            return true;
+        }
+        let body = self.grants.retry_command(chosen, cx.wall);
+        let identity = self.pending.identity(call);
+        let receipt = self.proposer.propose_command(&identity, body, cx);
+        self.pending.reassign(call, receipt.request, receipt.bytes);
+        true
+    }
+
+    /// Keeps a proposal that raft rejected without appending it, and schedules its retry. If raft
+    /// is overloaded, the call fails at once.
+    pub(super) fn on_refused(
+        &mut self,
+        proposal: Proposal,
+        error: ApiError,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if error == ApiError::TooManyRequests
+            && let Some(call) = self.pending.call_of(proposal.request)
+        {
+            self.answer(call, Err(error), cx);
+            return;
+        }
+        self.proposer.on_rejected(proposal, cx.now);
+    }
+
+    pub(super) fn retry_rejected_proposals(&mut self, cx: &mut Context<'_, Mail>) {
+        for proposal in self.proposer.take_rejected() {
+            let request = proposal.request;
+            if proposal.kind == EntryKind::ConfChange
+                && self.revalidate_change(request, &proposal.data, cx)
+            {
+                continue;
+            }
+            if self.pending.call_of(request).is_some() || self.resets.contains(request) {
+                proposal.send(cx);
+            }
+        }
+    }
+
+    pub(super) fn on_applied(
+        &mut self,
+        request: RequestId,
+        index: LogIndex,
+        result: Result<Response, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if self.publication.on_applied(request) {
+            // This member serves once it has applied everything that is committed by now.
+            let call = self.pending.peer_call();
+            self.barrier.push(call, Behind::Publish);
+            return;
+        }
+        if self.resets.on_applied(request, cx) {
+            return;
+        }
+        let Some(call) = self.pending.call_of(request) else {
+            return;
+        };
+        if self.retry_grant_with_chosen_id(call, &result, cx) {
+            return;
+        }
+        if self.shutdown.must_defer(&result) {
+            self.shutdown.defer(index, (call, result));
+            return;
+        }
+        if let Ok(Response::Compact(_)) = &result
+            && let Some(waiting) = self.pending.get_mut(call)
+            && waiting.physical.is_some()
+            && !mutant!("physical-compaction-not-awaited")
+        {
+            // The deletion runs in slices. `CompactionDone` triggers the response.
+            waiting.compaction = waiting.physical;
+            return;
+        }
+        self.answer(call, result, cx);
+    }
+
+    // ---- member changes ----
+
+    /// Validates a member change. Behind the read barrier, this uses the member set at the time of
+    /// the call, even if this member lags behind. Without a leader, the change is validated on
+    /// local state, so that the client still gets a specific error.
+    fn validate_change(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
+        match self.member.leader().is_some() && !mutant!("change-decided-on-an-old-member-set") {
+            true => self.barrier.push(call, Behind::Read(request)),
+            false => reconfigure(call, Change::of(request), cx),
+        }
+    }
+
+    /// Continues without the barrier for waiting member changes, because the leader is lost.
+    pub(super) fn run_changes_without_barrier(&mut self, cx: &mut Context<'_, Mail>) {
+        let changes = self.barrier.extract(|behind| {
+            matches!(
+                behind,
+                Behind::Read(
+                    Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberUpdate(_)
+                )
+            )
+        });
+        for (call, behind) in changes {
+            if let Behind::Read(request) = behind {
+                self.validate_change(call, request, cx);
+            }
+        }
+    }
+
+    /// Validates a change again that raft rejected, since another change may have been applied
+    /// first. Returns false for a promotion, which only the leader can validate.
+    fn revalidate_change(
+        &mut self,
+        request: RequestId,
+        data: &Bytes,
+        cx: &mut Context<'_, Mail>,
+    ) -> bool {
+        let Some(wanted) = Change::proposed(data) else {
+            return false;
+        };
+        if let Some(call) = self.pending.release(request) {
+            self.validate_change(call, wanted, cx);
+        }
+        true
+    }
+
+    /// Proposes a validated change, or returns its error to the client.
+    pub(super) fn on_reconfigured(
+        &mut self,
+        call: CallId,
+        outcome: Result<ConfChangeCommand, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        if !self.pending.contains(call) {
+            return;
+        }
+        match outcome.and_then(|change| self.proposer.propose_change(change, cx)) {
+            Ok(receipt) => self.pending.assign(call, receipt.request),
+            Err(error) => self.answer(call, Err(error), cx),
+        }
+    }
+
+    // ---- responses ----
+
+    /// Sends the response of a call, unless the call was cancelled or has expired.
+    pub(super) fn answer(
+        &mut self,
+        call: CallId,
+        result: Result<Response, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let Some(waiting) = self.pending.remove(call) else {
+            // The call is gone, so the snapshot pinned for it is released.
+            if let Ok(Response::SnapshotOpened { id, .. }) = result
+                && !mutant!("abandoned-backup-stays-pinned")
+            {
+                cx.tell(Mail::Snapshots(SnapshotsInput::Close { call: None, id }));
+            }
+            return;
+        };
+        self.metrics
+            .on_answered(&waiting, &result, &self.member, cx.now);
+        match waiting.recipient {
+            ResponseRecipient::Client => {
+                let result = result.map(|mut response| {
+                    self.member.fill_response(&mut response);
+                    response
+                });
+                cx.emit(Effect::Reply { call, result });
+            }
+            ResponseRecipient::Peer(to, id) => {
+                cx.tell(Mail::Peers(PeersInput::Reply { to, id, result }))
+            }
+            ResponseRecipient::Itself => self.promotion.on_response(result, cx),
+            ResponseRecipient::Refusals => {
+                let outcome = result.map(|_| ());
+                cx.tell(Mail::Refusals(RefusalsInput::CaughtUp(outcome)));
+            }
+        }
+    }
+
+    /// Fails a call whose deadline has passed.
+    pub(super) fn expire(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
+        let changes = self.member.leader_changes();
+        let error = match self.pending.get_mut(call) {
+            Some(waiting) if waiting.leader_changes != changes => ApiError::TimeoutDueToLeaderFail,
+            Some(_) | None => ApiError::Timeout,
+        };
+        self.answer(call, Err(error), cx);
+    }
+}
+
+/// Sends a change to the other actors for validation.
+pub(super) fn reconfigure(call: CallId, change: Change, cx: &mut Context<'_, Mail>) {
+    let wanted = Reconfigure::new(call, change);
+    cx.tell(Mail::Peers(PeersInput::Reconfigure(wanted)));
+}
+
+/// Returns true if a member checks its own health. The response shows that the process is alive, so
+/// it must not wait until the member serves, which needs a quorum.
+fn is_probe(credentials: &Credentials, request: &Request) -> bool {
+    let checks_health = matches!(request, Request::Status(_) | Request::Range(_));
+    credentials.identity == Identity::Member && checks_health
+}
