@@ -9,7 +9,10 @@
 //! - Without the feature no bug is enabled.
 //! - The enabled bug does not change during a run, so that a run remains reproducible.
 
-/// Returns true if the bug of this name is enabled: `if mutant!("ack-before-sync") { … }`.
+/// Returns true if the bug of this name is enabled: `sync: !mutant!("log-write-unsynced")`.
+///
+/// In production code a bug is one condition in an existing expression. A bug that needs code of
+/// its own is a hook in the `planted.rs` of its module.
 #[macro_export]
 macro_rules! mutant {
     ($name:literal) => {

@@ -12,6 +12,7 @@ pub mod compaction;
 mod defragmentation;
 mod maintenance;
 mod metrics;
+mod planted;
 mod ranges;
 mod snapshots;
 pub mod waste;
@@ -256,7 +257,7 @@ impl<B: Backend> Applier<B> {
     fn apply_all(&mut self, entries: Vec<Entry>, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         let mut revisions = Vec::new();
         let mut applied_bytes = 0;
-        let mut delayed = Vec::new();
+        let mut delayed = planted::DelayedResults::default();
         let mut hashes = Vec::with_capacity(entries.len());
         for entry in entries {
             let bytes = entry.data.len() as u64;
@@ -271,18 +272,11 @@ impl<B: Backend> Applier<B> {
                 cx.tell(Mail::Leases(LeasesInput::Term(self.term)));
                 cx.tell(Mail::Maintenance(MaintenanceInput::Term(self.term)));
             }
-            if mutant!("header-of-the-whole-batch") {
-                delayed.push(applied);
-                continue;
+            if let Some(applied) = delayed.intercept(applied) {
+                self.distribute(applied, &mut revisions, cx);
             }
-            self.distribute(applied, &mut revisions, cx);
         }
-        for mut applied in delayed {
-            if let Ok(Response::Put(response)) = &mut applied.result {
-                response.header = crate::apply::kv::header(self.machine.store().revision());
-            }
-            self.distribute(applied, &mut revisions, cx);
-        }
+        delayed.distribute(self, &mut revisions, cx);
         let index = self.machine.applied_index();
         self.log_bytes.applied(index, applied_bytes);
         if !revisions.is_empty() {
@@ -506,8 +500,9 @@ impl<B: Backend> Applier<B> {
                 return;
             }
             // As in etcd, a missing lease is reported with a TTL of 0.
-            Err(ApiError::LeaseNotFound) if mutant!("keep-alive-of-a-gone-lease") => Ok(answer(1)),
-            Err(ApiError::LeaseNotFound) => Ok(answer(0)),
+            Err(ApiError::LeaseNotFound) => {
+                Ok(answer(i64::from(mutant!("keep-alive-of-a-gone-lease"))))
+            }
             Err(error) => Err(error),
         };
         cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
@@ -540,9 +535,7 @@ impl<B: Backend> Applier<B> {
         self.removals.quarters = 0;
         let meta = self.machine.snapshot_meta();
         if let Some(batch) = self.machine.cut() {
-            if mutant!("mark-before-commit") {
-                self.request_log_compaction(meta.clone(), cx);
-            }
+            planted::compact_log_early(self, &meta, cx);
             let ticket = self.tickets.issue();
             self.cuts += 1;
             self.commits.push_back(Commit {

@@ -16,6 +16,7 @@ use super::{
     log_bytes::LogBytes,
     maintenance::Maintenance,
     peers::Peers,
+    planted,
     refusals::Refusals,
     respond::Names,
     snapshots::Snapshots,
@@ -132,10 +133,7 @@ fn held(log: Option<&Recovered>, applied: LogIndex) -> (LogIndex, LogBytes) {
     let Some(log) = log else {
         return (applied, LogBytes::default());
     };
-    let snapshot_at = match mutant!("start-counts-the-log-anew") {
-        true => applied,
-        false => log.snapshot.id.index,
-    };
+    let snapshot_at = planted::log_start(applied).unwrap_or(log.snapshot.id.index);
     let bytes = LogBytes::of_log(&log.entries, snapshot_at, applied);
     (snapshot_at, bytes)
 }
@@ -157,14 +155,8 @@ fn holds<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Holds {
 /// that entries and replies that belong to an earlier run match no call of this one.
 fn random_first_ids(entropy: &Entropy) -> (RequestId, u64) {
     let first = |purpose| entropy.fork(purpose).next_u64() >> 1;
-    let request = match mutant!("request-ids-shared-by-members") {
-        true => 1,
-        false => first("requests").max(1),
-    };
-    let forward = match mutant!("forwards-numbered-from-one") {
-        true => 1,
-        false => first("forwards"),
-    };
+    let request = planted::first_request().unwrap_or_else(|| first("requests").max(1));
+    let forward = planted::first_forward().unwrap_or_else(|| first("forwards"));
     (RequestId::new(request), forward)
 }
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{frontend::AdmissionLimits, maintenance::AutoCompaction};
+use super::{frontend::AdmissionLimits, maintenance::AutoCompaction, planted};
 use crate::{
     apply::InitialMember,
     kernel::{ClusterId, MemberId, limits},
-    lease, mutant,
+    lease,
     mvcc::Part,
 };
 
@@ -156,10 +156,7 @@ impl NodeConfig {
     /// Returns the shortest TTL of a lease that this member proposes, in seconds.
     pub fn min_lease_ttl_seconds(&self) -> i64 {
         let least = lease::minimum_ttl_seconds(self.election_ticks(), self.heartbeat);
-        match mutant!("shortest-lease-rounded-down") {
-            true => (least - 1).max(1),
-            false => least,
-        }
+        planted::round_ttl_down(least)
     }
 }
 

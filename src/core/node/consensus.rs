@@ -27,6 +27,7 @@ use super::{
         LeasesInput, Mail, MaintenanceInput, PeersInput, RaftStatus, SnapshotsInput, TokensInput,
         WatchesInput, encode_command,
     },
+    planted,
 };
 use crate::{
     kernel::{
@@ -208,10 +209,7 @@ impl Consensus {
             ConsensusInput::Reconfigure(mut wanted) => {
                 if self.raft.role() == Role::Leader {
                     let progress = self.raft.progress().map(|(id, view)| {
-                        match view.learner && mutant!("learner-ready-by-what-was-sent") {
-                            true => (id, view.next),
-                            false => (id, view.matched),
-                        }
+                        (id, planted::learner_progress(&view).unwrap_or(view.matched))
                     });
                     wanted.matched = Some(progress.collect());
                 }
@@ -367,10 +365,8 @@ impl Consensus {
         let mut then: Vec<Mail> = Vec::with_capacity(output.after_append.len() + 1);
         for message in output.after_append {
             let mail = Mail::Peers(PeersInput::Raft(message));
-            match mutant!("ack-before-sync") {
-                true => cx.tell(mail),
-                false => then.push(mail),
-            }
+            then.push(mail);
+            planted::send_early(mutant!("ack-before-sync"), &mut then, cx);
         }
         if let Some(meta) = output.install {
             self.report_learner_role(cx);
@@ -387,22 +383,18 @@ impl Consensus {
                 meta.conf_state.clone(),
             )));
             then.push(Mail::Consensus(ConsensusInput::Durable(meta.id)));
-            let mut behind_record = vec![Mail::Applier(install)];
-            if mutant!("image-installed-before-mark") {
-                behind_record.drain(..).for_each(|mail| cx.tell(mail));
-            }
+            let mut deferred = vec![Mail::Applier(install)];
+            planted::send_early(mutant!("image-installed-before-mark"), &mut deferred, cx);
             cx.tell(Mail::Journal(JournalInput::Snapshot {
                 meta,
                 keep_after,
-                then: behind_record,
+                then: deferred,
             }));
         }
         if let Some(last) = output.append.last() {
             let mail = Mail::Consensus(ConsensusInput::Durable(last.id));
-            match mutant!("count-before-sync") {
-                true => cx.tell(mail),
-                false => then.push(mail),
-            }
+            then.push(mail);
+            planted::send_early(mutant!("count-before-sync"), &mut then, cx);
         }
         if !output.append.is_empty() || output.hard_state.is_some() || !then.is_empty() {
             cx.tell(Mail::Journal(JournalInput::Append(Append {

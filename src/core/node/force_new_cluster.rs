@@ -21,8 +21,7 @@ use crate::{
     apply::StateMachine,
     backend::Backend,
     kernel::{Fault, LogIndex, MemberId, RequestId},
-    mutant,
-    node::mail::encode_change,
+    node::{mail::encode_change, planted},
     raft::{Entry, EntryKind},
     wal::Recovered,
 };
@@ -61,9 +60,7 @@ pub(super) fn prepare<B: Backend>(
     if let Some(at) = removal {
         log.entries.truncate(at);
     }
-    if mutant!("forced-drops-the-tail") {
-        log.entries.retain(|entry| entry.id.index <= committed);
-    }
+    planted::drop_uncommitted(&mut log.entries, committed);
     let only = cluster.members().count() == 1;
     let is_alone = only && !cluster.conf_state().learners.contains(&own);
     Ok(!is_alone || has_changes(&log.entries, applied))

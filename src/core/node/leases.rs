@@ -16,6 +16,7 @@ use fated_proto::fated::command::{LeaseCheckpoint, LeaseRemaining, LeaseRevoke, 
 use super::{
     NodeConfig,
     mail::{ConsensusInput, LeasesInput, Mail, encode_request},
+    planted,
     writers::Writers,
 };
 use crate::{
@@ -25,7 +26,7 @@ use crate::{
     kernel::{Context, Identity, Instant, LeaseId, MemberId, RequestId, Term},
     lease::Checkpoints,
     mutant,
-    raft::{EntryKind, Role},
+    raft::Role,
 };
 
 /// The actor of the lease clock.
@@ -95,10 +96,9 @@ impl Leases {
                 let leading = (role.role == Role::Leader).then_some(role.term);
                 // This includes a second leadership of this member, because another member may have
                 // been leader in between.
-                if mutant!("deposed-leader-ends-leases") && leading.is_none() {
-                    return;
-                }
-                if self.leading != leading {
+                if self.leading != leading
+                    && (leading.is_some() || !mutant!("deposed-leader-ends-leases"))
+                {
                     self.leading = leading;
                     self.held = None;
                     machine.lessor_mut().demote();
@@ -110,10 +110,7 @@ impl Leases {
                 if self.leading == Some(term) {
                     // Clients could not renew leases during the election, so the leases are
                     // extended by that time.
-                    let checkpoints = match mutant!("checkpoints-without-their-gate") {
-                        true => Checkpoints::Recorded,
-                        false => self.checkpoints,
-                    };
+                    let checkpoints = planted::checkpoints().unwrap_or(self.checkpoints);
                     let lessor = machine.lessor_mut();
                     lessor.promote(cx.now, self.election, checkpoints);
                 }
@@ -209,17 +206,7 @@ impl Leases {
         let written_at = self.writers.written_at(cx.wall);
         let nobody = &Identity::Nobody;
         let data = encode_request(RequestId::ZERO, self.member, nobody, written_at, body);
-        if mutant!("deposed-leader-ends-leases") {
-            cx.tell(Mail::Consensus(ConsensusInput::Propose {
-                request: RequestId::ZERO,
-                data,
-                kind: EntryKind::Normal,
-            }));
-            return;
-        }
-        cx.tell(Mail::Consensus(ConsensusInput::ProposeAsLeader {
-            term,
-            data,
-        }));
+        let input = ConsensusInput::ProposeAsLeader { term, data };
+        cx.tell(Mail::Consensus(planted::ignore_term(input)));
     }
 }

@@ -16,8 +16,10 @@ use crate::{
         StreamRequest, Term, Ticket, TokenDigest,
     },
     lease::Reset,
-    mutant,
-    node::reconfigure::{Change, Reconfigure},
+    node::{
+        planted,
+        reconfigure::{Change, Reconfigure},
+    },
     raft::{self, ConfState, Entry, EntryKind, HardState, RoleChange, SnapshotMeta},
 };
 
@@ -532,12 +534,7 @@ pub fn encode_request(
     written_at: i64,
     mut body: command::command::Body,
 ) -> Bytes {
-    if let command::command::Body::Alarm(alarm) = &mut body
-        && mutant!("alarm-outlives-its-member")
-        && alarm.member_id != proposer.get()
-    {
-        alarm.action = 0;
-    }
+    planted::ignore_foreign_alarm(&mut body, proposer);
     let command = command::Command {
         request_id: request.get(),
         proposer: proposer.get(),

@@ -160,13 +160,16 @@ impl Maintenance {
             return;
         };
         let next = match cluster.downgrade() {
-            Some(_) if mutant!("downgrade-without-effect") => None,
-            None if mutant!("version-stays-low") => None,
             Some(target) => [current, own]
                 .iter()
-                .all(|from| from.one_below() == Some(target))
+                .all(|from| {
+                    from.one_below() == Some(target) && !mutant!("downgrade-without-effect")
+                })
                 .then_some(target),
-            None => (current < own.cluster() && current.may_move_to(own)).then(|| own.cluster()),
+            None => (current < own.cluster()
+                && current.may_move_to(own)
+                && !mutant!("version-stays-low"))
+            .then(|| own.cluster()),
         };
         if let Some(next) = next
             && cx.now >= self.version_next

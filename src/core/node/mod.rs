@@ -76,7 +76,6 @@ use crate::{
         limits,
         trace::TraceLine,
     },
-    mutant,
     raft::Role,
     wal::Format,
 };
@@ -179,9 +178,7 @@ impl<B: Backend> Node<B> {
             }
         }
         self.check_advisories(&mut cx);
-        if mutant!("first-write-of-a-round-unsynced") {
-            planted::unsync_earlier_writes(&mut outbox.effects);
-        }
+        planted::unsync_earlier_writes(&mut outbox.effects);
         effects.append(&mut outbox.effects);
         self.entropy = entropy;
         self.outbox = outbox;
@@ -232,9 +229,7 @@ impl<B: Backend> Node<B> {
 
     fn start(&mut self, cx: &mut Context<'_, Mail>) {
         self.started = true;
-        if mutant!("reads-before-the-replay-ends") {
-            cx.emit(Effect::Ready);
-        }
+        planted::report_ready_early(cx);
         self.journal.start(cx);
         self.applier.tell_load(cx);
         let cluster = self.applier.machine().cluster();
@@ -244,10 +239,7 @@ impl<B: Backend> Node<B> {
             removed.extend(others.filter(|id| *id != self.member));
         }
         cx.tell(Mail::Peers(PeersInput::Members {
-            members: match mutant!("moved-peer-looked-for-where-it-was") {
-                true => self.known.clone(),
-                false => mem::take(&mut self.known),
-            },
+            members: self.known.clone(),
             removed,
         }));
         let removal = cluster.unacknowledged();

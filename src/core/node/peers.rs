@@ -364,9 +364,9 @@ impl Peers {
             dial_at: dial_at.after(jitter),
         };
         let twice = peer.backoff.saturating_mul(2);
-        peer.backoff = match twice > BACKOFF_MAX && mutant!("backoff-grows-for-ever") {
-            true => twice,
-            false => twice.min(BACKOFF_MAX),
+        peer.backoff = match twice > BACKOFF_MAX && !mutant!("backoff-grows-for-ever") {
+            true => BACKOFF_MAX,
+            false => twice,
         };
         if peer.up_since.is_some() {
             peer.quality.lost += 1;
@@ -468,13 +468,10 @@ impl Peers {
     /// Notifies removed members that are still connected. This repeats because links may lose
     /// messages, and a removed member could otherwise wait forever.
     fn notify_removed_members(&mut self, cx: &mut Context<'_, Mail>) {
-        if mutant!("removed-member-heard") {
-            self.remind_at = None;
-            return;
-        }
         let removed = &self.removed;
         let connected = self.incoming.iter();
-        let connected = connected.filter(|(_, peer)| removed.contains(peer));
+        let connected = connected
+            .filter(|(_, peer)| removed.contains(peer) && !mutant!("removed-member-heard"));
         self.remind_at = None;
         for (link, peer) in connected {
             send_removal_notice(*link, *peer, cx);

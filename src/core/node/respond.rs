@@ -8,7 +8,7 @@ use fated_proto::etcdserverpb::{Member, ResponseHeader};
 use crate::{
     apply::InitialMember,
     kernel::{ClusterId, MemberId, Response, Term},
-    mutant,
+    node::planted,
 };
 
 /// Configured names by member id.
@@ -108,8 +108,5 @@ pub fn fill(
 fn complete(header: &mut ResponseHeader, cluster: ClusterId, member: MemberId, term: Term) {
     header.cluster_id = cluster.get();
     header.member_id = member.get();
-    header.raft_term = match mutant!("header-of-the-term-before") {
-        true => term.get().saturating_sub(1),
-        false => term.get(),
-    };
+    header.raft_term = planted::lower_term(term.get());
 }

@@ -31,9 +31,7 @@ impl<B: Backend> Applier<B> {
     ) -> Result<(), Fault> {
         self.cut(cx);
         let mut meta = self.machine.snapshot_meta();
-        if mutant!("image-index-off-by-one") {
-            meta.id.index = meta.id.index.next();
-        }
+        super::planted::shift_snapshot_index(&mut meta);
         cx.tell(Mail::Snapshots(SnapshotsInput::Cut { id, meta }));
         Ok(())
     }

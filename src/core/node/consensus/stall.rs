@@ -32,7 +32,7 @@ use crate::{
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
-    node::mail::Mail,
+    node::{mail::Mail, planted},
     raft::{
         ProgressState, ProgressView, Raft, Role,
         quorum::{self, VoteResult},
@@ -138,12 +138,10 @@ impl Consensus {
         let others = self.raft.progress();
         let others = others.filter(|(id, _)| *id != own && conf.voters.contains(id));
         let wrote = |view: &ProgressView| view.matched >= probe;
-        let best = match mutant!("leadership-to-a-stalled-disk") {
-            true => others.min_by_key(|(_, view)| view.matched),
-            false => others
-                .filter(|(_, view)| wrote(view))
-                .max_by_key(|(id, view)| (search.tried != Some(*id), view.matched, Reverse(*id))),
-        };
+        let best = others
+            .filter(|(_, view)| wrote(view))
+            .max_by_key(|(id, view)| (search.tried != Some(*id), view.matched, Reverse(*id)));
+        let best = planted::slowest_voter(&self.raft).or(best);
         let Some((to, _)) = best else { return };
         let pause = self.election.saturating_mul(2 << search.attempts);
         *search = Search {

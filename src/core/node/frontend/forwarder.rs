@@ -123,8 +123,9 @@ pub(super) fn may_repeat(request: &PeerRequest) -> bool {
 /// Returns the time after which a forwarded call is retried. A healthy leader replies sooner, and a
 /// short lease could expire during a longer wait.
 fn timeout(election: Duration) -> Duration {
-    match mutant!("lost-questions-wait-for-their-retry") {
-        true => RETRY,
-        false => (election / 5).min(RETRY),
+    let timeout = election / 5;
+    match timeout < RETRY && !mutant!("lost-questions-wait-for-their-retry") {
+        true => timeout,
+        false => RETRY,
     }
 }

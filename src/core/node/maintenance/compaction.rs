@@ -14,7 +14,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use crate::mutant;
-use crate::{kernel::Instant, mvcc::Store};
+use crate::{kernel::Instant, mvcc::Store, node::planted};
 
 /// Maximum time between two compactions in periodic mode.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
@@ -138,10 +138,7 @@ impl Compactor {
             true => keep,
             false => keep.min(PERIOD_MAX),
         };
-        let oldest = match mutant!("clock-compacts-the-newest-sample") {
-            true => self.samples.back().copied(),
-            false => self.samples.front().copied(),
-        };
+        let oldest = planted::newest_sample(&self.samples).or(self.samples.front().copied());
         match now.since(self.last_at) >= wait {
             true => oldest,
             false => None,

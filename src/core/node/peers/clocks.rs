@@ -71,10 +71,7 @@ impl Peers {
 /// `arrived` is the local time at which the `Pong` arrived.
 fn difference(peer: u64, arrived: u64, round_trip: Duration) -> (Duration, bool) {
     let took = u64::try_from(round_trip.as_nanos()).unwrap_or(u64::MAX);
-    let left = match mutant!("network-delay-counts-as-drift") {
-        true => arrived,
-        false => arrived.saturating_sub(took),
-    };
+    let left = arrived.saturating_sub(took * u64::from(!mutant!("network-delay-counts-as-drift")));
     let (ahead, behind) = (peer.saturating_sub(arrived), left.saturating_sub(peer));
     (Duration::from_nanos(ahead.max(behind)), ahead > 0)
 }
