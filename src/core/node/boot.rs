@@ -97,11 +97,11 @@ impl<B: Backend> Node<B> {
         let watches = Watches::new(config, &machine);
         let tokens = Tokens::new(config, machine.auth());
         let early = EarlyStreams::new(config.call_time_to_live());
-        let holds = holds(config.member, &machine);
-        let mut frontend = Frontend::new(config, holds, first_request, first_forward);
+        let mut frontend = Frontend::new(config, first_request, first_forward);
         if forces_new_cluster && !mutant!("forced-serves-at-once") {
-            frontend.pause_publication();
+            frontend.hold();
         }
+        frontend.begin_with(holds(config.member, &machine));
         Ok(Self {
             member: config.member,
             entropy,

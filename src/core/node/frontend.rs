@@ -87,17 +87,12 @@ pub struct Frontend {
 impl Frontend {
     /// Creates a frontend without calls. Both numbers must be far from those of any earlier boot,
     /// because responses to requests of that boot may still arrive.
-    pub fn new(
-        config: &NodeConfig,
-        holds: Holds,
-        first_request: RequestId,
-        first_forward: u64,
-    ) -> Self {
+    pub fn new(config: &NodeConfig, first_request: RequestId, first_forward: u64) -> Self {
         Self {
             member: LocalMember::new(config),
             pending: Pending::new(config.call_time_to_live()),
             admission: Admission::new(config.admission, config.quota_bytes),
-            early: EarlyCalls::new(holds),
+            early: EarlyCalls::new(Holds::Data),
             proposer: Proposer::new(config, first_request),
             barrier: ReadBarrier::default(),
             forwarder: Forwarder::new(first_forward, config.election),
@@ -110,8 +105,13 @@ impl Frontend {
         }
     }
 
+    /// Sets the content of this member's state. Must be called before the first input.
+    pub fn begin_with(&mut self, holds: Holds) {
+        self.early = EarlyCalls::new(holds);
+    }
+
     /// Delays publication until the log entry that forces a new cluster is applied.
-    pub fn pause_publication(&mut self) {
+    pub fn hold(&mut self) {
         self.publication.pause();
     }
 
