@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Node, mail::Mail, respond::Names};
+use super::{Node, mail::Mail, respond::MemberNames};
 use crate::{
     backend::Backend,
     kernel::{
@@ -21,14 +21,14 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Advisories {
     /// Names from the configuration, for members that have not published theirs.
-    names: Names,
+    names: MemberNames,
     /// Time of the next report of missing members. `None` while there is a leader.
     report_at: Option<Instant>,
 }
 
 impl Advisories {
     /// Creates the timer state without a pending report.
-    pub fn new(names: Names) -> Self {
+    pub fn new(names: MemberNames) -> Self {
         Self {
             names,
             report_at: None,
@@ -57,15 +57,18 @@ impl<B: Backend> Node<B> {
             let sign = if drift.is_ahead { "-" } else { "" };
             let fields = vec![
                 ("remote-peer-id", format!("{:x}", drift.peer.get())),
-                ("remote-peer-name", self.name_of(drift.peer).to_owned()),
-                ("clock-drift", format!("{sign}{:?}", rounded(drift.by))),
+                ("remote-peer-name", self.member_name(drift.peer).to_owned()),
+                (
+                    "clock-drift",
+                    format!("{sign}{:?}", truncate_to_millis(drift.offset)),
+                ),
                 ("rtt", format!("{:?}", drift.round_trip)),
             ];
             let relation = if drift.is_ahead { "ahead of" } else { "behind" };
             let message = format!(
                 "prober found high clock drift: the clock of the member is {:?} {relation} the \
                  local one; synchronize both, for example with NTP",
-                rounded(drift.by)
+                truncate_to_millis(drift.offset)
             );
             warn(cx, message, fields);
         }
@@ -79,14 +82,14 @@ impl<B: Backend> Node<B> {
         let conf = self.consensus.raft().conf_state();
         let mut quorums = [&conf.voters, &conf.voters_outgoing].into_iter();
         // A member that joins has no configuration and waits for any other member.
-        let waits = match conf.voters.is_empty() {
+        let lacks_quorum = match conf.voters.is_empty() {
             true => !missing.is_empty(),
             false => quorums.any(|voters| {
                 let connected = voters.iter().filter(is_connected).count();
                 !voters.is_empty() && connected <= voters.len() / 2
             }),
         };
-        if !waits {
+        if !lacks_quorum {
             return;
         }
         let describe = |(id, urls, error): &(MemberId, &[String], &str)| {
@@ -94,7 +97,7 @@ impl<B: Backend> Node<B> {
                 true => "no answer yet",
                 false => error,
             };
-            let (name, urls) = (self.name_of(*id), urls.join(","));
+            let (name, urls) = (self.member_name(*id), urls.join(","));
             format!("{name} ({:x}) at {urls}: {error}", id.get())
         };
         let missing: Vec<String> = missing.iter().map(describe).collect();
@@ -105,17 +108,17 @@ impl<B: Backend> Node<B> {
     }
 
     /// Returns the published name of a member, else its configured name, else `?`.
-    fn name_of(&self, id: MemberId) -> &str {
+    fn member_name(&self, id: MemberId) -> &str {
         let mut members = self.applier.machine().cluster().members();
         let published = members.find(|member| member.id == id);
         let published = published.map(|member| &member.name[..]);
         let published = published.filter(|name| !name.is_empty());
-        published.or(self.advisories.names.of(id)).unwrap_or("?")
+        published.or(self.advisories.names.get(id)).unwrap_or("?")
     }
 }
 
 /// Rounds a clock drift down to milliseconds for display.
-fn rounded(drift: Duration) -> Duration {
+fn truncate_to_millis(drift: Duration) -> Duration {
     Duration::from_millis(u64::try_from(drift.as_millis()).unwrap_or(u64::MAX))
 }
 

@@ -25,7 +25,8 @@ use std::{
 use fated_proto::etcdserverpb::{HashKvResponse, LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
-    compaction::Removals, defragmentation::Defragmentation, metrics::Metrics, ranges::Ranges,
+    compaction::BatchRemovals, defragmentation::Defragmentation, metrics::ApplierMetrics,
+    ranges::RangeScheduler,
 };
 use super::{
     NodeConfig,
@@ -35,8 +36,8 @@ use super::{
         MaintenanceInput, PeersInput, RaftStatus, TokensInput, WatchesInput,
     },
     query,
-    reconfigure::{Change, Rules},
-    ticket::{Owner, Tickets},
+    reconfigure::{Change, ReconfigureRules},
+    ticket::{TicketOwner, Tickets},
 };
 use crate::{
     apply::{Applied, ApplyError, Notice, StateMachine, settle},
@@ -68,40 +69,41 @@ pub struct Applier<B: Backend> {
     machine: StateMachine<B>,
     member: MemberId,
     tickets: Tickets,
-    settings: Settings,
+    settings: ApplierSettings,
     /// Commits in progress, oldest first.
-    commits: VecDeque<Commit>,
+    commits: VecDeque<BatchCommit>,
     /// Number of batches committed since boot.
-    cuts: u64,
-    removals: Removals,
+    batch_count: u64,
+    removals: BatchRemovals,
     /// Latest time at which the open batch is committed.
-    cut_at: Option<Instant>,
+    commit_at: Option<Instant>,
     /// Reads that wait until an index is applied.
-    waiting: BTreeMap<LogIndex, Vec<Asked>>,
-    /// The snapshot that is being installed. `held` contains the entries committed meanwhile.
-    installing: Option<Installing>,
-    held: VecDeque<Entry>,
+    pending_reads: BTreeMap<LogIndex, Vec<Asked>>,
+    /// The snapshot that is being installed.
+    install: Option<SnapshotInstall>,
+    /// Entries committed during the installation.
+    deferred_entries: VecDeque<Entry>,
     defragmentation: Defragmentation,
     compaction_at: Option<Instant>,
     /// Revision of a finished compaction, and number of the batch with its last deletions.
     compaction_done: Option<(i64, u64)>,
     hashes: VecDeque<(CallId, Instant, HashKv)>,
-    ranges: Ranges,
+    ranges: RangeScheduler,
     size: BackendSize,
     /// Index of the latest snapshot offered to the log.
     snapshot_at: LogIndex,
     log_bytes: LogBytes,
     committed: LogIndex,
     /// Keep-alives of leases that have expired and are not revoked yet.
-    ending: Vec<(CallId, i64)>,
+    expired_keep_alives: Vec<(CallId, i64)>,
     /// Term of the last applied entry.
     term: Term,
-    metrics: Metrics,
+    metrics: ApplierMetrics,
 }
 
 /// A batch that is being committed to the backend.
 #[derive(Debug)]
-struct Commit {
+struct BatchCommit {
     ticket: Ticket,
     /// Position of the log that the backend contains after this commit.
     meta: SnapshotMeta,
@@ -109,11 +111,11 @@ struct Commit {
     cut: u64,
     /// Number of bytes written by the batch.
     bytes: usize,
-    began: Instant,
+    started_at: Instant,
 }
 
 #[derive(Debug)]
-struct Settings {
+struct ApplierSettings {
     batch_interval: Duration,
     batch_operations_max: usize,
     compaction_slice: usize,
@@ -122,11 +124,11 @@ struct Settings {
     catchup_entries: u64,
     version: String,
     quota_bytes: i64,
-    rules: Rules,
+    rules: ReconfigureRules,
 }
 
 #[derive(Debug)]
-struct Installing {
+struct SnapshotInstall {
     id: SnapshotId,
     meta: SnapshotMeta,
     ticket: Option<Ticket>,
@@ -141,11 +143,11 @@ impl<B: Backend> Applier<B> {
             .compaction_running()
             .then_some(Instant::ZERO);
         Self {
-            metrics: Metrics::new(&machine, config.slow_apply),
+            metrics: ApplierMetrics::new(&machine, config.slow_apply),
             machine,
             member: config.member,
-            tickets: Tickets::new(Owner::Applier),
-            settings: Settings {
+            tickets: Tickets::new(TicketOwner::Applier),
+            settings: ApplierSettings {
                 batch_interval: config.batch_interval,
                 batch_operations_max: config.batch_operations_max,
                 compaction_slice: config.compaction_slice,
@@ -154,25 +156,25 @@ impl<B: Backend> Applier<B> {
                 catchup_entries: config.catchup_entries,
                 version: config.version.clone(),
                 quota_bytes: config.quota_bytes,
-                rules: Rules::new(config),
+                rules: ReconfigureRules::new(config),
             },
             commits: VecDeque::new(),
-            cuts: 0,
-            removals: Removals::default(),
-            cut_at: None,
-            waiting: BTreeMap::new(),
-            installing: None,
-            held: VecDeque::new(),
+            batch_count: 0,
+            removals: BatchRemovals::default(),
+            commit_at: None,
+            pending_reads: BTreeMap::new(),
+            install: None,
+            deferred_entries: VecDeque::new(),
             defragmentation: Defragmentation::new(config.defragment),
             compaction_at,
             compaction_done: None,
             hashes: VecDeque::new(),
-            ranges: Ranges::new(config.range_first, config.range_part),
+            ranges: RangeScheduler::new(config.range_first, config.range_part),
             size,
             snapshot_at: applied,
             log_bytes: LogBytes::default(),
             committed: applied,
-            ending: Vec::new(),
+            expired_keep_alives: Vec::new(),
             term: Term::ZERO,
         }
     }
@@ -205,7 +207,7 @@ impl<B: Backend> Applier<B> {
             }
             ApplierInput::Snapshot { id } => self.on_snapshot(id, cx),
             ApplierInput::Install { id, meta } => {
-                self.installing = Some(Installing {
+                self.install = Some(SnapshotInstall {
                     id,
                     meta,
                     ticket: None,
@@ -219,10 +221,10 @@ impl<B: Backend> Applier<B> {
                 Ok(())
             }
             ApplierInput::Done { ticket, outcome } => self.on_done(ticket, outcome, cx),
-            ApplierInput::Reconfigure(wanted) => {
-                let call = wanted.call;
+            ApplierInput::Reconfigure(validation) => {
+                let call = validation.call;
                 let rules = &self.settings.rules;
-                let outcome = rules.decide(wanted, self.machine.cluster(), cx.now, cx.wall);
+                let outcome = rules.validate(validation, self.machine.cluster(), cx.now, cx.wall);
                 cx.tell(Mail::Frontend(FrontendInput::Reconfigured {
                     call,
                     outcome,
@@ -246,9 +248,9 @@ impl<B: Backend> Applier<B> {
         if let Some(last) = entries.last() {
             self.committed = self.committed.max(last.id.index);
         }
-        self.ranges.beside(entries.len());
-        if self.installing.is_some() {
-            self.held.extend(entries);
+        self.ranges.count_other_work(entries.len());
+        if self.install.is_some() {
+            self.deferred_entries.extend(entries);
             return Ok(());
         }
         self.apply_all(entries, cx)
@@ -352,34 +354,34 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let is_behind = index > self.machine.applied_index();
-        if (is_behind && !mutant!("read-before-applied")) || self.installing.is_some() {
-            self.waiting.entry(index).or_default().extend(calls);
+        if (is_behind && !mutant!("read-before-applied")) || self.install.is_some() {
+            self.pending_reads.entry(index).or_default().extend(calls);
             return Ok(());
         }
-        self.ranges.beside(calls.len());
-        for asked in calls {
-            self.read(asked, cx)?;
+        self.ranges.count_other_work(calls.len());
+        for read in calls {
+            self.read(read, cx)?;
         }
         Ok(())
     }
 
     fn run_ready_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        while let Some(first) = self.waiting.first_entry()
+        while let Some(first) = self.pending_reads.first_entry()
             && *first.key() <= self.machine.applied_index()
         {
-            for asked in first.remove() {
-                self.read(asked, cx)?;
+            for read in first.remove() {
+                self.read(read, cx)?;
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, asked: Asked, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+    fn read(&mut self, read: Asked, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         let Asked {
             call,
             identity,
             request,
-        } = asked;
+        } = read;
         if let Err(error) = self.machine.admits(&identity, &request) {
             let result = Err(error);
             cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
@@ -412,7 +414,7 @@ impl<B: Backend> Applier<B> {
             | Request::MemberRemove(_)
             | Request::MemberUpdate(_)
             | Request::MemberPromote(_) => {
-                let change = Change::of(request);
+                let change = Change::from_request(request);
                 cx.tell(Mail::Frontend(FrontendInput::Reconfigure { call, change }));
                 return Ok(());
             }
@@ -421,7 +423,7 @@ impl<B: Backend> Applier<B> {
             }
             request => {
                 let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));
-                let result = settle(query::answer(&self.machine, request, cx.now))?;
+                let result = settle(query::serve(&self.machine, request, cx.now))?;
                 self.metrics.on_read(&result, is_range);
                 result
             }
@@ -432,18 +434,18 @@ impl<B: Backend> Applier<B> {
 
     /// Runs the next slice of a HashKV request.
     fn hash_slice(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        let Some((call, began, mut hash)) = self.hashes.pop_front() else {
+        let Some((call, started_at, mut hash)) = self.hashes.pop_front() else {
             return Ok(());
         };
         let step = hash.step(self.machine.store(), self.machine.view(), HASH_SLICE);
         match settle(step.map_err(ApplyError::from))? {
-            Ok(None) => self.hashes.push_back((call, began, hash)),
+            Ok(None) => self.hashes.push_back((call, started_at, hash)),
             Err(error) => {
                 let result = Err(error);
                 cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
             Ok(Some(done)) => {
-                self.metrics.on_hashed(cx.now.since(began));
+                self.metrics.on_hashed(cx.now.since(started_at));
                 let response = HashKvResponse {
                     header: crate::apply::kv::header(self.machine.store().revision()),
                     hash: done.hash,
@@ -458,13 +460,13 @@ impl<B: Backend> Applier<B> {
     }
 
     fn on_status(&mut self, call: CallId, raft: RaftStatus, cx: &mut Context<'_, Mail>) {
-        let facts = query::Facts {
+        let inputs = query::StatusInputs {
             raft,
             size: self.size,
             version: &self.settings.version,
             quota_bytes: self.settings.quota_bytes,
         };
-        let response = Response::Status(query::status(&self.machine, &facts));
+        let response = Response::Status(query::status(&self.machine, &inputs));
         cx.tell(Mail::Frontend(FrontendInput::Answer {
             call,
             result: Ok(response),
@@ -484,11 +486,11 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) {
         let header = crate::apply::kv::header(self.machine.store().revision());
-        let answer = |ttl| Response::LeaseKeepAlive(LeaseKeepAliveResponse { header, id, ttl });
+        let reply = |ttl| Response::LeaseKeepAlive(LeaseKeepAliveResponse { header, id, ttl });
         let result = match renewal {
             Ok(Renewal::Renewed { ttl }) => {
                 self.metrics.on_renewed();
-                Ok(answer(ttl))
+                Ok(reply(ttl))
             }
             Ok(Renewal::ResetFirst(reset)) => {
                 cx.tell(Mail::Frontend(FrontendInput::ResetLease { call, reset }));
@@ -496,12 +498,12 @@ impl<B: Backend> Applier<B> {
             }
             // The response waits until the lease is revoked and its keys are deleted.
             Ok(Renewal::Expired) => {
-                self.ending.push((call, id));
+                self.expired_keep_alives.push((call, id));
                 return;
             }
             // As in etcd, a missing lease is reported with a TTL of 0.
             Err(ApiError::LeaseNotFound) => {
-                Ok(answer(i64::from(mutant!("keep-alive-of-a-gone-lease"))))
+                Ok(reply(i64::from(mutant!("keep-alive-of-a-gone-lease"))))
             }
             Err(error) => Err(error),
         };
@@ -510,7 +512,7 @@ impl<B: Backend> Applier<B> {
 
     /// Responds to waiting keep-alives whose lease has been revoked.
     fn reply_for_revoked_leases(&mut self, cx: &mut Context<'_, Mail>) {
-        for (call, id) in std::mem::take(&mut self.ending) {
+        for (call, id) in std::mem::take(&mut self.expired_keep_alives) {
             self.on_keep_alive(call, id, cx);
         }
     }
@@ -524,26 +526,26 @@ impl<B: Backend> Applier<B> {
         if full && self.commits.len() < COMMITS_INFLIGHT_MAX {
             self.cut(cx);
         } else {
-            let cut_at = cx.now.after(self.settings.batch_interval);
-            self.cut_at.get_or_insert(cut_at);
+            let commit_at = cx.now.after(self.settings.batch_interval);
+            self.commit_at.get_or_insert(commit_at);
         }
         self.tell_load(cx);
     }
 
     fn cut(&mut self, cx: &mut Context<'_, Mail>) {
-        self.cut_at = None;
+        self.commit_at = None;
         self.removals.quarters = 0;
         let meta = self.machine.snapshot_meta();
         if let Some(batch) = self.machine.cut() {
             planted::compact_log_early(self, &meta, cx);
             let ticket = self.tickets.issue();
-            self.cuts += 1;
-            self.commits.push_back(Commit {
+            self.batch_count += 1;
+            self.commits.push_back(BatchCommit {
                 ticket,
                 meta,
-                cut: self.cuts,
+                cut: self.batch_count,
                 bytes: batch.bytes,
-                began: cx.now,
+                started_at: cx.now,
             });
             cx.emit(Effect::Disk {
                 ticket,
@@ -567,9 +569,9 @@ impl<B: Backend> Applier<B> {
             self.size = size;
         }
         if self
-            .installing
+            .install
             .as_ref()
-            .is_some_and(|installing| installing.ticket == Some(ticket))
+            .is_some_and(|install| install.ticket == Some(ticket))
         {
             return self.on_installed(cx);
         }
@@ -580,19 +582,19 @@ impl<B: Backend> Applier<B> {
         assert_eq!(commit.ticket, ticket, "commits complete in order");
         self.machine.committed()?;
         self.removals
-            .on_committed(cx.now.since(commit.began), cx.now);
+            .on_committed(cx.now.since(commit.started_at), cx.now);
         self.defragmentation.waste.pay(commit.bytes);
         self.defragmentation.waste.weigh(self.size, cx.now);
         self.after_commit(commit, cx);
         self.maybe_install(cx);
-        if self.cut_at.is_some_and(|cut_at| cut_at <= cx.now) {
+        if self.commit_at.is_some_and(|commit_at| commit_at <= cx.now) {
             self.commit_or_schedule_batch(cx);
         }
         Ok(())
     }
 
-    fn after_commit(&mut self, commit: Commit, cx: &mut Context<'_, Mail>) {
-        let Commit { meta, cut, .. } = commit;
+    fn after_commit(&mut self, commit: BatchCommit, cx: &mut Context<'_, Mail>) {
+        let BatchCommit { meta, cut, .. } = commit;
         if let Some((revision, _)) = self.compaction_done.take_if(|(_, needed)| *needed <= cut) {
             let current = self.machine.store().revision();
             cx.tell(Mail::Frontend(FrontendInput::CompactionDone {
@@ -630,16 +632,16 @@ impl<B: Backend> Applier<B> {
 
     /// Returns the time at which `on_deadline` is due.
     pub fn deadline(&self) -> Option<Instant> {
-        let reads = !self.ranges.is_empty() && self.installing.is_none();
+        let reads = !self.ranges.is_empty() && self.install.is_none();
         let busy = reads || !self.hashes.is_empty();
         let busy = busy.then_some(Instant::ZERO);
-        let cut_at = self
-            .cut_at
+        let commit_at = self
+            .commit_at
             .filter(|_| self.commits.len() < COMMITS_INFLIGHT_MAX);
         let compaction = self.slice_at();
         let defragmentation = self.defragmentation.deadline();
-        let defragmentation = defragmentation.filter(|_| self.installing.is_none());
-        [busy, cut_at, compaction, defragmentation]
+        let defragmentation = defragmentation.filter(|_| self.install.is_none());
+        [busy, commit_at, compaction, defragmentation]
             .into_iter()
             .flatten()
             .min()
@@ -657,7 +659,7 @@ impl<B: Backend> Applier<B> {
             cx.emit(Effect::Halt(fault));
             return;
         }
-        if self.cut_at.is_some_and(|cut_at| cut_at <= cx.now)
+        if self.commit_at.is_some_and(|commit_at| commit_at <= cx.now)
             && self.commits.len() < COMMITS_INFLIGHT_MAX
         {
             self.cut(cx);
@@ -667,13 +669,13 @@ impl<B: Backend> Applier<B> {
     /// Asserts every invariant.
     pub fn check(&self) {
         assert!(
-            self.waiting.keys().next().is_none_or(|index| {
-                *index > self.machine.applied_index() || self.installing.is_some()
+            self.pending_reads.keys().next().is_none_or(|index| {
+                *index > self.machine.applied_index() || self.install.is_some()
             }),
             "a read waits for an index that is applied"
         );
         assert!(
-            self.held.is_empty() || self.installing.is_some(),
+            self.deferred_entries.is_empty() || self.install.is_some(),
             "entries are held although nothing is being installed"
         );
     }

@@ -18,7 +18,7 @@ use super::{
     peers::Peers,
     planted,
     refusals::Refusals,
-    respond::Names,
+    respond::MemberNames,
     snapshots::Snapshots,
     tokens::Tokens,
     watches::Watches,
@@ -53,7 +53,7 @@ impl<B: Backend> Node<B> {
             ));
         }
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
-        let (snapshot_at, log_bytes) = held(log.as_ref(), machine.applied_index());
+        let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
             None => {
                 // The initial members are durable before the log exists, so any log has a matching
@@ -74,7 +74,7 @@ impl<B: Backend> Node<B> {
             }
             Some(log) => restore(config, log, &machine)?,
         };
-        let known = match forces_new_cluster {
+        let boot_peers = match forces_new_cluster {
             true => Vec::new(),
             false => addresses(config, &machine),
         };
@@ -96,12 +96,12 @@ impl<B: Backend> Node<B> {
         );
         let watches = Watches::new(config, &machine);
         let tokens = Tokens::new(config, machine.auth());
-        let early = EarlyStreams::new(config.call_time_to_live());
+        let early_streams = EarlyStreams::new(config.call_time_to_live());
         let mut frontend = Frontend::new(config, first_request, first_forward);
         if forces_new_cluster && !mutant!("forced-serves-at-once") {
             frontend.hold();
         }
-        frontend.begin_with(holds(config.member, &machine));
+        frontend.begin_with(startup_state(config.member, &machine));
         Ok(Self {
             member: config.member,
             entropy,
@@ -118,29 +118,29 @@ impl<B: Backend> Node<B> {
             maintenance: Maintenance::new(config),
             refusals: Refusals::default(),
             tokens,
-            early,
-            advisories: Advisories::new(Names::told(&config.initial_members)),
+            early_streams,
+            advisories: Advisories::new(MemberNames::from_config(&config.initial_members)),
             keeps_writers: config.keeps_writers,
             started: false,
             advance_ticks: advance_ticks(config, new),
-            known,
+            boot_peers,
         })
     }
 }
 
 /// Returns the index of the last snapshot record in the log, and the size of the applied entries.
-fn held(log: Option<&Recovered>, applied: LogIndex) -> (LogIndex, LogBytes) {
+fn log_usage(log: Option<&Recovered>, applied: LogIndex) -> (LogIndex, LogBytes) {
     let Some(log) = log else {
         return (applied, LogBytes::default());
     };
     let snapshot_at = planted::log_start(applied).unwrap_or(log.snapshot.id.index);
-    let bytes = LogBytes::of_log(&log.entries, snapshot_at, applied);
+    let bytes = LogBytes::from_entries(&log.entries, snapshot_at, applied);
     (snapshot_at, bytes)
 }
 
 /// Returns the content of a member's state at startup. A state with the member's own client URLs
 /// includes its publication, and therefore all data committed before that.
-fn holds<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Holds {
+fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Holds {
     let cluster = machine.cluster();
     match cluster.get(own) {
         Some(own) if !own.client_urls.is_empty() => Holds::Data,
@@ -170,8 +170,9 @@ fn addresses<B: Backend>(
     if !own.is_empty() {
         return own;
     }
-    let told = config.initial_members.iter();
-    told.map(|member| (member.id, member.peer_urls.clone()))
+    let configured = config.initial_members.iter();
+    configured
+        .map(|member| (member.id, member.peer_urls.clone()))
         .collect()
 }
 
@@ -245,8 +246,8 @@ fn restore<B: Backend>(
         "the caller read the ids from this log"
     );
     // A joining member that stopped before its first snapshot arrived has only persisted votes.
-    let blank = log.first == EntryId::ZERO && log.entries.is_empty();
-    if machine.members().next().is_none() && !blank {
+    let is_empty = log.first == EntryId::ZERO && log.entries.is_empty();
+    if machine.members().next().is_none() && !is_empty {
         return Err(Fault::State(
             "the data directory holds a log but no store: restore both from one backup, or remove \
              the data directory and let the member join again"

@@ -155,8 +155,8 @@ impl NodeConfig {
 
     /// Returns the shortest TTL of a lease that this member proposes, in seconds.
     pub fn min_lease_ttl_seconds(&self) -> i64 {
-        let least = lease::minimum_ttl_seconds(self.election_ticks(), self.heartbeat);
-        planted::round_ttl_down(least)
+        let seconds = lease::minimum_ttl_seconds(self.election_ticks(), self.heartbeat);
+        planted::round_ttl_down(seconds)
     }
 }
 

@@ -19,7 +19,7 @@ use fated_proto::{
     fated::command::{MembersSettled, command::Body},
 };
 
-use self::stall::Search;
+use self::stall::TransfereeSearch;
 use super::{
     NodeConfig, force_new_cluster,
     mail::{
@@ -48,24 +48,24 @@ pub struct Consensus {
     next_tick: Instant,
     late_heartbeats: u64,
     /// The MoveLeader call that waits for its leadership transfer.
-    moving: Option<Moving>,
+    transfer: Option<LeaderTransfer>,
     /// Snapshot accepted by raft and not yet recorded in the log.
-    restoring: Option<SnapshotId>,
-    shown: Option<RoleChange>,
+    restored_snapshot: Option<SnapshotId>,
+    reported_role: Option<RoleChange>,
     /// Latest member removal that the remaining members may not have committed durably.
-    unacknowledged: Option<LogIndex>,
+    unacknowledged_removal: Option<LogIndex>,
     /// Term and removal index for which the leader last proposed `MembersSettled`.
-    settling: Option<(Term, LogIndex)>,
+    settlement_proposal: Option<(Term, LogIndex)>,
     /// Configuration change that forces a new cluster. Proposed once this member is leader.
     new_cluster: Option<Bytes>,
     /// Learner status last sent to the frontend.
-    told_learner: Option<bool>,
+    reported_learner: Option<bool>,
     /// Search for a leadership transferee. Set while this leader's disk is stalled.
-    search: Option<Search>,
+    search: Option<TransfereeSearch>,
 }
 
 #[derive(Debug)]
-struct Moving {
+struct LeaderTransfer {
     call: CallId,
     to: MemberId,
     deadline: Instant,
@@ -83,13 +83,13 @@ impl Consensus {
             election: config.election,
             next_tick: Instant::ZERO,
             late_heartbeats: 0,
-            moving: None,
-            restoring: None,
-            shown: None,
-            unacknowledged: None,
-            settling: None,
+            transfer: None,
+            restored_snapshot: None,
+            reported_role: None,
+            unacknowledged_removal: None,
+            settlement_proposal: None,
             new_cluster,
-            told_learner: None,
+            reported_learner: None,
             search: None,
         }
     }
@@ -182,7 +182,9 @@ impl Consensus {
                 self.report_learner_role(cx);
                 cx.tell(Mail::Integrity(IntegrityInput::Voters(conf_state)));
             }
-            ConsensusInput::UnacknowledgedRemoval { removal } => self.unacknowledged = removal,
+            ConsensusInput::UnacknowledgedRemoval { removal } => {
+                self.unacknowledged_removal = removal
+            }
             ConsensusInput::HandOver => self.transfer_before_stop(cx),
             ConsensusInput::Compact { snapshot, compact } => self.compact(snapshot, compact, cx),
             ConsensusInput::Restore {
@@ -192,7 +194,7 @@ impl Consensus {
                 term,
             } => {
                 if self.raft.restore(meta, from, term) {
-                    self.restoring = Some(snapshot);
+                    self.restored_snapshot = Some(snapshot);
                 } else {
                     cx.tell(Mail::Snapshots(SnapshotsInput::Stale { snapshot }));
                 }
@@ -206,21 +208,21 @@ impl Consensus {
                 cx.tell(Mail::Applier(ApplierInput::Status { call, raft }));
             }
             ConsensusInput::MoveLeader { call, to } => self.move_leader(call, to, cx),
-            ConsensusInput::Reconfigure(mut wanted) => {
+            ConsensusInput::Reconfigure(mut pending) => {
                 if self.raft.role() == Role::Leader {
                     let progress = self.raft.progress().map(|(id, view)| {
                         (id, planted::learner_progress(&view).unwrap_or(view.matched))
                     });
-                    wanted.matched = Some(progress.collect());
+                    pending.matched = Some(progress.collect());
                 }
-                cx.tell(Mail::Applier(ApplierInput::Reconfigure(wanted)));
+                cx.tell(Mail::Applier(ApplierInput::Reconfigure(pending)));
             }
         }
     }
 
     fn report_learner_role(&mut self, cx: &mut Context<'_, Mail>) {
         let learner = self.raft.is_learner();
-        if self.told_learner.replace(learner) != Some(learner) {
+        if self.reported_learner.replace(learner) != Some(learner) {
             cx.tell(Mail::Frontend(FrontendInput::Learner(learner)));
         }
     }
@@ -259,12 +261,12 @@ impl Consensus {
 
     /// Transfers leadership to the active voter with the longest log, before this member stops.
     fn transfer_before_stop(&mut self, cx: &mut Context<'_, Mail>) {
-        let own = self.raft.id();
+        let own_id = self.raft.id();
         let voters = &self.raft.conf_state().voters;
         let transferee = self
             .raft
             .progress()
-            .filter(|(id, view)| *id != own && voters.contains(id) && view.recent_active)
+            .filter(|(id, view)| *id != own_id && voters.contains(id) && view.recent_active)
             .max_by_key(|(id, view)| (view.matched, std::cmp::Reverse(*id)))
             .map(|(id, _)| id);
         match transferee {
@@ -289,10 +291,10 @@ impl Consensus {
             return;
         }
         if self.raft.leader() == Some(to) {
-            cx.tell(Mail::Frontend(moved(call)));
+            cx.tell(Mail::Frontend(transfer_response(call)));
             return;
         }
-        if let Some(earlier) = self.moving.take()
+        if let Some(earlier) = self.transfer.take()
             && !mutant!("second-move-silences-the-first")
         {
             let result = Err(ApiError::Timeout);
@@ -304,7 +306,7 @@ impl Consensus {
         self.raft.transfer_leadership(to);
         // Raft aborts a transfer after one election timeout. The call fails after two.
         let deadline = cx.now.after(self.election.saturating_mul(2));
-        self.moving = Some(Moving { call, to, deadline });
+        self.transfer = Some(LeaderTransfer { call, to, deadline });
     }
 
     /// Returns the time of the next tick.
@@ -321,12 +323,15 @@ impl Consensus {
         self.raft.tick();
         self.check_disk_stall(disk, cx);
         cx.tell(Mail::Integrity(IntegrityInput::Tick));
-        let silent = self.silent();
+        let silent = self.inactive_members();
         cx.tell(Mail::Maintenance(MaintenanceInput::Tick { silent }));
-        if let Some(moving) = self.moving.take_if(|moving| moving.deadline <= cx.now) {
+        if let Some(transfer) = self
+            .transfer
+            .take_if(|transfer| transfer.deadline <= cx.now)
+        {
             let result = Err(ApiError::Timeout);
             cx.tell(Mail::Frontend(FrontendInput::Answer {
-                call: moving.call,
+                call: transfer.call,
                 result,
             }));
         }
@@ -334,14 +339,14 @@ impl Consensus {
 
     /// Returns the members that did not respond to this leader since its last quorum check. Empty
     /// on other members.
-    fn silent(&self) -> BTreeSet<MemberId> {
+    fn inactive_members(&self) -> BTreeSet<MemberId> {
         if self.raft.role() != Role::Leader {
             return BTreeSet::new();
         }
-        let own = self.raft.id();
+        let own_id = self.raft.id();
         let progress = self.raft.progress();
         progress
-            .filter(|(id, view)| *id != own && !view.recent_active)
+            .filter(|(id, view)| *id != own_id && !view.recent_active)
             .map(|(id, _)| id)
             .collect()
     }
@@ -371,7 +376,7 @@ impl Consensus {
         if let Some(meta) = output.install {
             self.report_learner_role(cx);
             let snapshot = self
-                .restoring
+                .restored_snapshot
                 .take()
                 .expect("raft installs only what was restored");
             let keep_after = meta.id.index;
@@ -425,26 +430,26 @@ impl Consensus {
     /// members has written it, they never need the removed member again. Only then is the removal
     /// reported as complete.
     fn propose_members_settled(&mut self) {
-        let Some(removal) = self.unacknowledged else {
+        let Some(removal) = self.unacknowledged_removal else {
             return;
         };
-        let wanted = Some((self.raft.term(), removal));
-        if self.raft.role() != Role::Leader || self.settling == wanted {
+        let pending = Some((self.raft.term(), removal));
+        if self.raft.role() != Role::Leader || self.settlement_proposal == pending {
             return;
         }
         let index = removal.get();
         let body = Body::MembersSettled(MembersSettled { index });
         let data = encode_command(RequestId::ZERO, self.raft.id(), body);
         if self.raft.propose(data).is_ok() {
-            self.settling = wanted;
+            self.settlement_proposal = pending;
         }
     }
 
     /// Proposes the new cluster configuration once all earlier configuration changes are applied,
     /// so that it overrides them.
     fn propose_new_cluster(&mut self) {
-        let leads = self.raft.role() == Role::Leader && !self.raft.is_changing();
-        if let Some(data) = self.new_cluster.take_if(|_| leads)
+        let is_leader = self.raft.role() == Role::Leader && !self.raft.is_changing();
+        if let Some(data) = self.new_cluster.take_if(|_| is_leader)
             && self.raft.propose_conf_change(data.clone()).is_err()
         {
             self.new_cluster = Some(data);
@@ -452,15 +457,15 @@ impl Consensus {
     }
 
     fn on_role(&mut self, role: RoleChange, cx: &mut Context<'_, Mail>) {
-        let before = self.shown.replace(role);
+        let before = self.reported_role.replace(role);
         if before.map(|before| before.leader) != Some(role.leader) {
             log_leader(before.and_then(|before| before.leader), &role, cx);
         }
-        if let Some(moving) = self.moving.take() {
-            if role.leader == Some(moving.to) {
-                cx.tell(Mail::Frontend(moved(moving.call)));
+        if let Some(transfer) = self.transfer.take() {
+            if role.leader == Some(transfer.to) {
+                cx.tell(Mail::Frontend(transfer_response(transfer.call)));
             } else {
-                self.moving = Some(moving);
+                self.transfer = Some(transfer);
             }
         }
         cx.tell(Mail::Frontend(FrontendInput::Role(role)));
@@ -477,7 +482,7 @@ impl Consensus {
     }
 }
 
-fn moved(call: CallId) -> FrontendInput {
+fn transfer_response(call: CallId) -> FrontendInput {
     let response = MoveLeaderResponse { header: None };
     FrontendInput::Answer {
         call,

@@ -20,46 +20,46 @@ const REQUESTS_MAX: usize = 10_000;
 /// Held streams, in the order of their ids.
 #[derive(Debug)]
 pub(super) struct EarlyStreams {
-    streams: BTreeMap<StreamId, Opened>,
+    streams: BTreeMap<StreamId, EarlyStream>,
     requests: usize,
-    time_to_live: Duration,
+    timeout: Duration,
 }
 
 #[derive(Debug)]
-struct Opened {
+struct EarlyStream {
     credentials: Credentials,
     requests: Vec<StreamRequest>,
-    until: Instant,
+    deadline: Instant,
 }
 
 impl EarlyStreams {
-    /// Creates an empty table. `time_to_live` is the timeout of each stream.
-    pub(super) fn new(time_to_live: Duration) -> Self {
+    /// Creates an empty table. `timeout` is the timeout of each stream.
+    pub(super) fn new(timeout: Duration) -> Self {
         Self {
             streams: BTreeMap::new(),
             requests: 0,
-            time_to_live,
+            timeout,
         }
     }
 
     /// Holds the events of watch streams. Returns any other event.
-    pub(super) fn keep(&mut self, event: Event, cx: &mut Context<'_, Mail>) -> Option<Event> {
+    pub(super) fn intercept(&mut self, event: Event, cx: &mut Context<'_, Mail>) -> Option<Event> {
         match event {
             Event::StreamOpened {
                 stream,
                 credentials,
             } => {
-                let opened = Opened {
+                let early = EarlyStream {
                     credentials,
                     requests: Vec::new(),
-                    until: cx.now.after(self.time_to_live),
+                    deadline: cx.now.after(self.timeout),
                 };
-                self.streams.insert(stream, opened);
+                self.streams.insert(stream, early);
             }
             Event::StreamItem { stream, item } => {
                 // The stream is missing here if this member has already ended it.
-                if let Some(opened) = self.streams.get_mut(&stream) {
-                    opened.requests.push(item);
+                if let Some(early) = self.streams.get_mut(&stream) {
+                    early.requests.push(item);
                     self.requests += 1;
                 }
                 if self.requests > REQUESTS_MAX {
@@ -67,7 +67,7 @@ impl EarlyStreams {
                 }
             }
             Event::StreamClosed { stream } if self.streams.contains_key(&stream) => {
-                self.forget(stream);
+                self.remove(stream);
             }
             Event::StreamCredit { .. } => {}
             event @ (Event::Call { .. }
@@ -89,13 +89,13 @@ impl EarlyStreams {
         self.requests = 0;
         let streams = std::mem::take(&mut self.streams);
         let any = !streams.is_empty();
-        for (stream, opened) in streams {
-            let credentials = opened.credentials;
+        for (stream, early) in streams {
+            let credentials = early.credentials;
             cx.tell(Mail::Watches(WatchesInput::Opened {
                 stream,
                 credentials,
             }));
-            for item in opened.requests {
+            for item in early.requests {
                 cx.tell(Mail::Watches(WatchesInput::Item { stream, item }));
             }
         }
@@ -104,28 +104,29 @@ impl EarlyStreams {
 
     /// Returns the earliest deadline of a held stream.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.streams.values().map(|opened| opened.until).min()
+        self.streams.values().map(|early| early.deadline).min()
     }
 
     /// Ends the streams whose deadline has passed.
     pub(super) fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
-        let over =
-            |(stream, opened): (&StreamId, &Opened)| (opened.until <= cx.now).then_some(*stream);
-        let over: Vec<StreamId> = self.streams.iter().filter_map(over).collect();
-        for stream in over {
+        let expired = |(stream, early): (&StreamId, &EarlyStream)| {
+            (early.deadline <= cx.now).then_some(*stream)
+        };
+        let expired: Vec<StreamId> = self.streams.iter().filter_map(expired).collect();
+        for stream in expired {
             self.end(stream, ApiError::Timeout, cx);
         }
     }
 
     fn end(&mut self, stream: StreamId, error: ApiError, cx: &mut Context<'_, Mail>) {
-        self.forget(stream);
+        self.remove(stream);
         let item = StreamItem::End(error);
         cx.emit(Effect::Stream { stream, item });
     }
 
-    fn forget(&mut self, stream: StreamId) {
-        if let Some(opened) = self.streams.remove(&stream) {
-            self.requests -= opened.requests.len();
+    fn remove(&mut self, stream: StreamId) {
+        if let Some(early) = self.streams.remove(&stream) {
+            self.requests -= early.requests.len();
         }
     }
 }

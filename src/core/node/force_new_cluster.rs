@@ -39,18 +39,18 @@ pub(super) fn prepare<B: Backend>(
     let cluster = machine.cluster();
     let applied = machine.applied_index();
     let committed = log.hard_state.commit.max(applied);
-    let own = config.member;
-    let ahead = |entry: &Entry| entry.id.index > applied && removes(entry, own);
+    let own_id = config.member;
+    let ahead = |entry: &Entry| entry.id.index > applied && removes(entry, own_id);
     let removal = log.entries.iter().position(ahead);
-    let gone = removal.is_some_and(|at| log.entries[at].id.index <= committed);
-    if cluster.is_removed(own) || gone {
+    let is_removed = removal.is_some_and(|at| log.entries[at].id.index <= committed);
+    if cluster.is_removed(own_id) || is_removed {
         return Err(Fault::State(
             "--force-new-cluster: this member was removed from its cluster, so what came after is \
              not in its data; force a member that was not removed, or restore a backup"
                 .to_owned(),
         ));
     }
-    if cluster.get(own).is_none() {
+    if cluster.get(own_id).is_none() {
         return Err(Fault::State(
             "--force-new-cluster: this member has no data of its cluster yet; force one that has, \
              or restore a backup"
@@ -61,27 +61,27 @@ pub(super) fn prepare<B: Backend>(
         log.entries.truncate(at);
     }
     planted::drop_uncommitted(&mut log.entries, committed);
-    let only = cluster.members().count() == 1;
-    let is_alone = only && !cluster.conf_state().learners.contains(&own);
+    let is_single = cluster.members().count() == 1;
+    let is_alone = is_single && !cluster.conf_state().learners.contains(&own_id);
     Ok(!is_alone || has_changes(&log.entries, applied))
 }
 
 /// Encodes the first proposal of the new cluster.
-pub(super) fn proposal(own: MemberId) -> Bytes {
+pub(super) fn proposal(own_id: MemberId) -> Bytes {
     let change = ConfChangeCommand {
         kind: Kind::ForceNewCluster as i32,
-        member_id: own.get(),
+        member_id: own_id.get(),
         ..ConfChangeCommand::default()
     };
-    encode_change(RequestId::ZERO, own, change)
+    encode_change(RequestId::ZERO, own_id, change)
 }
 
-fn removes(entry: &Entry, own: MemberId) -> bool {
+fn removes(entry: &Entry, own_id: MemberId) -> bool {
     let change = match entry.kind {
         EntryKind::ConfChange => ConfChangeCommand::decode(entry.data.clone()).ok(),
         EntryKind::Normal | EntryKind::Auth => None,
     };
-    change.is_some_and(|change| change.kind() == Kind::Remove && change.member_id == own.get())
+    change.is_some_and(|change| change.kind() == Kind::Remove && change.member_id == own_id.get())
 }
 
 fn has_changes(entries: &[Entry], applied: LogIndex) -> bool {

@@ -30,12 +30,12 @@ use fated_proto::etcdserverpb::CompactionResponse;
 
 use self::{
     admission::Admission,
-    barrier::{Behind, ReadBarrier},
+    barrier::{BarrierAction, ReadBarrier},
     early_calls::EarlyCalls,
     forwarder::Forwarder,
     grants::LeaseGrants,
     member::LocalMember,
-    metrics::Metrics,
+    metrics::FrontendMetrics,
     promotion::Promotion,
     proposer::{Proposal, Proposer},
     publication::Publication,
@@ -51,8 +51,8 @@ use crate::{
     node::{
         NodeConfig,
         mail::{ConsensusInput, FrontendInput, Mail, WatchesInput},
-        pending::{Pending, ResponseRecipient},
-        writers::Writers,
+        pending::{PendingCalls, ResponseRecipient},
+        writers::WriterTracking,
     },
     raft::{Role, RoleChange},
 };
@@ -64,15 +64,15 @@ pub use self::{
 
 /// Time after which an unconfirmed read barrier is retried. Also the upper limit for the retry
 /// interval of forwarded calls.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The actor that owns client calls.
 #[derive(Debug)]
 pub struct Frontend {
     member: LocalMember,
-    pending: Pending,
+    pending: PendingCalls,
     admission: Admission,
-    early: EarlyCalls,
+    early_calls: EarlyCalls,
     proposer: Proposer,
     barrier: ReadBarrier,
     forwarder: Forwarder,
@@ -81,7 +81,7 @@ pub struct Frontend {
     publication: Publication,
     promotion: Promotion,
     shutdown: Shutdown,
-    metrics: Metrics,
+    metrics: FrontendMetrics,
 }
 
 impl Frontend {
@@ -90,9 +90,9 @@ impl Frontend {
     pub fn new(config: &NodeConfig, first_request: RequestId, first_forward: u64) -> Self {
         Self {
             member: LocalMember::new(config),
-            pending: Pending::new(config.call_time_to_live()),
+            pending: PendingCalls::new(config.call_time_to_live()),
             admission: Admission::new(config.admission, config.quota_bytes),
-            early: EarlyCalls::new(Holds::Data),
+            early_calls: EarlyCalls::new(Holds::Data),
             proposer: Proposer::new(config, first_request),
             barrier: ReadBarrier::default(),
             forwarder: Forwarder::new(first_forward, config.election),
@@ -101,13 +101,13 @@ impl Frontend {
             publication: Publication::new(config),
             promotion: Promotion::new(config.promote_itself),
             shutdown: Shutdown::new(config.election),
-            metrics: Metrics::default(),
+            metrics: FrontendMetrics::default(),
         }
     }
 
     /// Sets the content of this member's state. Must be called before the first input.
-    pub fn begin_with(&mut self, holds: Holds) {
-        self.early = EarlyCalls::new(holds);
+    pub fn begin_with(&mut self, startup_state: Holds) {
+        self.early_calls = EarlyCalls::new(startup_state);
     }
 
     /// Delays publication until the log entry that forces a new cluster is applied.
@@ -115,7 +115,7 @@ impl Frontend {
         self.publication.pause();
     }
 
-    pub(super) fn set_writers(&mut self, writers: Writers) {
+    pub(super) fn set_writers(&mut self, writers: WriterTracking) {
         self.proposer.set_writers(writers);
     }
 
@@ -142,11 +142,11 @@ impl Frontend {
                 data,
                 kind,
                 error,
-            } => self.on_refused(Proposal::new(request, data, kind), error, cx),
+            } => self.on_proposal_rejected(Proposal::new(request, data, kind), error, cx),
             FrontendInput::ReadState { id, index } => {
                 self.barrier.on_read_state(id, index, &self.pending, cx);
             }
-            FrontendInput::ReadRefused { id } => self.barrier.on_read_refused(id, cx.now),
+            FrontendInput::ReadRefused { id } => self.barrier.on_read_rejected(id, cx.now),
             FrontendInput::Role(role) => self.on_role(role, cx),
             FrontendInput::Learner(learner) => {
                 self.member.set_learner(learner);
@@ -163,10 +163,10 @@ impl Frontend {
                     .on_load(apply_gap, overlay_bytes, live_bytes, cx.now);
             }
             FrontendInput::CompactionDone { revision, current } => {
-                for call in self.pending.compacted(revision) {
+                for call in self.pending.compaction_waiters(revision) {
                     let header = crate::apply::kv::header(current);
                     let response = Response::Compact(CompactionResponse { header });
-                    self.answer(call, Ok(response), cx);
+                    self.reply(call, Ok(response), cx);
                 }
             }
             FrontendInput::PeerCall { from, id, request } => {
@@ -188,11 +188,11 @@ impl Frontend {
             }
             FrontendInput::Reconfigure { call, change } => calls::reconfigure(call, change, cx),
             FrontendInput::Reconfigured { call, outcome } => {
-                self.on_reconfigured(call, outcome, cx);
+                self.on_change_validated(call, outcome, cx);
             }
-            FrontendInput::Decided { call, body } => self.on_decided(call, body, cx),
+            FrontendInput::Decided { call, body } => self.on_command_validated(call, body, cx),
             FrontendInput::Removed { told } => self.on_removed(told, cx),
-            FrontendInput::CatchUp => self.catch_up(cx.now),
+            FrontendInput::CatchUp => self.start_auth_barrier(cx.now),
             FrontendInput::NewClusterForced => self.on_new_cluster_forced(cx),
         }
     }
@@ -207,11 +207,11 @@ impl Frontend {
 
     /// Starts a read barrier for `Refusals`. It completes once all entries committed by now are
     /// applied.
-    fn catch_up(&mut self, now: Instant) {
-        let call = self.pending.peer_call();
-        self.wait(call, ResponseRecipient::Refusals, true, now);
-        let behind = Behind::Read(Request::Health);
-        self.barrier.push(call, behind);
+    fn start_auth_barrier(&mut self, now: Instant) {
+        let call = self.pending.next_internal_id();
+        self.register(call, ResponseRecipient::Refusals, true, now);
+        let action = BarrierAction::Read(Request::Health);
+        self.barrier.push(call, action);
     }
 
     /// Starts a barrier for the waiting reads. Called when the mailbox is empty. Returns true if it
@@ -236,7 +236,7 @@ impl Frontend {
     fn on_published(&mut self, cx: &mut Context<'_, Mail>) {
         if self.publication.complete() {
             cx.emit(Effect::Ready);
-            for (call, request) in self.early.release() {
+            for (call, request) in self.early_calls.release() {
                 if self.pending.contains(call) {
                     self.run_local(call, request, cx);
                 }
@@ -276,7 +276,7 @@ impl Frontend {
     fn on_corrupt(&mut self, cx: &mut Context<'_, Mail>) {
         self.member.on_corrupt();
         for call in self.pending.all() {
-            self.answer(call, Err(ApiError::Corrupt), cx);
+            self.reply(call, Err(ApiError::Corrupt), cx);
         }
         cx.tell(Mail::Watches(WatchesInput::End(ApiError::Corrupt)));
     }
@@ -294,22 +294,22 @@ impl Frontend {
         }
     }
 
-    fn on_removed(&mut self, told: bool, cx: &mut Context<'_, Mail>) {
-        for (call, result) in self.shutdown.on_removed(told, cx.now) {
-            self.answer(call, result, cx);
+    fn on_removed(&mut self, confirmed: bool, cx: &mut Context<'_, Mail>) {
+        for (call, result) in self.shutdown.on_removed(confirmed, cx.now) {
+            self.reply(call, result, cx);
         }
     }
 
     fn on_removals_acknowledged(&mut self, up_to: LogIndex, cx: &mut Context<'_, Mail>) {
         for (call, result) in self.shutdown.take_acknowledged(up_to) {
-            self.answer(call, result, cx);
+            self.reply(call, result, cx);
         }
     }
 
     /// Fails all calls and stops the member.
     fn halt(&mut self, fault: Fault, cx: &mut Context<'_, Mail>) {
         for call in self.pending.all() {
-            self.answer(call, Err(ApiError::Stopped), cx);
+            self.reply(call, Err(ApiError::Stopped), cx);
         }
         cx.emit(Effect::Halt(fault));
     }
@@ -327,7 +327,7 @@ impl Frontend {
             self.shutdown.removal_deadline(),
             self.promotion.deadline(),
             self.pending.deadline(),
-            self.early.deadline(),
+            self.early_calls.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -341,7 +341,7 @@ impl Frontend {
         while let Some(call) = self.pending.next_expired(now) {
             self.expire(call, cx);
         }
-        while let Some(call) = self.early.next_expired(now) {
+        while let Some(call) = self.early_calls.next_expired(now) {
             self.expire(call, cx);
         }
         if is_due(self.barrier.deadline()) {
@@ -371,7 +371,7 @@ impl Frontend {
 
     /// Returns true if the state of this member may be shown to clients.
     pub fn has_data(&self) -> bool {
-        self.early.has_data()
+        self.early_calls.has_data()
     }
 
     /// Returns the leases for which a renewal waits at this member.

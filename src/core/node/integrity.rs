@@ -24,7 +24,7 @@ use crate::kernel::{
 use crate::mutant;
 
 /// Maximum number of past indexes whose hashes are kept.
-const KEPT_MAX: usize = 16_384;
+const HASH_HISTORY_MAX: usize = 16_384;
 /// Maximum number of indexes with pending reports: indexes under dispute, and indexes that this
 /// member has not applied.
 const PENDING_INDEXES_MAX: usize = 1024;
@@ -37,7 +37,7 @@ pub struct Integrity {
     /// Hashes of consecutive indexes, the last one at `last`.
     hashes: VecDeque<u64>,
     last: LogIndex,
-    told: LogIndex,
+    last_broadcast: LogIndex,
     /// Reports at indexes this member has not applied, and at indexes under dispute.
     reports: BTreeMap<LogIndex, BTreeMap<MemberId, u64>>,
     disputed: BTreeSet<LogIndex>,
@@ -52,7 +52,7 @@ impl Integrity {
             voters,
             hashes: VecDeque::from([hash]),
             last,
-            told: last,
+            last_broadcast: last,
             reports: BTreeMap::new(),
             disputed: BTreeSet::new(),
             corrupt: false,
@@ -81,7 +81,7 @@ impl Integrity {
     fn on_applied(&mut self, index: LogIndex, hashes: Vec<u64>, cx: &mut Context<'_, Mail>) {
         self.hashes.extend(hashes);
         self.last = index;
-        while self.hashes.len() > KEPT_MAX {
+        while self.hashes.len() > HASH_HISTORY_MAX {
             self.hashes.pop_front();
         }
         let due: Vec<_> = self
@@ -95,8 +95,8 @@ impl Integrity {
     }
 
     fn on_tick(&mut self, cx: &mut Context<'_, Mail>) {
-        if self.told < self.last {
-            self.told = self.last;
+        if self.last_broadcast < self.last {
+            self.last_broadcast = self.last;
             let hash = *self
                 .hashes
                 .back()
@@ -135,14 +135,14 @@ impl Integrity {
     }
 
     fn compare(&mut self, index: LogIndex, cx: &mut Context<'_, Mail>) {
-        let Some(own) = self.hash_at(index) else {
+        let Some(own_hash) = self.hash_at(index) else {
             self.reports.remove(&index);
             return;
         };
         let Some(reports) = self.reports.get(&index) else {
             return;
         };
-        if reports.values().all(|hash| *hash == own) {
+        if reports.values().all(|hash| *hash == own_hash) {
             // An undisputed index is settled by one match. A disputed one is settled once all
             // voters agree.
             let others = self.voters.iter().filter(|voter| **voter != self.member);
@@ -153,21 +153,24 @@ impl Integrity {
             return;
         }
         if self.disputed.insert(index) {
-            cx.tell(Mail::Peers(PeersInput::StateHash { index, hash: own }));
+            cx.tell(Mail::Peers(PeersInput::StateHash {
+                index,
+                hash: own_hash,
+            }));
             log(
                 cx,
                 LogLevel::Warn,
                 "state hashes differ between members",
                 index,
-                own,
+                own_hash,
             );
         }
-        self.check(index, own, cx);
+        self.count_votes(index, own_hash, cx);
     }
 
-    fn check(&mut self, index: LogIndex, own: u64, cx: &mut Context<'_, Mail>) {
+    fn count_votes(&mut self, index: LogIndex, own_hash: u64, cx: &mut Context<'_, Mail>) {
         let mut votes = self.reports.get(&index).cloned().unwrap_or_default();
-        votes.insert(self.member, own);
+        votes.insert(self.member, own_hash);
         let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
         for (member, hash) in &votes {
             if self.voters.contains(member) {
@@ -175,16 +178,16 @@ impl Integrity {
             }
         }
         let majority = self.voters.len() / 2 + 1;
-        let winner = counts
+        let majority_hash = counts
             .iter()
             .find(|(_, count)| **count >= majority)
             .map(|(hash, _)| *hash);
-        let everybody = self.voters.iter().all(|voter| votes.contains_key(voter));
-        let wrong = match winner {
-            Some(hash) => hash != own,
-            None => everybody,
+        let all_reported = self.voters.iter().all(|voter| votes.contains_key(voter));
+        let is_divergent = match majority_hash {
+            Some(hash) => hash != own_hash,
+            None => all_reported,
         };
-        if wrong && !self.corrupt {
+        if is_divergent && !self.corrupt {
             self.corrupt = true;
             log(
                 cx,
@@ -192,10 +195,10 @@ impl Integrity {
                 "the state of this member differs from the cluster's; it refuses to serve: remove \
                  its data directory and let it join again",
                 index,
-                own,
+                own_hash,
             );
             cx.tell(Mail::Frontend(FrontendInput::Corrupt));
-            if winner.is_none() {
+            if majority_hash.is_none() {
                 cx.tell(Mail::Maintenance(MaintenanceInput::Divided));
             }
         }

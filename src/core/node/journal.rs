@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{
     mail::{Append, JournalInput, Mail},
-    ticket::{Owner, Tickets},
+    ticket::{TicketOwner, Tickets},
 };
 use crate::{
     bound,
@@ -32,21 +32,21 @@ pub struct Journal {
     encoder: Encoder,
     tickets: Tickets,
     /// Records that wait for the next round.
-    queue: VecDeque<Item>,
+    queue: VecDeque<JournalItem>,
     /// Writes of the current round that have not completed.
-    writing: BTreeSet<Ticket>,
+    pending_writes: BTreeSet<Ticket>,
     /// Mail to deliver when the current round is complete.
     then: Vec<Mail>,
-    preparing: BTreeMap<Ticket, SegmentId>,
-    removing: Option<Ticket>,
+    pending_segments: BTreeMap<Ticket, SegmentId>,
+    pending_removal: Option<Ticket>,
     /// Time since which the disk has made no progress on pending log operations.
-    waits_since: Option<Instant>,
+    pending_since: Option<Instant>,
     /// Latest format for which a record was queued.
-    format_asked: Format,
+    queued_format: Format,
 }
 
 #[derive(Debug)]
-enum Item {
+enum JournalItem {
     Append(Append),
     Snapshot {
         meta: SnapshotMeta,
@@ -56,7 +56,7 @@ enum Item {
     Format(Format),
 }
 
-impl Item {
+impl JournalItem {
     /// Returns the number of bytes that the records of this item take in the log.
     fn bytes(&self) -> u64 {
         match self {
@@ -79,14 +79,14 @@ impl Journal {
     pub fn new(encoder: Encoder) -> Self {
         Self {
             encoder,
-            tickets: Tickets::new(Owner::Journal),
+            tickets: Tickets::new(TicketOwner::Journal),
             queue: VecDeque::new(),
-            writing: BTreeSet::new(),
+            pending_writes: BTreeSet::new(),
             then: Vec::new(),
-            preparing: BTreeMap::new(),
-            removing: None,
-            waits_since: None,
-            format_asked: Format::default(),
+            pending_segments: BTreeMap::new(),
+            pending_removal: None,
+            pending_since: None,
+            queued_format: Format::default(),
         }
     }
 
@@ -99,13 +99,13 @@ impl Journal {
     /// Handles one input.
     pub fn on_input(&mut self, input: JournalInput, cx: &mut Context<'_, Mail>) {
         match input {
-            JournalInput::Append(append) => self.queue.push_back(Item::Append(append)),
+            JournalInput::Append(append) => self.queue.push_back(JournalItem::Append(append)),
             JournalInput::Snapshot {
                 meta,
                 keep_after,
                 then,
             } => {
-                self.queue.push_back(Item::Snapshot {
+                self.queue.push_back(JournalItem::Snapshot {
                     meta,
                     keep_after,
                     then,
@@ -118,9 +118,9 @@ impl Journal {
 
     /// Queues a format record if the log does not declare this format yet.
     pub fn ensure_format(&mut self, format: Format) {
-        if format > self.format_asked.max(self.encoder.format()) {
-            self.format_asked = format;
-            self.queue.push_back(Item::Format(format));
+        if format > self.queued_format.max(self.encoder.format()) {
+            self.queued_format = format;
+            self.queue.push_back(JournalItem::Format(format));
         }
     }
 
@@ -136,21 +136,21 @@ impl Journal {
             cx.emit(Effect::Halt(Fault::Disk(error)));
             return;
         }
-        if self.removing == Some(ticket) {
-            self.removing
+        if self.pending_removal == Some(ticket) {
+            self.pending_removal
                 .take_if(|_| !mutant!("segments-removed-only-once"));
             return;
         }
-        if let Some(segment) = self.preparing.remove(&ticket) {
+        if let Some(segment) = self.pending_segments.remove(&ticket) {
             self.encoder.on_prepared(segment);
             return;
         }
         assert!(
-            self.writing.remove(&ticket),
+            self.pending_writes.remove(&ticket),
             "a write completed that nobody submitted"
         );
-        if self.writing.is_empty() {
-            self.waits_since = None;
+        if self.pending_writes.is_empty() {
+            self.pending_since = None;
             self.encoder.on_durable();
             self.release(cx);
         }
@@ -164,12 +164,12 @@ impl Journal {
 
     /// Starts the next round if none is in progress. Returns true if it did.
     pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
-        if !self.writing.is_empty() {
+        if !self.pending_writes.is_empty() {
             return false;
         }
-        let mut taken = 0;
-        let waiting = self.queue.iter().map(Item::bytes).sum();
-        self.encoder.expect(waiting);
+        let mut encoded_items = 0;
+        let queued_bytes = self.queue.iter().map(JournalItem::bytes).sum();
+        self.encoder.expect(queued_bytes);
         while self.encoder.batch_bytes() < bound!(limits::WAL_WRITE_BYTES_MAX) as u64
             && let Some(item) = self.queue.front()
         {
@@ -181,13 +181,13 @@ impl Journal {
             }
             let item = self.queue.pop_front().expect("the front was just seen");
             self.encode(item);
-            taken += 1;
+            encoded_items += 1;
         }
-        if taken == 0 {
+        if encoded_items == 0 {
             // The remaining items wait for the next segment to be prepared.
-            self.waits_since = match self.queue.is_empty() {
+            self.pending_since = match self.queue.is_empty() {
                 true => None,
-                false => self.waits_since.or(Some(cx.now)),
+                false => self.pending_since.or(Some(cx.now)),
             };
             return false;
         }
@@ -200,7 +200,7 @@ impl Journal {
     fn write(&mut self, cx: &mut Context<'_, Mail>) {
         for write in self.encoder.take_writes() {
             let ticket = self.tickets.issue();
-            self.writing.insert(ticket);
+            self.pending_writes.insert(ticket);
             let (segment, offset, bytes) = (write.segment, write.offset, write.bytes);
             let op = DiskOp::WalWrite {
                 segment,
@@ -210,15 +210,15 @@ impl Journal {
             };
             cx.emit(Effect::Disk { ticket, op });
         }
-        self.waits_since = (!self.writing.is_empty()).then_some(cx.now);
-        if self.writing.is_empty() || mutant!("journal-releases-early") {
+        self.pending_since = (!self.pending_writes.is_empty()).then_some(cx.now);
+        if self.pending_writes.is_empty() || mutant!("journal-releases-early") {
             self.release(cx);
         }
     }
 
-    fn encode(&mut self, item: Item) {
+    fn encode(&mut self, item: JournalItem) {
         match item {
-            Item::Append(Append {
+            JournalItem::Append(Append {
                 entries,
                 hard_state,
                 then,
@@ -231,7 +231,7 @@ impl Journal {
                 }
                 self.then.extend(then);
             }
-            Item::Snapshot {
+            JournalItem::Snapshot {
                 meta,
                 keep_after,
                 then,
@@ -242,18 +242,18 @@ impl Journal {
                 self.then
                     .push(Mail::Journal(JournalInput::Remove { keep_after }));
             }
-            Item::Format(format) => self.encoder.append(Record::Format(format)),
+            JournalItem::Format(format) => self.encoder.append(Record::Format(format)),
         }
     }
 
     /// Removes segments whose entries are no longer needed.
     fn remove_old_segments(&mut self, keep_after: LogIndex, cx: &mut Context<'_, Mail>) {
-        if self.removing.is_some() {
+        if self.pending_removal.is_some() {
             return;
         }
         if let Some(before) = self.encoder.take_removable(keep_after) {
             let ticket = self.tickets.issue();
-            self.removing = Some(ticket);
+            self.pending_removal = Some(ticket);
             cx.emit(Effect::Disk {
                 ticket,
                 op: DiskOp::WalRemove { before },
@@ -261,14 +261,14 @@ impl Journal {
         }
     }
 
-    /// Keeps one segment prepared in advance, with room for `upcoming` bytes.
-    fn prepare(&mut self, upcoming: u64, cx: &mut Context<'_, Mail>) {
-        if let Some(wanted) = self.encoder.take_prepare(upcoming) {
+    /// Keeps one segment prepared in advance, with room for `next_bytes` bytes.
+    fn prepare(&mut self, next_bytes: u64, cx: &mut Context<'_, Mail>) {
+        if let Some(preparation) = self.encoder.take_prepare(next_bytes) {
             let ticket = self.tickets.issue();
-            self.preparing.insert(ticket, wanted.segment);
+            self.pending_segments.insert(ticket, preparation.segment);
             let op = DiskOp::WalPrepare {
-                segment: wanted.segment,
-                bytes: wanted.bytes,
+                segment: preparation.segment,
+                bytes: preparation.bytes,
             };
             cx.emit(Effect::Disk { ticket, op });
         }
@@ -276,20 +276,20 @@ impl Journal {
 
     /// Returns the time since which the disk has made no progress on the current round, or on the
     /// segment that the next round needs.
-    pub fn waits_since(&self) -> Option<Instant> {
-        self.waits_since
+    pub fn pending_since(&self) -> Option<Instant> {
+        self.pending_since
     }
 
     /// Asserts every invariant.
     pub fn check(&self) {
         self.encoder.check();
         assert!(
-            self.then.is_empty() || !self.writing.is_empty(),
+            self.then.is_empty() || !self.pending_writes.is_empty(),
             "mail waits for a round that is not on its way"
         );
         assert_eq!(
             self.encoder.is_in_flight(),
-            !self.writing.is_empty(),
+            !self.pending_writes.is_empty(),
             "the encoder and the journal disagree about what is on its way"
         );
     }

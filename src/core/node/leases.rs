@@ -17,7 +17,7 @@ use super::{
     NodeConfig,
     mail::{ConsensusInput, LeasesInput, Mail, encode_request},
     planted,
-    writers::Writers,
+    writers::WriterTracking,
 };
 use crate::{
     apply::StateMachine,
@@ -35,19 +35,19 @@ pub struct Leases {
     member: MemberId,
     election: Duration,
     /// Term in which this member is the leader.
-    leading: Option<Term>,
+    leader_term: Option<Term>,
     /// Number of expired leases that this member has proposed to revoke.
     expired: u64,
     /// Whether the leader records the remaining time of idle leases.
     checkpoints: Checkpoints,
     /// Set while the log write is overdue.
-    held: Option<Held>,
-    pub(super) writers: Writers,
+    pause: Option<ExpiryPause>,
+    pub(super) writers: WriterTracking,
 }
 
 /// Period that does not count towards the expiry of leases.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct ExpiryPause {
     since: Instant,
     /// Time of the next check of the disk.
     until: Instant,
@@ -57,9 +57,9 @@ struct Held {
 #[derive(Debug)]
 pub struct PendingRenewals {
     /// Time since which the log write has made no progress.
-    pub log_waits_since: Option<Instant>,
+    pub log_pending_since: Option<Instant>,
     /// Leases for which a renewal is waiting.
-    pub renewed: BTreeSet<LeaseId>,
+    pub leases: BTreeSet<LeaseId>,
 }
 
 impl Leases {
@@ -68,14 +68,14 @@ impl Leases {
         Self {
             member: config.member,
             election: config.election,
-            leading: None,
+            leader_term: None,
             expired: 0,
             checkpoints: match config.lease_checkpoints {
                 true => Checkpoints::Recorded,
                 false => Checkpoints::Off,
             },
-            held: None,
-            writers: Writers::default(),
+            pause: None,
+            writers: WriterTracking::default(),
         }
     }
 
@@ -93,21 +93,21 @@ impl Leases {
     ) {
         match input {
             LeasesInput::Role(role) => {
-                let leading = (role.role == Role::Leader).then_some(role.term);
+                let leader_term = (role.role == Role::Leader).then_some(role.term);
                 // This includes a second leadership of this member, because another member may have
                 // been leader in between.
-                if self.leading != leading
-                    && (leading.is_some() || !mutant!("deposed-leader-ends-leases"))
+                if self.leader_term != leader_term
+                    && (leader_term.is_some() || !mutant!("deposed-leader-ends-leases"))
                 {
-                    self.leading = leading;
-                    self.held = None;
+                    self.leader_term = leader_term;
+                    self.pause = None;
                     machine.lessor_mut().demote();
                 }
             }
             // All lease changes of earlier leaders are applied now. Before, revocations and
             // checkpoints could still be pending.
             LeasesInput::Term(term) => {
-                if self.leading == Some(term) {
+                if self.leader_term == Some(term) {
                     // Clients could not renew leases during the election, so the leases are
                     // extended by that time.
                     let checkpoints = planted::checkpoints().unwrap_or(self.checkpoints);
@@ -129,7 +129,7 @@ impl Leases {
         let lessor = machine.lessor();
         let next = [lessor.next_expiry(), lessor.next_checkpoint()];
         let next = next.into_iter().flatten().min()?;
-        Some(self.held.map_or(next, |held| held.until.max(next)))
+        Some(self.pause.map_or(next, |pause| pause.until.max(next)))
     }
 
     /// Proposes the revocations and checkpoints that are due.
@@ -139,17 +139,17 @@ impl Leases {
         machine: &mut StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) {
-        let Some(term) = self.leading else { return };
-        if self.is_held(pending_renewals, cx.now) {
+        let Some(term) = self.leader_term else { return };
+        if self.pause_if_stalled(pending_renewals, cx.now) {
             return;
         }
-        let soon = cx.now.after(self.election);
+        let horizon = cx.now.after(self.election);
         let lessor = machine.lessor_mut();
-        if let Some(held) = self.held.take() {
-            lessor.lengthen(cx.now, soon, cx.now.since(held.since));
+        if let Some(pause) = self.pause.take() {
+            lessor.lengthen(cx.now, horizon, cx.now.since(pause.since));
         }
         if !mutant!("lease-ends-beside-its-renewal") {
-            lessor.put_off(cx.now, soon, &pending_renewals.renewed);
+            lessor.put_off(cx.now, horizon, &pending_renewals.leases);
         }
         let expired = machine
             .lessor_mut()
@@ -189,13 +189,13 @@ impl Leases {
 
     /// Returns true if the log write is overdue, so that renewals may be blocked. Starts or extends
     /// the period that does not count.
-    fn is_held(&mut self, pending_renewals: &PendingRenewals, now: Instant) -> bool {
-        let long = |since| now.since(since) >= self.election / 2;
-        let held = pending_renewals.log_waits_since.is_some_and(long);
-        if held && !mutant!("leases-end-during-a-stall") {
-            let since = self.held.map_or(now, |held| held.since);
+    fn pause_if_stalled(&mut self, pending_renewals: &PendingRenewals, now: Instant) -> bool {
+        let is_overdue = |since| now.since(since) >= self.election / 2;
+        let is_stalled = pending_renewals.log_pending_since.is_some_and(is_overdue);
+        if is_stalled && !mutant!("leases-end-during-a-stall") {
+            let since = self.pause.map_or(now, |pause| pause.since);
             let until = now.after(self.election / 8);
-            self.held = Some(Held { since, until });
+            self.pause = Some(ExpiryPause { since, until });
             return true;
         }
         false
@@ -204,8 +204,8 @@ impl Leases {
     /// Proposes a change of leases. No call waits for it, so all such proposals use request id 0.
     fn propose(&self, term: Term, body: Body, cx: &mut Context<'_, Mail>) {
         let written_at = self.writers.written_at(cx.wall);
-        let nobody = &Identity::Nobody;
-        let data = encode_request(RequestId::ZERO, self.member, nobody, written_at, body);
+        let identity = &Identity::Nobody;
+        let data = encode_request(RequestId::ZERO, self.member, identity, written_at, body);
         let input = ConsensusInput::ProposeAsLeader { term, data };
         cx.tell(Mail::Consensus(planted::ignore_term(input)));
     }

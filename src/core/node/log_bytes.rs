@@ -20,7 +20,7 @@ pub struct LogBytes {
 impl LogBytes {
     /// Counts the entries of a log that was read from disk, so that a restart does not reset the
     /// limit.
-    pub fn of_log(entries: &[Entry], snapshot_at: LogIndex, applied: LogIndex) -> Self {
+    pub fn from_entries(entries: &[Entry], snapshot_at: LogIndex, applied: LogIndex) -> Self {
         let mut log = Self::default();
         for entry in entries.iter().take_while(|entry| entry.id.index <= applied) {
             log.applied(entry.id.index, entry.data.len() as u64);
@@ -58,10 +58,10 @@ impl LogBytes {
         point
     }
 
-    /// Drops the points up to `upto`, which are no longer in the log.
-    pub fn compacted(&mut self, upto: LogIndex) {
+    /// Drops the points up to `up_to`, which are no longer in the log.
+    pub fn compacted(&mut self, up_to: LogIndex) {
         while let Some((index, _)) = self.points.front()
-            && *index <= upto
+            && *index <= up_to
         {
             self.points.pop_front();
         }
@@ -87,7 +87,7 @@ mod tests {
             data: vec![0; 10].into(),
         });
         let entries: Vec<_> = entries.collect();
-        let log = LogBytes::of_log(&entries, LogIndex::new(3), LogIndex::new(7));
+        let log = LogBytes::from_entries(&entries, LogIndex::new(3), LogIndex::new(7));
         assert_eq!((log.total, log.snapshot_at, log.points.len()), (70, 30, 7));
     }
 

@@ -18,7 +18,7 @@ use fated_proto::{
     fated::command::{ClusterVersion, command::Body},
 };
 
-use self::{compaction::Compactor, space::Space};
+use self::{compaction::Compactor, space::SpaceMonitor};
 use super::{
     NodeConfig,
     applier::Applier,
@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Interval after which a proposal without effect is repeated.
-const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+const REPROPOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The actor that proposes periodic maintenance.
 #[derive(Debug)]
@@ -45,15 +45,15 @@ pub struct Maintenance {
     /// Version of this server.
     version: Option<Version>,
     /// Term in which this member is the leader.
-    leading: Option<Term>,
-    space: Space,
+    leader_term: Option<Term>,
+    space: SpaceMonitor,
     compactor: Option<Compactor>,
     /// Whether the states of the members differ and no majority has the same state.
-    divided: bool,
-    /// Earliest time of the next proposal about corruption. `version_next` is the same for the
+    diverged: bool,
+    /// Earliest time of the next proposal about corruption. `next_version_at` is the same for the
     /// cluster version.
-    alarm_next: Instant,
-    version_next: Instant,
+    next_alarm_at: Instant,
+    next_version_at: Instant,
 }
 
 impl Maintenance {
@@ -62,12 +62,12 @@ impl Maintenance {
         Self {
             member: config.member,
             version: config.version.parse().ok(),
-            leading: None,
-            space: Space::new(config),
+            leader_term: None,
+            space: SpaceMonitor::new(config),
             compactor: config.auto_compaction.map(Compactor::new),
-            divided: false,
-            alarm_next: Instant::ZERO,
-            version_next: Instant::ZERO,
+            diverged: false,
+            next_alarm_at: Instant::ZERO,
+            next_version_at: Instant::ZERO,
         }
     }
 
@@ -80,18 +80,18 @@ impl Maintenance {
     ) {
         match input {
             MaintenanceInput::Role(role) => {
-                self.leading = (role.role == Role::Leader).then_some(role.term);
+                self.leader_term = (role.role == Role::Leader).then_some(role.term);
                 self.space.clear_silent_members();
             }
-            MaintenanceInput::Term(term) if self.leading == Some(term) => {
+            MaintenanceInput::Term(term) if self.leader_term == Some(term) => {
                 self.maybe_propose_first_version(term, applier.machine().cluster(), cx);
             }
             MaintenanceInput::Term(_) => {}
             MaintenanceInput::Refused { cost } => {
-                self.space.on_refused(cost);
+                self.space.on_rejected(cost);
                 self.check_space(applier, cx);
             }
-            MaintenanceInput::Divided => self.divided = true,
+            MaintenanceInput::Divided => self.diverged = true,
             MaintenanceInput::Tick { silent } => {
                 self.space.update_silent_members(&silent, cx.now);
                 self.check_space(applier, cx);
@@ -103,14 +103,14 @@ impl Maintenance {
 
     fn check_space<B: Backend>(&mut self, applier: &Applier<B>, cx: &mut Context<'_, Mail>) {
         let machine = applier.machine();
-        let wanted = self.space.look(space::Sight {
+        let proposal = self.space.poll(space::SpaceStatus {
             now: cx.now,
             live_bytes: applier.live_bytes(),
             alarms: machine.alarms(),
             cluster: machine.cluster(),
-            leads: self.leading.is_some(),
+            is_leader: self.leader_term.is_some(),
         });
-        if let Some(request) = wanted {
+        if let Some(request) = proposal {
             self.propose_alarm(request, cx);
         }
     }
@@ -119,15 +119,15 @@ impl Maintenance {
     /// writes until an operator has decided which state is right. A single corrupt member needs no
     /// alarm, because it refuses to serve.
     fn check_corruption<B: Backend>(&mut self, applier: &Applier<B>, cx: &mut Context<'_, Mail>) {
-        if !self.divided || cx.now < self.alarm_next {
+        if !self.diverged || cx.now < self.next_alarm_at {
             return;
         }
         let alarms = applier.machine().alarms();
         if alarms.stands(MemberId::ZERO, AlarmType::Corrupt) {
-            self.divided = false;
+            self.diverged = false;
             return;
         }
-        self.alarm_next = cx.now.after(PROPOSE_AGAIN);
+        self.next_alarm_at = cx.now.after(REPROPOSE_INTERVAL);
         let request = AlarmRequest {
             action: AlarmAction::Activate as i32,
             member_id: MemberId::ZERO.get(),
@@ -155,7 +155,7 @@ impl Maintenance {
     /// this server if there is none.
     fn update_cluster_version(&mut self, cluster: &Cluster, cx: &mut Context<'_, Mail>) {
         let (Some(term), Some(own), Some(current)) =
-            (self.leading, self.version, cluster.cluster_version())
+            (self.leader_term, self.version, cluster.cluster_version())
         else {
             return;
         };
@@ -172,9 +172,9 @@ impl Maintenance {
             .then(|| own.cluster()),
         };
         if let Some(next) = next
-            && cx.now >= self.version_next
+            && cx.now >= self.next_version_at
         {
-            self.version_next = cx.now.after(PROPOSE_AGAIN);
+            self.next_version_at = cx.now.after(REPROPOSE_INTERVAL);
             let version = next.to_string();
             let fields = vec![("from", current.short()), ("to", next.short())];
             log(
@@ -198,16 +198,16 @@ impl Maintenance {
         let Some(compactor) = &mut self.compactor else {
             return;
         };
-        let leads = self.leading.is_some();
-        let wanted = compactor.sample_if_due(cx.now, applier.machine().store(), leads);
-        let Some(revision) = wanted else { return };
+        let is_leader = self.leader_term.is_some();
+        let proposal = compactor.sample_if_due(cx.now, applier.machine().store(), is_leader);
+        let Some(revision) = proposal else { return };
         let fields = vec![("revision", revision.to_string())];
         log(cx, LogLevel::Info, "starting auto compaction", fields);
         let body = Body::Compact(CompactionRequest {
             revision,
             physical: false,
         });
-        if let Some(term) = self.leading {
+        if let Some(term) = self.leader_term {
             self.propose_as_leader(term, body, cx);
         }
     }

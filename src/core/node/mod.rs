@@ -63,7 +63,7 @@ use self::{
     peers::Peers,
     refusals::Refusals,
     snapshots::Snapshots,
-    ticket::{Owner, owner_of},
+    ticket::{TicketOwner, owner_of},
     tokens::Tokens,
     watches::Watches,
 };
@@ -107,14 +107,14 @@ pub struct Node<B: Backend> {
     refusals: Refusals,
     tokens: Tokens,
     /// Watch streams opened before this member has data to serve.
-    early: EarlyStreams,
+    early_streams: EarlyStreams,
     advisories: Advisories,
     /// Whether writes proposed by this member are to record the user and the time of the write.
     keeps_writers: bool,
     started: bool,
     advance_ticks: u32,
     /// Peer URLs of the members, as known at boot.
-    known: Vec<(MemberId, Vec<String>)>,
+    boot_peers: Vec<(MemberId, Vec<String>)>,
 }
 
 impl<B: Backend> Node<B> {
@@ -143,10 +143,10 @@ impl<B: Backend> Node<B> {
                 event => {
                     let event = match self.frontend.has_data() {
                         true => Some(event),
-                        false => self.early.keep(event, &mut cx),
+                        false => self.early_streams.intercept(event, &mut cx),
                     };
                     if let Some(event) = event {
-                        self.take_in(event, &mut cx);
+                        self.authorize_event(event, &mut cx);
                     }
                 }
             }
@@ -172,7 +172,7 @@ impl<B: Backend> Node<B> {
             let busy = self.frontend.flush(&mut cx)
                 | self.consensus.flush(&mut cx)
                 | self.journal.flush(&mut cx)
-                | (self.frontend.has_data() && self.early.release(&mut cx));
+                | (self.frontend.has_data() && self.early_streams.release(&mut cx));
             if !busy && !cx.has_mail() {
                 break;
             }
@@ -186,13 +186,13 @@ impl<B: Backend> Node<B> {
 
     /// Delivers a client event. If authorization on the local state rejects it, the event is held
     /// until this member has caught up with the cluster.
-    fn take_in(&mut self, mut event: Event, cx: &mut Context<'_, Mail>) {
+    fn authorize_event(&mut self, mut event: Event, cx: &mut Context<'_, Mail>) {
         self.reject_unsupported_users(&mut event, cx);
         if let Event::Call { credentials, .. } | Event::StreamOpened { credentials, .. } = &event {
             self.tokens.on_use(&credentials.identity, cx.now);
         }
         let machine = self.applier.machine();
-        if let Some(event) = self.refusals.keep(event, machine, cx) {
+        if let Some(event) = self.refusals.intercept(event, machine, cx) {
             deliver_event(event, cx);
         }
     }
@@ -207,12 +207,12 @@ impl<B: Backend> Node<B> {
         if !changes || self.applier.machine().auth().is_used() {
             return;
         }
-        let without: Vec<String> = self
+        let unsupported: Vec<String> = self
             .peers
-            .without_users()
+            .members_without_users()
             .map(|id| format!("{:x}", id.get()))
             .collect();
-        if without.is_empty() {
+        if unsupported.is_empty() {
             return;
         }
         cx.emit(Effect::Log(LogLine {
@@ -221,7 +221,7 @@ impl<B: Backend> Node<B> {
             message: "users can be added once every member runs a version that knows them; start \
                       or replace these members first"
                 .to_owned(),
-            fields: vec![("member-ids", without.join(","))],
+            fields: vec![("member-ids", unsupported.join(","))],
         }));
         let refused = std::mem::replace(request, Request::Health);
         *request = Request::Invalid(ApiError::NotCapable, Box::new(refused));
@@ -239,7 +239,7 @@ impl<B: Backend> Node<B> {
             removed.extend(others.filter(|id| *id != self.member));
         }
         cx.tell(Mail::Peers(PeersInput::Members {
-            members: self.known.clone(),
+            members: self.boot_peers.clone(),
             removed,
         }));
         let removal = cluster.unacknowledged();
@@ -285,7 +285,7 @@ impl<B: Backend> Node<B> {
         let due = |deadline: Option<Instant>, now| deadline.is_some_and(|at| at <= now);
         if due(self.consensus.deadline(), cx.now) {
             let disk = DiskStalls {
-                log_since: self.journal.waits_since(),
+                log_since: self.journal.pending_since(),
                 // An unfinished batch waits for its timer, not for the disk.
                 store_since: (self.frontend.full_since())
                     .zip(self.applier.commits_since())
@@ -302,8 +302,8 @@ impl<B: Backend> Node<B> {
         if due(self.leases.deadline(self.applier.machine()), cx.now) {
             let expiry = self.applier.machine().lessor().next_expiry();
             let pending_renewals = PendingRenewals {
-                log_waits_since: self.journal.waits_since(),
-                renewed: match due(expiry, cx.now) {
+                log_pending_since: self.journal.pending_since(),
+                leases: match due(expiry, cx.now) {
                     true => self.frontend.renewed(),
                     false => BTreeSet::new(),
                 },
@@ -323,8 +323,8 @@ impl<B: Backend> Node<B> {
         if due(self.maintenance.deadline(), cx.now) {
             self.maintenance.on_deadline(&self.applier, cx);
         }
-        if due(self.early.deadline(), cx.now) {
-            self.early.on_deadline(cx);
+        if due(self.early_streams.deadline(), cx.now) {
+            self.early_streams.on_deadline(cx);
         }
         if due(self.advisories.deadline(), cx.now) {
             self.log_missing_members(cx);
@@ -345,7 +345,7 @@ impl<B: Backend> Node<B> {
             self.applier.deadline(),
             self.watches.deadline(),
             self.maintenance.deadline(),
-            self.early.deadline(),
+            self.early_streams.deadline(),
             self.tokens.deadline(),
             self.advisories.deadline(),
         ]
@@ -476,9 +476,11 @@ fn deliver_event(event: Event, cx: &mut Context<'_, Mail>) {
         Event::Frame { link, bytes } => Mail::Peers(PeersInput::Frame { link, bytes }),
         Event::LinkDown { link, reason } => Mail::Peers(PeersInput::LinkDown { link, reason }),
         Event::DiskDone { ticket, outcome } => match owner_of(ticket) {
-            Some(Owner::Journal) => Mail::Journal(JournalInput::Done { ticket, outcome }),
-            Some(Owner::Applier) => Mail::Applier(ApplierInput::Done { ticket, outcome }),
-            Some(Owner::Snapshots) => Mail::Snapshots(SnapshotsInput::Done { ticket, outcome }),
+            Some(TicketOwner::Journal) => Mail::Journal(JournalInput::Done { ticket, outcome }),
+            Some(TicketOwner::Applier) => Mail::Applier(ApplierInput::Done { ticket, outcome }),
+            Some(TicketOwner::Snapshots) => {
+                Mail::Snapshots(SnapshotsInput::Done { ticket, outcome })
+            }
             None => panic!("the host returned a ticket that nobody issued: {ticket}"),
         },
         Event::Signal(Signal::Terminate) => Mail::Frontend(FrontendInput::Terminate),

@@ -7,8 +7,8 @@
 //! links. No outgoing link to a removed member. Messages of removed members are ignored.
 
 mod clocks;
-mod pulse;
-mod quality;
+mod counters;
+mod liveness;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use fated_proto::fated::peer::{
     PeerCall, PeerMessage, PeerReply, Removed, StateHash, peer_call, peer_message::Body, peer_reply,
 };
 
-use self::{pulse::Pulse, quality::ConnectionCounters};
+use self::{counters::ConnectionCounters, liveness::Liveness};
 use super::{
     mail::{
         ConsensusInput, FrontendInput, IntegrityInput, Mail, PeerRequest, PeersInput,
@@ -47,10 +47,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const INCOMING_MAX: usize = 2;
 
 /// Default election timeout.
-const ELECTION: Duration = Duration::from_secs(1);
+const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which a removed member is notified again.
-const REMIND: Duration = Duration::from_secs(1);
+const REMOVAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The network actor.
 #[derive(Debug)]
@@ -61,13 +61,13 @@ pub struct Peers {
     /// Removed members. Their messages are ignored, and they are notified of the removal.
     removed: BTreeSet<MemberId>,
     /// Time of the next notification of removed members that are still connected.
-    remind_at: Option<Instant>,
+    removal_notice_at: Option<Instant>,
     next_link: LinkId,
     election: Duration,
-    /// Interval of the liveness checks. `look_at` is the time of the next one.
-    beat: Duration,
-    look_at: Option<Instant>,
-    looks: u64,
+    /// Interval of the liveness checks. `check_at` is the time of the next one.
+    check_interval: Duration,
+    check_at: Option<Instant>,
+    check_count: u64,
     pings: u64,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
@@ -76,27 +76,27 @@ pub struct Peers {
 #[derive(Debug)]
 struct Peer {
     urls: Vec<String>,
-    state: State,
+    state: LinkState,
     dialled_at: Instant,
     backoff: Duration,
     /// Time at which the current outgoing link was established.
     up_since: Option<Instant>,
     /// Whether the loss of the connection was logged.
-    complained: bool,
+    loss_logged: bool,
     /// Reason for the end of the last link or dial.
     last_error: String,
     /// Time of the last warning about the peer's clock.
     drift_warned_at: Option<Instant>,
-    pulse: Pulse,
-    quality: ConnectionCounters,
+    liveness: Liveness,
+    counters: ConnectionCounters,
     /// Last vote request for the peer, and the time it was sent.
-    campaign: Option<(Instant, Bytes)>,
+    vote_request: Option<(Instant, Bytes)>,
     /// Feature level of the peer. `None` until it has reported one.
     level: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum LinkState {
     Down { dial_at: Instant },
     Dialing(LinkId),
     Up(LinkId),
@@ -108,7 +108,7 @@ impl Peers {
     pub fn with_election(self, election: Duration) -> Self {
         Self {
             election,
-            beat: pulse::beat(election),
+            check_interval: liveness::check_interval(election),
             ..self
         }
     }
@@ -120,12 +120,12 @@ impl Peers {
             peers: BTreeMap::new(),
             incoming: BTreeMap::new(),
             removed: BTreeSet::new(),
-            remind_at: None,
+            removal_notice_at: None,
             next_link: LinkId::ZERO,
-            election: ELECTION,
-            beat: pulse::beat(ELECTION),
-            look_at: None,
-            looks: 0,
+            election: DEFAULT_ELECTION_TIMEOUT,
+            check_interval: liveness::check_interval(DEFAULT_ELECTION_TIMEOUT),
+            check_at: None,
+            check_count: 0,
             pings: 0,
             drifts: Vec::new(),
         }
@@ -151,7 +151,7 @@ impl Peers {
                     raft::Body::PreVote { .. } | raft::Body::Vote { .. }
                 ) && let Some(peer) = self.peers.get_mut(&to)
                 {
-                    peer.campaign = Some((cx.now, bytes.clone()));
+                    peer.vote_request = Some((cx.now, bytes.clone()));
                 }
                 if !self.send(to, bytes, cx) {
                     cx.tell(Mail::Consensus(ConsensusInput::Unreachable { peer: to }));
@@ -187,11 +187,11 @@ impl Peers {
                 self.on_members(members, cx);
                 self.notify_removed_members(cx);
             }
-            PeersInput::Reconfigure(mut wanted) => {
+            PeersInput::Reconfigure(mut update) => {
                 let peers = self.peers.iter();
                 let connected = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
-                wanted.connected = connected.collect();
-                cx.tell(Mail::Consensus(ConsensusInput::Reconfigure(wanted)));
+                update.connected = connected.collect();
+                cx.tell(Mail::Consensus(ConsensusInput::Reconfigure(update)));
             }
         }
     }
@@ -199,38 +199,38 @@ impl Peers {
     /// Updates the links for a new member set. Dials new members, and closes the links to removed
     /// ones.
     fn on_members(&mut self, members: Vec<(MemberId, Vec<String>)>, cx: &mut Context<'_, Mail>) {
-        let wanted: BTreeMap<_, _> = members
+        let update: BTreeMap<_, _> = members
             .into_iter()
             .filter(|(id, _)| *id != self.member)
             .collect();
-        let gone: Vec<_> = self
+        let former_peers: Vec<_> = self
             .peers
             .keys()
-            .filter(|id| !wanted.contains_key(id))
+            .filter(|id| !update.contains_key(id))
             .copied()
             .collect();
-        for id in gone {
+        for id in former_peers {
             let peer = self.peers.remove(&id).expect("the key was just seen");
-            if let State::Up(link) | State::Dialing(link) = peer.state {
+            if let LinkState::Up(link) | LinkState::Dialing(link) = peer.state {
                 cx.emit(Effect::Link(LinkOp::Close { link }));
             }
         }
-        for (id, urls) in wanted {
+        for (id, urls) in update {
             let peer = self.peers.entry(id).or_insert_with(|| Peer {
                 urls: Vec::new(),
-                state: State::Down { dial_at: cx.now },
+                state: LinkState::Down { dial_at: cx.now },
                 dialled_at: cx.now,
                 backoff: BACKOFF_MIN,
                 up_since: None,
-                complained: false,
+                loss_logged: false,
                 last_error: String::new(),
                 drift_warned_at: None,
-                pulse: Pulse::default(),
-                quality: ConnectionCounters::default(),
-                campaign: None,
+                liveness: Liveness::default(),
+                counters: ConnectionCounters::default(),
+                vote_request: None,
                 level: None,
             });
-            let linked = matches!(peer.state, State::Up(_));
+            let linked = matches!(peer.state, LinkState::Up(_));
             if peer.urls == urls || (linked && mutant!("moved-member-dialled-at-its-old-place")) {
                 continue;
             }
@@ -238,11 +238,11 @@ impl Peers {
             peer.backoff = BACKOFF_MIN;
             // An existing link stays. Pending and failed dials restart with the new URLs.
             match peer.state {
-                State::Up(_) => {}
-                State::Down { .. } => peer.state = State::Down { dial_at: cx.now },
-                State::Dialing(link) => {
+                LinkState::Up(_) => {}
+                LinkState::Down { .. } => peer.state = LinkState::Down { dial_at: cx.now },
+                LinkState::Dialing(link) => {
                     cx.emit(Effect::Link(LinkOp::Close { link }));
-                    peer.state = State::Down { dial_at: cx.now };
+                    peer.state = LinkState::Down { dial_at: cx.now };
                 }
             }
         }
@@ -251,14 +251,14 @@ impl Peers {
 
     fn dial_due(&mut self, cx: &mut Context<'_, Mail>) {
         for (id, peer) in &mut self.peers {
-            if let State::Down { dial_at } = peer.state
+            if let LinkState::Down { dial_at } = peer.state
                 && dial_at <= cx.now
             {
                 self.next_link = self.next_link.next();
                 // Links dialed by this member have even numbers. The host assigns odd numbers to
                 // accepted links.
                 let link = LinkId::new(self.next_link.get() * 2);
-                peer.state = State::Dialing(link);
+                peer.state = LinkState::Dialing(link);
                 peer.dialled_at = cx.now;
                 let urls = peer.urls.clone();
                 cx.emit(Effect::Link(LinkOp::Dial {
@@ -274,7 +274,7 @@ impl Peers {
     fn dial_now(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.backoff = BACKOFF_MIN;
-            peer.state = State::Down { dial_at: cx.now };
+            peer.state = LinkState::Down { dial_at: cx.now };
         }
         self.dial_due(cx);
     }
@@ -293,21 +293,24 @@ impl Peers {
             self.on_peer_dial(peer, cx);
             if self.removed.contains(&peer) && !mutant!("removed-member-heard") {
                 send_removal_notice(link, peer, cx);
-                self.remind_at.get_or_insert(cx.now.after(REMIND));
+                self.removal_notice_at
+                    .get_or_insert(cx.now.after(REMOVAL_NOTICE_INTERVAL));
             }
             return;
         }
         match self.peers.get_mut(&peer) {
-            Some(known) if known.state == State::Dialing(link) => {
-                known.state = State::Up(link);
+            Some(known) if known.state == LinkState::Dialing(link) => {
+                known.state = LinkState::Up(link);
                 known.backoff = BACKOFF_MIN;
                 known.up_since = Some(cx.now);
-                known.complained = false;
-                known.pulse = Pulse::begin(self.pings + 1);
+                known.loss_logged = false;
+                known.liveness = Liveness::new(self.pings + 1);
                 let election = self.election.saturating_mul(2);
-                let campaign = known.campaign.take();
-                let campaign = campaign.filter(|(left, _)| left.after(election) > cx.now);
-                self.look_at.get_or_insert(cx.now.after(self.beat));
+                let vote_request = known.vote_request.take();
+                let vote_request =
+                    vote_request.filter(|(sent_at, _)| sent_at.after(election) > cx.now);
+                self.check_at
+                    .get_or_insert(cx.now.after(self.check_interval));
                 log(
                     cx,
                     LogLevel::Info,
@@ -317,11 +320,11 @@ impl Peers {
                 );
                 // Resends a recent vote request that could not be delivered. Otherwise members
                 // would wait for another election timeout after a network failure.
-                if let Some((_, bytes)) = campaign {
+                if let Some((_, bytes)) = vote_request {
                     self.send(peer, bytes, cx);
                 }
                 cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
-                self.ask(peer, cx);
+                self.send_ping(peer, cx);
             }
             Some(_) | None => cx.emit(Effect::Link(LinkOp::Close { link })),
         }
@@ -329,8 +332,8 @@ impl Peers {
 
     /// Closes the oldest incoming links of a member that exceed the limit.
     fn close_excess_links(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
-        let of_it = self.incoming.iter().filter(|(_, peer)| **peer == from);
-        let links: Vec<LinkId> = of_it.map(|(link, _)| *link).collect();
+        let peer_links = self.incoming.iter().filter(|(_, peer)| **peer == from);
+        let links: Vec<LinkId> = peer_links.map(|(link, _)| *link).collect();
         for link in links.iter().rev().skip(INCOMING_MAX) {
             self.incoming.remove(link);
             cx.emit(Effect::Link(LinkOp::Close { link: *link }));
@@ -338,8 +341,8 @@ impl Peers {
     }
 
     /// Closes the outgoing link to a peer that no longer responds on it.
-    fn give_up(&mut self, id: MemberId, reason: &str, cx: &mut Context<'_, Mail>) {
-        if let Some(State::Up(link)) = self.peers.get(&id).map(|peer| peer.state) {
+    fn close_link(&mut self, id: MemberId, reason: &str, cx: &mut Context<'_, Mail>) {
+        if let Some(LinkState::Up(link)) = self.peers.get(&id).map(|peer| peer.state) {
             cx.emit(Effect::Link(LinkOp::Close { link }));
             self.on_link_down(link, reason, cx);
         }
@@ -350,9 +353,10 @@ impl Peers {
             cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
             return;
         }
-        let ours =
-            |peer: &Peer| peer.state == State::Up(link) || peer.state == State::Dialing(link);
-        let Some((id, peer)) = self.peers.iter_mut().find(|(_, peer)| ours(peer)) else {
+        let is_outgoing = |peer: &Peer| {
+            peer.state == LinkState::Up(link) || peer.state == LinkState::Dialing(link)
+        };
+        let Some((id, peer)) = self.peers.iter_mut().find(|(_, peer)| is_outgoing(peer)) else {
             return;
         };
         // The jitter prevents that two members dial each other in step forever.
@@ -360,16 +364,16 @@ impl Peers {
         // The backoff starts with the dial, so the time of a dial without a response counts as
         // well.
         let dial_at = peer.dialled_at.after(peer.backoff).max(cx.now);
-        peer.state = State::Down {
+        peer.state = LinkState::Down {
             dial_at: dial_at.after(jitter),
         };
-        let twice = peer.backoff.saturating_mul(2);
-        peer.backoff = match twice > BACKOFF_MAX && !mutant!("backoff-grows-for-ever") {
+        let doubled = peer.backoff.saturating_mul(2);
+        peer.backoff = match doubled > BACKOFF_MAX && !mutant!("backoff-grows-for-ever") {
             true => BACKOFF_MAX,
-            false => twice,
+            false => doubled,
         };
         if peer.up_since.is_some() {
-            peer.quality.lost += 1;
+            peer.counters.lost += 1;
             cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer: *id }));
         }
         if !mutant!("lost-peers-count-as-healthy") {
@@ -377,7 +381,7 @@ impl Peers {
         }
         let id = *id;
         reason.clone_into(&mut peer.last_error);
-        if !std::mem::replace(&mut peer.complained, true) {
+        if !std::mem::replace(&mut peer.loss_logged, true) {
             log(
                 cx,
                 LogLevel::Warn,
@@ -399,7 +403,7 @@ impl Peers {
             return;
         }
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.pulse.on_peer_message();
+            peer.liveness.on_peer_message();
         }
         match wire::decode(bytes) {
             // Only messages from the remote end of the link to this member are accepted.
@@ -433,7 +437,7 @@ impl Peers {
 
     fn count_invalid_frame(&mut self, from: MemberId) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.quality.received_failures += 1;
+            peer.counters.received_failures += 1;
         }
     }
 
@@ -444,14 +448,14 @@ impl Peers {
     /// Sends a message if possible. Returns true if there is an outgoing link to the peer.
     fn send(&mut self, to: MemberId, bytes: Bytes, cx: &mut Context<'_, Mail>) -> bool {
         if let Some(peer) = self.peers.get_mut(&to)
-            && let State::Up(link) = peer.state
+            && let LinkState::Up(link) = peer.state
         {
-            peer.pulse.on_send(bytes.len());
+            peer.liveness.on_send(bytes.len());
             cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
             return true;
         }
         if let Some(peer) = self.peers.get_mut(&to) {
-            peer.quality.sent_failures += 1;
+            peer.counters.sent_failures += 1;
         }
         // Without an outgoing link, an incoming one is used. A member that has joined or moved can
         // have an address that this member does not have yet.
@@ -472,19 +476,19 @@ impl Peers {
         let connected = self.incoming.iter();
         let connected = connected
             .filter(|(_, peer)| removed.contains(peer) && !mutant!("removed-member-heard"));
-        self.remind_at = None;
+        self.removal_notice_at = None;
         for (link, peer) in connected {
             send_removal_notice(*link, *peer, cx);
-            self.remind_at = Some(cx.now.after(REMIND));
+            self.removal_notice_at = Some(cx.now.after(REMOVAL_NOTICE_INTERVAL));
         }
     }
 
     /// Returns the member at the remote end of an open link.
     fn remote_member(&self, link: LinkId) -> Option<MemberId> {
-        let dialled = |peer: &Peer| peer.state == State::Up(link);
-        let ours = || self.peers.iter().find(|(_, peer)| dialled(peer));
+        let dialled = |peer: &Peer| peer.state == LinkState::Up(link);
+        let outgoing = || self.peers.iter().find(|(_, peer)| dialled(peer));
         let incoming = self.incoming.get(&link).copied();
-        incoming.or_else(|| ours().map(|(id, _)| *id))
+        incoming.or_else(|| outgoing().map(|(id, _)| *id))
     }
 
     fn broadcast_hash(&mut self, index: LogIndex, hash: u64, cx: &mut Context<'_, Mail>) {
@@ -511,22 +515,22 @@ impl Peers {
         self.peers
             .values()
             .filter_map(|peer| match peer.state {
-                State::Down { dial_at } => Some(dial_at),
-                State::Dialing(_) | State::Up(_) => None,
+                LinkState::Down { dial_at } => Some(dial_at),
+                LinkState::Dialing(_) | LinkState::Up(_) => None,
             })
-            .chain(self.remind_at)
-            .chain(self.look_at)
+            .chain(self.removal_notice_at)
+            .chain(self.check_at)
             .min()
     }
 
     /// Runs the dials, notifications and liveness checks that are due.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
         self.dial_due(cx);
-        if self.remind_at.is_some_and(|at| at <= cx.now) {
+        if self.removal_notice_at.is_some_and(|at| at <= cx.now) {
             self.notify_removed_members(cx);
         }
-        if self.look_at.is_some_and(|at| at <= cx.now) {
-            self.look(cx);
+        if self.check_at.is_some_and(|at| at <= cx.now) {
+            self.check_liveness(cx);
         }
     }
 
@@ -537,15 +541,15 @@ impl Peers {
             "a member has no link to itself"
         );
         for id in self.incoming.values() {
-            let of_it = self.incoming.values().filter(|other| *other == id);
-            assert!(of_it.count() <= INCOMING_MAX, "incoming links pile up");
+            let peer_links = self.incoming.values().filter(|other| *other == id);
+            assert!(peer_links.count() <= INCOMING_MAX, "incoming links pile up");
         }
     }
 }
 
 impl Peer {
     fn is_up(&self) -> bool {
-        matches!(self.state, State::Up(_))
+        matches!(self.state, LinkState::Up(_))
     }
 }
 

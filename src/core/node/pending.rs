@@ -14,7 +14,7 @@ const INTERNAL_CALL_BIT: u64 = 1 << 63;
 
 /// Event that a call waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum CallWait {
     /// A proposal of this member to be applied.
     Write(RequestId),
     /// The read barrier, the applier, or a peer.
@@ -29,14 +29,14 @@ pub enum ResponseRecipient {
     /// A member that forwarded its client's call, and its number for that call.
     Peer(MemberId, u64),
     /// This member, which requests its own promotion.
-    Itself,
+    Promotion,
     /// This member's `Refusals`, which hold requests until their rejection is confirmed.
     Refusals,
 }
 
 /// A lease grant whose id this member chose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Chosen {
+pub struct AutoIdGrant {
     /// Requested TTL in seconds.
     pub ttl: i64,
     /// Number of chosen ids that were already in use.
@@ -45,11 +45,11 @@ pub struct Chosen {
 
 /// State of a waiting call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Waiting {
+pub struct PendingCall {
     /// Size of its proposal in bytes.
     pub bytes: usize,
     /// Event that the call waits for.
-    pub kind: Kind,
+    pub kind: CallWait,
     /// Recipient of the response.
     pub recipient: ResponseRecipient,
     /// Number of leader changes this member had seen when the call arrived.
@@ -59,58 +59,58 @@ pub struct Waiting {
     /// The same revision, once the compaction is applied and only its deletions are pending.
     pub compaction: Option<i64>,
     /// Details of the grant, if this member chooses the lease id.
-    pub chosen: Option<Chosen>,
+    pub auto_id: Option<AutoIdGrant>,
     /// Metric label and arrival time, if the duration of the call is counted.
-    pub timed: Option<(&'static str, Instant)>,
+    pub timing: Option<(&'static str, Instant)>,
     /// Idempotent request that only a leader can serve. It is sent to the next leader if this one
     /// cannot reply.
-    pub asks_leader: Option<PeerRequest>,
+    pub leader_request: Option<PeerRequest>,
 }
 
-impl Waiting {
+impl PendingCall {
     /// Creates the state of a call without a proposal.
     pub fn new(recipient: ResponseRecipient, leader_changes: u64) -> Self {
         Self {
             bytes: 0,
-            kind: Kind::Other,
+            kind: CallWait::Other,
             recipient,
             leader_changes,
             physical: None,
             compaction: None,
-            chosen: None,
-            timed: None,
-            asks_leader: None,
+            auto_id: None,
+            timing: None,
+            leader_request: None,
         }
     }
 }
 
 /// Table of waiting calls.
 #[derive(Debug)]
-pub struct Pending {
-    calls: BTreeMap<CallId, Waiting>,
+pub struct PendingCalls {
+    calls: BTreeMap<CallId, PendingCall>,
     requests: BTreeMap<RequestId, CallId>,
     /// Calls forwarded by other members, with the numbers given there.
-    of_peers: BTreeSet<(MemberId, u64)>,
+    peer_calls: BTreeSet<(MemberId, u64)>,
     /// Deadlines in order, because all calls have the same timeout.
     deadlines: VecDeque<(Instant, CallId)>,
-    time_to_live: Duration,
-    peer_calls: u64,
+    call_timeout: Duration,
+    internal_calls: u64,
     /// Total size of all proposals in bytes.
     bytes: usize,
     /// Identities of the callers that are authenticated.
     identities: BTreeMap<CallId, Identity>,
 }
 
-impl Pending {
-    /// Creates an empty table. `time_to_live` is the timeout of its calls.
-    pub fn new(time_to_live: Duration) -> Self {
+impl PendingCalls {
+    /// Creates an empty table. `call_timeout` is the timeout of its calls.
+    pub fn new(call_timeout: Duration) -> Self {
         Self {
             calls: BTreeMap::new(),
             requests: BTreeMap::new(),
-            of_peers: BTreeSet::new(),
+            peer_calls: BTreeSet::new(),
             deadlines: VecDeque::new(),
-            time_to_live,
-            peer_calls: 0,
+            call_timeout,
+            internal_calls: 0,
             bytes: 0,
             identities: BTreeMap::new(),
         }
@@ -118,7 +118,7 @@ impl Pending {
 
     /// Records the identity of a caller. Must be followed by `insert` or `remove` for the same
     /// call.
-    pub fn identify(&mut self, call: CallId, identity: &Identity) {
+    pub fn set_identity(&mut self, call: CallId, identity: &Identity) {
         if *identity != Identity::Nobody {
             self.identities.insert(call, identity.clone());
         }
@@ -126,8 +126,8 @@ impl Pending {
 
     /// Returns the identity of a caller. Calls of other members were already authorized there.
     pub fn identity(&self, call: CallId) -> Identity {
-        let by_clients = |waiting: &Waiting| waiting.recipient == ResponseRecipient::Client;
-        match self.calls.get(&call).is_none_or(by_clients) {
+        let is_client_call = |state: &PendingCall| state.recipient == ResponseRecipient::Client;
+        match self.calls.get(&call).is_none_or(is_client_call) {
             true => self.identities.get(&call).cloned().unwrap_or_default(),
             false => Identity::Member,
         }
@@ -142,28 +142,28 @@ impl Pending {
         }
     }
 
-    /// Adds a call. `timed` determines whether it has a deadline.
-    pub fn insert(&mut self, call: CallId, waiting: Waiting, now: Instant, timed: bool) {
-        if let Kind::Write(request) = waiting.kind {
+    /// Adds a call. `has_deadline` determines whether it has a deadline.
+    pub fn insert(&mut self, call: CallId, state: PendingCall, now: Instant, has_deadline: bool) {
+        if let CallWait::Write(request) = state.kind {
             self.requests.insert(request, call);
         }
-        if let ResponseRecipient::Peer(from, id) = waiting.recipient {
-            self.of_peers.insert((from, id));
+        if let ResponseRecipient::Peer(from, id) = state.recipient {
+            self.peer_calls.insert((from, id));
         }
-        self.bytes += waiting.bytes;
-        let before = self.calls.insert(call, waiting);
-        assert!(before.is_none(), "a call came in twice");
-        if timed {
+        self.bytes += state.bytes;
+        let previous = self.calls.insert(call, state);
+        assert!(previous.is_none(), "a call came in twice");
+        if has_deadline {
             self.deadlines
-                .push_back((now.after(self.time_to_live), call));
+                .push_back((now.after(self.call_timeout), call));
         }
     }
 
     /// Lets a waiting call wait for a proposal.
     pub fn assign(&mut self, call: CallId, request: RequestId) {
-        let waiting = self.calls.get_mut(&call).expect("the call still waits");
-        assert_eq!(waiting.kind, Kind::Other, "a call waits for one proposal");
-        waiting.kind = Kind::Write(request);
+        let state = self.calls.get_mut(&call).expect("the call still waits");
+        assert_eq!(state.kind, CallWait::Other, "a call waits for one proposal");
+        state.kind = CallWait::Write(request);
         self.requests.insert(request, call);
     }
 
@@ -171,51 +171,48 @@ impl Pending {
     /// in the table.
     pub fn release(&mut self, request: RequestId) -> Option<CallId> {
         let call = self.requests.remove(&request)?;
-        let waiting = self.calls.get_mut(&call).expect("the call still waits");
-        waiting.kind = Kind::Other;
+        let state = self.calls.get_mut(&call).expect("the call still waits");
+        state.kind = CallWait::Other;
         Some(call)
     }
 
     /// Lets a call wait for another proposal, of `bytes` bytes, after the previous one failed. The
     /// deadline stays the same.
     pub fn reassign(&mut self, call: CallId, request: RequestId, bytes: usize) {
-        let waiting = self.calls.get_mut(&call).expect("the call still waits");
-        if let Kind::Write(before) = waiting.kind {
-            self.requests.remove(&before);
+        let state = self.calls.get_mut(&call).expect("the call still waits");
+        if let CallWait::Write(previous) = state.kind {
+            self.requests.remove(&previous);
         }
-        waiting.kind = Kind::Write(request);
+        state.kind = CallWait::Write(request);
         self.requests.insert(request, call);
-        self.bytes = self.bytes - waiting.bytes + bytes;
-        waiting.bytes = bytes;
+        self.bytes = self.bytes - state.bytes + bytes;
+        state.bytes = bytes;
     }
 
     /// Starts to measure the duration of a call, unless it is already complete.
-    pub fn time(&mut self, call: CallId, kind: Option<&'static str>, now: Instant) {
-        if let Some(waiting) = self.calls.get_mut(&call) {
-            waiting.timed = kind.map(|kind| (kind, now));
+    pub fn start_timing(&mut self, call: CallId, kind: Option<&'static str>, now: Instant) {
+        if let Some(state) = self.calls.get_mut(&call) {
+            state.timing = kind.map(|kind| (kind, now));
         }
     }
 
     /// Returns the timeout of a call.
-    pub fn time_to_live(&self) -> Duration {
-        self.time_to_live
+    pub fn call_timeout(&self) -> Duration {
+        self.call_timeout
     }
 
     /// Returns the calls that can be sent to another leader.
-    pub fn of_leader(&self) -> Vec<(CallId, ResponseRecipient, PeerRequest)> {
+    pub fn leader_calls(&self) -> Vec<(CallId, ResponseRecipient, PeerRequest)> {
         let calls = self.calls.iter();
         calls
-            .filter_map(|(call, waiting)| Some((*call, waiting.recipient, waiting.asks_leader?)))
+            .filter_map(|(call, state)| Some((*call, state.recipient, state.leader_request?)))
             .collect()
     }
 
     /// Returns the leases for which a renewal waits.
     pub fn renewed(&self) -> BTreeSet<LeaseId> {
-        let asked = self
-            .calls
-            .values()
-            .filter_map(|waiting| waiting.asks_leader);
-        asked
+        let forwarded = self.calls.values().filter_map(|state| state.leader_request);
+        forwarded
             .filter_map(|request| match request {
                 PeerRequest::KeepAlive(request) => Some(LeaseId::new(request.id)),
                 PeerRequest::TimeToLive(_) | PeerRequest::Promote(_) => None,
@@ -229,19 +226,19 @@ impl Pending {
     }
 
     /// Creates a call id for a request that did not come from the host.
-    pub fn peer_call(&mut self) -> CallId {
-        self.peer_calls += 1;
-        CallId::new(INTERNAL_CALL_BIT | self.peer_calls)
+    pub fn next_internal_id(&mut self) -> CallId {
+        self.internal_calls += 1;
+        CallId::new(INTERNAL_CALL_BIT | self.internal_calls)
     }
 
     /// Returns the call that waits for a proposal.
-    pub fn call_of(&self, request: RequestId) -> Option<CallId> {
+    pub fn call_for_request(&self, request: RequestId) -> Option<CallId> {
         self.requests.get(&request).copied()
     }
 
     /// Returns true if a call forwarded by another member is already waiting.
-    pub fn is_asked(&self, from: MemberId, id: u64) -> bool {
-        self.of_peers.contains(&(from, id))
+    pub fn contains_peer_call(&self, from: MemberId, id: u64) -> bool {
+        self.peer_calls.contains(&(from, id))
     }
 
     /// Returns true if a call is still waiting.
@@ -250,24 +247,24 @@ impl Pending {
     }
 
     /// Returns the state of a waiting call.
-    pub fn get_mut(&mut self, call: CallId) -> Option<&mut Waiting> {
+    pub fn get_mut(&mut self, call: CallId) -> Option<&mut PendingCall> {
         self.calls.get_mut(&call)
     }
 
     /// Removes a call. Every call ends this way.
-    pub fn remove(&mut self, call: CallId) -> Option<Waiting> {
+    pub fn remove(&mut self, call: CallId) -> Option<PendingCall> {
         if !self.identities.is_empty() {
             self.identities.remove(&call);
         }
-        let waiting = self.calls.remove(&call)?;
-        self.bytes -= waiting.bytes;
-        if let Kind::Write(request) = waiting.kind {
+        let state = self.calls.remove(&call)?;
+        self.bytes -= state.bytes;
+        if let CallWait::Write(request) = state.kind {
             self.requests.remove(&request);
         }
-        if let ResponseRecipient::Peer(from, id) = waiting.recipient {
-            self.of_peers.remove(&(from, id));
+        if let ResponseRecipient::Peer(from, id) = state.recipient {
+            self.peer_calls.remove(&(from, id));
         }
-        Some(waiting)
+        Some(state)
     }
 
     /// Returns the earliest deadline. It may belong to a call that has ended.
@@ -278,12 +275,12 @@ impl Pending {
     /// Returns the next expired call.
     pub fn next_expired(&mut self, now: Instant) -> Option<CallId> {
         while let Some((deadline, call)) = self.deadlines.front().copied() {
-            let gone = !self.calls.contains_key(&call);
-            if deadline > now && !gone {
+            let has_ended = !self.calls.contains_key(&call);
+            if deadline > now && !has_ended {
                 return None;
             }
             self.deadlines.pop_front();
-            if !gone {
+            if !has_ended {
                 return Some(call);
             }
         }
@@ -291,10 +288,10 @@ impl Pending {
     }
 
     /// Returns the calls that wait for a physical compaction up to `revision`.
-    pub fn compacted(&self, revision: i64) -> Vec<CallId> {
+    pub fn compaction_waiters(&self, revision: i64) -> Vec<CallId> {
         self.calls
             .iter()
-            .filter(|(_, waiting)| waiting.compaction.is_some_and(|wanted| wanted <= revision))
+            .filter(|(_, state)| state.compaction.is_some_and(|target| target <= revision))
             .map(|(call, _)| *call)
             .collect()
     }
@@ -317,34 +314,36 @@ impl Pending {
     /// Returns the number of calls whose response goes to `recipient`.
     pub fn count(&self, recipient: ResponseRecipient) -> usize {
         let calls = self.calls.values();
-        calls
-            .filter(|waiting| waiting.recipient == recipient)
-            .count()
+        calls.filter(|state| state.recipient == recipient).count()
     }
 
     /// Asserts every invariant.
     pub fn check(&self) {
-        let bytes: usize = self.calls.values().map(|waiting| waiting.bytes).sum();
+        let bytes: usize = self.calls.values().map(|state| state.bytes).sum();
         assert_eq!(bytes, self.bytes, "bytes of proposals are counted once");
-        let asked = self
+        let forwarded = self
             .calls
             .values()
-            .filter_map(|waiting| match waiting.recipient {
+            .filter_map(|state| match state.recipient {
                 ResponseRecipient::Peer(from, id) => Some((from, id)),
                 ResponseRecipient::Client
-                | ResponseRecipient::Itself
+                | ResponseRecipient::Promotion
                 | ResponseRecipient::Refusals => None,
             });
-        let asked: Vec<_> = asked.collect();
-        assert_eq!(asked.len(), self.of_peers.len(), "no question waits twice");
+        let forwarded: Vec<_> = forwarded.collect();
+        assert_eq!(
+            forwarded.len(),
+            self.peer_calls.len(),
+            "no question waits twice"
+        );
         for (request, call) in &self.requests {
-            let waiting = self
+            let state = self
                 .calls
                 .get(call)
                 .expect("a request belongs to a waiting call");
             assert_eq!(
-                waiting.kind,
-                Kind::Write(*request),
+                state.kind,
+                CallWait::Write(*request),
                 "a request points to another call"
             );
         }

@@ -51,9 +51,9 @@ impl<B: Backend> Node<B> {
             && mutant!("moved-peer-looked-for-where-it-was")
         {
             for (id, urls) in members {
-                match self.known.iter().find(|(known, _)| known == id) {
+                match self.boot_peers.iter().find(|(peer, _)| peer == id) {
                     Some((_, old)) => urls.clone_from(old),
-                    None => self.known.push((*id, urls.clone())),
+                    None => self.boot_peers.push((*id, urls.clone())),
                 }
             }
         }

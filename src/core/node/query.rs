@@ -16,7 +16,7 @@ use crate::{
 
 /// Data for a status response that is not part of the state machine.
 #[derive(Debug)]
-pub struct Facts<'a> {
+pub struct StatusInputs<'a> {
     /// Raft's part of the status.
     pub raft: RaftStatus,
     /// Size of the backend.
@@ -28,7 +28,7 @@ pub struct Facts<'a> {
 }
 
 /// Serves a read from the current state.
-pub fn answer<B: Backend>(
+pub fn serve<B: Backend>(
     machine: &StateMachine<B>,
     request: Request,
     now: Instant,
@@ -129,9 +129,9 @@ fn leases<B: Backend>(machine: &StateMachine<B>) -> Vec<LeaseStatus> {
 }
 
 /// Returns the response to a status request.
-pub fn status<B: Backend>(machine: &StateMachine<B>, facts: &Facts<'_>) -> StatusResponse {
+pub fn status<B: Backend>(machine: &StateMachine<B>, inputs: &StatusInputs<'_>) -> StatusResponse {
     let mut errors = Vec::new();
-    if facts.raft.leader.is_none() {
+    if inputs.raft.leader.is_none() {
         errors.push(ApiError::NoLeader.text().to_owned());
     }
     for AlarmMember { member_id, alarm } in machine.alarms().list(AlarmType::None as i32) {
@@ -139,16 +139,16 @@ pub fn status<B: Backend>(machine: &StateMachine<B>, facts: &Facts<'_>) -> Statu
     }
     StatusResponse {
         header: header(machine.store().revision()),
-        version: facts.version.to_owned(),
-        db_size: facts.size.file_bytes.cast_signed(),
-        db_size_in_use: facts.size.used_bytes.cast_signed(),
-        db_size_quota: facts.quota_bytes,
-        leader: facts.raft.leader.map_or(0, MemberId::get),
-        raft_index: facts.raft.committed.get(),
+        version: inputs.version.to_owned(),
+        db_size: inputs.size.file_bytes.cast_signed(),
+        db_size_in_use: inputs.size.used_bytes.cast_signed(),
+        db_size_quota: inputs.quota_bytes,
+        leader: inputs.raft.leader.map_or(0, MemberId::get),
+        raft_index: inputs.raft.committed.get(),
         raft_applied_index: machine.applied_index().get(),
-        raft_term: facts.raft.term.get(),
+        raft_term: inputs.raft.term.get(),
         errors,
-        is_learner: facts.raft.is_learner,
+        is_learner: inputs.raft.is_learner,
         storage_version: storage_version(machine),
         downgrade_info: Some(downgrade_info(machine.cluster().downgrade())),
     }

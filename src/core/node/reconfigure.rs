@@ -2,8 +2,8 @@
 //!
 //! The frontend sends a `Reconfigure` through three actors. The network actor adds the connected
 //! members and the time of each connection. On a leader, consensus adds the log progress of each
-//! member. The applier then checks the change against the applied member set with `decide`. All of
-//! this happens in one step, so the state does not change in between.
+//! member. The applier then checks the change against the applied member set with `validate`.
+//! All of this happens in one step, so the state does not change in between.
 //!
 //! Invariant: this validation only provides early errors. The change is validated again when it is
 //! applied, based on replicated state only.
@@ -39,7 +39,7 @@ pub enum Change {
 
 impl Change {
     /// Returns the member change in a request.
-    pub fn of(request: Request) -> Self {
+    pub fn from_request(request: Request) -> Self {
         match request {
             Request::MemberAdd(request) => Self::Add(request),
             Request::MemberRemove(request) => Self::Remove(request),
@@ -50,7 +50,7 @@ impl Change {
     }
 
     /// Returns the request for a proposed change, or `None` if only the leader can validate it.
-    pub fn proposed(data: &Bytes) -> Option<Request> {
+    pub fn decode_request(data: &Bytes) -> Option<Request> {
         let command = ConfChangeCommand::decode(data.clone()).ok()?;
         let (id, peer_ur_ls) = (command.member_id, command.peer_urls);
         match Kind::try_from(command.kind).ok()? {
@@ -98,7 +98,7 @@ impl Reconfigure {
 /// Settings of this member for member changes. They affect only its proposals, not the application
 /// of entries.
 #[derive(Clone, Debug)]
-pub struct Rules {
+pub struct ReconfigureRules {
     member: MemberId,
     strict: bool,
     learners_max: usize,
@@ -106,7 +106,7 @@ pub struct Rules {
     joint: bool,
 }
 
-impl Rules {
+impl ReconfigureRules {
     /// Returns the rules from a configuration.
     pub fn new(config: &NodeConfig) -> Self {
         Self {
@@ -120,9 +120,9 @@ impl Rules {
 
     /// Returns the command to propose for a change, or the reason to reject it. The checks run in
     /// etcd's order.
-    pub fn decide(
+    pub fn validate(
         &self,
-        wanted: Reconfigure,
+        validation: Reconfigure,
         cluster: &Cluster,
         now: Instant,
         wall: WallTime,
@@ -132,7 +132,7 @@ impl Rules {
             connected,
             matched,
             ..
-        } = wanted;
+        } = validation;
         match change {
             Change::Add(request) => self.add(&request, cluster, &connected, now, wall),
             Change::Remove(request) => self.remove(&request, cluster, &connected, now),
@@ -151,7 +151,7 @@ impl Rules {
     ) -> Result<ConfChangeCommand, ApiError> {
         let urls = parse_urls(&request.peer_ur_ls).map_err(|_| ApiError::MemberBadUrls)?;
         let member = Member {
-            id: fresh_id(&urls, cluster, wall),
+            id: unused_member_id(&urls, cluster, wall),
             peer_urls: urls,
             learner: request.is_learner,
             ..Member::default()
@@ -162,7 +162,7 @@ impl Rules {
             // The new member is part of the quorum but is not running yet.
             let quorum = voters.len().div_ceil(2) + 1;
             let single = voters.len() == 1;
-            if !single && self.healthy(&voters, connected, now) < quorum {
+            if !single && self.healthy_count(&voters, connected, now) < quorum {
                 return Err(ApiError::Unhealthy);
             }
         }
@@ -189,12 +189,14 @@ impl Rules {
         let id = MemberId::new(request.id);
         if self.strict {
             cluster.strict_remove(id)?;
-            let votes = cluster.get(id).is_some_and(|member| !member.learner);
+            let is_voter = cluster.get(id).is_some_and(|member| !member.learner);
             // The removal of a disconnected member does not reduce the number of healthy ones.
             let is_up = id == self.member || connected.contains_key(&id);
             let voters = self.voters(cluster);
-            let staying = self.healthy(&voters, connected, now).saturating_sub(1);
-            if votes && is_up && staying < 1 + (voters.len() - 1) / 2 {
+            let remaining = self
+                .healthy_count(&voters, connected, now)
+                .saturating_sub(1);
+            if is_voter && is_up && remaining < 1 + (voters.len() - 1) / 2 {
                 return Err(ApiError::Unhealthy);
             }
         }
@@ -211,9 +213,9 @@ impl Rules {
         let id = MemberId::new(request.id);
         let matched = matched.ok_or(ApiError::NotLeader)?;
         let index = |id| matched.get(&id).map(|index| index.get());
-        let own = index(self.member).ok_or(ApiError::NotLeader)?;
-        let theirs = index(id).ok_or(ApiError::MemberNotFound)?;
-        if u128::from(theirs) * 100 < u128::from(own) * u128::from(READY_PERCENT) {
+        let leader_index = index(self.member).ok_or(ApiError::NotLeader)?;
+        let learner_index = index(id).ok_or(ApiError::MemberNotFound)?;
+        if u128::from(learner_index) * 100 < u128::from(leader_index) * u128::from(READY_PERCENT) {
             return Err(ApiError::LearnerNotReady);
         }
         if self.strict {
@@ -233,15 +235,16 @@ impl Rules {
 
     /// Returns the number of healthy members: this one, and those connected for at least
     /// `health_interval`.
-    fn healthy(
+    fn healthy_count(
         &self,
         members: &[MemberId],
         connected: &BTreeMap<MemberId, Instant>,
         now: Instant,
     ) -> usize {
-        let lasts = |since: &Instant| since.after(self.health_interval) < now;
-        let counts = |id: &&MemberId| **id == self.member || connected.get(id).is_some_and(lasts);
-        members.iter().filter(counts).count()
+        let is_stable = |since: &Instant| since.after(self.health_interval) < now;
+        let is_healthy =
+            |id: &&MemberId| **id == self.member || connected.get(id).is_some_and(is_stable);
+        members.iter().filter(is_healthy).count()
     }
 }
 
@@ -260,7 +263,7 @@ fn update(request: &MemberUpdateRequest, cluster: &Cluster) -> Result<ConfChange
 
 /// Returns a new member id, derived from the URLs and the time in seconds. Ids are never reused. If
 /// the id belongs to a removed member, the next second is tried.
-fn fresh_id(urls: &[String], cluster: &Cluster, wall: WallTime) -> MemberId {
+fn unused_member_id(urls: &[String], cluster: &Cluster, wall: WallTime) -> MemberId {
     let mut seconds = wall.as_nanos() / 1_000_000_000;
     loop {
         let id = member_id(urls, "", Some(seconds));

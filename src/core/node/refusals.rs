@@ -35,19 +35,19 @@ const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Default, Debug)]
 pub(super) struct Refusals {
     /// Requests that wait for the next barrier.
-    waiting: Vec<Held>,
+    next_round: Vec<DeferredRequest>,
     /// Requests that wait for the barrier in progress.
-    asked: Vec<Held>,
+    current_round: Vec<DeferredRequest>,
     /// Whether a barrier is in progress.
-    asks: bool,
+    barrier_in_flight: bool,
     /// Events that arrived on held streams.
-    said: BTreeMap<StreamId, Vec<Event>>,
+    stream_events: BTreeMap<StreamId, Vec<Event>>,
     bytes: usize,
 }
 
 /// A held request.
 #[derive(Debug)]
-enum Held {
+enum DeferredRequest {
     Call {
         call: CallId,
         credentials: Credentials,
@@ -62,24 +62,24 @@ enum Held {
 impl Refusals {
     /// Holds an event that authorization rejects. Returns any other event. A call that is rejected
     /// at once is returned as an invalid request.
-    pub(super) fn keep<B: Backend>(
+    pub(super) fn intercept<B: Backend>(
         &mut self,
         event: Event,
         machine: &StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) -> Option<Event> {
-        if !machine.auth().is_enabled() && !self.asks {
+        if !machine.auth().is_enabled() && !self.barrier_in_flight {
             return Some(event);
         }
-        let held = match event {
+        let deferred = match event {
             Event::Call {
                 call,
                 credentials,
                 request,
             } => match machine.admits(&credentials.identity, &request) {
-                Err(error) if self.waits(error, &request) => {
+                Err(error) if self.should_defer(error, &request) => {
                     self.bytes += bytes(&request);
-                    Held::Call {
+                    DeferredRequest::Call {
                         call,
                         credentials,
                         request,
@@ -94,9 +94,9 @@ impl Refusals {
             Event::StreamOpened {
                 stream,
                 credentials,
-            } if is_unknown(&credentials, machine) && self.has_space() => {
-                self.said.insert(stream, Vec::new());
-                Held::Stream {
+            } if has_unknown_token(&credentials, machine) && self.has_space() => {
+                self.stream_events.insert(stream, Vec::new());
+                DeferredRequest::Stream {
                     stream,
                     credentials,
                 }
@@ -104,13 +104,13 @@ impl Refusals {
             Event::StreamItem { stream, .. }
             | Event::StreamCredit { stream, .. }
             | Event::StreamClosed { stream } => {
-                let Some(said) = self.said.get_mut(&stream) else {
+                let Some(stream_events) = self.stream_events.get_mut(&stream) else {
                     return Some(event);
                 };
-                said.push(event);
+                stream_events.push(event);
                 return None;
             }
-            Event::Cancel { call } => return (!self.forget(call)).then_some(event),
+            Event::Cancel { call } => return (!self.remove_call(call)).then_some(event),
             event @ (Event::StreamOpened { .. }
             | Event::LeaderRequired { .. }
             | Event::LinkUp { .. }
@@ -119,11 +119,11 @@ impl Refusals {
             | Event::DiskDone { .. }
             | Event::Signal(_)) => return Some(event),
         };
-        if self.asks {
-            self.waiting.push(held);
+        if self.barrier_in_flight {
+            self.next_round.push(deferred);
         } else {
-            self.asks = true;
-            self.asked.push(held);
+            self.barrier_in_flight = true;
+            self.current_round.push(deferred);
             cx.tell(Mail::Frontend(FrontendInput::CatchUp));
         }
         None
@@ -137,23 +137,26 @@ impl Refusals {
         machine: &StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) -> Vec<Event> {
-        let asked = std::mem::replace(&mut self.asked, std::mem::take(&mut self.waiting));
-        self.asks = !self.asked.is_empty();
-        if self.asks {
+        let current_round = std::mem::replace(
+            &mut self.current_round,
+            std::mem::take(&mut self.next_round),
+        );
+        self.barrier_in_flight = !self.current_round.is_empty();
+        if self.barrier_in_flight {
             cx.tell(Mail::Frontend(FrontendInput::CatchUp));
         }
         // A CORRUPT alarm fails the request behind the barrier, but all entries are applied.
-        let failed = outcome.err().filter(|error| *error != ApiError::Corrupt);
+        let barrier_error = outcome.err().filter(|error| *error != ApiError::Corrupt);
         let mut released = Vec::new();
-        for held in asked {
-            match held {
-                Held::Call {
+        for deferred in current_round {
+            match deferred {
+                DeferredRequest::Call {
                     call,
                     credentials,
                     request,
                 } => {
                     self.bytes -= bytes(&request);
-                    let verdict = match failed {
+                    let verdict = match barrier_error {
                         Some(error) => Err(error),
                         None => machine
                             .admits(&credentials.identity, &request)
@@ -161,12 +164,12 @@ impl Refusals {
                     };
                     released.push(call_event(call, credentials, request, verdict));
                 }
-                Held::Stream {
+                DeferredRequest::Stream {
                     stream,
                     credentials,
                 } => {
-                    let said = self.said.remove(&stream).unwrap_or_default();
-                    if let Some(error) = failed {
+                    let stream_events = self.stream_events.remove(&stream).unwrap_or_default();
+                    if let Some(error) = barrier_error {
                         let item = StreamItem::End(error);
                         cx.emit(Effect::Stream { stream, item });
                         continue;
@@ -175,7 +178,7 @@ impl Refusals {
                         stream,
                         credentials,
                     });
-                    released.extend(said);
+                    released.extend(stream_events);
                 }
             }
         }
@@ -185,27 +188,27 @@ impl Refusals {
     /// Returns true if a request rejected with this error is held. Requests served from local state
     /// are rejected at once, so that this works without a quorum. The exception is an unknown
     /// token, which another member may have issued.
-    fn waits(&self, error: ApiError, request: &Request) -> bool {
-        let agreed = error == ApiError::InvalidAuthToken || !is_local(request);
-        agreed && self.has_space() && self.bytes + bytes(request) <= HELD_BYTES_MAX
+    fn should_defer(&self, error: ApiError, request: &Request) -> bool {
+        let needs_barrier = error == ApiError::InvalidAuthToken || !is_local(request);
+        needs_barrier && self.has_space() && self.bytes + bytes(request) <= HELD_BYTES_MAX
     }
 
     fn has_space(&self) -> bool {
-        let held = self.asked.len() + self.waiting.len();
-        held < bound!("requests that wait to be refused", HELD_REQUESTS_MAX)
+        let deferred = self.current_round.len() + self.next_round.len();
+        deferred < bound!("requests that wait to be refused", HELD_REQUESTS_MAX)
     }
 
     /// Removes a cancelled call. Returns true if the call was held.
-    fn forget(&mut self, gone: CallId) -> bool {
+    fn remove_call(&mut self, cancelled: CallId) -> bool {
         let mut found = false;
-        for held in [&mut self.asked, &mut self.waiting] {
-            held.retain(|held| match held {
-                Held::Call { call, request, .. } if *call == gone => {
+        for deferred in [&mut self.current_round, &mut self.next_round] {
+            deferred.retain(|deferred| match deferred {
+                DeferredRequest::Call { call, request, .. } if *call == cancelled => {
                     self.bytes -= bytes(request);
                     found = true;
                     false
                 }
-                Held::Call { .. } | Held::Stream { .. } => true,
+                DeferredRequest::Call { .. } | DeferredRequest::Stream { .. } => true,
             });
         }
         found
@@ -213,14 +216,17 @@ impl Refusals {
 
     /// Returns the number of held calls.
     pub(super) fn calls(&self) -> usize {
-        let held = self.asked.iter().chain(&self.waiting);
-        held.filter(|held| matches!(held, Held::Call { .. }))
+        let deferred = self.current_round.iter().chain(&self.next_round);
+        deferred
+            .filter(|deferred| matches!(deferred, DeferredRequest::Call { .. }))
             .count()
     }
 
     /// Asserts every invariant.
     pub(super) fn check(&self) {
-        assert!(self.asks || (self.waiting.is_empty() && self.said.is_empty()));
+        assert!(
+            self.barrier_in_flight || (self.next_round.is_empty() && self.stream_events.is_empty())
+        );
     }
 }
 
@@ -242,7 +248,7 @@ fn call_event(
     }
 }
 
-fn is_unknown<B: Backend>(credentials: &Credentials, machine: &StateMachine<B>) -> bool {
+fn has_unknown_token<B: Backend>(credentials: &Credentials, machine: &StateMachine<B>) -> bool {
     match &credentials.identity {
         Identity::Token(digest) => machine.auth().holder(digest).is_none(),
         Identity::Nobody

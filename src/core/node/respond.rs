@@ -13,17 +13,17 @@ use crate::{
 
 /// Configured names by member id.
 #[derive(Debug, Default)]
-pub struct Names(BTreeMap<MemberId, String>);
+pub struct MemberNames(BTreeMap<MemberId, String>);
 
-impl Names {
+impl MemberNames {
     /// Returns the names in the configuration.
-    pub fn told(members: &[InitialMember]) -> Self {
+    pub fn from_config(members: &[InitialMember]) -> Self {
         let members = members.iter();
         Self(members.map(|told| (told.id, told.name.clone())).collect())
     }
 
     /// Returns the name of a member.
-    pub fn of(&self, id: MemberId) -> Option<&str> {
+    pub fn get(&self, id: MemberId) -> Option<&str> {
         let name = self.0.get(&id)?;
         (!name.is_empty()).then_some(name)
     }
@@ -44,7 +44,7 @@ impl Names {
 /// when the request was executed.
 pub fn fill(
     response: &mut Response,
-    names: &Names,
+    names: &MemberNames,
     cluster: ClusterId,
     member: MemberId,
     term: Term,
@@ -101,11 +101,11 @@ pub fn fill(
         | Response::Health
         | Response::Metrics(_) => return,
     };
-    complete(header.get_or_insert_default(), cluster, member, term);
+    fill_header(header.get_or_insert_default(), cluster, member, term);
     names.fill(members);
 }
 
-fn complete(header: &mut ResponseHeader, cluster: ClusterId, member: MemberId, term: Term) {
+fn fill_header(header: &mut ResponseHeader, cluster: ClusterId, member: MemberId, term: Term) {
     header.cluster_id = cluster.get();
     header.member_id = member.get();
     header.raft_term = planted::lower_term(term.get());

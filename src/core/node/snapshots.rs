@@ -35,10 +35,10 @@ use std::{
 use bytes::Bytes;
 use fated_proto::fated::peer::{self, SnapshotAck, SnapshotChunk};
 
-use self::metrics::Metrics;
+use self::metrics::SnapshotMetrics;
 use super::{
     mail::{ApplierInput, ConsensusInput, FrontendInput, Mail, PeersInput, SnapshotsInput},
-    ticket::{Owner, Tickets},
+    ticket::{TicketOwner, Tickets},
 };
 use crate::{
     bound,
@@ -62,19 +62,19 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Snapshots {
     tickets: Tickets,
     next_id: SnapshotId,
-    jobs: BTreeMap<Ticket, Job>,
+    jobs: BTreeMap<Ticket, SnapshotJob>,
     /// Snapshots that wait for the applier's commit, then for being pinned.
     opening: BTreeMap<SnapshotId, SnapshotConsumer>,
     /// Snapshots pinned for clients, with the time of pinning.
     pinned: BTreeMap<SnapshotId, Instant>,
-    sending: BTreeMap<MemberId, Sending>,
-    receiving: Option<Receiving>,
-    leading: bool,
-    metrics: Metrics,
+    outgoing: BTreeMap<MemberId, OutgoingTransfer>,
+    incoming: Option<IncomingTransfer>,
+    is_leader: bool,
+    metrics: SnapshotMetrics,
 }
 
 #[derive(Debug)]
-enum Job {
+enum SnapshotJob {
     Opened(SnapshotId),
     ReadForClient(CallId),
     ReadForPeer(MemberId, SnapshotId),
@@ -91,7 +91,7 @@ enum SnapshotConsumer {
 
 /// An outgoing transfer to a peer.
 #[derive(Debug)]
-struct Sending {
+struct OutgoingTransfer {
     id: SnapshotId,
     term: Term,
     meta: SnapshotMeta,
@@ -103,12 +103,12 @@ struct Sending {
     /// Unacknowledged chunks, in order. The last chunk of the snapshot stays until it is installed.
     window: VecDeque<SnapshotChunk>,
     resend_at: Instant,
-    give_up_at: Instant,
+    abort_at: Instant,
 }
 
 /// An incoming transfer.
 #[derive(Debug)]
-struct Receiving {
+struct IncomingTransfer {
     from: MemberId,
     /// The sender's id of the snapshot, and the sender's term.
     remote: (u64, u64),
@@ -124,15 +124,15 @@ struct Receiving {
 impl Default for Snapshots {
     fn default() -> Self {
         Self {
-            tickets: Tickets::new(Owner::Snapshots),
+            tickets: Tickets::new(TicketOwner::Snapshots),
             next_id: SnapshotId::ZERO,
             jobs: BTreeMap::new(),
             opening: BTreeMap::new(),
             pinned: BTreeMap::new(),
-            sending: BTreeMap::new(),
-            receiving: None,
-            leading: false,
-            metrics: Metrics::default(),
+            outgoing: BTreeMap::new(),
+            incoming: None,
+            is_leader: false,
+            metrics: SnapshotMetrics::default(),
         }
     }
 }
@@ -141,7 +141,7 @@ impl Snapshots {
     /// Handles one input.
     pub fn on_input(&mut self, input: SnapshotsInput, cx: &mut Context<'_, Mail>) {
         match input {
-            SnapshotsInput::Wanted { peer, term } => self.on_wanted(peer, term, cx),
+            SnapshotsInput::Wanted { peer, term } => self.start_outgoing(peer, term, cx),
             SnapshotsInput::Cut { id, meta } => self.on_cut(id, meta, cx),
             SnapshotsInput::Chunk { from, chunk } => self.on_chunk(from, chunk, cx),
             SnapshotsInput::Ack { from, ack } => self.on_ack(from, &ack, cx),
@@ -155,12 +155,12 @@ impl Snapshots {
         }
     }
 
-    fn fresh_id(&mut self) -> SnapshotId {
+    fn allocate_id(&mut self) -> SnapshotId {
         self.next_id = self.next_id.next();
         self.next_id
     }
 
-    fn submit(&mut self, job: Job, op: DiskOp, cx: &mut Context<'_, Mail>) {
+    fn submit(&mut self, job: SnapshotJob, op: DiskOp, cx: &mut Context<'_, Mail>) {
         let ticket = self.tickets.issue();
         self.jobs.insert(ticket, job);
         cx.emit(Effect::Disk { ticket, op });
@@ -168,13 +168,13 @@ impl Snapshots {
 
     // ---- transfers to a peer ----
 
-    fn on_wanted(&mut self, peer: MemberId, term: Term, cx: &mut Context<'_, Mail>) {
-        if self.sending.contains_key(&peer) {
+    fn start_outgoing(&mut self, peer: MemberId, term: Term, cx: &mut Context<'_, Mail>) {
+        if self.outgoing.contains_key(&peer) {
             return;
         }
-        let id = self.fresh_id();
+        let id = self.allocate_id();
         self.opening.insert(id, SnapshotConsumer::Peer(peer));
-        let sending = Sending {
+        let outgoing = OutgoingTransfer {
             id,
             term,
             meta: SnapshotMeta::default(),
@@ -185,17 +185,17 @@ impl Snapshots {
             next_sequence: 0,
             window: VecDeque::new(),
             resend_at: cx.now.after(RESEND_INTERVAL),
-            give_up_at: cx.now.after(TRANSFER_TIMEOUT),
+            abort_at: cx.now.after(TRANSFER_TIMEOUT),
         };
-        self.sending.insert(peer, sending);
+        self.outgoing.insert(peer, outgoing);
         self.metrics.on_send(peer, cx.now);
         cx.tell(Mail::Applier(ApplierInput::Snapshot { id }));
     }
 
     fn on_cut(&mut self, id: SnapshotId, meta: SnapshotMeta, cx: &mut Context<'_, Mail>) {
         match self.opening.get(&id) {
-            Some(SnapshotConsumer::Peer(peer)) => match self.sending.get_mut(peer) {
-                Some(sending) if sending.id == id => sending.meta = meta,
+            Some(SnapshotConsumer::Peer(peer)) => match self.outgoing.get_mut(peer) {
+                Some(outgoing) if outgoing.id == id => outgoing.meta = meta,
                 Some(_) | None => {
                     self.opening.remove(&id);
                     return;
@@ -204,7 +204,7 @@ impl Snapshots {
             Some(SnapshotConsumer::Client(_)) => {}
             None => return,
         }
-        self.submit(Job::Opened(id), DiskOp::SnapshotOpen { id }, cx);
+        self.submit(SnapshotJob::Opened(id), DiskOp::SnapshotOpen { id }, cx);
     }
 
     fn on_opened(&mut self, id: SnapshotId, bytes_estimate: u64, cx: &mut Context<'_, Mail>) {
@@ -215,34 +215,38 @@ impl Snapshots {
                 cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
             Some(SnapshotConsumer::Peer(peer)) => {
-                if let Some(sending) = self.sending.get_mut(&peer).filter(|of| of.id == id) {
-                    sending.opened = true;
-                    log_transfer(cx, "sending database snapshot", peer, &sending.meta);
+                if let Some(outgoing) = self
+                    .outgoing
+                    .get_mut(&peer)
+                    .filter(|transfer| transfer.id == id)
+                {
+                    outgoing.opened = true;
+                    log_transfer(cx, "sending database snapshot", peer, &outgoing.meta);
                     self.read_next_chunk(peer, cx);
                 } else {
-                    self.submit(Job::Ignored, DiskOp::SnapshotClose { id }, cx);
+                    self.submit(SnapshotJob::Ignored, DiskOp::SnapshotClose { id }, cx);
                 }
             }
-            None => self.submit(Job::Ignored, DiskOp::SnapshotClose { id }, cx),
+            None => self.submit(SnapshotJob::Ignored, DiskOp::SnapshotClose { id }, cx),
         }
     }
 
     /// Reads the next chunk for a peer, unless the window is full.
     fn read_next_chunk(&mut self, peer: MemberId, cx: &mut Context<'_, Mail>) {
-        let Some(sending) = self.sending.get_mut(&peer) else {
+        let Some(outgoing) = self.outgoing.get_mut(&peer) else {
             return;
         };
-        let full = sending.window.len() as u64 >= bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX);
-        if !sending.opened || sending.reading || sending.read_all || full {
+        let full = outgoing.window.len() as u64 >= bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX);
+        if !outgoing.opened || outgoing.reading || outgoing.read_all || full {
             return;
         }
-        sending.reading = true;
+        outgoing.reading = true;
         let op = DiskOp::SnapshotRead {
-            id: sending.id,
-            cursor: sending.cursor.clone(),
+            id: outgoing.id,
+            cursor: outgoing.cursor.clone(),
             bytes_max: bound!(limits::SNAPSHOT_CHUNK_BYTES),
         };
-        let job = Job::ReadForPeer(peer, sending.id);
+        let job = SnapshotJob::ReadForPeer(peer, outgoing.id);
         self.submit(job, op, cx);
     }
 
@@ -254,65 +258,73 @@ impl Snapshots {
         next: Option<StoreCursor>,
         cx: &mut Context<'_, Mail>,
     ) {
-        let Some(sending) = self.sending.get_mut(&peer).filter(|of| of.id == id) else {
+        let Some(outgoing) = self
+            .outgoing
+            .get_mut(&peer)
+            .filter(|transfer| transfer.id == id)
+        else {
             return;
         };
-        sending.reading = false;
-        sending.read_all = next.is_none();
-        sending.cursor = next;
+        outgoing.reading = false;
+        outgoing.read_all = next.is_none();
+        outgoing.cursor = next;
         let chunk = SnapshotChunk {
             snapshot_id: id.get(),
-            term: sending.term.get(),
-            meta: Some(meta_to_wire(&sending.meta)),
-            sequence: sending.next_sequence,
+            term: outgoing.term.get(),
+            meta: Some(meta_to_wire(&outgoing.meta)),
+            sequence: outgoing.next_sequence,
             data,
-            last: sending.read_all,
+            last: outgoing.read_all,
         };
-        sending.next_sequence += 1;
-        sending.window.push_back(chunk.clone());
+        outgoing.next_sequence += 1;
+        outgoing.window.push_back(chunk.clone());
         cx.tell(Mail::Peers(PeersInput::SnapshotChunk { to: peer, chunk }));
         self.read_next_chunk(peer, cx);
     }
 
     fn on_ack(&mut self, from: MemberId, ack: &SnapshotAck, cx: &mut Context<'_, Mail>) {
-        let Some(sending) = self.sending.get_mut(&from) else {
+        let Some(outgoing) = self.outgoing.get_mut(&from) else {
             return;
         };
-        if sending.id.get() != ack.snapshot_id || sending.term.get() != ack.term {
+        if outgoing.id.get() != ack.snapshot_id || outgoing.term.get() != ack.term {
             return;
         }
         if ack.installed || ack.failed {
-            self.end_sending(from, ack.installed, cx);
+            self.finish_outgoing(from, ack.installed, cx);
             return;
         }
-        let before = sending.window.len();
-        while sending
+        let before = outgoing.window.len();
+        while outgoing
             .window
             .front()
-            .is_some_and(|chunk| chunk.sequence < ack.next_sequence && !stays(chunk))
+            .is_some_and(|chunk| chunk.sequence < ack.next_sequence && !is_retained(chunk))
         {
-            sending.window.pop_front();
+            outgoing.window.pop_front();
         }
-        if sending.window.len() < before {
-            sending.resend_at = cx.now.after(RESEND_INTERVAL);
+        if outgoing.window.len() < before {
+            outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
         }
         // The receiver is alive and has the transfer. Installing a large snapshot can take long.
-        sending.give_up_at = cx.now.after(TRANSFER_TIMEOUT);
+        outgoing.abort_at = cx.now.after(TRANSFER_TIMEOUT);
         self.read_next_chunk(from, cx);
     }
 
-    fn end_sending(&mut self, peer: MemberId, ok: bool, cx: &mut Context<'_, Mail>) {
-        let Some(sending) = self.sending.remove(&peer) else {
+    fn finish_outgoing(&mut self, peer: MemberId, ok: bool, cx: &mut Context<'_, Mail>) {
+        let Some(outgoing) = self.outgoing.remove(&peer) else {
             return;
         };
         self.metrics.on_sent(peer, ok, cx.now);
-        if sending.opened {
-            self.submit(Job::Ignored, DiskOp::SnapshotClose { id: sending.id }, cx);
+        if outgoing.opened {
+            self.submit(
+                SnapshotJob::Ignored,
+                DiskOp::SnapshotClose { id: outgoing.id },
+                cx,
+            );
         }
         if ok {
-            log_transfer(cx, "sent database snapshot", peer, &sending.meta);
+            log_transfer(cx, "sent database snapshot", peer, &outgoing.meta);
         }
-        let index = sending.meta.id.index;
+        let index = outgoing.meta.id.index;
         cx.tell(Mail::Consensus(ConsensusInput::SnapshotDone {
             peer,
             index,
@@ -321,11 +333,12 @@ impl Snapshots {
     }
 
     fn on_role(&mut self, role: RoleChange, cx: &mut Context<'_, Mail>) {
-        let was = std::mem::replace(&mut self.leading, role.role == crate::raft::Role::Leader);
-        if was && !self.leading {
-            let peers: Vec<_> = self.sending.keys().copied().collect();
+        let was_leader =
+            std::mem::replace(&mut self.is_leader, role.role == crate::raft::Role::Leader);
+        if was_leader && !self.is_leader {
+            let peers: Vec<_> = self.outgoing.keys().copied().collect();
             for peer in peers {
-                self.end_sending(peer, false, cx);
+                self.finish_outgoing(peer, false, cx);
             }
         }
     }
@@ -338,14 +351,14 @@ impl Snapshots {
         };
         let remote = (chunk.snapshot_id, chunk.term);
         let known = self
-            .receiving
+            .incoming
             .as_ref()
-            .is_some_and(|receiving| receiving.from == from && receiving.remote == remote);
+            .is_some_and(|incoming| incoming.from == from && incoming.remote == remote);
         if !known {
             let busy = self
-                .receiving
+                .incoming
                 .as_ref()
-                .is_some_and(|receiving| receiving.sealed);
+                .is_some_and(|incoming| incoming.sealed);
             // The sealed snapshot is being installed. The next transfer has to wait for that.
             if busy {
                 return;
@@ -362,48 +375,46 @@ impl Snapshots {
                 cx.tell(Mail::Peers(PeersInput::SnapshotAck { to: from, ack }));
                 return;
             }
-            self.begin_receiving(from, remote, meta, cx);
+            self.start_incoming(from, remote, meta, cx);
         }
-        let Some(receiving) = &mut self.receiving else {
+        let Some(incoming) = &mut self.incoming else {
             return;
         };
-        if receiving.sealed || chunk.sequence != receiving.next_sequence {
+        if incoming.sealed || chunk.sequence != incoming.next_sequence {
             // The chunk is early, late or a duplicate. The acknowledgment contains the sequence
             // number to continue with.
             self.ack(cx);
             return;
         }
-        receiving.next_sequence += 1;
-        receiving.sealed = chunk.last;
-        let id = receiving.local;
-        self.submit(
-            Job::Staged(id),
-            DiskOp::StageWrite {
-                id,
-                data: chunk.data,
-            },
-            cx,
-        );
+        incoming.next_sequence += 1;
+        incoming.sealed = chunk.last;
+        let id = incoming.local;
+        let data = chunk.data;
+        self.submit(SnapshotJob::Staged(id), DiskOp::StageWrite { id, data }, cx);
         if chunk.last {
-            self.submit(Job::Sealed(id), DiskOp::StageSeal { id }, cx);
+            self.submit(SnapshotJob::Sealed(id), DiskOp::StageSeal { id }, cx);
         }
     }
 
-    fn begin_receiving(
+    fn start_incoming(
         &mut self,
         from: MemberId,
         remote: (u64, u64),
         meta: SnapshotMeta,
         cx: &mut Context<'_, Mail>,
     ) {
-        if let Some(old) = self.receiving.take() {
+        if let Some(old) = self.incoming.take() {
             self.metrics.on_received(old.from, false, cx.now);
-            self.submit(Job::Ignored, DiskOp::StageDrop { id: old.local }, cx);
+            self.submit(
+                SnapshotJob::Ignored,
+                DiskOp::StageDrop { id: old.local },
+                cx,
+            );
         }
-        let local = self.fresh_id();
+        let local = self.allocate_id();
         log_transfer(cx, "receiving database snapshot", from, &meta);
         self.metrics.on_receive(from, cx.now);
-        self.receiving = Some(Receiving {
+        self.incoming = Some(IncomingTransfer {
             from,
             remote,
             local,
@@ -412,46 +423,53 @@ impl Snapshots {
             staged: 0,
             sealed: false,
         });
-        self.submit(Job::Ignored, DiskOp::StageOpen { id: local }, cx);
+        self.submit(SnapshotJob::Ignored, DiskOp::StageOpen { id: local }, cx);
     }
 
     fn ack(&mut self, cx: &mut Context<'_, Mail>) {
-        let Some(receiving) = &self.receiving else {
-            return;
-        };
-        send_ack(receiving, receiving.staged, false, false, cx);
+        if let Some(incoming) = &self.incoming {
+            send_ack(incoming, TransferStatus::InProgress, cx);
+        }
     }
 
     fn on_staged(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(receiving) = self.receiving.as_mut().filter(|of| of.local == id) {
-            receiving.staged += 1;
+        if let Some(incoming) = self
+            .incoming
+            .as_mut()
+            .filter(|transfer| transfer.local == id)
+        {
+            incoming.staged += 1;
             self.ack(cx);
         }
     }
 
     fn on_sealed(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(receiving) = self.receiving.as_ref().filter(|of| of.local == id) {
-            self.metrics.on_received(receiving.from, true, cx.now);
+        if let Some(incoming) = self
+            .incoming
+            .as_ref()
+            .filter(|transfer| transfer.local == id)
+        {
+            self.metrics.on_received(incoming.from, true, cx.now);
             cx.tell(Mail::Consensus(ConsensusInput::Restore {
                 snapshot: id,
-                meta: receiving.meta.clone(),
-                from: receiving.from,
-                term: Term::new(receiving.remote.1),
+                meta: incoming.meta.clone(),
+                from: incoming.from,
+                term: Term::new(incoming.remote.1),
             }));
         }
     }
 
     /// Drops a staged snapshot that is no longer needed, because the log is ahead of it.
     fn on_stale(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(receiving) = self.receiving.take_if(|of| of.local == id) {
-            self.submit(Job::Ignored, DiskOp::StageDrop { id }, cx);
-            send_ack(&receiving, receiving.next_sequence, true, false, cx);
+        if let Some(incoming) = self.incoming.take_if(|transfer| transfer.local == id) {
+            self.submit(SnapshotJob::Ignored, DiskOp::StageDrop { id }, cx);
+            send_ack(&incoming, TransferStatus::Installed, cx);
         }
     }
 
     fn on_installed(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(receiving) = self.receiving.take_if(|of| of.local == id) {
-            send_ack(&receiving, receiving.next_sequence, true, false, cx);
+        if let Some(incoming) = self.incoming.take_if(|transfer| transfer.local == id) {
+            send_ack(&incoming, TransferStatus::Installed, cx);
         }
     }
 
@@ -463,7 +481,7 @@ impl Snapshots {
             cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
             return;
         }
-        let id = self.fresh_id();
+        let id = self.allocate_id();
         self.opening.insert(id, SnapshotConsumer::Client(call));
         cx.tell(Mail::Applier(ApplierInput::Snapshot { id }));
     }
@@ -485,13 +503,13 @@ impl Snapshots {
             cursor,
             bytes_max: bound!(limits::SNAPSHOT_READ_BYTES),
         };
-        self.submit(Job::ReadForClient(call), op, cx);
+        self.submit(SnapshotJob::ReadForClient(call), op, cx);
     }
 
     fn on_close(&mut self, call: Option<CallId>, id: SnapshotId, cx: &mut Context<'_, Mail>) {
         if let Some(since) = self.pinned.remove(&id) {
             self.metrics.on_backup(cx.now.since(since));
-            self.submit(Job::Ignored, DiskOp::SnapshotClose { id }, cx);
+            self.submit(SnapshotJob::Ignored, DiskOp::SnapshotClose { id }, cx);
         }
         if let Some(call) = call {
             let result = Ok(Response::SnapshotClosed);
@@ -516,93 +534,97 @@ impl Snapshots {
             Err(error) => return self.on_failed(&job, error, cx),
         };
         match (job, outcome) {
-            (Job::Opened(id), DiskOutcome::SnapshotOpened { bytes_estimate }) => {
+            (SnapshotJob::Opened(id), DiskOutcome::SnapshotOpened { bytes_estimate }) => {
                 self.on_opened(id, bytes_estimate, cx);
             }
-            (Job::ReadForClient(call), DiskOutcome::SnapshotChunk { data, next }) => {
+            (SnapshotJob::ReadForClient(call), DiskOutcome::SnapshotChunk { data, next }) => {
                 let result = Ok(Response::SnapshotChunk { data, next });
                 cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
-            (Job::ReadForPeer(peer, id), DiskOutcome::SnapshotChunk { data, next }) => {
+            (SnapshotJob::ReadForPeer(peer, id), DiskOutcome::SnapshotChunk { data, next }) => {
                 self.on_peer_chunk(peer, id, data, next, cx);
             }
-            (Job::Staged(id), _) => self.on_staged(id, cx),
-            (Job::Sealed(id), _) => self.on_sealed(id, cx),
-            (Job::Ignored, _) => {}
+            (SnapshotJob::Staged(id), _) => self.on_staged(id, cx),
+            (SnapshotJob::Sealed(id), _) => self.on_sealed(id, cx),
+            (SnapshotJob::Ignored, _) => {}
             (job, outcome) => unreachable!("{job:?} completed with {outcome:?}"),
         }
     }
 
     /// Handles a failed disk operation. A damaged incoming snapshot is requested again, and a
     /// device error halts the member.
-    fn on_failed(&mut self, job: &Job, error: DiskError, cx: &mut Context<'_, Mail>) {
+    fn on_failed(&mut self, job: &SnapshotJob, error: DiskError, cx: &mut Context<'_, Mail>) {
         match (job, error.kind) {
             (
-                Job::Staged(id) | Job::Sealed(id),
+                SnapshotJob::Staged(id) | SnapshotJob::Sealed(id),
                 DiskErrorKind::Corrupt | DiskErrorKind::Missing,
             ) => {
-                if let Some(receiving) = self.receiving.take_if(|of| of.local == *id) {
-                    self.metrics.on_received(receiving.from, false, cx.now);
+                if let Some(incoming) = self.incoming.take_if(|transfer| transfer.local == *id) {
+                    self.metrics.on_received(incoming.from, false, cx.now);
                     log_transfer(
                         cx,
                         "refused a damaged snapshot",
-                        receiving.from,
-                        &receiving.meta,
+                        incoming.from,
+                        &incoming.meta,
                     );
-                    send_ack(&receiving, 0, false, true, cx);
-                    self.submit(Job::Ignored, DiskOp::StageDrop { id: *id }, cx);
+                    send_ack(&incoming, TransferStatus::Failed, cx);
+                    self.submit(SnapshotJob::Ignored, DiskOp::StageDrop { id: *id }, cx);
                 }
             }
-            (Job::ReadForClient(call), DiskErrorKind::Missing) => {
+            (SnapshotJob::ReadForClient(call), DiskErrorKind::Missing) => {
                 let result = Err(ApiError::Canceled);
                 cx.tell(Mail::Frontend(FrontendInput::Answer {
                     call: *call,
                     result,
                 }));
             }
-            (Job::ReadForPeer(peer, id), DiskErrorKind::Missing) => {
-                if self.sending.get(peer).is_some_and(|of| of.id == *id) {
-                    self.end_sending(*peer, false, cx);
+            (SnapshotJob::ReadForPeer(peer, id), DiskErrorKind::Missing) => {
+                if self
+                    .outgoing
+                    .get(peer)
+                    .is_some_and(|transfer| transfer.id == *id)
+                {
+                    self.finish_outgoing(*peer, false, cx);
                 }
             }
-            (Job::Ignored, DiskErrorKind::Missing) => {}
+            (SnapshotJob::Ignored, DiskErrorKind::Missing) => {}
             (_, _) => cx.emit(Effect::Halt(Fault::Disk(error))),
         }
     }
 
     /// Returns the time of the next retransmission or abort.
     pub fn deadline(&self) -> Option<Instant> {
-        self.sending
+        self.outgoing
             .values()
-            .map(|sending| sending.resend_at.min(sending.give_up_at))
+            .map(|outgoing| outgoing.resend_at.min(outgoing.abort_at))
             .min()
     }
 
     /// Resends unacknowledged chunks, and aborts transfers without any acknowledgment.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
-        let mut stuck = Vec::new();
-        for (peer, sending) in &mut self.sending {
-            if sending.give_up_at <= cx.now {
-                stuck.push(*peer);
-            } else if sending.resend_at <= cx.now {
-                sending.resend_at = cx.now.after(RESEND_INTERVAL);
-                let passed = usize::from(mutant!("lost-chunk-not-repeated"));
-                for chunk in sending.window.iter().skip(passed) {
+        let mut timed_out = Vec::new();
+        for (peer, outgoing) in &mut self.outgoing {
+            if outgoing.abort_at <= cx.now {
+                timed_out.push(*peer);
+            } else if outgoing.resend_at <= cx.now {
+                outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
+                let skipped = usize::from(mutant!("lost-chunk-not-repeated"));
+                for chunk in outgoing.window.iter().skip(skipped) {
                     let chunk = chunk.clone();
                     cx.tell(Mail::Peers(PeersInput::SnapshotChunk { to: *peer, chunk }));
                 }
             }
         }
-        for peer in stuck {
-            self.end_sending(peer, false, cx);
+        for peer in timed_out {
+            self.finish_outgoing(peer, false, cx);
         }
     }
 
     /// Asserts every invariant.
     pub fn check(&self) {
-        for sending in self.sending.values() {
+        for outgoing in self.outgoing.values() {
             assert!(
-                sending.window.len() as u64 <= bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX),
+                outgoing.window.len() as u64 <= bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX),
                 "more chunks are on their way than may be"
             );
         }
@@ -610,27 +632,34 @@ impl Snapshots {
 }
 
 /// Returns true if a chunk is kept after its acknowledgment.
-fn stays(chunk: &SnapshotChunk) -> bool {
+fn is_retained(chunk: &SnapshotChunk) -> bool {
     chunk.last && !mutant!("acknowledged-images-forgotten")
 }
 
-fn send_ack(
-    receiving: &Receiving,
-    next_sequence: u64,
-    installed: bool,
-    failed: bool,
-    cx: &mut Context<'_, Mail>,
-) {
-    let (snapshot_id, term) = receiving.remote;
+/// State of an incoming transfer, as reported to the sender.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TransferStatus {
+    InProgress,
+    Installed,
+    Failed,
+}
+
+fn send_ack(incoming: &IncomingTransfer, status: TransferStatus, cx: &mut Context<'_, Mail>) {
+    let next_sequence = match status {
+        TransferStatus::InProgress => incoming.staged,
+        TransferStatus::Installed => incoming.next_sequence,
+        TransferStatus::Failed => 0,
+    };
+    let (snapshot_id, term) = incoming.remote;
     let ack = SnapshotAck {
         snapshot_id,
         term,
         next_sequence,
-        installed,
-        failed,
+        installed: status == TransferStatus::Installed,
+        failed: status == TransferStatus::Failed,
     };
     cx.tell(Mail::Peers(PeersInput::SnapshotAck {
-        to: receiving.from,
+        to: incoming.from,
         ack,
     }));
 }

@@ -41,7 +41,7 @@ struct Member {
     ready: bool,
 }
 
-struct World {
+struct TestCluster {
     now: u64,
     order: u64,
     queue: BTreeMap<(u64, u64), (usize, u64, Event)>,
@@ -83,7 +83,7 @@ impl Member {
     }
 }
 
-impl World {
+impl TestCluster {
     fn new(size: usize, config: NodeConfig) -> Self {
         let initial_members = (0..size)
             .map(|member| InitialMember {

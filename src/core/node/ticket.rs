@@ -5,7 +5,7 @@ use crate::kernel::Ticket;
 
 /// Actor that waits for a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Owner {
+pub enum TicketOwner {
     Journal,
     Applier,
     Snapshots,
@@ -16,13 +16,13 @@ const OWNER_COUNT: u64 = 4;
 /// Issues the tickets of one owner.
 #[derive(Debug)]
 pub struct Tickets {
-    owner: Owner,
+    owner: TicketOwner,
     issued: u64,
 }
 
 impl Tickets {
     /// Creates a counter that has issued no tickets.
-    pub const fn new(owner: Owner) -> Self {
+    pub const fn new(owner: TicketOwner) -> Self {
         Self { owner, issued: 0 }
     }
 
@@ -30,20 +30,20 @@ impl Tickets {
     pub fn issue(&mut self) -> Ticket {
         self.issued += 1;
         let owner = match self.owner {
-            Owner::Journal => 0,
-            Owner::Applier => 1,
-            Owner::Snapshots => 2,
+            TicketOwner::Journal => 0,
+            TicketOwner::Applier => 1,
+            TicketOwner::Snapshots => 2,
         };
         Ticket::new(self.issued * OWNER_COUNT + owner)
     }
 }
 
 /// Returns the owner of a ticket, or `None` for a number that no owner issues.
-pub fn owner_of(ticket: Ticket) -> Option<Owner> {
+pub fn owner_of(ticket: Ticket) -> Option<TicketOwner> {
     match ticket.get() % OWNER_COUNT {
-        0 => Some(Owner::Journal),
-        1 => Some(Owner::Applier),
-        2 => Some(Owner::Snapshots),
+        0 => Some(TicketOwner::Journal),
+        1 => Some(TicketOwner::Applier),
+        2 => Some(TicketOwner::Snapshots),
         _ => None,
     }
 }

@@ -17,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use fated_proto::fated::{
-    auth::{AuthCommand, Tokens as Listed, auth_command::Action},
+    auth::{AuthCommand, Tokens as TokenList, auth_command::Action},
     command::command::Body,
 };
 
@@ -36,21 +36,21 @@ const TOKENS_PER_ENTRY_MAX: usize = 1000;
 /// Time for which uses are collected before they are proposed.
 const USE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Interval after which a proposal without effect is repeated.
-const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+const REPROPOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks the last use of each token. See the module documentation.
 #[derive(Debug)]
 pub(super) struct Tokens {
     member: MemberId,
     time_to_live: Duration,
-    leading: Option<Term>,
+    leader_term: Option<Term>,
     /// Time of the last recorded use of each token.
-    used: BTreeMap<TokenDigest, Instant>,
+    last_use: BTreeMap<TokenDigest, Instant>,
     order: BTreeSet<(Instant, TokenDigest)>,
     /// Tokens whose use has not been proposed yet.
-    untold: Vec<TokenDigest>,
-    tell_at: Option<Instant>,
-    end_next: Instant,
+    unreported: Vec<TokenDigest>,
+    report_at: Option<Instant>,
+    next_revoke_at: Instant,
 }
 
 impl Tokens {
@@ -58,14 +58,14 @@ impl Tokens {
         let mut tokens = Self {
             member: config.member,
             time_to_live: config.token_time_to_live,
-            leading: None,
-            used: BTreeMap::new(),
+            leader_term: None,
+            last_use: BTreeMap::new(),
             order: BTreeSet::new(),
-            untold: Vec::new(),
-            tell_at: None,
-            end_next: Instant::ZERO,
+            unreported: Vec::new(),
+            report_at: None,
+            next_revoke_at: Instant::ZERO,
         };
-        tokens.begin_anew(auth, Instant::ZERO);
+        tokens.reset(auth, Instant::ZERO);
         tokens
     }
 
@@ -78,14 +78,14 @@ impl Tokens {
     ) {
         match input {
             TokensInput::Role(role) => {
-                self.leading = (role.role == Role::Leader).then_some(role.term);
+                self.leader_term = (role.role == Role::Leader).then_some(role.term);
             }
             TokensInput::Used(tokens) => {
                 for token in tokens {
                     self.set_used(token, cx.now);
                 }
             }
-            TokensInput::Installed => self.begin_anew(auth, cx.now),
+            TokensInput::Installed => self.reset(auth, cx.now),
         }
     }
 
@@ -95,18 +95,18 @@ impl Tokens {
             return;
         };
         // A token that is missing here was issued a moment ago.
-        let Some(used) = self.used.get(token) else {
+        let Some(last_use) = self.last_use.get(token) else {
             return;
         };
-        if used.after(self.time_to_live / 4) <= now {
+        if last_use.after(self.time_to_live / 4) <= now {
             self.set_used(*token, now);
-            self.untold.push(*token);
-            self.tell_at.get_or_insert(now.after(USE_BATCH_DELAY));
+            self.unreported.push(*token);
+            self.report_at.get_or_insert(now.after(USE_BATCH_DELAY));
         }
     }
 
-    fn begin_anew(&mut self, auth: &AuthStore, now: Instant) {
-        self.used.clear();
+    fn reset(&mut self, auth: &AuthStore, now: Instant) {
+        self.last_use.clear();
         self.order.clear();
         for token in auth.tokens() {
             self.set_used(*token, now);
@@ -114,7 +114,7 @@ impl Tokens {
     }
 
     fn set_used(&mut self, token: TokenDigest, now: Instant) {
-        if let Some(before) = self.used.insert(token, now) {
+        if let Some(before) = self.last_use.insert(token, now) {
             self.order.remove(&(before, token));
         }
         self.order.insert((now, token));
@@ -122,56 +122,59 @@ impl Tokens {
 
     /// Returns the expiry of a token with this last recorded use. Members report uses only every
     /// quarter of the TTL, so the actual last use can be that much later.
-    fn end_of(&self, used: Instant) -> Instant {
-        used.after(self.time_to_live + self.time_to_live / 4)
+    fn expiry(&self, last_use: Instant) -> Instant {
+        last_use.after(self.time_to_live + self.time_to_live / 4)
     }
 
     /// Returns the time at which `on_deadline` is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let first = self.order.first().map(|(used, _)| self.end_of(*used));
+        let first = self
+            .order
+            .first()
+            .map(|(last_use, _)| self.expiry(*last_use));
         // Other members only remove expired tokens from this table, which is not urgent.
-        let first = first.map(|end| match self.leading {
-            Some(_) => end.max(self.end_next),
+        let first = first.map(|end| match self.leader_term {
+            Some(_) => end.max(self.next_revoke_at),
             None => end.after(self.time_to_live),
         });
-        [self.tell_at, first].into_iter().flatten().min()
+        [self.report_at, first].into_iter().flatten().min()
     }
 
     /// Proposes the collected uses. The leader also proposes to revoke expired tokens.
     pub(super) fn on_deadline(&mut self, auth: &AuthStore, cx: &mut Context<'_, Mail>) {
-        if self.tell_at.take_if(|at| *at <= cx.now).is_some() {
-            let untold = std::mem::take(&mut self.untold);
-            for tokens in untold.chunks(TOKENS_PER_ENTRY_MAX) {
-                self.propose(Action::TokensUsed(listed(tokens)), cx);
+        if self.report_at.take_if(|at| *at <= cx.now).is_some() {
+            let unreported = std::mem::take(&mut self.unreported);
+            for tokens in unreported.chunks(TOKENS_PER_ENTRY_MAX) {
+                self.propose(Action::TokensUsed(token_list(tokens)), cx);
             }
         }
-        let mut over = Vec::new();
-        while let Some((used, token)) = self.order.first().copied()
-            && self.end_of(used) <= cx.now
-            && over.len() < TOKENS_PER_ENTRY_MAX
+        let mut expired = Vec::new();
+        while let Some((last_use, token)) = self.order.first().copied()
+            && self.expiry(last_use) <= cx.now
+            && expired.len() < TOKENS_PER_ENTRY_MAX
         {
-            let gone = auth.holder(&token).is_none();
-            if gone {
-                self.order.remove(&(used, token));
-                self.used.remove(&token);
+            let is_revoked = auth.holder(&token).is_none();
+            if is_revoked {
+                self.order.remove(&(last_use, token));
+                self.last_use.remove(&token);
                 continue;
             }
-            if self.leading.is_none() {
+            if self.leader_term.is_none() {
                 // The leader revokes the token if it has expired. This member checks again later.
                 self.set_used(token, cx.now);
                 continue;
             }
-            over.push((used, token));
-            self.order.remove(&(used, token));
+            expired.push((last_use, token));
+            self.order.remove(&(last_use, token));
         }
-        if over.is_empty() {
+        if expired.is_empty() {
             return;
         }
         // The tokens stay in the table until their revocation is applied.
-        let tokens: Vec<TokenDigest> = over.iter().map(|(_, token)| *token).collect();
-        self.order.extend(over);
-        self.end_next = cx.now.after(PROPOSE_AGAIN);
-        self.propose(Action::TokensEnded(listed(&tokens)), cx);
+        let tokens: Vec<TokenDigest> = expired.iter().map(|(_, token)| *token).collect();
+        self.order.extend(expired);
+        self.next_revoke_at = cx.now.after(REPROPOSE_INTERVAL);
+        self.propose(Action::TokensEnded(token_list(&tokens)), cx);
     }
 
     /// Proposes an entry about tokens. No call waits for it, so all such entries use request id 0.
@@ -189,9 +192,9 @@ impl Tokens {
     }
 }
 
-fn listed(tokens: &[TokenDigest]) -> Listed {
+fn token_list(tokens: &[TokenDigest]) -> TokenList {
     let tokens = tokens.iter();
-    Listed {
+    TokenList {
         tokens: tokens
             .map(|token| Bytes::copy_from_slice(token.as_bytes()))
             .collect(),

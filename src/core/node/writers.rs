@@ -7,14 +7,14 @@ use crate::{backend::Backend, kernel::WallTime};
 
 /// Whether proposed writes carry their writer and time.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Writers {
-    kept: bool,
+pub(super) struct WriterTracking {
+    enabled: bool,
 }
 
-impl Writers {
+impl WriterTracking {
     /// Returns the time to record in a write, in milliseconds. Zero if writers are not recorded.
     pub fn written_at(self, wall: WallTime) -> i64 {
-        match self.kept {
+        match self.enabled {
             true => wall.as_millis().cast_signed(),
             false => 0,
         }
@@ -28,9 +28,9 @@ impl<B: Backend> Node<B> {
             return;
         }
         // If revisions with writers exist, members that cannot store them are not admitted.
-        let has_any = self.applier.machine().store().has_writers();
-        let kept = has_any || self.peers.members_without_writers().next().is_none();
-        self.frontend.set_writers(Writers { kept });
-        self.leases.writers = Writers { kept };
+        let has_writers = self.applier.machine().store().has_writers();
+        let enabled = has_writers || self.peers.members_without_writers().next().is_none();
+        self.frontend.set_writers(WriterTracking { enabled });
+        self.leases.writers = WriterTracking { enabled };
     }
 }

@@ -30,29 +30,29 @@ const REMOVAL_SHARE: u64 = 96;
 /// Number of pages that removals may always change, even in a small store.
 const PAGES_MIN: usize = 42;
 /// Pause between a commit and an early one for removals, as a multiple of the first one's duration.
-const PAUSE_TIMES: u32 = 5;
+const PAUSE_FACTOR: u32 = 5;
 
 /// Returns the limit for the removals of one batch, in quarters of a page. `used_bytes` is the
 /// number of bytes in use in the store.
 pub fn quarters_max(used_bytes: u64) -> usize {
     let pages = usize::try_from(used_bytes / PAGE_BYTES / REMOVAL_SHARE);
-    let pages = pages.map_or(usize::MAX, |most| most.max(PAGES_MIN));
+    let pages = pages.map_or(usize::MAX, |count| count.max(PAGES_MIN));
     pages.saturating_mul(QUARTERS_PER_PAGE)
 }
 
 /// Removals in the open batch.
 #[derive(Debug, Default)]
-pub(super) struct Removals {
+pub(super) struct BatchRemovals {
     /// Amount of data that they change, in quarters of a page.
     pub(super) quarters: usize,
     /// Earliest time at which the open batch may be committed early for more removals.
-    pub(super) cut_at: Instant,
+    pub(super) commit_at: Instant,
 }
 
-impl Removals {
+impl BatchRemovals {
     /// Sets the pause before the next early commit.
-    pub(super) fn on_committed(&mut self, took: Duration, now: Instant) {
-        self.cut_at = now.after(took.saturating_mul(PAUSE_TIMES));
+    pub(super) fn on_committed(&mut self, duration: Duration, now: Instant) {
+        self.commit_at = now.after(duration.saturating_mul(PAUSE_FACTOR));
     }
 }
 
@@ -63,18 +63,18 @@ impl<B: Backend> Applier<B> {
         let at = self.compaction_at?;
         let store = self.machine.store();
         let is_read = self.ranges.reads_below(store.readable_from());
-        if (is_read && !mutant!("compaction-runs-over-a-read")) || self.installing.is_some() {
+        if (is_read && !mutant!("compaction-runs-over-a-read")) || self.install.is_some() {
             return None;
         }
         if self.removals.quarters < quarters_max(self.size.used_bytes) {
             return Some(at);
         }
-        let may_cut = self.commits.is_empty();
-        let cut_at = match store.compaction_waits() {
+        let may_commit = self.commits.is_empty();
+        let commit_at = match store.compaction_waits() {
             true => at,
-            false => at.max(self.removals.cut_at),
+            false => at.max(self.removals.commit_at),
         };
-        may_cut.then_some(cut_at)
+        may_commit.then_some(commit_at)
     }
 
     pub(super) fn compaction_slice(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
@@ -85,19 +85,19 @@ impl<B: Backend> Applier<B> {
         if self.removals.quarters >= quarters_max {
             self.cut(cx);
         }
-        let gone = self.machine.store().records_removed();
-        let sliced = self.machine.compact_slice(SliceMax {
+        let removed = self.machine.store().records_removed();
+        let slice = self.machine.compact_slice(SliceMax {
             records: self.settings.compaction_slice,
             quarters: quarters_max - self.removals.quarters,
         });
-        self.removals.quarters += sliced.quarters;
-        let more = sliced.more;
-        let gone = self.machine.store().records_removed() - gone;
-        self.metrics.on_slice(gone, more, cx.now, cx.wall);
+        self.removals.quarters += slice.quarters;
+        let more = slice.more;
+        let removed = self.machine.store().records_removed() - removed;
+        self.metrics.on_slice(removed, more, cx.now, cx.wall);
         self.compaction_at = more.then(|| cx.now.after(self.settings.compaction_pause));
         if !more {
             let revision = self.machine.store().compaction_finished();
-            self.compaction_done = Some((revision, self.cuts + 1));
+            self.compaction_done = Some((revision, self.batch_count + 1));
             cx.emit(Effect::Log(LogLine {
                 level: LogLevel::Info,
                 caller: Caller::here(),
@@ -105,8 +105,8 @@ impl<B: Backend> Applier<B> {
                 fields: vec![("compact-revision", revision.to_string())],
             }));
         }
-        let cut_at = cx.now.after(self.settings.batch_interval);
-        self.cut_at.get_or_insert(cut_at);
+        let commit_at = cx.now.after(self.settings.batch_interval);
+        self.commit_at.get_or_insert(commit_at);
         Ok(())
     }
 }

@@ -31,27 +31,27 @@ use crate::{
 
 /// Pause after a part, as a multiple of the part's duration. Automatic defragmentations use
 /// `AUTOMATIC_PAUSE_FACTOR`. `PAUSE_MAX` limits both.
-const PAUSE_TIMES: u32 = 1;
+const PAUSE_FACTOR: u32 = 1;
 const AUTOMATIC_PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// State of the current defragmentation, and of the check for free space.
 #[derive(Debug)]
 pub(super) struct Defragmentation {
     pub(super) waste: Waste,
-    run: Option<Run>,
+    run: Option<DefragmentationRun>,
     /// Pending removals of replaced files.
     removals: Vec<Ticket>,
 }
 
 /// A defragmentation in progress.
 #[derive(Debug)]
-struct Run {
+struct DefragmentationRun {
     /// Call that requested it. `None` if it is automatic.
     call: Option<CallId>,
-    began: Instant,
+    started_at: Instant,
     /// Disk operation of the current part.
     part: Option<Ticket>,
-    part_began: Instant,
+    part_started_at: Instant,
     /// Start time of the next part.
     next: Instant,
 }
@@ -67,7 +67,7 @@ impl Defragmentation {
     }
 
     /// Returns true if a defragmentation is in progress, including the pauses between its parts.
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.run.is_some()
     }
 
@@ -88,9 +88,8 @@ impl Defragmentation {
 
 impl<B: Backend> Applier<B> {
     pub(super) fn on_defragment(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
-        let is_asked_for = |run: &Run| run.call.is_some();
-        if self.defragmentation.run.as_ref().is_some_and(is_asked_for) || self.installing.is_some()
-        {
+        let has_call = |run: &DefragmentationRun| run.call.is_some();
+        if self.defragmentation.run.as_ref().is_some_and(has_call) || self.install.is_some() {
             let result = Err(ApiError::TooManyRequests);
             cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
             return;
@@ -103,21 +102,21 @@ impl<B: Backend> Applier<B> {
     }
 
     fn begin_defragmentation(&mut self, call: Option<CallId>, cx: &mut Context<'_, Mail>) {
-        self.defragmentation.run = Some(Run {
+        self.defragmentation.run = Some(DefragmentationRun {
             call,
-            began: cx.now,
+            started_at: cx.now,
             part: None,
-            part_began: cx.now,
+            part_started_at: cx.now,
             next: cx.now,
         });
         self.defragmentation.waste.on_begun();
-        self.log_file("defragmenting", Vec::new(), cx);
+        self.log_with_db_size("defragmenting", Vec::new(), cx);
         self.continue_defragmentation(cx);
     }
 
     /// Starts a due automatic defragmentation, or the next part of the current one.
     pub(super) fn continue_defragmentation(&mut self, cx: &mut Context<'_, Mail>) {
-        if self.installing.is_some() && !mutant!("defragmentation-forgets-the-image") {
+        if self.install.is_some() && !mutant!("defragmentation-forgets-the-image") {
             return;
         }
         let is_due = self
@@ -136,7 +135,7 @@ impl<B: Backend> Applier<B> {
         }
         let ticket = self.tickets.issue();
         run.part = Some(ticket);
-        run.part_began = cx.now;
+        run.part_started_at = cx.now;
         let bytes_max = self.defragmentation.waste.rules().part_bytes;
         let op = DiskOp::Defragment { bytes_max };
         cx.emit(Effect::Disk { ticket, op });
@@ -166,7 +165,7 @@ impl<B: Backend> Applier<B> {
             Ok(_) => self.on_part_done(cx),
             Err(error) if error.kind == DiskErrorKind::Full => {
                 // There was not enough space for the copy. The store itself is unchanged.
-                self.log_file(
+                self.log_with_db_size(
                     "failed to defragment",
                     vec![("error", error.to_string())],
                     cx,
@@ -187,12 +186,12 @@ impl<B: Backend> Applier<B> {
     fn on_part_done(&mut self, cx: &mut Context<'_, Mail>) {
         if let Some(run) = &mut self.defragmentation.run {
             run.part = None;
-            let took = cx.now.since(run.part_began);
-            let times = match run.call {
-                Some(_) => PAUSE_TIMES,
+            let duration = cx.now.since(run.part_started_at);
+            let factor = match run.call {
+                Some(_) => PAUSE_FACTOR,
                 None => AUTOMATIC_PAUSE_FACTOR,
             };
-            run.next = cx.now.after(took.saturating_mul(times).min(PAUSE_MAX));
+            run.next = cx.now.after(duration.saturating_mul(factor).min(PAUSE_MAX));
         }
     }
 
@@ -208,17 +207,17 @@ impl<B: Backend> Applier<B> {
         self.machine.refresh()?;
         self.remove_replaced(cx);
         self.tell_load(cx);
-        let began = self.defragmentation.run.as_ref().map(|run| run.began);
-        let took = began.map_or(Duration::ZERO, |began| cx.now.since(began));
+        let started_at = self.defragmentation.run.as_ref().map(|run| run.started_at);
+        let duration = started_at.map_or(Duration::ZERO, |started_at| cx.now.since(started_at));
         let fields = vec![
             ("db-size-bytes-before", before.file_bytes.to_string()),
-            ("took", format!("{took:?}")),
+            ("took", format!("{duration:?}")),
         ];
-        self.log_file("finished defragmenting directory", fields, cx);
+        self.log_with_db_size("finished defragmenting directory", fields, cx);
         let response = Response::Defragment(DefragmentResponse::default());
         self.end_defragmentation(Ok(response), cx);
         let waste = &mut self.defragmentation.waste;
-        waste.on_defragmented(took, self.size, cx.now);
+        waste.on_defragmented(duration, self.size, cx.now);
         Ok(())
     }
 
@@ -258,7 +257,7 @@ impl<B: Backend> Applier<B> {
     }
 
     #[track_caller]
-    fn log_file(
+    fn log_with_db_size(
         &self,
         message: &str,
         more: Vec<(&'static str, String)>,

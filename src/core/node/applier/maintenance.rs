@@ -23,7 +23,7 @@ impl<B: Backend> Applier<B> {
 
     /// Returns the start time of the oldest commit in progress.
     pub fn commits_since(&self) -> Option<Instant> {
-        self.commits.front().map(|commit| commit.began)
+        self.commits.front().map(|commit| commit.started_at)
     }
 
     /// Sends the backlog and the space usage of this member to admission.
@@ -48,12 +48,12 @@ impl<B: Backend> Applier<B> {
             call,
             body: Body::Downgrade(DowngradeSet { enabled, version }),
         };
-        let answer = |result| FrontendInput::Answer { call, result };
+        let reply = |result| FrontendInput::Answer { call, result };
         let done = Ok(Response::Downgrade(self.machine.downgrade_response()));
         let valid = self.machine.validate_downgrade(&request.version);
         let input = match (request.action(), valid) {
-            (DowngradeAction::Validate | DowngradeAction::Enable, Err(error)) => answer(Err(error)),
-            (DowngradeAction::Validate, Ok(_)) => answer(done),
+            (DowngradeAction::Validate | DowngradeAction::Enable, Err(error)) => reply(Err(error)),
+            (DowngradeAction::Validate, Ok(_)) => reply(done),
             (DowngradeAction::Enable, Ok(target)) => set(true, target.to_string()),
             (DowngradeAction::Cancel, _) if self.machine.cluster().downgrade().is_some() => {
                 set(false, String::new())
@@ -66,7 +66,7 @@ impl<B: Backend> Applier<B> {
                     message: "no downgrade to cancel".to_owned(),
                     fields: Vec::new(),
                 }));
-                answer(done)
+                reply(done)
             }
         };
         cx.tell(Mail::Frontend(input));

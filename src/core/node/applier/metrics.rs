@@ -31,7 +31,7 @@ const TTL: Scale = Scale::whole(1, 24);
 
 /// Counters of the applier.
 #[derive(Debug)]
-pub(super) struct Metrics {
+pub(super) struct ApplierMetrics {
     puts: u64,
     put_bytes: u64,
     deletes: u64,
@@ -47,36 +47,36 @@ pub(super) struct Metrics {
     reads: BTreeMap<bool, Histogram>,
     slow_applies: u64,
     /// Step duration above which an entry counts as slow.
-    slow: Duration,
+    slow_threshold: Duration,
     hashes: Histogram,
-    hashes_at: Histogram,
+    revision_hashes: Histogram,
     removed: u64,
-    compacting: Option<Instant>,
+    compaction_started_at: Option<Instant>,
     compacted_at: WallTime,
     compactions: Histogram,
     index_pauses: Histogram,
     store_pauses: Histogram,
-    step: Step,
+    step: StepEvents,
 }
 
 /// Events of the current step.
 #[derive(Default, Debug)]
-struct Step {
+struct StepEvents {
     applies: Vec<(&'static str, bool, u64)>,
     reads: [u64; 2],
     hashes: u64,
     slices: u64,
 }
 
-impl Metrics {
-    pub(super) fn new<B: Backend>(machine: &StateMachine<B>, slow: Duration) -> Self {
+impl ApplierMetrics {
+    pub(super) fn new<B: Backend>(machine: &StateMachine<B>, slow_threshold: Duration) -> Self {
         Self {
             puts: 0,
             put_bytes: 0,
             deletes: 0,
             ranges: 0,
             txns: 0,
-            keys: keys_of(machine),
+            keys: key_count(machine),
             granted: 0,
             revoked: 0,
             renewed: 0,
@@ -86,16 +86,16 @@ impl Metrics {
                 .map(|success| (success, Histogram::new(APPLY)))
                 .into(),
             slow_applies: 0,
-            slow,
+            slow_threshold,
             hashes: Histogram::new(HASH),
-            hashes_at: Histogram::new(HASH),
+            revision_hashes: Histogram::new(HASH),
             removed: 0,
-            compacting: None,
+            compaction_started_at: None,
             compacted_at: WallTime::default(),
             compactions: Histogram::new(COMPACTION),
             index_pauses: Histogram::new(INDEX_PAUSE),
             store_pauses: Histogram::new(STORE_PAUSE),
-            step: Step::default(),
+            step: StepEvents::default(),
         }
     }
 
@@ -174,50 +174,50 @@ impl Metrics {
     }
 
     /// Counts a HashKV request. Such a request takes several steps.
-    pub(super) fn on_hashed(&mut self, took: Duration) {
-        self.hashes_at.took(took);
+    pub(super) fn on_hashed(&mut self, duration: Duration) {
+        self.revision_hashes.took(duration);
     }
 
     /// Counts a slice of a compaction.
     pub(super) fn on_slice(&mut self, removed: u64, more: bool, now: Instant, wall: WallTime) {
         self.step.slices += 1;
         self.removed += removed;
-        let began = *self.compacting.get_or_insert(now);
+        let started_at = *self.compaction_started_at.get_or_insert(now);
         if !more {
-            self.compacting = None;
+            self.compaction_started_at = None;
             self.compacted_at = wall;
-            self.compactions.took(now.since(began));
+            self.compactions.took(now.since(started_at));
         }
     }
 
     /// Resets the counters that depend on the state, after a snapshot was installed.
     pub(super) fn on_installed<B: Backend>(&mut self, machine: &StateMachine<B>) {
-        self.keys = keys_of(machine);
-        self.compacting = None;
+        self.keys = key_count(machine);
+        self.compaction_started_at = None;
     }
 
     /// Adds the duration of the last step to the events collected in it.
-    pub(super) fn on_stepped(&mut self, took: Duration) {
+    pub(super) fn on_stepped(&mut self, duration: Duration) {
         for (op, success, count) in self.step.applies.drain(..) {
             let known = self.applies.entry((op, success));
             let histogram = known.or_insert_with(|| Histogram::new(APPLY));
-            histogram.took_each(took, count);
-            if took > self.slow {
+            histogram.took_each(duration, count);
+            if duration > self.slow_threshold {
                 self.slow_applies += count;
             }
         }
-        let Step {
+        let StepEvents {
             reads,
             hashes,
             slices,
             ..
         } = std::mem::take(&mut self.step);
         for (success, histogram) in &mut self.reads {
-            histogram.took_each(took, reads[usize::from(*success)]);
+            histogram.took_each(duration, reads[usize::from(*success)]);
         }
-        self.hashes.took_each(took, hashes);
-        self.index_pauses.took_each(took, slices);
-        self.store_pauses.took_each(took, slices);
+        self.hashes.took_each(duration, hashes);
+        self.index_pauses.took_each(duration, slices);
+        self.store_pauses.took_each(duration, slices);
     }
 
     fn metrics(&self, report: &mut MetricReport) {
@@ -274,7 +274,11 @@ impl Metrics {
         let help = "How long hashing the whole store took.";
         report.histogram("etcd_mvcc_hash_duration_seconds", &self.hashes, help);
         let help = "How long hashing the history up to a revision took.";
-        report.histogram("etcd_mvcc_hash_rev_duration_seconds", &self.hashes_at, help);
+        report.histogram(
+            "etcd_mvcc_hash_rev_duration_seconds",
+            &self.revision_hashes,
+            help,
+        );
     }
 
     fn compaction(&self, report: &mut MetricReport) {
@@ -294,15 +298,15 @@ impl Metrics {
     }
 }
 
-fn keys_of<B: Backend>(machine: &StateMachine<B>) -> u64 {
+fn key_count<B: Backend>(machine: &StateMachine<B>) -> u64 {
     // A zero byte as start and end selects all keys. The current revision is never compacted.
     machine.store().count(b"\0", b"\0", 0).unwrap_or_default()
 }
 
 impl<B: Backend> Applier<B> {
     /// Records the duration of the last step, as measured by the host.
-    pub fn on_stepped(&mut self, took: Duration) {
-        self.metrics.on_stepped(took);
+    pub fn on_stepped(&mut self, duration: Duration) {
+        self.metrics.on_stepped(duration);
     }
 
     /// Adds the metrics of the applier and of the state machine to a report.
@@ -334,20 +338,22 @@ impl<B: Backend> Applier<B> {
         let help = "The revision of the last compaction; 0 before the first.";
         report.gauge("etcd_debugging_mvcc_compact_revision", compacted, help);
         let help = "1 while a snapshot from the leader becomes the state, else 0.";
-        let installing = u64::from(self.installing.is_some());
+        let install = u64::from(self.install.is_some());
         report.gauge(
             "etcd_server_snapshot_apply_in_progress_total",
-            installing,
+            install,
             help,
         );
         let help = "1 while the store's file is being rewritten, else 0.";
-        let defragmenting = u64::from(self.defragmentation.runs());
+        let defragmenting = u64::from(self.defragmentation.is_running());
         report.gauge("etcd_disk_defrag_inflight", defragmenting, help);
         if let Some(version) = machine.cluster().cluster_version() {
             // The cluster version is shown without its patch level.
             let version = version.to_string();
-            let shown = version.rsplit_once('.').map_or("", |(shown, _)| shown);
-            let labels = vec![("cluster_version", shown.to_owned())];
+            let major_minor = version
+                .rsplit_once('.')
+                .map_or("", |(major_minor, _)| major_minor);
+            let labels = vec![("cluster_version", major_minor.to_owned())];
             let help = "1 for the version of the cluster.";
             report.add("etcd_cluster_version", labels, MetricValue::Gauge(1), help);
         }

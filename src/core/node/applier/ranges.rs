@@ -24,38 +24,38 @@ use crate::{
 
 /// Ranges in progress.
 #[derive(Debug)]
-pub(super) struct Ranges {
+pub(super) struct RangeScheduler {
     /// Size of the first part, if the range is known to have no more keys than that.
     first: Part,
     /// Size of all other parts.
     part: Part,
-    tasks: VecDeque<Task>,
+    tasks: VecDeque<RangeTask>,
     /// Number of calls and entries handled since the last part was read.
-    others: usize,
+    other_work: usize,
 }
 
 #[derive(Debug)]
-struct Task {
+struct RangeTask {
     call: CallId,
     identity: Identity,
     request: RangeRequest,
     walk: RangeWalk,
 }
 
-impl Ranges {
+impl RangeScheduler {
     pub fn new(first: Part, part: Part) -> Self {
         let tasks = VecDeque::new();
         Self {
             first,
             part,
             tasks,
-            others: 0,
+            other_work: 0,
         }
     }
 
     /// Counts calls or entries that were handled.
-    pub fn beside(&mut self, others: usize) {
-        self.others = self.others.saturating_add(others);
+    pub fn count_other_work(&mut self, other_work: usize) {
+        self.other_work = self.other_work.saturating_add(other_work);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -65,7 +65,7 @@ impl Ranges {
     /// Returns true if a range in progress reads records that a compaction to this revision
     /// removes.
     pub fn reads_below(&self, compacted: i64) -> bool {
-        let below = |task: &Task| task.walk.revision() < compacted;
+        let below = |task: &RangeTask| task.walk.revision() < compacted;
         self.tasks.iter().any(below)
     }
 
@@ -90,7 +90,7 @@ impl<B: Backend> Applier<B> {
                     true => first,
                     false => self.ranges.part,
                 };
-                let task = Task {
+                let task = RangeTask {
                     call,
                     identity,
                     request,
@@ -110,11 +110,11 @@ impl<B: Backend> Applier<B> {
     /// Continues with the ranges in progress. The number of parts grows with the number of calls
     /// and entries handled since the last time, and is at least one.
     pub(super) fn continue_ranges(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        if self.installing.is_some() {
+        if self.install.is_some() {
             return Ok(());
         }
-        let others = std::mem::take(&mut self.ranges.others);
-        let parts = 1 + others / bound!(limits::CALLS_PER_RANGE_PART);
+        let other_work = std::mem::take(&mut self.ranges.other_work);
+        let parts = 1 + other_work / bound!(limits::CALLS_PER_RANGE_PART);
         for _ in 0..parts.min(bound!(limits::RANGE_PARTS_MAX)) {
             match self.ranges.tasks.pop_front() {
                 Some(task) => self.range_part(task, self.ranges.part, cx)?,
@@ -126,7 +126,7 @@ impl<B: Backend> Applier<B> {
 
     fn range_part(
         &mut self,
-        mut task: Task,
+        mut task: RangeTask,
         part: Part,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
@@ -134,9 +134,9 @@ impl<B: Backend> Applier<B> {
         let result = match settle(step)? {
             Ok(true) => {
                 // If too much is collected, only the oldest range continues until it is complete.
-                let crowded =
+                let is_over_budget =
                     self.ranges.bytes() + task.walk.bytes() >= bound!(limits::RANGES_BYTES_MAX);
-                match crowded {
+                match is_over_budget {
                     true => self.ranges.tasks.push_front(task),
                     false => self.ranges.tasks.push_back(task),
                 }

@@ -5,7 +5,7 @@
 //! defragmentation is in progress. The completion of either one therefore checks for a waiting
 //! snapshot.
 
-use super::{Applier, Installing};
+use super::{Applier, SnapshotInstall};
 use crate::{
     backend::Backend,
     kernel::{
@@ -38,38 +38,38 @@ impl<B: Backend> Applier<B> {
 
     /// Installs a waiting snapshot, unless a commit or a part of a defragmentation is in progress.
     pub(super) fn maybe_install(&mut self, cx: &mut Context<'_, Mail>) {
-        let waits = |installing: &Installing| installing.ticket.is_none();
+        let is_pending = |install: &SnapshotInstall| install.ticket.is_none();
         if !self.commits.is_empty()
-            || !self.installing.as_ref().is_some_and(waits)
+            || !self.install.as_ref().is_some_and(is_pending)
             || !self.try_abort_for_snapshot(cx)
         {
             return;
         }
-        if let Some(installing) = &mut self.installing {
+        if let Some(install) = &mut self.install {
             let ticket = self.tickets.issue();
-            installing.ticket = Some(ticket);
-            let op = DiskOp::StageInstall { id: installing.id };
+            install.ticket = Some(ticket);
+            let op = DiskOp::StageInstall { id: install.id };
             cx.emit(Effect::Disk { ticket, op });
         }
     }
 
     pub(super) fn on_installed(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        let installing = self.installing.take().expect("checked by the caller");
+        let install = self.install.take().expect("checked by the caller");
         self.machine.reload()?;
         self.remove_replaced(cx);
         self.defragmentation.waste.weigh(self.size, cx.now);
         let applied = self.machine.applied();
         assert_eq!(
-            applied, installing.meta.id,
+            applied, install.meta.id,
             "the snapshot is not what its sender said it was"
         );
         self.metrics.on_installed(&self.machine);
         let index = applied.index;
         self.snapshot_at = index;
         self.log_bytes = LogBytes::default();
-        let runs = self.machine.store().compaction_running();
-        let runs = runs && !mutant!("compaction-in-an-image-stands-still");
-        self.compaction_at = runs.then_some(cx.now);
+        let is_running = self.machine.store().compaction_running();
+        let is_running = is_running && !mutant!("compaction-in-an-image-stands-still");
+        self.compaction_at = is_running.then_some(cx.now);
         // etcd's texts, in its order.
         for message in ["applySnapshot: opened snapshot backend", "applied snapshot"] {
             cx.emit(Effect::Log(LogLine {
@@ -83,7 +83,7 @@ impl<B: Backend> Applier<B> {
         cx.tell(Mail::Integrity(IntegrityInput::Installed { index, hash }));
         cx.tell(Mail::Consensus(ConsensusInput::Applied { index }));
         cx.tell(Mail::Snapshots(SnapshotsInput::Installed {
-            snapshot: installing.id,
+            snapshot: install.id,
         }));
         self.restart_ranges(cx)?;
         let revision = self.machine.store().revision();
@@ -91,11 +91,11 @@ impl<B: Backend> Applier<B> {
         cx.tell(Mail::Leases(LeasesInput::Installed));
         cx.tell(Mail::Tokens(TokensInput::Installed));
         self.send_member_set(cx);
-        let held: Vec<Entry> = self
-            .held
+        let deferred_entries: Vec<Entry> = self
+            .deferred_entries
             .drain(..)
             .filter(|entry| entry.id.index > index)
             .collect();
-        self.apply_all(held, cx)
+        self.apply_all(deferred_entries, cx)
     }
 }

@@ -30,10 +30,10 @@ pub struct Waste {
     due: Option<Instant>,
     /// Earliest time of the next automatic defragmentation.
     not_before: Instant,
-    /// Number of bytes that clients must write before the next defragmentation. At `paid_at`, this
-    /// condition ends.
-    owed: u64,
-    paid_at: Instant,
+    /// Number of bytes that clients must write before the next defragmentation.
+    write_debt_bytes: u64,
+    /// Time from which `write_debt_bytes` no longer delays a defragmentation.
+    debt_expires_at: Instant,
 }
 
 impl Waste {
@@ -43,8 +43,8 @@ impl Waste {
             rules,
             due: None,
             not_before: Instant::ZERO,
-            owed: 0,
-            paid_at: Instant::ZERO,
+            write_debt_bytes: 0,
+            debt_expires_at: Instant::ZERO,
         }
     }
 
@@ -55,25 +55,25 @@ impl Waste {
 
     /// Counts bytes that clients have written.
     pub fn pay(&mut self, put_bytes: usize) {
-        self.owed = self.owed.saturating_sub(put_bytes as u64);
+        self.write_debt_bytes = self.write_debt_bytes.saturating_sub(put_bytes as u64);
     }
 
     /// Updates the schedule for the current size of the file.
     pub fn weigh(&mut self, size: BackendSize, now: Instant) {
         let wasted = size.file_bytes.saturating_sub(size.packed_bytes);
-        let too_much = self.rules.free_bytes_min.is_some_and(|min| wasted >= min)
+        let exceeds_limit = self.rules.free_bytes_min.is_some_and(|min| wasted >= min)
             && wasted > size.packed_bytes / WASTE_SHARE;
-        if !too_much {
+        if !exceeds_limit {
             self.due = None;
             return;
         }
-        let quiet = now.after(self.rules.settle).max(self.not_before);
-        let at = self.due.unwrap_or(quiet);
-        let is_paid = self.owed == 0 || wasted >= size.packed_bytes;
-        self.due = Some(if is_paid {
-            at.min(quiet)
+        let earliest = now.after(self.rules.settle).max(self.not_before);
+        let at = self.due.unwrap_or(earliest);
+        let debt_cleared = self.write_debt_bytes == 0 || wasted >= size.packed_bytes;
+        self.due = Some(if debt_cleared {
+            at.min(earliest)
         } else {
-            at.max(self.paid_at)
+            at.max(self.debt_expires_at)
         });
     }
 
@@ -88,11 +88,11 @@ impl Waste {
     }
 
     /// Plans the next defragmentation after one that took `took` and left a file of this size.
-    pub fn on_defragmented(&mut self, took: Duration, size: BackendSize, now: Instant) {
-        let rest = took.saturating_mul(PAUSE_FACTOR).max(self.rules.rest);
+    pub fn on_defragmented(&mut self, duration: Duration, size: BackendSize, now: Instant) {
+        let rest = duration.saturating_mul(PAUSE_FACTOR).max(self.rules.rest);
         self.not_before = now.after(rest);
-        self.owed = size.packed_bytes;
-        self.paid_at = now.after(self.rules.rest_unpaid);
+        self.write_debt_bytes = size.packed_bytes;
+        self.debt_expires_at = now.after(self.rules.rest_unpaid);
         self.due = None;
         self.weigh(size, now);
     }
@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn defragmentation_waits_for_new_writes() {
         let mut waste = Waste::new(DefragmentRules::default());
-        let took = Duration::from_secs(1);
-        waste.on_defragmented(took, size(100, 100), at(0));
+        let duration = Duration::from_secs(1);
+        waste.on_defragmented(duration, size(100, 100), at(0));
         waste.weigh(size(140, 100), at(100));
         assert_eq!(waste.due(), Some(at(3600)));
         waste.pay((99 * MIB) as usize);
@@ -155,7 +155,7 @@ mod tests {
         waste.pay(MIB as usize);
         waste.weigh(size(140, 100), at(120));
         assert_eq!(waste.due(), Some(at(123)));
-        waste.on_defragmented(took, size(100, 100), at(130));
+        waste.on_defragmented(duration, size(100, 100), at(130));
         waste.weigh(size(200, 100), at(131));
         assert_eq!(waste.due(), Some(at(190)), "it rests all the same");
     }

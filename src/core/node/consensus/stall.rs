@@ -55,25 +55,25 @@ pub struct DiskStalls {
 
 /// A leader's search for a transferee.
 #[derive(Debug)]
-pub(super) struct Search {
+pub(super) struct TransfereeSearch {
     /// Whether the log write is stalled, not only the backend.
-    of_log: bool,
+    log_stalled: bool,
     /// The entry that other members must have written.
     probe: Option<(Term, LogIndex)>,
     /// Transferee of the last attempt, which failed.
-    tried: Option<MemberId>,
+    last_transferee: Option<MemberId>,
     attempts: u32,
-    again_at: Instant,
+    retry_at: Instant,
 }
 
 impl Consensus {
     /// Checks at each tick whether the disk is stalled, and starts or ends the search.
     pub(super) fn check_disk_stall(&mut self, disk: DiskStalls, cx: &mut Context<'_, Mail>) {
-        let long = |since| cx.now.since(since) >= self.election;
-        let of_log = disk.log_since.is_some_and(long);
+        let is_overdue = |since| cx.now.since(since) >= self.election;
+        let log_stalled = disk.log_since.is_some_and(is_overdue);
         self.raft
-            .set_stalled(of_log && !mutant!("stalled-member-campaigns"));
-        if !of_log && !disk.store_since.is_some_and(long) {
+            .set_stalled(log_stalled && !mutant!("stalled-member-campaigns"));
+        if !log_stalled && !disk.store_since.is_some_and(is_overdue) {
             self.search = None;
             return;
         }
@@ -88,23 +88,23 @@ impl Consensus {
                 None,
                 cx,
             );
-            Search {
-                of_log,
+            TransfereeSearch {
+                log_stalled,
                 probe: None,
-                tried: None,
+                last_transferee: None,
                 attempts: 0,
-                again_at: cx.now,
+                retry_at: cx.now,
             }
         });
-        search.of_log = of_log;
+        search.log_stalled = log_stalled;
         self.continue_search(cx);
     }
 
     fn can_transfer_leadership(&self) -> bool {
-        let own = self.raft.id();
+        let own_id = self.raft.id();
         let mut voters = self.raft.conf_state().voters.iter();
         self.raft.role() == Role::Leader
-            && voters.any(|id| *id != own)
+            && voters.any(|id| *id != own_id)
             && !mutant!("stalled-leader-stays")
     }
 
@@ -113,19 +113,19 @@ impl Consensus {
         let Some(search) = &mut self.search else {
             return;
         };
-        let leads = self.raft.role() == Role::Leader;
-        if !leads || self.raft.transferee().is_some() || cx.now < search.again_at {
+        let is_leader = self.raft.role() == Role::Leader;
+        if !is_leader || self.raft.transferee().is_some() || cx.now < search.retry_at {
             return;
         }
         let term = self.raft.term();
-        let Some((_, probe)) = search.probe.filter(|(of, _)| *of == term) else {
+        let Some((_, probe)) = search.probe.filter(|(probe_term, _)| *probe_term == term) else {
             // After a rejection, the next tick proposes again.
             if self.raft.propose(Bytes::new()).is_ok() {
                 search.probe = Some((term, self.raft.last().index));
             }
             return;
         };
-        if search.of_log && self.raft.durable().index >= probe {
+        if search.log_stalled && self.raft.durable().index >= probe {
             // The disk has written the entry, so the stall is over.
             self.search = None;
             return;
@@ -133,23 +133,29 @@ impl Consensus {
         if self.raft.committed() < probe && !others_can_elect_leader(&self.raft, probe) {
             return;
         }
-        let own = self.raft.id();
+        let own_id = self.raft.id();
         let conf = self.raft.conf_state();
         let others = self.raft.progress();
-        let others = others.filter(|(id, _)| *id != own && conf.voters.contains(id));
-        let wrote = |view: &ProgressView| view.matched >= probe;
+        let others = others.filter(|(id, _)| *id != own_id && conf.voters.contains(id));
+        let has_probe = |view: &ProgressView| view.matched >= probe;
         let best = others
-            .filter(|(_, view)| wrote(view))
-            .max_by_key(|(id, view)| (search.tried != Some(*id), view.matched, Reverse(*id)));
+            .filter(|(_, view)| has_probe(view))
+            .max_by_key(|(id, view)| {
+                (
+                    search.last_transferee != Some(*id),
+                    view.matched,
+                    Reverse(*id),
+                )
+            });
         let best = planted::slowest_voter(&self.raft).or(best);
         let Some((to, _)) = best else { return };
         let pause = self.election.saturating_mul(2 << search.attempts);
-        *search = Search {
-            of_log: search.of_log,
+        *search = TransfereeSearch {
+            log_stalled: search.log_stalled,
             probe: None,
-            tried: Some(to),
+            last_transferee: Some(to),
             attempts: (search.attempts + 1).min(PAUSE_DOUBLINGS),
-            again_at: cx.now.after(pause),
+            retry_at: cx.now.after(pause),
         };
         self.raft.transfer_leadership(to);
         warn("transferring leadership", Some(to), cx);
@@ -158,11 +164,11 @@ impl Consensus {
 
 /// Returns true if a quorum without this member can elect a leader that has written `probe`.
 fn others_can_elect_leader(raft: &Raft, probe: LogIndex) -> bool {
-    let own = raft.id();
+    let own_id = raft.id();
     let electors = raft.progress().filter(|(id, view)| {
-        let waits = view.state == ProgressState::Snapshot && view.recent_active;
-        let waits = waits && !mutant!("nobody-votes-who-needs-an-image");
-        *id != own && (view.matched >= probe || waits)
+        let needs_snapshot = view.state == ProgressState::Snapshot && view.recent_active;
+        let needs_snapshot = needs_snapshot && !mutant!("nobody-votes-who-needs-an-image");
+        *id != own_id && (view.matched >= probe || needs_snapshot)
     });
     let electors: BTreeSet<MemberId> = electors.map(|(id, _)| id).collect();
     let votes = |id| Some(electors.contains(&id));

@@ -18,7 +18,7 @@ use crate::{
     mutant,
     node::{
         mail::{Mail, MaintenanceInput},
-        pending::{Pending, ResponseRecipient},
+        pending::{PendingCalls, ResponseRecipient},
     },
 };
 
@@ -105,8 +105,8 @@ impl Admission {
     /// Updates the time since which a full backend has made no progress.
     fn update_store_stall(&mut self, overlay_bytes: usize, now: Instant) {
         let full = overlay_bytes > self.limits.overlay_bytes_max;
-        let stands = overlay_bytes >= self.overlay_bytes;
-        self.full_since = match (full, stands) {
+        let is_stalled = overlay_bytes >= self.overlay_bytes;
+        self.full_since = match (full, is_stalled) {
             (true, true) => self.full_since.or(Some(now)),
             (true, false) => Some(now),
             (false, _) => None,
@@ -122,7 +122,7 @@ impl Admission {
         let Ok(quota) = u64::try_from(self.quota_bytes) else {
             return Ok(());
         };
-        let cost = cost_of(request);
+        let cost = quota_cost(request);
         let fits = cost == 0 || quota == 0 || self.live_bytes.saturating_add(cost) < quota;
         if fits {
             return Ok(());
@@ -132,11 +132,15 @@ impl Admission {
     }
 
     /// Rejects a call that would exceed the limits.
-    pub fn check_load_limits(&self, pending: &Pending, request: &Request) -> Result<(), ApiError> {
+    pub fn check_load_limits(
+        &self,
+        pending: &PendingCalls,
+        request: &Request,
+    ) -> Result<(), ApiError> {
         let limits = &self.limits;
         let load = load(request);
         let calls = pending.len() << u32::from(mutant!("refused-though-there-is-room"));
-        let crowded = match load {
+        let is_overloaded = match load {
             Load::Vital => calls >= limits.calls_max.saturating_add(limits.vital_max),
             Load::Read => calls >= limits.calls_max,
             Load::Write => {
@@ -146,7 +150,7 @@ impl Admission {
                     || self.overlay_bytes > limits.overlay_bytes_max
             }
         };
-        match crowded {
+        match is_overloaded {
             true => Err(ApiError::TooManyRequests),
             false => Ok(()),
         }
@@ -154,7 +158,7 @@ impl Admission {
 
     /// Returns true if a call forwarded by another member is admitted. Forwarded calls use the
     /// slots of vital calls, because all of them renew leases or repair the cluster.
-    pub fn admits_forwarded_call(&self, pending: &Pending) -> bool {
+    pub fn admits_forwarded_call(&self, pending: &PendingCalls) -> bool {
         let (calls, limits) = (pending.len(), &self.limits);
         calls < limits.calls_max
             || (calls < limits.calls_max.saturating_add(limits.vital_max)
@@ -162,7 +166,7 @@ impl Admission {
     }
 
     /// Returns the number and size of the requests in flight, for observers.
-    pub fn crowd(&self, pending: &Pending) -> Crowd {
+    pub fn crowd(&self, pending: &PendingCalls) -> Crowd {
         Crowd {
             calls: pending.len(),
             of_clients: pending.count(ResponseRecipient::Client),
@@ -193,7 +197,7 @@ fn load(request: &Request) -> Load {
 }
 
 /// Returns the number of bytes that a request may add to the store.
-fn cost_of(request: &Request) -> u64 {
+fn quota_cost(request: &Request) -> u64 {
     if let Request::Put(request) = request {
         cost::put(request)
     } else if let Request::Txn(request) = request {

@@ -4,13 +4,13 @@
 //! next one. A retried barrier keeps its id, because each attempt began after all its reads
 //! arrived.
 
-use super::RETRY;
+use super::RETRY_INTERVAL;
 use crate::{
     kernel::{CallId, Context, Instant, LogIndex, ReadId, Request},
     mutant,
     node::{
         mail::{ApplierInput, ConsensusInput, FrontendInput, Mail},
-        pending::Pending,
+        pending::PendingCalls,
     },
 };
 
@@ -18,9 +18,9 @@ use crate::{
 #[derive(Default, Debug)]
 pub(super) struct ReadBarrier {
     /// Reads that wait for the next barrier.
-    waiting: Vec<(CallId, Behind)>,
+    waiting: Vec<(CallId, BarrierAction)>,
     /// The barrier in progress.
-    round: Option<Round>,
+    round: Option<BarrierRound>,
     /// Number of barriers retried since boot.
     retries: u64,
     /// Number of barriers that were not confirmed before all their calls ended.
@@ -31,34 +31,37 @@ pub(super) struct ReadBarrier {
 
 /// One barrier and the calls that wait for it.
 #[derive(Debug)]
-struct Round {
+struct BarrierRound {
     id: ReadId,
-    calls: Vec<(CallId, Behind)>,
+    calls: Vec<(CallId, BarrierAction)>,
     retry: Instant,
 }
 
 /// Action to take once the read barrier is passed.
 #[derive(Debug)]
-pub(super) enum Behind {
+pub(super) enum BarrierAction {
     Read(Request),
     Publish,
 }
 
 impl ReadBarrier {
     /// Adds a call that waits for the next barrier.
-    pub fn push(&mut self, call: CallId, behind: Behind) {
-        self.waiting.push((call, behind));
+    pub fn push(&mut self, call: CallId, action: BarrierAction) {
+        self.waiting.push((call, action));
     }
 
     /// Removes and returns all matching reads. Drops the barrier in progress if no calls are left.
-    pub fn extract(&mut self, matches: impl Fn(&Behind) -> bool) -> Vec<(CallId, Behind)> {
-        let wanted = |(_, behind): &mut (CallId, Behind)| matches(behind);
-        let mut taken: Vec<_> = self.waiting.extract_if(.., wanted).collect();
+    pub fn extract(
+        &mut self,
+        matches: impl Fn(&BarrierAction) -> bool,
+    ) -> Vec<(CallId, BarrierAction)> {
+        let predicate = |(_, action): &mut (CallId, BarrierAction)| matches(action);
+        let mut extracted: Vec<_> = self.waiting.extract_if(.., predicate).collect();
         if let Some(round) = &mut self.round {
-            taken.extend(round.calls.extract_if(.., wanted));
+            extracted.extend(round.calls.extract_if(.., predicate));
         }
         self.round.take_if(|round| round.calls.is_empty());
-        taken
+        extracted
     }
 
     /// Starts a barrier for the waiting reads. Called when the mailbox is empty. Returns true if it
@@ -74,12 +77,16 @@ impl ReadBarrier {
     }
 
     /// Requests the read index for these calls, under the id of the current barrier.
-    fn request_read_index(&mut self, calls: Vec<(CallId, Behind)>, cx: &mut Context<'_, Mail>) {
+    fn request_read_index(
+        &mut self,
+        calls: Vec<(CallId, BarrierAction)>,
+        cx: &mut Context<'_, Mail>,
+    ) {
         let id = self.last_id;
-        self.round = Some(Round {
+        self.round = Some(BarrierRound {
             id,
             calls,
-            retry: cx.now.after(RETRY),
+            retry: cx.now.after(RETRY_INTERVAL),
         });
         cx.tell(Mail::Consensus(ConsensusInput::ReadIndex { id }));
     }
@@ -87,15 +94,15 @@ impl ReadBarrier {
     /// Retries the barrier under the same id. If a confirmation takes longer than the retry
     /// interval, that of an earlier attempt is valid too, because it also began after all these
     /// reads arrived.
-    pub fn retry(&mut self, pending: &Pending, cx: &mut Context<'_, Mail>) {
+    pub fn retry(&mut self, pending: &PendingCalls, cx: &mut Context<'_, Mail>) {
         let Some(round) = self.round.take() else {
             return;
         };
 
-        let alive = |(call, behind): &(CallId, Behind)| {
-            matches!(behind, Behind::Publish) || pending.contains(*call)
+        let is_pending = |(call, action): &(CallId, BarrierAction)| {
+            matches!(action, BarrierAction::Publish) || pending.contains(*call)
         };
-        let calls: Vec<_> = round.calls.into_iter().filter(alive).collect();
+        let calls: Vec<_> = round.calls.into_iter().filter(is_pending).collect();
         if calls.is_empty() {
             self.failures += 1;
         } else {
@@ -111,17 +118,17 @@ impl ReadBarrier {
         &mut self,
         id: ReadId,
         index: LogIndex,
-        pending: &Pending,
+        pending: &PendingCalls,
         cx: &mut Context<'_, Mail>,
     ) {
         let Some(round) = self.round.take_if(|round| round.id == id) else {
             return;
         };
         let mut reads = Vec::with_capacity(round.calls.len());
-        for (call, behind) in round.calls {
-            match behind {
-                Behind::Read(request) => reads.push(pending.local_read(call, request)),
-                Behind::Publish => cx.tell(Mail::Frontend(FrontendInput::Published)),
+        for (call, action) in round.calls {
+            match action {
+                BarrierAction::Read(request) => reads.push(pending.local_read(call, request)),
+                BarrierAction::Publish => cx.tell(Mail::Frontend(FrontendInput::Published)),
             }
         }
         if !reads.is_empty() {
@@ -133,9 +140,9 @@ impl ReadBarrier {
     }
 
     /// Schedules a retry of the read barrier. A new leader triggers it earlier.
-    pub fn on_read_refused(&mut self, id: ReadId, now: Instant) {
+    pub fn on_read_rejected(&mut self, id: ReadId, now: Instant) {
         if let Some(round) = self.round.as_mut().filter(|round| round.id == id) {
-            round.retry = now.after(RETRY);
+            round.retry = now.after(RETRY_INTERVAL);
         }
     }
 

@@ -6,7 +6,7 @@ use fated_proto::fated::command::{ConfChangeCommand, command::Body};
 
 use super::{
     Frontend,
-    barrier::Behind,
+    barrier::BarrierAction,
     metrics::duration_label,
     proposer::Proposal,
     route::{Route, learner_can_serve, route},
@@ -19,7 +19,7 @@ use crate::{
     mutant,
     node::{
         mail::{ApplierInput, ConsensusInput, Mail, PeersInput, RefusalsInput, SnapshotsInput},
-        pending::{Chosen, Kind, ResponseRecipient, Waiting},
+        pending::{AutoIdGrant, CallWait, PendingCall, ResponseRecipient},
         reconfigure::{Change, Reconfigure},
     },
     raft::EntryKind,
@@ -33,63 +33,63 @@ impl Frontend {
         request: Request,
         cx: &mut Context<'_, Mail>,
     ) {
-        let admitted = self.admit(credentials, &request);
+        let admission = self.admit(credentials, &request);
         // An invalid request gets its own error only after the checks of member state and quota, as
         // in etcd.
-        let (fault, asked) = match &request {
-            Request::Invalid(error, asked) => (Err(*error), asked.as_ref()),
+        let (validity, inner) = match &request {
+            Request::Invalid(error, inner) => (Err(*error), inner.as_ref()),
             request => (Ok(()), request),
         };
-        let admitted = admitted
-            .and_then(|()| self.admission.check_quota(asked, cx))
-            .and(fault)
-            .and_then(|()| self.admission.check_load_limits(&self.pending, asked));
-        if let Err(error) = admitted {
+        let admission = admission
+            .and_then(|()| self.admission.check_quota(inner, cx))
+            .and(validity)
+            .and_then(|()| self.admission.check_load_limits(&self.pending, inner));
+        if let Err(error) = admission {
             cx.emit(Effect::Reply {
                 call,
                 result: Err(error),
             });
             return;
         }
-        self.pending.identify(call, &credentials.identity);
+        self.pending.set_identity(call, &credentials.identity);
         let label = duration_label(&request);
         match route(request, &self.grants, &self.publication) {
             Route::Propose(body) => self.propose(call, body, cx),
-            Route::Grant(ttl) => self.grant_with_chosen_id(call, ttl, cx),
-            Route::Barrier(behind) => {
-                self.wait(call, ResponseRecipient::Client, true, cx.now);
-                self.barrier.push(call, behind);
+            Route::Grant(ttl) => self.grant_with_auto_id(call, ttl, cx),
+            Route::Barrier(action) => {
+                self.register(call, ResponseRecipient::Client, true, cx.now);
+                self.barrier.push(call, action);
             }
             Route::Local(request, _)
-                if self.early.is_early(&request) && !is_probe(credentials, &request) =>
+                if self.early_calls.must_wait(&request) && !is_probe(credentials, &request) =>
             {
-                self.wait(call, ResponseRecipient::Client, false, cx.now);
-                let deadline = cx.now.after(self.pending.time_to_live());
-                self.early.push(call, request, deadline);
+                self.register(call, ResponseRecipient::Client, false, cx.now);
+                let deadline = cx.now.after(self.pending.call_timeout());
+                self.early_calls.push(call, request, deadline);
             }
-            Route::Local(request, timed) => {
-                self.wait(call, ResponseRecipient::Client, timed, cx.now);
+            Route::Local(request, has_deadline) => {
+                self.register(call, ResponseRecipient::Client, has_deadline, cx.now);
                 self.run_local(call, request, cx);
             }
             Route::Change(request) => {
-                self.wait(call, ResponseRecipient::Client, true, cx.now);
+                self.register(call, ResponseRecipient::Client, true, cx.now);
                 self.validate_change(call, request, cx);
             }
             Route::Leader(request) => {
-                self.wait(call, ResponseRecipient::Client, true, cx.now);
+                self.register(call, ResponseRecipient::Client, true, cx.now);
                 self.send_to_leader(call, request, cx);
             }
         }
-        self.pending.time(call, label, cx.now);
+        self.pending.start_timing(call, label, cx.now);
     }
 
     /// Rejects a request that this member cannot serve in its current state.
     fn admit(&self, credentials: &Credentials, request: &Request) -> Result<(), ApiError> {
-        let looks_only = matches!(request, Request::Status(_) | Request::MemberList(_));
-        if self.shutdown.has_started() && !looks_only {
+        let is_inspection = matches!(request, Request::Status(_) | Request::MemberList(_));
+        if self.shutdown.has_started() && !is_inspection {
             return Err(ApiError::Stopped);
         }
-        if self.member.is_corrupt() && !looks_only {
+        if self.member.is_corrupt() && !is_inspection {
             return Err(ApiError::Corrupt);
         }
         if self.member.is_learner() && !learner_can_serve(request) {
@@ -102,15 +102,15 @@ impl Frontend {
     }
 
     /// Adds a call that does not wait for a proposal yet.
-    pub(super) fn wait(
+    pub(super) fn register(
         &mut self,
         call: CallId,
         recipient: ResponseRecipient,
-        timed: bool,
+        has_deadline: bool,
         now: Instant,
     ) {
-        let waiting = Waiting::new(recipient, self.member.leader_changes());
-        self.pending.insert(call, waiting, now, timed);
+        let waiting = PendingCall::new(recipient, self.member.leader_changes());
+        self.pending.insert(call, waiting, now, has_deadline);
     }
 
     pub(super) fn run_local(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
@@ -149,11 +149,11 @@ impl Frontend {
         let identity = self.pending.identity(call);
         match self.proposer.propose_write(&identity, body, cx) {
             Ok(receipt) => {
-                let waiting = Waiting {
+                let waiting = PendingCall {
                     bytes: receipt.bytes,
-                    kind: Kind::Write(receipt.request),
+                    kind: CallWait::Write(receipt.request),
                     physical,
-                    ..Waiting::new(ResponseRecipient::Client, self.member.leader_changes())
+                    ..PendingCall::new(ResponseRecipient::Client, self.member.leader_changes())
                 };
                 self.pending
                     .insert(call, waiting, cx.now, physical.is_none());
@@ -167,7 +167,12 @@ impl Frontend {
     }
 
     /// Proposes the command of a call that was validated behind the read barrier.
-    pub(super) fn on_decided(&mut self, call: CallId, body: Body, cx: &mut Context<'_, Mail>) {
+    pub(super) fn on_command_validated(
+        &mut self,
+        call: CallId,
+        body: Body,
+        cx: &mut Context<'_, Mail>,
+    ) {
         if !self.pending.contains(call) {
             return;
         }
@@ -177,17 +182,17 @@ impl Frontend {
     }
 
     /// Proposes a grant with an id chosen by this member.
-    fn grant_with_chosen_id(&mut self, call: CallId, ttl: i64, cx: &mut Context<'_, Mail>) {
+    fn grant_with_auto_id(&mut self, call: CallId, ttl: i64, cx: &mut Context<'_, Mail>) {
         let body = self.grants.command(ttl, cx.wall);
         self.propose(call, body, cx);
         if let Some(waiting) = self.pending.get_mut(call) {
-            waiting.chosen = Some(Chosen { ttl, collisions: 0 });
+            waiting.auto_id = Some(AutoIdGrant { ttl, collisions: 0 });
         }
     }
 
     /// Proposes a grant again if its chosen id was in use. Returns true if the current result must
     /// not be sent to the client.
-    fn retry_grant_with_chosen_id(
+    fn retry_grant_with_auto_id(
         &mut self,
         call: CallId,
         result: &Result<Response, ApiError>,
@@ -199,14 +204,14 @@ impl Frontend {
         let Some(waiting) = self.pending.get_mut(call) else {
             return false;
         };
-        let Some(chosen) = &mut waiting.chosen else {
+        let Some(auto_id) = &mut waiting.auto_id else {
             return false;
         };
         if self.shutdown.is_removed() {
             // A removed member proposes nothing. The call fails when the member stops.
             return true;
         }
-        let body = self.grants.retry_command(chosen, cx.wall);
+        let body = self.grants.retry_command(auto_id, cx.wall);
         let identity = self.pending.identity(call);
         let receipt = self.proposer.propose_command(&identity, body, cx);
         self.pending.reassign(call, receipt.request, receipt.bytes);
@@ -215,16 +220,16 @@ impl Frontend {
 
     /// Keeps a proposal that raft rejected without appending it, and schedules its retry. If raft
     /// is overloaded, the call fails at once.
-    pub(super) fn on_refused(
+    pub(super) fn on_proposal_rejected(
         &mut self,
         proposal: Proposal,
         error: ApiError,
         cx: &mut Context<'_, Mail>,
     ) {
         if error == ApiError::TooManyRequests
-            && let Some(call) = self.pending.call_of(proposal.request)
+            && let Some(call) = self.pending.call_for_request(proposal.request)
         {
-            self.answer(call, Err(error), cx);
+            self.reply(call, Err(error), cx);
             return;
         }
         self.proposer.on_rejected(proposal, cx.now);
@@ -238,7 +243,7 @@ impl Frontend {
             {
                 continue;
             }
-            if self.pending.call_of(request).is_some() || self.resets.contains(request) {
+            if self.pending.call_for_request(request).is_some() || self.resets.contains(request) {
                 proposal.send(cx);
             }
         }
@@ -253,17 +258,17 @@ impl Frontend {
     ) {
         if self.publication.on_applied(request) {
             // This member serves once it has applied everything that is committed by now.
-            let call = self.pending.peer_call();
-            self.barrier.push(call, Behind::Publish);
+            let call = self.pending.next_internal_id();
+            self.barrier.push(call, BarrierAction::Publish);
             return;
         }
         if self.resets.on_applied(request, cx) {
             return;
         }
-        let Some(call) = self.pending.call_of(request) else {
+        let Some(call) = self.pending.call_for_request(request) else {
             return;
         };
-        if self.retry_grant_with_chosen_id(call, &result, cx) {
+        if self.retry_grant_with_auto_id(call, &result, cx) {
             return;
         }
         if self.shutdown.must_defer(&result) {
@@ -279,7 +284,7 @@ impl Frontend {
             waiting.compaction = waiting.physical;
             return;
         }
-        self.answer(call, result, cx);
+        self.reply(call, result, cx);
     }
 
     // ---- member changes ----
@@ -289,23 +294,23 @@ impl Frontend {
     /// local state, so that the client still gets a specific error.
     fn validate_change(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
         match self.member.leader().is_some() && !mutant!("change-decided-on-an-old-member-set") {
-            true => self.barrier.push(call, Behind::Read(request)),
-            false => reconfigure(call, Change::of(request), cx),
+            true => self.barrier.push(call, BarrierAction::Read(request)),
+            false => reconfigure(call, Change::from_request(request), cx),
         }
     }
 
     /// Continues without the barrier for waiting member changes, because the leader is lost.
     pub(super) fn run_changes_without_barrier(&mut self, cx: &mut Context<'_, Mail>) {
-        let changes = self.barrier.extract(|behind| {
+        let changes = self.barrier.extract(|action| {
             matches!(
-                behind,
-                Behind::Read(
+                action,
+                BarrierAction::Read(
                     Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberUpdate(_)
                 )
             )
         });
-        for (call, behind) in changes {
-            if let Behind::Read(request) = behind {
+        for (call, action) in changes {
+            if let BarrierAction::Read(request) = action {
                 self.validate_change(call, request, cx);
             }
         }
@@ -319,17 +324,17 @@ impl Frontend {
         data: &Bytes,
         cx: &mut Context<'_, Mail>,
     ) -> bool {
-        let Some(wanted) = Change::proposed(data) else {
+        let Some(member_change) = Change::decode_request(data) else {
             return false;
         };
         if let Some(call) = self.pending.release(request) {
-            self.validate_change(call, wanted, cx);
+            self.validate_change(call, member_change, cx);
         }
         true
     }
 
     /// Proposes a validated change, or returns its error to the client.
-    pub(super) fn on_reconfigured(
+    pub(super) fn on_change_validated(
         &mut self,
         call: CallId,
         outcome: Result<ConfChangeCommand, ApiError>,
@@ -340,14 +345,14 @@ impl Frontend {
         }
         match outcome.and_then(|change| self.proposer.propose_change(change, cx)) {
             Ok(receipt) => self.pending.assign(call, receipt.request),
-            Err(error) => self.answer(call, Err(error), cx),
+            Err(error) => self.reply(call, Err(error), cx),
         }
     }
 
     // ---- responses ----
 
     /// Sends the response of a call, unless the call was cancelled or has expired.
-    pub(super) fn answer(
+    pub(super) fn reply(
         &mut self,
         call: CallId,
         result: Result<Response, ApiError>,
@@ -363,7 +368,7 @@ impl Frontend {
             return;
         };
         self.metrics
-            .on_answered(&waiting, &result, &self.member, cx.now);
+            .on_reply(&waiting, &result, &self.member, cx.now);
         match waiting.recipient {
             ResponseRecipient::Client => {
                 let result = result.map(|mut response| {
@@ -375,7 +380,7 @@ impl Frontend {
             ResponseRecipient::Peer(to, id) => {
                 cx.tell(Mail::Peers(PeersInput::Reply { to, id, result }))
             }
-            ResponseRecipient::Itself => self.promotion.on_response(result, cx),
+            ResponseRecipient::Promotion => self.promotion.on_response(result, cx),
             ResponseRecipient::Refusals => {
                 let outcome = result.map(|_| ());
                 cx.tell(Mail::Refusals(RefusalsInput::CaughtUp(outcome)));
@@ -390,14 +395,14 @@ impl Frontend {
             Some(waiting) if waiting.leader_changes != changes => ApiError::TimeoutDueToLeaderFail,
             Some(_) | None => ApiError::Timeout,
         };
-        self.answer(call, Err(error), cx);
+        self.reply(call, Err(error), cx);
     }
 }
 
 /// Sends a change to the other actors for validation.
 pub(super) fn reconfigure(call: CallId, change: Change, cx: &mut Context<'_, Mail>) {
-    let wanted = Reconfigure::new(call, change);
-    cx.tell(Mail::Peers(PeersInput::Reconfigure(wanted)));
+    let member_change = Reconfigure::new(call, change);
+    cx.tell(Mail::Peers(PeersInput::Reconfigure(member_change)));
 }
 
 /// Returns true if a member checks its own health. The response shows that the process is alive, so

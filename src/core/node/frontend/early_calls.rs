@@ -29,28 +29,28 @@ pub enum Holds {
 /// Calls that wait until the member serves, in the order of their deadlines.
 #[derive(Debug)]
 pub(super) struct EarlyCalls {
-    holds: Holds,
+    startup_state: Holds,
     calls: VecDeque<(Instant, CallId, Request)>,
 }
 
 impl EarlyCalls {
-    pub fn new(holds: Holds) -> Self {
+    pub fn new(startup_state: Holds) -> Self {
         Self {
-            holds,
+            startup_state,
             calls: VecDeque::new(),
         }
     }
 
     /// Returns true if the state of this member may be shown to clients.
     pub fn has_data(&self) -> bool {
-        self.holds == Holds::Data || mutant!("newcomer-shows-its-empty-store")
+        self.startup_state == Holds::Data || mutant!("newcomer-shows-its-empty-store")
     }
 
     /// Returns true if a call that reads local state must wait until there is some.
-    pub fn is_early(&self, request: &Request) -> bool {
+    pub fn must_wait(&self, request: &Request) -> bool {
         // Joining members need the member list to start, and initial members already have it.
         let shows_state = match matches!(request, Request::MemberList(_)) {
-            true => self.holds == Holds::Nothing,
+            true => self.startup_state == Holds::Nothing,
             false => request.kind().shows_state,
         };
         shows_state && !self.has_data()
@@ -63,7 +63,7 @@ impl EarlyCalls {
 
     /// Returns all held calls, and holds no further ones. Called when the member starts to serve.
     pub fn release(&mut self) -> impl Iterator<Item = (CallId, Request)> + use<> {
-        self.holds = Holds::Data;
+        self.startup_state = Holds::Data;
         let calls = std::mem::take(&mut self.calls).into_iter();
         calls.map(|(_, call, request)| (call, request))
     }

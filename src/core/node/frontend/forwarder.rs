@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use super::RETRY;
+use super::RETRY_INTERVAL;
 use crate::{
     kernel::{CallId, Context, Instant, MemberId},
     mutant,
@@ -17,7 +17,7 @@ use crate::{
 
 /// A call that was sent to a leader.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Forwarded {
+pub(super) struct ForwardedCall {
     pub call: CallId,
     pub request: PeerRequest,
     /// The leader that received the request.
@@ -30,13 +30,13 @@ pub(super) struct Forwarder {
     /// Calls that wait for a leader.
     leaderless: Vec<(CallId, PeerRequest)>,
     /// Calls by the number that this member gave them. Numbers are not reused by later runs.
-    calls: BTreeMap<u64, Forwarded>,
+    calls: BTreeMap<u64, ForwardedCall>,
     next_id: u64,
     /// Time after which an unanswered request is sent again.
     timeout: Duration,
     /// Retry times and call numbers, in order because all intervals are equal. May contain calls
     /// that are already complete.
-    due: VecDeque<(Instant, u64)>,
+    retries: VecDeque<(Instant, u64)>,
 }
 
 impl Forwarder {
@@ -46,7 +46,7 @@ impl Forwarder {
             calls: BTreeMap::new(),
             next_id: first_id,
             timeout: timeout(election),
-            due: VecDeque::new(),
+            retries: VecDeque::new(),
         }
     }
 
@@ -60,7 +60,7 @@ impl Forwarder {
     ) {
         let id = self.next_id;
         self.next_id += 1;
-        self.calls.insert(id, Forwarded { call, request, to });
+        self.calls.insert(id, ForwardedCall { call, request, to });
         self.schedule_retry(id, cx.now);
         cx.tell(Mail::Peers(PeersInput::Call { to, id, request }));
     }
@@ -76,30 +76,30 @@ impl Forwarder {
 
     /// Schedules the next retry of a call.
     pub fn schedule_retry(&mut self, id: u64, now: Instant) {
-        self.due.push_back((now.after(self.timeout), id));
+        self.retries.push_back((now.after(self.timeout), id));
     }
 
-    pub fn remove(&mut self, id: u64) -> Option<Forwarded> {
+    pub fn remove(&mut self, id: u64) -> Option<ForwardedCall> {
         let forwarded = self.calls.remove(&id);
-        while let Some((_, first)) = self.due.front()
+        while let Some((_, first)) = self.retries.front()
             && !self.calls.contains_key(first)
         {
-            self.due.pop_front();
+            self.retries.pop_front();
         }
         forwarded
     }
 
     /// Returns all calls without a reply.
-    pub fn all(&self) -> Vec<(u64, Forwarded)> {
+    pub fn all(&self) -> Vec<(u64, ForwardedCall)> {
         let calls = self.calls.iter();
         calls.map(|(id, forwarded)| (*id, *forwarded)).collect()
     }
 
     /// Removes and returns the calls whose retry is due.
-    pub fn take_overdue(&mut self, now: Instant) -> Vec<(u64, Forwarded)> {
+    pub fn take_overdue(&mut self, now: Instant) -> Vec<(u64, ForwardedCall)> {
         let mut overdue = Vec::new();
-        while let Some((_, id)) = self.due.front().copied().filter(|(due, _)| *due <= now) {
-            self.due.pop_front();
+        while let Some((_, id)) = self.retries.front().copied().filter(|(at, _)| *at <= now) {
+            self.retries.pop_front();
             if let Some(forwarded) = self.calls.get(&id) {
                 overdue.push((id, *forwarded));
             }
@@ -108,12 +108,12 @@ impl Forwarder {
     }
 
     pub fn deadline(&self) -> Option<Instant> {
-        self.due.front().map(|(due, _)| *due)
+        self.retries.front().map(|(at, _)| *at)
     }
 }
 
 /// Returns true if a request is idempotent. A second promotion would fail because of the first one.
-pub(super) fn may_repeat(request: &PeerRequest) -> bool {
+pub(super) fn is_idempotent(request: &PeerRequest) -> bool {
     match request {
         PeerRequest::KeepAlive(_) | PeerRequest::TimeToLive(_) => true,
         PeerRequest::Promote(_) => mutant!("slow-promotion-sent-again"),
@@ -124,8 +124,8 @@ pub(super) fn may_repeat(request: &PeerRequest) -> bool {
 /// short lease could expire during a longer wait.
 fn timeout(election: Duration) -> Duration {
     let timeout = election / 5;
-    match timeout < RETRY && !mutant!("lost-questions-wait-for-their-retry") {
+    match timeout < RETRY_INTERVAL && !mutant!("lost-questions-wait-for-their-retry") {
         true => timeout,
-        false => RETRY,
+        false => RETRY_INTERVAL,
     }
 }

@@ -11,7 +11,7 @@ use fated_proto::{etcdserverpb::LeaseGrantRequest, fated::command::command::Body
 
 use crate::{
     kernel::{MemberId, WallTime},
-    node::{NodeConfig, pending::Chosen},
+    node::{NodeConfig, pending::AutoIdGrant},
 };
 
 /// Exponent of the largest step over used ids: 2^32 ids, which cover about 4.7 hours.
@@ -41,12 +41,12 @@ impl LeaseGrants {
 
     /// Returns the command that grants a lease with a new id.
     pub fn command(&mut self, ttl: i64, wall: WallTime) -> Body {
-        let id = self.fresh_lease_id(wall);
+        let id = self.next_lease_id(wall);
         Body::LeaseGrant(LeaseGrantRequest { ttl, id })
     }
 
     /// Returns the command that repeats a grant whose id was in use.
-    pub fn retry_command(&mut self, grant: &mut Chosen, wall: WallTime) -> Body {
+    pub fn retry_command(&mut self, grant: &mut AutoIdGrant, wall: WallTime) -> Body {
         self.last_lease_id += 1 << grant.collisions;
         grant.collisions = (grant.collisions + 1).min(STEP_SHIFT_MAX);
         self.command(grant.ttl, wall)
@@ -55,7 +55,7 @@ impl LeaseGrants {
     /// Returns a lease id that rises with time, as in etcd, because clients sort keys that end in a
     /// lease id. The upper bits separate members, and the lower ones separate the grants of one
     /// millisecond.
-    fn fresh_lease_id(&mut self, wall: WallTime) -> i64 {
+    fn next_lease_id(&mut self, wall: WallTime) -> i64 {
         let millis = (wall.as_nanos() / 1_000_000) & 0xff_ffff_ffff;
         self.last_lease_id = (millis << 8).max(self.last_lease_id + 1);
         let member = (self.member.get() & 0x7fff) << 48;

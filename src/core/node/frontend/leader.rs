@@ -5,9 +5,9 @@ use fated_proto::etcdserverpb::MemberPromoteRequest;
 
 use super::{
     Frontend,
-    barrier::Behind,
-    forwarder::{Forwarded, may_repeat},
-    metrics::PROMOTE,
+    barrier::BarrierAction,
+    forwarder::{ForwardedCall, is_idempotent},
+    metrics::PROMOTE_LABEL,
 };
 use crate::{
     kernel::{ApiError, CallId, Context, MemberId, Request, Response},
@@ -29,7 +29,7 @@ impl Frontend {
             Some(leader)
                 if leader == self.member.id() || mutant!("follower-answers-keep-alive") =>
             {
-                self.lead(call, request)
+                self.serve_as_leader(call, request)
             }
             Some(leader) => self.forwarder.send(call, request, leader, cx),
             None => self.forwarder.wait_for_leader(call, request),
@@ -39,18 +39,22 @@ impl Frontend {
     /// Serves a call as the leader, behind the read barrier. A deposed leader that still considers
     /// itself leader cannot confirm a renewal this way. A leader that has not applied a grant yet
     /// does not report its lease as missing.
-    fn lead(&mut self, call: CallId, request: PeerRequest) {
-        if may_repeat(&request)
+    fn serve_as_leader(&mut self, call: CallId, request: PeerRequest) {
+        if is_idempotent(&request)
             && let Some(waiting) = self.pending.get_mut(call)
         {
-            waiting.asks_leader = Some(request);
+            waiting.leader_request = Some(request);
         }
-        let behind = match request {
-            PeerRequest::KeepAlive(request) => Behind::Read(Request::LeaseKeepAlive(request)),
-            PeerRequest::TimeToLive(request) => Behind::Read(Request::LeaseTimeToLive(request)),
-            PeerRequest::Promote(request) => Behind::Read(Request::MemberPromote(request)),
+        let action = match request {
+            PeerRequest::KeepAlive(request) => {
+                BarrierAction::Read(Request::LeaseKeepAlive(request))
+            }
+            PeerRequest::TimeToLive(request) => {
+                BarrierAction::Read(Request::LeaseTimeToLive(request))
+            }
+            PeerRequest::Promote(request) => BarrierAction::Read(Request::MemberPromote(request)),
         };
-        self.barrier.push(call, behind);
+        self.barrier.push(call, action);
     }
 
     pub(super) fn on_peer_call(
@@ -60,10 +64,12 @@ impl Frontend {
         request: PeerRequest,
         cx: &mut Context<'_, Mail>,
     ) {
-        if self.pending.is_asked(from, id) && !mutant!("repeated-question-takes-room-again") {
+        if self.pending.contains_peer_call(from, id)
+            && !mutant!("repeated-question-takes-room-again")
+        {
             return;
         }
-        let refusal = if self.member.is_corrupt() {
+        let rejection = if self.member.is_corrupt() {
             Some(ApiError::Corrupt)
         } else if self.member.leader() != Some(self.member.id()) {
             Some(ApiError::NotLeader)
@@ -72,7 +78,7 @@ impl Frontend {
         } else {
             None
         };
-        if let Some(error) = refusal {
+        if let Some(error) = rejection {
             cx.tell(Mail::Peers(PeersInput::Reply {
                 to: from,
                 id,
@@ -80,32 +86,32 @@ impl Frontend {
             }));
             return;
         }
-        let call = self.pending.peer_call();
-        self.wait(call, ResponseRecipient::Peer(from, id), true, cx.now);
+        let call = self.pending.next_internal_id();
+        self.register(call, ResponseRecipient::Peer(from, id), true, cx.now);
         if matches!(request, PeerRequest::Promote(_)) {
-            self.pending.time(call, Some(PROMOTE), cx.now);
+            self.pending.start_timing(call, Some(PROMOTE_LABEL), cx.now);
         }
-        self.lead(call, request);
+        self.serve_as_leader(call, request);
     }
 
     /// Forwards pending leader calls to the next leader. They could otherwise wait long at this
     /// member, for example if its disk is stalled. Calls forwarded by other members fail with
     /// `NotLeader`, and those members contact the next leader.
     pub(super) fn forward_pending_leader_calls(&mut self, cx: &mut Context<'_, Mail>) {
-        for (call, recipient, request) in self.pending.of_leader() {
+        for (call, recipient, request) in self.pending.leader_calls() {
             match recipient {
                 ResponseRecipient::Client
-                | ResponseRecipient::Itself
+                | ResponseRecipient::Promotion
                 | ResponseRecipient::Refusals => {
                     self.send_to_leader(call, request, cx);
                 }
-                ResponseRecipient::Peer(..) => self.answer(call, Err(ApiError::NotLeader), cx),
+                ResponseRecipient::Peer(..) => self.reply(call, Err(ApiError::NotLeader), cx),
             }
         }
-        self.barrier.extract(|behind| {
+        self.barrier.extract(|action| {
             matches!(
-                behind,
-                Behind::Read(Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_))
+                action,
+                BarrierAction::Read(Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_))
             )
         });
     }
@@ -118,29 +124,30 @@ impl Frontend {
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        let refused = matches!(result, Err(ApiError::NotLeader | ApiError::LeaderChanged));
+        let lost_leadership = matches!(result, Err(ApiError::NotLeader | ApiError::LeaderChanged));
         let waiting = self.pending.get_mut(call);
-        let again = waiting.and_then(|waiting| Some((waiting.recipient, waiting.asks_leader?)));
-        match again {
-            Some((ResponseRecipient::Client | ResponseRecipient::Itself, request))
-                if refused && !mutant!("deposed-leader-keeps-its-calls") =>
+        let retry = waiting.and_then(|waiting| Some((waiting.recipient, waiting.leader_request?)));
+        match retry {
+            Some((ResponseRecipient::Client | ResponseRecipient::Promotion, request))
+                if lost_leadership && !mutant!("deposed-leader-keeps-its-calls") =>
             {
                 self.forwarder.wait_for_leader(call, request);
                 self.proposer.schedule_retry(cx.now);
             }
-            Some(_) | None => self.answer(call, result, cx),
+            Some(_) | None => self.reply(call, result, cx),
         }
     }
 
     pub(super) fn on_peer_reply(
         &mut self,
-        forwarded: Forwarded,
+        forwarded: ForwardedCall,
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
         // The leader has changed, so the call is sent to the next one.
-        let changed = result == Err(ApiError::LeaderChanged) && may_repeat(&forwarded.request);
-        if result == Err(ApiError::NotLeader) || changed {
+        let leader_changed =
+            result == Err(ApiError::LeaderChanged) && is_idempotent(&forwarded.request);
+        if result == Err(ApiError::NotLeader) || leader_changed {
             if self.pending.contains(forwarded.call) {
                 self.forwarder
                     .wait_for_leader(forwarded.call, forwarded.request);
@@ -148,7 +155,7 @@ impl Frontend {
             }
             return;
         }
-        self.answer(forwarded.call, result, cx);
+        self.reply(forwarded.call, result, cx);
     }
 
     pub(super) fn retry_without_leader(&mut self, cx: &mut Context<'_, Mail>) {
@@ -162,7 +169,7 @@ impl Frontend {
     /// Resends the requests whose retry is due.
     pub(super) fn resend_overdue(&mut self, cx: &mut Context<'_, Mail>) {
         for (id, forwarded) in self.forwarder.take_overdue(cx.now) {
-            if self.repeat(id, forwarded, cx) {
+            if self.resend(id, forwarded, cx) {
                 self.forwarder.schedule_retry(id, cx.now);
             }
         }
@@ -171,19 +178,19 @@ impl Frontend {
     /// Resends all requests without a reply.
     pub(super) fn resend_all(&mut self, cx: &mut Context<'_, Mail>) {
         for (id, forwarded) in self.forwarder.all() {
-            self.repeat(id, forwarded, cx);
+            self.resend(id, forwarded, cx);
         }
     }
 
     /// Resends a request if it is idempotent. It keeps its number if the leader is the same.
     /// Returns true if the call still waits under that number.
-    fn repeat(&mut self, id: u64, forwarded: Forwarded, cx: &mut Context<'_, Mail>) -> bool {
-        let Forwarded { call, request, to } = forwarded;
+    fn resend(&mut self, id: u64, forwarded: ForwardedCall, cx: &mut Context<'_, Mail>) -> bool {
+        let ForwardedCall { call, request, to } = forwarded;
         if !self.pending.contains(call) {
             self.forwarder.remove(id);
             return false;
         }
-        if !may_repeat(&request) {
+        if !is_idempotent(&request) {
             return true;
         }
         if self.member.leader() == Some(to) {
@@ -206,14 +213,14 @@ impl Frontend {
 
     /// Requests promotion if it is configured and this member is a serving learner.
     pub(super) fn maybe_request_promotion(&mut self, cx: &mut Context<'_, Mail>) {
-        let serves = self.publication.is_complete()
+        let is_serving = self.publication.is_complete()
             && !self.shutdown.has_started()
             && !self.member.is_corrupt();
-        if !serves || !self.member.is_learner() || !self.promotion.try_start(cx.now) {
+        if !is_serving || !self.member.is_learner() || !self.promotion.try_start(cx.now) {
             return;
         }
-        let call = self.pending.peer_call();
-        self.wait(call, ResponseRecipient::Itself, true, cx.now);
+        let call = self.pending.next_internal_id();
+        self.register(call, ResponseRecipient::Promotion, true, cx.now);
         let id = self.member.id().get();
         self.send_to_leader(call, PeerRequest::Promote(MemberPromoteRequest { id }), cx);
     }

@@ -13,7 +13,7 @@ use crate::{
 pub(super) struct LocalMember {
     id: MemberId,
     cluster: ClusterId,
-    names: respond::Names,
+    names: respond::MemberNames,
     role: RoleChange,
     leader_changes: u64,
     learner: bool,
@@ -26,7 +26,7 @@ impl LocalMember {
         Self {
             id: config.member,
             cluster: config.cluster,
-            names: respond::Names::told(&config.initial_members),
+            names: respond::MemberNames::from_config(&config.initial_members),
             role: RoleChange {
                 role: Role::Follower,
                 term: Term::ZERO,

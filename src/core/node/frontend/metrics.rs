@@ -10,82 +10,82 @@ use crate::{
         ApiError, Instant, Request, Response,
         metric::{Histogram, MetricReport, MetricValue, Scale},
     },
-    node::pending::{Kind, Pending, Waiting},
+    node::pending::{CallWait, PendingCall, PendingCalls},
 };
 
-const REQUEST: Scale = Scale::seconds(1000, 14);
+const REQUEST_SCALE: Scale = Scale::seconds(1000, 14);
 /// Label of promotions. Their outcomes are counted, not their durations.
-pub(super) const PROMOTE: &str = "MemberPromote";
+pub(super) const PROMOTE_LABEL: &str = "MemberPromote";
 
 /// The counters of the frontend.
 #[derive(Default, Debug)]
-pub(super) struct Metrics {
+pub(super) struct FrontendMetrics {
     /// Number of times a leader appeared.
-    leaders_seen: u64,
+    leader_changes: u64,
     proposals_failed: u64,
     durations: BTreeMap<(&'static str, bool), Histogram>,
-    promoted: u64,
-    not_promoted: BTreeMap<&'static str, u64>,
+    promotions: u64,
+    promotion_failures: BTreeMap<&'static str, u64>,
 }
 
-impl Metrics {
+impl FrontendMetrics {
     pub fn on_new_leader(&mut self) {
-        self.leaders_seen += 1;
+        self.leader_changes += 1;
     }
 
     /// Counts a completed call.
-    pub fn on_answered(
+    pub fn on_reply(
         &mut self,
-        waiting: &Waiting,
+        waiting: &PendingCall,
         result: &Result<Response, ApiError>,
         member: &LocalMember,
         now: Instant,
     ) {
-        if let (Kind::Write(_), Err(error)) = (waiting.kind, result) {
-            self.proposals_failed += u64::from(lost(*error));
+        if let (CallWait::Write(_), Err(error)) = (waiting.kind, result) {
+            self.proposals_failed += u64::from(is_proposal_failure(*error));
         }
-        let Some((kind, since)) = waiting.timed else {
+        let Some((kind, since)) = waiting.timing else {
             return;
         };
-        if kind != PROMOTE {
+        if kind != PROMOTE_LABEL {
             let histogram = self.durations.entry((kind, result.is_ok()));
-            let histogram = histogram.or_insert_with(|| Histogram::new(REQUEST));
+            let histogram = histogram.or_insert_with(|| Histogram::new(REQUEST_SCALE));
             histogram.took(now.since(since));
         } else if member.is_leader() {
             match result {
-                Ok(_) => self.promoted += 1,
-                Err(error) => *self.not_promoted.entry(error.text()).or_default() += 1,
+                Ok(_) => self.promotions += 1,
+                Err(error) => *self.promotion_failures.entry(error.text()).or_default() += 1,
             }
         }
     }
 
     /// Counts a cancelled call.
-    pub fn on_cancelled(&mut self, waiting: &Waiting) {
-        self.proposals_failed += u64::from(matches!(waiting.kind, Kind::Write(_)));
+    pub fn on_cancelled(&mut self, waiting: &PendingCall) {
+        self.proposals_failed += u64::from(matches!(waiting.kind, CallWait::Write(_)));
     }
 
     /// Adds the metrics of the frontend to a report.
     pub fn report(
         &self,
         member: &LocalMember,
-        pending: &Pending,
+        pending: &PendingCalls,
         barrier: &ReadBarrier,
         report: &mut MetricReport,
     ) {
-        let Metrics {
-            leaders_seen,
+        let FrontendMetrics {
+            leader_changes,
             proposals_failed,
             durations,
-            promoted,
-            not_promoted,
+            promotions,
+            promotion_failures,
         } = self;
         let has_leader = u64::from(member.leader().is_some());
         let help = "1 if this member knows a leader, else 0.";
         report.gauge("etcd_server_has_leader", has_leader, help);
-        let leads = u64::from(member.is_leader());
+        let is_leader = u64::from(member.is_leader());
         report.gauge(
             "etcd_server_is_leader",
-            leads,
+            is_leader,
             "1 if this member leads, else 0.",
         );
         let learner = u64::from(member.is_learner());
@@ -95,7 +95,11 @@ impl Metrics {
             "1 if this member learns, else 0.",
         );
         let help = "How often this member saw a leader appear.";
-        report.counter("etcd_server_leader_changes_seen_total", *leaders_seen, help);
+        report.counter(
+            "etcd_server_leader_changes_seen_total",
+            *leader_changes,
+            help,
+        );
         let help = "Proposals of this member's clients that are not applied yet.";
         let writes = pending.writes() as u64;
         report.gauge("etcd_server_proposals_pending", writes, help);
@@ -124,8 +128,8 @@ impl Metrics {
             report.add("etcd_server_request_duration_seconds", labels, value, help);
         }
         let help = "Learners promoted while this member led.";
-        report.counter("etcd_server_learner_promote_successes", *promoted, help);
-        for (reason, count) in not_promoted {
+        report.counter("etcd_server_learner_promote_successes", *promotions, help);
+        for (reason, count) in promotion_failures {
             let labels = vec![("Reason", (*reason).to_owned())];
             let help = "Promotions refused while this member led, by reason.";
             let value = MetricValue::Counter(*count);
@@ -136,7 +140,7 @@ impl Metrics {
 
 /// Returns true if a proposal with this error counts as failed. Other errors are results of an
 /// applied proposal.
-fn lost(error: ApiError) -> bool {
+fn is_proposal_failure(error: ApiError) -> bool {
     [
         ApiError::Timeout,
         ApiError::TimeoutDueToLeaderFail,

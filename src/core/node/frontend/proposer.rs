@@ -14,7 +14,7 @@ use crate::{
     node::{
         NodeConfig,
         mail::{ConsensusInput, Mail, encode_change, encode_request, entry_kind},
-        writers::Writers,
+        writers::WriterTracking,
     },
     raft::EntryKind,
 };
@@ -28,7 +28,7 @@ pub(super) struct Proposer {
     member: MemberId,
     next_request: RequestId,
     request_bytes_max: usize,
-    writers: Writers,
+    writers: WriterTracking,
     /// Proposals that raft rejected. They are retried until the deadline of their calls.
     rejected: Vec<Proposal>,
     retry_at: Option<Instant>,
@@ -55,13 +55,13 @@ impl Proposer {
             member: config.member,
             next_request: first_request,
             request_bytes_max: config.request_bytes_max,
-            writers: Writers::default(),
+            writers: WriterTracking::default(),
             rejected: Vec::new(),
             retry_at: None,
         }
     }
 
-    pub fn set_writers(&mut self, writers: Writers) {
+    pub fn set_writers(&mut self, writers: WriterTracking) {
         self.writers = writers;
     }
 

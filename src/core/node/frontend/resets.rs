@@ -13,7 +13,7 @@ use crate::{
     lease::Reset,
     node::{
         mail::{ApplierInput, Mail},
-        pending::Pending,
+        pending::PendingCalls,
     },
 };
 
@@ -30,7 +30,7 @@ impl LeaseResets {
         &mut self,
         call: CallId,
         reset: Reset,
-        pending: &Pending,
+        pending: &PendingCalls,
         proposer: &mut Proposer,
         cx: &mut Context<'_, Mail>,
     ) {

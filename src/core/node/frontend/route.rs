@@ -6,7 +6,7 @@ use fated_proto::{
     fated::command::{LeaseRevoke, command::Body},
 };
 
-use super::{barrier::Behind, grants::LeaseGrants, publication::Publication};
+use super::{barrier::BarrierAction, grants::LeaseGrants, publication::Publication};
 use crate::{
     apply::{auth::command_of, txn},
     kernel::Request,
@@ -19,7 +19,7 @@ pub(super) enum Route {
     Propose(Body),
     /// A lease with this TTL in seconds, whose id this member chooses.
     Grant(i64),
-    Barrier(Behind),
+    Barrier(BarrierAction),
     /// A request served from local state, and whether its call has a deadline.
     Local(Request, bool),
     Leader(PeerRequest),
@@ -35,7 +35,7 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
             if txn::is_serializable(&request) || mutant!("read-only-txn-answered-locally") {
                 Route::Local(Request::Txn(request), true)
             } else {
-                Route::Barrier(Behind::Read(Request::Txn(request)))
+                Route::Barrier(BarrierAction::Read(Request::Txn(request)))
             }
         }
         Request::Txn(request) => Route::Propose(Body::Txn(request)),
@@ -68,22 +68,22 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
             if !request.serializable
                 && (publication.is_complete() || !mutant!("reads-before-the-replay-ends")) =>
         {
-            Route::Barrier(Behind::Read(Request::Range(request)))
+            Route::Barrier(BarrierAction::Read(Request::Range(request)))
         }
         Request::RangeChunk(chunk) if !chunk.request.serializable && chunk.after.is_none() => {
-            Route::Barrier(Behind::Read(Request::RangeChunk(chunk)))
+            Route::Barrier(BarrierAction::Read(Request::RangeChunk(chunk)))
         }
         Request::MemberList(request) if request.linearizable => {
-            Route::Barrier(Behind::Read(Request::MemberList(request)))
+            Route::Barrier(BarrierAction::Read(Request::MemberList(request)))
         }
         Request::Auth(request) => match command_of(request) {
             Ok(command) => Route::Propose(Body::Auth(command)),
-            Err(request) => Route::Barrier(Behind::Read(Request::Auth(request))),
+            Err(request) => Route::Barrier(BarrierAction::Read(Request::Auth(request))),
         },
         request @ (Request::Alarm(_)
         | Request::Downgrade(_)
         | Request::Revision(_)
-        | Request::Health) => Route::Barrier(Behind::Read(request)),
+        | Request::Health) => Route::Barrier(BarrierAction::Read(request)),
         request @ (Request::Range(_)
         | Request::RangeChunk(_)
         | Request::MemberList(_)

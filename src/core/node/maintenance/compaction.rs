@@ -13,7 +13,6 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::mutant;
 use crate::{kernel::Instant, mvcc::Store, node::planted};
 
 /// Maximum time between two compactions in periodic mode.
@@ -65,7 +64,7 @@ pub struct Compactor {
     /// Whether no compaction has been proposed yet. The first one waits for a full period.
     first: bool,
     /// Revision and time of a proposal that has not been confirmed yet.
-    proposed: Option<(i64, Instant)>,
+    last_proposal: Option<(i64, Instant)>,
 }
 
 impl Compactor {
@@ -78,7 +77,7 @@ impl Compactor {
             last: 0,
             last_at: Instant::ZERO,
             first: true,
-            proposed: None,
+            last_proposal: None,
         }
     }
 
@@ -89,11 +88,17 @@ impl Compactor {
 
     /// Takes a sample if it is due. Returns the revision to compact, if a compaction is due and
     /// this member is the leader.
-    pub fn sample_if_due(&mut self, now: Instant, store: &Store, leads: bool) -> Option<i64> {
-        self.look(now, store.revision(), store.compact_revision(), leads)
+    pub fn sample_if_due(&mut self, now: Instant, store: &Store, is_leader: bool) -> Option<i64> {
+        self.poll(now, store.revision(), store.compact_revision(), is_leader)
     }
 
-    fn look(&mut self, now: Instant, revision: i64, compacted: i64, leads: bool) -> Option<i64> {
+    fn poll(
+        &mut self,
+        now: Instant,
+        revision: i64,
+        compacted: i64,
+        is_leader: bool,
+    ) -> Option<i64> {
         let Some(due) = self.next else {
             self.next = Some(now.after(self.kind.sample_interval()));
             self.last_at = now;
@@ -104,27 +109,27 @@ impl Compactor {
             return None;
         }
         self.next = Some(now.after(self.kind.sample_interval()));
-        self.settle(compacted);
-        let wanted = match self.kind {
+        self.confirm_proposal(compacted);
+        let proposal = match self.kind {
             AutoCompaction::Periodic { keep } => self.periodic(keep, now),
             AutoCompaction::Revision { keep, .. } => {
                 let target = revision.saturating_sub(keep);
                 (target > 0).then_some(target)
             }
         };
-        let wanted = wanted.filter(|target| leads && *target != self.last);
-        if let Some(target) = wanted {
+        let proposal = proposal.filter(|target| is_leader && *target != self.last);
+        if let Some(target) = proposal {
             self.first = false;
-            self.proposed = Some((target, now));
+            self.last_proposal = Some((target, now));
         }
         self.sample(revision);
-        wanted
+        proposal
     }
 
     /// Starts the next period if the last proposal took effect. A manual compaction to the same or
     /// a later revision counts as well.
-    fn settle(&mut self, compacted: i64) {
-        if let Some((target, at)) = self.proposed.take()
+    fn confirm_proposal(&mut self, compacted: i64) {
+        if let Some((target, at)) = self.last_proposal.take()
             && compacted >= target
         {
             self.last = target;
@@ -165,7 +170,7 @@ mod tests {
     fn run(
         kind: AutoCompaction,
         minutes: u64,
-        leads: impl Fn(u64) -> bool,
+        is_leader: impl Fn(u64) -> bool,
         fails: impl Fn(u64) -> bool,
     ) -> Vec<(u64, i64)> {
         let mut compactor = Compactor::new(kind);
@@ -175,7 +180,7 @@ mod tests {
             let now = Instant::from_nanos(tick * MINUTE / 10);
             let revision = 1 + (tick * 10).cast_signed();
             let minute = tick / 10;
-            if let Some(target) = compactor.look(now, revision, compacted, leads(minute)) {
+            if let Some(target) = compactor.poll(now, revision, compacted, is_leader(minute)) {
                 done.push((minute, target));
                 if !fails(minute) {
                     compacted = target;
@@ -245,7 +250,7 @@ mod tests {
         for second in 0..100 {
             let now = Instant::from_nanos(second * 1_000_000_000);
             let compacted = if done.is_empty() { -1 } else { 7 };
-            done.extend(compactor.look(now, 7, compacted, true));
+            done.extend(compactor.poll(now, 7, compacted, true));
         }
         assert_eq!(done, [7]);
     }

@@ -22,7 +22,7 @@ use std::{
 
 use fated_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 
-use super::PROPOSE_AGAIN;
+use super::REPROPOSE_INTERVAL;
 use crate::{
     apply::Alarms,
     kernel::{Instant, MemberId},
@@ -37,36 +37,36 @@ const ALARM_CLEAR_DELAY: Duration = Duration::from_secs(2);
 const FREE_SHARE: u64 = 20;
 /// Divisor for the share of the quota that a rejected request can require to be free. Limited
 /// because a request that never fits must not keep the alarm raised forever.
-const REFUSED_SHARE: u64 = 4;
+const REJECTED_SHARE: u64 = 4;
 /// Number of election timeouts without a response after which a member counts as gone.
 const SILENT_ELECTION_TIMEOUTS: u32 = 10;
 
 /// State of the space check.
 #[derive(Debug)]
-pub struct Space {
+pub struct SpaceMonitor {
     member: MemberId,
     /// Quota in bytes. Values below one mean no quota.
     quota_bytes: i64,
-    clears: bool,
-    silence: Duration,
+    auto_clear: bool,
+    silence_timeout: Duration,
     /// Whether the alarm has to be raised and is not active yet.
-    raise: bool,
+    must_raise: bool,
     /// Cost in bytes of the largest rejected request.
-    refused: u64,
+    rejected_bytes: u64,
     low_since: Option<Instant>,
     /// Whether the alarm of this member was active at the last check.
-    stood: bool,
+    was_active: bool,
     /// Whether an operator has cleared the alarm while the store was full.
     is_tolerated: bool,
     /// Last proposed action, and the earliest time to repeat it.
-    proposed: Option<(AlarmAction, Instant)>,
+    last_proposal: Option<(AlarmAction, Instant)>,
     /// On a leader, the time since which each silent member has not responded.
     silent_since: BTreeMap<MemberId, Instant>,
 }
 
 /// Input of a space check.
 #[derive(Debug)]
-pub struct Sight<'a> {
+pub struct SpaceStatus<'a> {
     /// Current time.
     pub now: Instant,
     /// Used space of this member in bytes.
@@ -76,31 +76,31 @@ pub struct Sight<'a> {
     /// Members of the cluster.
     pub cluster: &'a Cluster,
     /// Whether this member is the leader.
-    pub leads: bool,
+    pub is_leader: bool,
 }
 
-impl Space {
+impl SpaceMonitor {
     /// Creates the state without a rejected request.
     pub fn new(config: &NodeConfig) -> Self {
         Self {
             member: config.member,
             quota_bytes: config.quota_bytes,
-            clears: config.quota_alarm_clears,
-            silence: config.election.saturating_mul(SILENT_ELECTION_TIMEOUTS),
-            raise: false,
-            refused: 0,
+            auto_clear: config.quota_alarm_clears,
+            silence_timeout: config.election.saturating_mul(SILENT_ELECTION_TIMEOUTS),
+            must_raise: false,
+            rejected_bytes: 0,
             low_since: None,
-            stood: false,
+            was_active: false,
             is_tolerated: false,
-            proposed: None,
+            last_proposal: None,
             silent_since: BTreeMap::new(),
         }
     }
 
     /// Records a rejected request. `cost` is its size in bytes.
-    pub fn on_refused(&mut self, cost: u64) {
-        self.raise = true;
-        self.refused = self.refused.max(cost);
+    pub fn on_rejected(&mut self, cost: u64) {
+        self.must_raise = true;
+        self.rejected_bytes = self.rejected_bytes.max(cost);
     }
 
     /// Updates the set of members that have not responded to the leader recently.
@@ -117,55 +117,56 @@ impl Space {
     }
 
     /// Returns the change of an alarm to propose now, if any.
-    pub fn look(&mut self, sight: Sight<'_>) -> Option<AlarmRequest> {
+    pub fn poll(&mut self, status: SpaceStatus<'_>) -> Option<AlarmRequest> {
         let quota = u64::try_from(self.quota_bytes).unwrap_or(0);
-        let live = sight.live_bytes;
-        let stands = sight.alarms.stands(self.member, AlarmType::Nospace);
+        let live = status.live_bytes;
+        let is_active = status.alarms.stands(self.member, AlarmType::Nospace);
         let is_low = quota == 0 || live.saturating_add(self.margin(quota)) < quota;
-        let stood = mem::replace(&mut self.stood, stands);
-        self.is_tolerated = !is_low && !stands && (stood || self.is_tolerated);
-        self.raise |= quota > 0 && live >= quota && !self.is_tolerated;
-        if stands || quota == 0 {
-            self.raise = false;
-        } else if !self.raise {
-            self.refused = 0;
+        let was_active = mem::replace(&mut self.was_active, is_active);
+        self.is_tolerated = !is_low && !is_active && (was_active || self.is_tolerated);
+        self.must_raise |= quota > 0 && live >= quota && !self.is_tolerated;
+        if is_active || quota == 0 {
+            self.must_raise = false;
+        } else if !self.must_raise {
+            self.rejected_bytes = 0;
         }
-        let low_since = is_low.then(|| self.low_since.unwrap_or(sight.now));
+        let low_since = is_low.then(|| self.low_since.unwrap_or(status.now));
         self.low_since = low_since;
         let request = match low_since {
-            _ if self.raise => Some(self.request(AlarmAction::Activate, self.member)),
-            Some(since) if self.clears && since.after(ALARM_CLEAR_DELAY) <= sight.now => self
-                .member_with_clearable_alarm(&sight)
+            _ if self.must_raise => Some(self.request(AlarmAction::Activate, self.member)),
+            Some(since) if self.auto_clear && since.after(ALARM_CLEAR_DELAY) <= status.now => self
+                .member_with_clearable_alarm(&status)
                 .map(|id| self.request(AlarmAction::Deactivate, id)),
             Some(_) | None => None,
         };
         let action = request.as_ref()?.action();
-        let waits = |(last, again): (AlarmAction, Instant)| last == action && sight.now < again;
-        if self.proposed.is_some_and(waits) {
+        let is_throttled =
+            |(last, retry_at): (AlarmAction, Instant)| last == action && status.now < retry_at;
+        if self.last_proposal.is_some_and(is_throttled) {
             return None;
         }
-        self.proposed = Some((action, sight.now.after(PROPOSE_AGAIN)));
+        self.last_proposal = Some((action, status.now.after(REPROPOSE_INTERVAL)));
         request
     }
 
     /// Returns the number of bytes that must be free below the quota before the alarm is cleared.
     fn margin(&self, quota: u64) -> u64 {
-        let refused = self.refused.min(quota / REFUSED_SHARE);
-        (quota / FREE_SHARE).max(refused)
+        let rejected_bytes = self.rejected_bytes.min(quota / REJECTED_SHARE);
+        (quota / FREE_SHARE).max(rejected_bytes)
     }
 
     /// Returns a member whose alarm may be cleared by this member.
-    fn member_with_clearable_alarm(&self, sight: &Sight<'_>) -> Option<MemberId> {
-        let gone = |id: &MemberId| {
+    fn member_with_clearable_alarm(&self, status: &SpaceStatus<'_>) -> Option<MemberId> {
+        let is_lost = |id: &MemberId| {
             let silent = self.silent_since.get(id);
-            sight.cluster.get(*id).is_none()
-                || silent.is_some_and(|since| since.after(self.silence) <= sight.now)
+            status.cluster.get(*id).is_none()
+                || silent.is_some_and(|since| since.after(self.silence_timeout) <= status.now)
         };
-        let raised = sight.alarms.by_members(AlarmType::Nospace);
+        let raised = status.alarms.by_members(AlarmType::Nospace);
         let own = |id: &MemberId| *id == self.member && !mutant!("alarm-never-cleared");
         raised
             .into_iter()
-            .find(|id| own(id) || (sight.leads && gone(id)))
+            .find(|id| own(id) || (status.is_leader && is_lost(id)))
     }
 
     fn request(&self, action: AlarmAction, member: MemberId) -> AlarmRequest {

@@ -27,7 +27,7 @@ pub struct ClockDrift {
     /// Whether the peer's clock is ahead.
     pub is_ahead: bool,
     /// Smallest difference that explains the observed times.
-    pub by: Duration,
+    pub offset: Duration,
     /// Time between the `Ping` and its `Pong`.
     pub round_trip: Duration,
 }
@@ -38,25 +38,25 @@ impl Peers {
         &mut self,
         id: MemberId,
         peer_nanos: u64,
-        asked_at: Instant,
+        sent_at: Instant,
         cx: &Context<'_, Mail>,
     ) {
-        let round_trip = cx.now.since(asked_at);
+        let round_trip = cx.now.since(sent_at);
         let Some(peer) = self.peers.get_mut(&id).filter(|_| peer_nanos != 0) else {
             return;
         };
-        let (by, is_ahead) = difference(peer_nanos, cx.wall.as_nanos(), round_trip);
+        let (offset, is_ahead) = difference(peer_nanos, cx.wall.as_nanos(), round_trip);
         let is_warned = peer
             .drift_warned_at
             .is_some_and(|at| cx.now.since(at) < WARNING_INTERVAL);
-        if by <= DRIFT_MAX || is_warned {
+        if offset <= DRIFT_MAX || is_warned {
             return;
         }
         peer.drift_warned_at = Some(cx.now);
         self.drifts.push(ClockDrift {
             peer: id,
             is_ahead,
-            by,
+            offset,
             round_trip,
         });
     }
@@ -68,11 +68,15 @@ impl Peers {
 }
 
 /// Returns the smallest possible difference between two clocks, and whether the peer's is ahead.
-/// `arrived` is the local time at which the `Pong` arrived.
-fn difference(peer: u64, arrived: u64, round_trip: Duration) -> (Duration, bool) {
-    let took = u64::try_from(round_trip.as_nanos()).unwrap_or(u64::MAX);
-    let left = arrived.saturating_sub(took * u64::from(!mutant!("network-delay-counts-as-drift")));
-    let (ahead, behind) = (peer.saturating_sub(arrived), left.saturating_sub(peer));
+/// `received_at` is the local time at which the `Pong` arrived.
+fn difference(peer: u64, received_at: u64, round_trip: Duration) -> (Duration, bool) {
+    let rtt_nanos = u64::try_from(round_trip.as_nanos()).unwrap_or(u64::MAX);
+    let sent_at = received_at
+        .saturating_sub(rtt_nanos * u64::from(!mutant!("network-delay-counts-as-drift")));
+    let (ahead, behind) = (
+        peer.saturating_sub(received_at),
+        sent_at.saturating_sub(peer),
+    );
     (Duration::from_nanos(ahead.max(behind)), ahead > 0)
 }
 
@@ -86,14 +90,18 @@ mod tests {
     fn network_delay_is_no_clock_drift() {
         const ASKED: u64 = 1_000_000;
         for (there, back) in [(0, 0), (1, 9_000), (9_000, 1), (50_000, 50_000)] {
-            let (arrived, round_trip) = (ASKED + there + back, Duration::from_nanos(there + back));
-            let of = |peer| difference(peer, arrived, round_trip);
+            let (received_at, round_trip) =
+                (ASKED + there + back, Duration::from_nanos(there + back));
+            let of = |peer| difference(peer, received_at, round_trip);
             assert_eq!(of(ASKED + there).0, Duration::ZERO);
-            let (by, is_ahead) = of(ASKED + there + 500_000);
-            assert_eq!((by, is_ahead), (Duration::from_nanos(500_000 - back), true));
-            let (by, is_ahead) = of(ASKED + there - 500_000);
+            let (offset, is_ahead) = of(ASKED + there + 500_000);
             assert_eq!(
-                (by, is_ahead),
+                (offset, is_ahead),
+                (Duration::from_nanos(500_000 - back), true)
+            );
+            let (offset, is_ahead) = of(ASKED + there - 500_000);
+            assert_eq!(
+                (offset, is_ahead),
                 (Duration::from_nanos(500_000 - there), false)
             );
         }

@@ -13,16 +13,16 @@ const BACKUP: Scale = Scale::seconds(10_000, 17);
 
 /// Counters of transfers and backups.
 #[derive(Debug)]
-pub(super) struct Metrics {
-    sent: BTreeMap<MemberId, Transfers>,
-    received: BTreeMap<MemberId, Transfers>,
+pub(super) struct SnapshotMetrics {
+    sent: BTreeMap<MemberId, TransferCounters>,
+    received: BTreeMap<MemberId, TransferCounters>,
     saved: Histogram,
     backups: Histogram,
 }
 
 /// Counters of the transfers to one member, or from one member.
 #[derive(Debug)]
-struct Transfers {
+struct TransferCounters {
     done: u64,
     failed: u64,
     took: Histogram,
@@ -30,7 +30,7 @@ struct Transfers {
     since: Option<Instant>,
 }
 
-impl Default for Transfers {
+impl Default for TransferCounters {
     fn default() -> Self {
         Self {
             done: 0,
@@ -41,7 +41,7 @@ impl Default for Transfers {
     }
 }
 
-impl Transfers {
+impl TransferCounters {
     /// Counts the end of the current transfer. Returns its duration if it succeeded.
     fn end(&mut self, ok: bool, now: Instant) -> Option<Duration> {
         let took = now.since(self.since.take()?);
@@ -55,7 +55,7 @@ impl Transfers {
     }
 }
 
-impl Default for Metrics {
+impl Default for SnapshotMetrics {
     fn default() -> Self {
         Self {
             sent: BTreeMap::new(),
@@ -66,7 +66,7 @@ impl Default for Metrics {
     }
 }
 
-impl Metrics {
+impl SnapshotMetrics {
     pub(super) fn on_send(&mut self, to: MemberId, now: Instant) {
         self.sent.entry(to).or_default().since = Some(now);
     }
@@ -103,7 +103,7 @@ impl Snapshots {
         report.histogram(name, &self.metrics.saved, help);
         // One transaction reads the current state, and each pinned snapshot has another.
         let help = "Read transactions of the store that are open.";
-        let open = 1 + self.pinned.len() as u64 + self.sending.len() as u64;
+        let open = 1 + self.pinned.len() as u64 + self.outgoing.len() as u64;
         report.gauge("etcd_mvcc_db_open_read_transactions", open, help);
         transfers(report, &self.metrics.sent, "To", &SEND);
         transfers(report, &self.metrics.received, "From", &RECEIVE);
@@ -111,15 +111,15 @@ impl Snapshots {
 }
 
 /// Metric names of one direction: successes, failures, transfers in progress, duration.
-type Names = [&'static str; 4];
+type MetricNames = [&'static str; 4];
 
-const SEND: Names = [
+const SEND: MetricNames = [
     "etcd_network_snapshot_send_success",
     "etcd_network_snapshot_send_failures",
     "etcd_network_snapshot_send_inflights_total",
     "etcd_network_snapshot_send_total_duration_seconds",
 ];
-const RECEIVE: Names = [
+const RECEIVE: MetricNames = [
     "etcd_network_snapshot_receive_success",
     "etcd_network_snapshot_receive_failures",
     "etcd_network_snapshot_receive_inflights_total",
@@ -128,9 +128,9 @@ const RECEIVE: Names = [
 
 fn transfers(
     report: &mut MetricReport,
-    all: &BTreeMap<MemberId, Transfers>,
+    all: &BTreeMap<MemberId, TransferCounters>,
     label: &'static str,
-    names: &Names,
+    names: &MetricNames,
 ) {
     for (id, transfers) in all {
         let labels = || vec![(label, format!("{:x}", id.get()))];
@@ -139,8 +139,8 @@ fn transfers(
         report.add(success, labels(), done, "Snapshots that arrived whole.");
         let failed = MetricValue::Counter(transfers.failed);
         report.add(failures, labels(), failed, "Snapshots that did not arrive.");
-        let underway = MetricValue::Gauge(u64::from(transfers.since.is_some()));
-        report.add(inflight, labels(), underway, "Snapshots on their way.");
+        let in_progress = MetricValue::Gauge(u64::from(transfers.since.is_some()));
+        report.add(inflight, labels(), in_progress, "Snapshots on their way.");
         let took = MetricValue::Histogram(transfers.took.clone());
         report.add(
             duration,

@@ -7,18 +7,18 @@ const SENDER: MemberId = MemberId::new(1);
 const RECEIVER: MemberId = MemberId::new(2);
 
 /// One actor, its pending disk operations, and the mail that it sent.
-struct Side {
+struct Endpoint {
     actor: Snapshots,
     disk: VecDeque<(Ticket, DiskOp)>,
-    told: Vec<Mail>,
+    sent_mail: Vec<Mail>,
 }
 
-impl Side {
+impl Endpoint {
     fn new() -> Self {
         Self {
             actor: Snapshots::default(),
             disk: VecDeque::new(),
-            told: Vec::new(),
+            sent_mail: Vec::new(),
         }
     }
 
@@ -28,7 +28,7 @@ impl Side {
         let mut cx = Context::new(now, WallTime::default(), &mut entropy, &mut outbox);
         act(&mut self.actor, &mut cx);
         self.actor.check();
-        self.told.extend(outbox.mail);
+        self.sent_mail.extend(outbox.mail);
         for effect in outbox.effects {
             match effect {
                 Effect::Disk { ticket, op } => self.disk.push_back((ticket, op)),
@@ -61,17 +61,17 @@ impl Side {
     }
 
     /// Removes and returns the messages for the other side.
-    fn letters(&mut self) -> Vec<SnapshotsInput> {
-        let told = std::mem::take(&mut self.told);
-        let (letters, rest) = told.into_iter().partition(|mail| {
+    fn take_peer_messages(&mut self) -> Vec<SnapshotsInput> {
+        let sent_mail = std::mem::take(&mut self.sent_mail);
+        let (take_peer_messages, rest) = sent_mail.into_iter().partition(|mail| {
             matches!(
                 mail,
                 Mail::Peers(PeersInput::SnapshotChunk { .. } | PeersInput::SnapshotAck { .. })
             )
         });
-        self.told = rest;
-        let letters: Vec<Mail> = letters;
-        letters
+        self.sent_mail = rest;
+        let take_peer_messages: Vec<Mail> = take_peer_messages;
+        take_peer_messages
             .into_iter()
             .map(|mail| match mail {
                 Mail::Peers(PeersInput::SnapshotChunk { chunk, .. }) => SnapshotsInput::Chunk {
@@ -103,8 +103,8 @@ fn meta() -> SnapshotMeta {
 }
 
 /// Returns a sender with a requested and pinned snapshot of `chunks` chunks.
-fn sender(now: Instant, chunks: usize) -> Side {
-    let mut sender = Side::new();
+fn sender(now: Instant, chunks: usize) -> Endpoint {
+    let mut sender = Endpoint::new();
     let term = Term::new(1);
     let peer = RECEIVER;
     sender.input(now, SnapshotsInput::Wanted { peer, term });
@@ -116,10 +116,10 @@ fn sender(now: Instant, chunks: usize) -> Side {
 }
 
 /// Delivers messages in both directions until there are none.
-fn exchange(sender: &mut Side, receiver: &mut Side, now: Instant, chunks: usize) {
+fn exchange(sender: &mut Endpoint, receiver: &mut Endpoint, now: Instant, chunks: usize) {
     loop {
-        let out = sender.letters();
-        let back = receiver.letters();
+        let out = sender.take_peer_messages();
+        let back = receiver.take_peer_messages();
         if out.is_empty() && back.is_empty() {
             return;
         }
@@ -134,16 +134,16 @@ fn exchange(sender: &mut Side, receiver: &mut Side, now: Instant, chunks: usize)
     }
 }
 
-fn done(side: &Side) -> Option<bool> {
-    side.told.iter().find_map(|mail| match mail {
+fn done(side: &Endpoint) -> Option<bool> {
+    side.sent_mail.iter().find_map(|mail| match mail {
         Mail::Consensus(ConsensusInput::SnapshotDone { ok, .. }) => Some(*ok),
         _ => None,
     })
 }
 
-fn restores(side: &Side) -> bool {
+fn restores(side: &Endpoint) -> bool {
     let is_restore = |mail: &Mail| matches!(mail, Mail::Consensus(ConsensusInput::Restore { .. }));
-    side.told.iter().any(is_restore)
+    side.sent_mail.iter().any(is_restore)
 }
 
 /// Goal: if a receiver acknowledges all chunks and restarts before the installation, the next
@@ -152,18 +152,18 @@ fn restores(side: &Side) -> bool {
 fn a_restarted_receiver_is_detected() {
     for chunks in [2, 3, 8, 30] {
         let now = Instant::from_nanos(1);
-        let (mut sender, mut receiver) = (sender(now, chunks), Side::new());
+        let (mut sender, mut receiver) = (sender(now, chunks), Endpoint::new());
         exchange(&mut sender, &mut receiver, now, chunks);
         assert!(restores(&receiver), "{chunks} chunks are all there");
         assert_eq!(done(&sender), None);
 
-        let mut reborn = Side::new();
+        let mut restarted = Endpoint::new();
         let later = now.after(RESEND_INTERVAL);
         assert_eq!(sender.actor.deadline(), Some(later));
         sender.turn(later, Snapshots::on_deadline);
-        exchange(&mut sender, &mut reborn, later, chunks);
+        exchange(&mut sender, &mut restarted, later, chunks);
         assert_eq!(done(&sender), Some(false), "{chunks} chunks");
-        assert!(!restores(&reborn));
+        assert!(!restores(&restarted));
     }
 }
 
@@ -172,17 +172,17 @@ fn a_restarted_receiver_is_detected() {
 #[test]
 fn single_chunk_snapshots_are_resent() {
     let now = Instant::from_nanos(1);
-    let (mut sender, mut receiver) = (sender(now, 1), Side::new());
+    let (mut sender, mut receiver) = (sender(now, 1), Endpoint::new());
     exchange(&mut sender, &mut receiver, now, 1);
     assert!(restores(&receiver));
-    let mut reborn = Side::new();
+    let mut restarted = Endpoint::new();
     let later = now.after(RESEND_INTERVAL);
     sender.turn(later, Snapshots::on_deadline);
-    exchange(&mut sender, &mut reborn, later, 1);
-    assert!(restores(&reborn));
-    let snapshot = reborn.actor.next_id;
-    reborn.input(later, SnapshotsInput::Installed { snapshot });
-    exchange(&mut sender, &mut reborn, later, 1);
+    exchange(&mut sender, &mut restarted, later, 1);
+    assert!(restores(&restarted));
+    let snapshot = restarted.actor.next_id;
+    restarted.input(later, SnapshotsInput::Installed { snapshot });
+    exchange(&mut sender, &mut restarted, later, 1);
     assert_eq!(done(&sender), Some(true));
 }
 
@@ -190,7 +190,7 @@ fn single_chunk_snapshots_are_resent() {
 #[test]
 fn slow_installations_do_not_time_out() {
     let mut now = Instant::from_nanos(1);
-    let (mut sender, mut receiver) = (sender(now, 5), Side::new());
+    let (mut sender, mut receiver) = (sender(now, 5), Endpoint::new());
     exchange(&mut sender, &mut receiver, now, 5);
     let end = now.after(TRANSFER_TIMEOUT * 3);
     while now < end {
@@ -222,7 +222,7 @@ fn transfers_without_response_are_aborted() {
 #[test]
 fn an_unpinned_snapshot_ends_its_transfer() {
     let now = Instant::from_nanos(1);
-    let mut sender = Side::new();
+    let mut sender = Endpoint::new();
     let (peer, term) = (RECEIVER, Term::new(1));
     sender.input(now, SnapshotsInput::Wanted { peer, term });
     let id = sender.actor.next_id;

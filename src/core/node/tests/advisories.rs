@@ -4,7 +4,7 @@ use super::*;
 
 const SECOND: u64 = 1_000_000_000;
 
-impl World {
+impl TestCluster {
     /// Removes all collected log lines, and returns those of one member that start with
     /// `beginning`.
     fn take_lines(&mut self, at: usize, beginning: &str) -> Vec<LogLine> {
@@ -24,8 +24,8 @@ fn field<'l>(line: &'l LogLine, name: &str) -> &'l str {
 #[test]
 fn a_member_without_quorum_logs_lost_members() {
     let waiting = "waiting for a quorum";
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.kill(2);
     world.run_for(25 * SECOND);
     assert!(world.take_lines(0, waiting).is_empty(), "two are a quorum");
@@ -45,7 +45,7 @@ fn a_member_without_quorum_logs_lost_members() {
 #[test]
 fn clock_drift_is_logged_at_intervals() {
     let drift = "prober found high clock drift";
-    let mut world = World::new(3, NodeConfig::default());
+    let mut world = TestCluster::new(3, NodeConfig::default());
     world.run_for(20 * SECOND);
     world.wall_behind.insert(1, 900_000_000);
     world.run_for(20 * SECOND);

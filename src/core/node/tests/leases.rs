@@ -10,7 +10,7 @@ fn keep_alive(id: i64) -> Request {
     Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })
 }
 
-impl World {
+impl TestCluster {
     /// Grants a lease whose id the member chooses.
     fn grant_without_id(&mut self, at: usize) -> i64 {
         match self.call(at, grant(0, 600)) {
@@ -27,14 +27,14 @@ impl World {
         self.kill(at);
         self.wall_behind.insert(at, self.now - wall_nanos);
         self.boot(at);
-        self.run_until("ready", World::all_ready);
+        self.run_until("ready", TestCluster::all_ready);
     }
 }
 
 #[test]
 fn leases_expire_after_a_leader_failure() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let grant = rpc::LeaseGrantRequest { ttl: 5, id: 9 };
     world.call(0, Request::LeaseGrant(grant)).expect("granted");
     let mut leased = put("leased", "x");
@@ -69,8 +69,8 @@ fn leases_expire_after_a_leader_failure() {
 /// Method: many grants at the same time use adjacent ids. Then the clock is set back to that time.
 #[test]
 fn generated_lease_ids_are_unused() {
-    let mut world = World::new(1, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let then = world.now;
     let calls: Vec<_> = (0..700).map(|_| world.send(0, grant(0, 600))).collect();
     let last = *calls.last().expect("some");
@@ -101,18 +101,18 @@ fn generated_lease_ids_are_unused() {
 /// forwarded another call, so the member receives both replies.
 #[test]
 fn replies_to_an_earlier_run_are_ignored() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.call(0, grant(7, 600)).expect("granted");
     world.call(0, grant(9, 60)).expect("granted");
     let leader = world.leader().expect("a leader");
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     world.cut_off.insert(other);
-    let asked = world.now;
+    let requested = world.now;
     world.send(follower, keep_alive(7));
     // The leader has received the call, but its heartbeat has not reached the member yet.
     world.run_until("the call is forwarded", |world| {
-        world.now > asked + LINK_NANOS
+        world.now > requested + LINK_NANOS
     });
     world.kill(follower);
     world.boot(follower);
@@ -131,8 +131,8 @@ fn replies_to_an_earlier_run_are_ignored() {
 /// in time after the renewal arrived.
 #[test]
 fn lost_renewals_are_resent_on_a_new_link() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.call(0, grant(9, 600)).expect("granted");
     let leader = world.leader().expect("a leader");
     let follower = (leader + 1) % 3;
@@ -141,9 +141,9 @@ fn lost_renewals_are_resent_on_a_new_link() {
         let call = world.send(follower, keep_alive(9));
         world.run_for(1 + moment * LINK_NANOS / 2);
         world.reset_links(follower, leader);
-        let began = world.now;
+        let started_at = world.now;
         world.run_until("an answer", |world| world.replies.contains_key(&call));
-        let waited = (world.now - began) / 1_000_000;
+        let waited = (world.now - started_at) / 1_000_000;
         assert!(
             waited < 150,
             "answered after {waited} ms, reset at moment {moment}"
@@ -155,9 +155,9 @@ fn lost_renewals_are_resent_on_a_new_link() {
 /// opened without a leader. Method: one stream is closed before, and one is opened afterwards.
 #[test]
 fn keep_alive_streams_end_without_a_leader() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
-    let require = |world: &mut World, stream| {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let require = |world: &mut TestCluster, stream| {
         let stream = StreamId::new(stream);
         world.schedule(0, 1, Event::LeaderRequired { stream });
     };
@@ -183,14 +183,14 @@ fn keep_alive_streams_end_without_a_leader() {
 #[test]
 fn a_new_leader_continues_leases_only_from_checkpoints() {
     for (lease_checkpoints, expected) in [(false, 19..=21), (true, 9..=14)] {
-        let mut world = World::new(
+        let mut world = TestCluster::new(
             3,
             NodeConfig {
                 lease_checkpoints,
                 ..NodeConfig::default()
             },
         );
-        world.run_until("ready", World::all_ready);
+        world.run_until("ready", TestCluster::all_ready);
         world.call(0, grant(9, 20)).expect("granted");
         world.run_for(10_000_000_000);
         let leader = world.leader().expect("a leader");

@@ -4,7 +4,7 @@ use super::*;
 use crate::node::frontend::AdmissionLimits;
 
 /// Sends a call that requires a leader.
-fn send_requiring_leader(world: &mut World, at: usize, request: Request) -> CallId {
+fn send_requiring_leader(world: &mut TestCluster, at: usize, request: Request) -> CallId {
     world.calls += 1;
     let call = CallId::new(world.calls);
     let credentials = Credentials {
@@ -22,19 +22,22 @@ fn send_requiring_leader(world: &mut World, at: usize, request: Request) -> Call
 
 #[test]
 fn a_missing_leader_precedes_request_errors() {
-    let mut world = World::new(3, NodeConfig::default());
+    let mut world = TestCluster::new(3, NodeConfig::default());
     let empty = || Box::new(Request::Range(rpc::RangeRequest::default()));
     let invalid = || Request::Invalid(ApiError::EmptyKey, empty());
     // No leader has been elected at this time.
     let demanded = send_requiring_leader(&mut world, 0, invalid());
-    let asked = world.send(0, invalid());
+    let requested = world.send(0, invalid());
     world.run_until("two answers", |world| world.replies.len() == 2);
     assert_eq!(
         world.replies.remove(&demanded),
         Some(Err(ApiError::NoLeader))
     );
-    assert_eq!(world.replies.remove(&asked), Some(Err(ApiError::EmptyKey)));
-    world.run_until("ready", World::all_ready);
+    assert_eq!(
+        world.replies.remove(&requested),
+        Some(Err(ApiError::EmptyKey))
+    );
+    world.run_until("ready", TestCluster::all_ready);
     let demanded = send_requiring_leader(&mut world, 0, invalid());
     world.run_until("an answer", |world| world.replies.len() == 1);
     assert_eq!(
@@ -43,9 +46,9 @@ fn a_missing_leader_precedes_request_errors() {
     );
 }
 
-fn crowded(config: NodeConfig) -> World {
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+fn crowded(config: NodeConfig) -> TestCluster {
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let grant = rpc::LeaseGrantRequest { ttl: 5, id: 9 };
     world.call(0, Request::LeaseGrant(grant)).expect("granted");
     world
@@ -131,8 +134,8 @@ fn a_range_read_in_parts_is_complete() {
         range_part,
         ..NodeConfig::default()
     };
-    let mut world = World::new(1, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
     for number in 0..40 {
         world
             .put(0, &format!("k{number:02}"), "x")

@@ -18,7 +18,7 @@ fn small(quota_bytes: i64, clears: bool) -> NodeConfig {
     }
 }
 
-impl World {
+impl TestCluster {
     fn status(&mut self, at: usize) -> rpc::StatusResponse {
         match self.call(at, Request::Status(rpc::StatusRequest::default())) {
             Ok(Response::Status(status)) => status,
@@ -127,10 +127,10 @@ impl World {
 /// and accepts writes again automatically once there is space.
 #[test]
 fn a_full_cluster_recovers_automatically() {
-    let mut world = World::new(3, small(40_000, true));
-    world.run_until("ready", World::all_ready);
-    let asked = (world.leader().expect("a leader") + 1) % 3;
-    let fitted = world.fill(asked);
+    let mut world = TestCluster::new(3, small(40_000, true));
+    world.run_until("ready", TestCluster::all_ready);
+    let requested = (world.leader().expect("a leader") + 1) % 3;
+    let fitted = world.fill(requested);
     assert!((20..60).contains(&fitted), "{fitted} values fitted");
     world.run_until("alarmed", |world| (0..3).all(|at| world.alarms_at(at) > 0));
     for at in 0..3 {
@@ -140,17 +140,17 @@ fn a_full_cluster_recovers_automatically() {
         assert!(world.get(at, "full000").is_some(), "reads work");
         let status = world.status(at);
         assert_eq!(status.db_size_quota, 40_000);
-        let own = format!("memberID:{} alarm:NOSPACE", id_of(asked).get());
+        let own = format!("memberID:{} alarm:NOSPACE", id_of(requested).get());
         assert!(status.errors.contains(&own), "{:?}", status.errors);
     }
     assert!(
         world
-            .alarm(asked, AlarmAction::Get, 0)
-            .contains(&id_of(asked).get())
+            .alarm(requested, AlarmAction::Get, 0)
+            .contains(&id_of(requested).get())
     );
     world.run_for(10 * SECOND);
     assert!(world.alarms_at(0) > 0, "nothing was freed");
-    world.empty((asked + 1) % 3);
+    world.empty((requested + 1) % 3);
     world.run_until("cleared", |world| (0..3).all(|at| world.alarms_at(at) == 0));
     for at in 0..3 {
         world.put(at, "again", "1").expect("there is space");
@@ -162,8 +162,8 @@ fn a_full_cluster_recovers_automatically() {
 /// work afterwards.
 #[test]
 fn the_alarm_stays_if_clearing_is_disabled() {
-    let mut world = World::new(1, small(40_000, false));
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, small(40_000, false));
+    world.run_until("ready", TestCluster::all_ready);
     world.fill(0);
     world.run_until("alarmed", |world| world.alarms_at(0) == 1);
     world.empty(0);
@@ -181,8 +181,8 @@ fn the_alarm_stays_if_clearing_is_disabled() {
 /// it again, and nothing else does.
 #[test]
 fn a_rejected_request_raises_the_alarm_again() {
-    let mut world = World::new(1, small(40_000, true));
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, small(40_000, true));
+    world.run_until("ready", TestCluster::all_ready);
     let fitted = world.fill_with(0, 100);
     world.run_until("alarmed", |world| world.alarms_at(0) == 1);
     // Each deletion adds a record, so that the used space alone exceeds the quota.
@@ -208,8 +208,8 @@ fn a_rejected_request_raises_the_alarm_again() {
 /// space.
 #[test]
 fn alarms_of_operators_are_not_cleared() {
-    let mut world = World::new(1, small(40_000, true));
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, small(40_000, true));
+    world.run_until("ready", TestCluster::all_ready);
     assert_eq!(world.alarm(0, AlarmAction::Activate, 1), [1]);
     world.run_for(20 * SECOND);
     assert_eq!(world.put(0, "k", "v"), Err(ApiError::NoSpace));
@@ -220,13 +220,13 @@ fn alarms_of_operators_are_not_cleared() {
 /// Goal: the alarm of a member that has failed permanently does not block the cluster.
 #[test]
 fn the_leader_clears_alarms_of_lost_members() {
-    let mut world = World::new(3, small(40_000, true));
-    world.run_until("ready", World::all_ready);
-    let asked = (world.leader().expect("a leader") + 1) % 3;
-    world.fill(asked);
+    let mut world = TestCluster::new(3, small(40_000, true));
+    world.run_until("ready", TestCluster::all_ready);
+    let requested = (world.leader().expect("a leader") + 1) % 3;
+    world.fill(requested);
     world.run_until("alarmed", |world| (0..3).all(|at| world.alarms_at(at) > 0));
-    world.kill(asked);
-    let other = (asked + 1) % 3;
+    world.kill(requested);
+    let other = (requested + 1) % 3;
     world.empty(other);
     world.run_until("cleared", |world| world.alarms_at(other) == 0);
     world.put(other, "again", "1").expect("there is space");
@@ -235,8 +235,8 @@ fn the_leader_clears_alarms_of_lost_members() {
 /// Goal: a negative quota disables the limit, and is reported with its configured value.
 #[test]
 fn a_negative_quota_disables_the_limit() {
-    let mut world = World::new(1, small(-1, true));
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, small(-1, true));
+    world.run_until("ready", TestCluster::all_ready);
     let value = "v".repeat(1000);
     for number in 0..200 {
         world
@@ -256,8 +256,8 @@ fn only_the_leader_compacts_periodically() {
         }),
         ..NodeConfig::default()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let mut revisions = Vec::new();
     let mut compacted = Vec::new();
     for second in 0..45_usize {
@@ -288,8 +288,8 @@ fn only_the_leader_compacts_periodically() {
 #[test]
 fn a_cancelled_downgrade_restores_the_version() {
     use DowngradeAction::{Cancel, Enable, Validate};
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     for (version, error) in [
         ("three", ApiError::WrongDowngradeVersionFormat),
         ("3.7", ApiError::InvalidDowngradeTargetVersion),
@@ -315,7 +315,7 @@ fn a_cancelled_downgrade_restores_the_version() {
     assert_eq!(below, Err(ApiError::DowngradeInProcess));
     (0..3).for_each(|at| world.kill(at));
     (0..3).for_each(|at| world.boot(at));
-    world.run_until("ready", World::all_ready);
+    world.run_until("ready", TestCluster::all_ready);
     assert!(world.status(0).downgrade_info.expect("told").enabled);
     world.run_for(3 * SECOND);
     assert_eq!(world.versions(), ["3.6.0"; 3]);
@@ -324,7 +324,7 @@ fn a_cancelled_downgrade_restores_the_version() {
     assert!(!world.status(2).downgrade_info.expect("told").enabled);
 }
 
-impl World {
+impl TestCluster {
     fn versions(&self) -> Vec<String> {
         let nodes = self
             .members
@@ -341,18 +341,18 @@ impl World {
 /// reads only for committed data in memory.
 #[test]
 fn a_defragmentation_delays_no_request() {
-    let mut world = World::new(1, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.defragmentation_nanos = 5 * SECOND;
     let defragmentation = world.send(0, Request::Defragment(rpc::DefragmentRequest {}));
     let end = world.now + 4 * SECOND;
     let mut longest = 0;
     for number in 0.. {
-        let began = world.now;
+        let started_at = world.now;
         let key = format!("k{}", number % 50);
         world.put(0, &key, &number.to_string()).expect("written");
         assert_eq!(world.get(0, &key), Some(number.to_string().into()));
-        longest = longest.max(world.now - began);
+        longest = longest.max(world.now - started_at);
         if world.now > end {
             break;
         }

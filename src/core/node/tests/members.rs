@@ -29,7 +29,7 @@ fn quick() -> NodeConfig {
     }
 }
 
-impl World {
+impl TestCluster {
     /// Adds a member and starts it with an empty disk.
     fn join(&mut self, via: usize, is_learner: bool) -> usize {
         let at = self.members.len();
@@ -78,8 +78,8 @@ impl World {
 /// member keeps its role.
 #[test]
 fn a_cluster_adds_and_removes_members() {
-    let mut world = World::new(1, quick());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, quick());
+    world.run_until("ready", TestCluster::all_ready);
     world.put(0, "a", "1").expect("acknowledged");
     let second = world.join(0, false);
     world.settle();
@@ -136,8 +136,8 @@ fn a_learner_is_promoted_once_it_is_current() {
         catchup_entries: 2,
         ..quick()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(300_000_000);
     let joined = world.members.len();
     world.cut_off.insert(joined);
@@ -176,8 +176,8 @@ fn a_learner_is_promoted_once_it_is_current() {
 #[test]
 fn one_member_can_force_a_new_cluster() {
     for follows in [false, true] {
-        let mut world = World::new(3, quick());
-        world.run_until("ready", World::all_ready);
+        let mut world = TestCluster::new(3, quick());
+        world.run_until("ready", TestCluster::all_ready);
         let leader = world.leader().expect("there is a leader");
         let own = (leader + usize::from(follows)) % 3;
         for round in 0..20 {
@@ -220,8 +220,8 @@ fn one_member_can_force_a_new_cluster() {
 /// Goal: a removed member cannot force a new cluster, and reports the reason.
 #[test]
 fn a_removed_member_does_not_force_new_cluster() {
-    let mut world = World::new(3, quick());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, quick());
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(300_000_000);
     let id = world.members[2].id;
     world.call(0, remove(id)).expect("two are left");
@@ -241,8 +241,8 @@ fn a_removed_member_does_not_force_new_cluster() {
 /// does not receive the commit, and the leader restarts right after it.
 #[test]
 fn the_leader_of_two_members_can_be_removed() {
-    let mut world = World::new(2, quick());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(2, quick());
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(300_000_000);
     let leader = world.leader().expect("there is a leader");
     let (id, other) = (world.members[leader].id, 1 - leader);
@@ -276,8 +276,8 @@ fn a_member_with_a_lost_disk_is_replaced() {
         catchup_entries: 2,
         ..quick()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(200_000_000);
     world.kill(2);
     let lost = world.members[2].id;
@@ -299,7 +299,7 @@ fn a_member_with_a_lost_disk_is_replaced() {
     let expected: BTreeSet<MemberId> = [0, 1, third].map(|at| world.members[at].id).into();
     assert_eq!(world.common_configuration().voters, expected);
     // The old disk returns with a state from before the removal. The member is notified and stops.
-    let terms = |world: &World| {
+    let terms = |world: &TestCluster| {
         world.members[0]
             .node
             .as_ref()
@@ -317,8 +317,8 @@ fn a_member_with_a_lost_disk_is_replaced() {
 /// Goal: invalid member changes are rejected with etcd's errors and have no effect.
 #[test]
 fn invalid_member_changes_return_etcds_errors() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let before = world.common_configuration();
     let bad = |urls: &[&str]| rpc::MemberAddRequest {
         peer_ur_ls: urls.iter().map(|url| (*url).to_owned()).collect(),
@@ -387,8 +387,8 @@ fn invalid_member_changes_return_etcds_errors() {
 /// added. Then the follower receives a request for a second learner, which exceeds the limit.
 #[test]
 fn member_changes_use_the_latest_member_set() {
-    let mut world = World::new(3, quick());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, quick());
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(6_000_000_000);
     let leader = world.leader().expect("there is a leader");
     let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -403,9 +403,9 @@ fn member_changes_use_the_latest_member_set() {
     world.kill(leader);
     world.kill(other);
     world.run_for(3_000_000_000);
-    let began = world.now;
+    let started_at = world.now;
     assert_eq!(world.call(behind, add(9, false)), Err(ApiError::Unhealthy));
-    assert!(world.now - began < 10_000_000, "answered at once");
+    assert!(world.now - started_at < 10_000_000, "answered at once");
 }
 
 /// Goal: concurrent member changes are applied one after the other. Method: three members are added
@@ -417,8 +417,8 @@ fn concurrent_member_changes_are_serialized() {
         joint_changes: true,
         ..quick()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(500_000_000);
     let leader = world.leader().expect("there is a leader");
     let calls: Vec<_> = (3..6)
@@ -445,7 +445,7 @@ fn concurrent_member_changes_are_serialized() {
 }
 
 /// Returns the sum of a metric over all peers of a member.
-fn sum(world: &World, at: usize, name: &str) -> u64 {
+fn sum(world: &TestCluster, at: usize, name: &str) -> u64 {
     let node = world.members[at].node.as_ref().expect("it runs");
     let metrics = node.metrics().into_iter();
     let values = metrics.filter(|metric| metric.name == name);
@@ -461,10 +461,10 @@ fn sum(world: &World, at: usize, name: &str) -> u64 {
 /// network returns. Method: messages are dropped while the links stay open.
 #[test]
 fn a_disconnected_member_is_unhealthy() {
-    let mut world = World::new(3, quick());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, quick());
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(300_000_000);
-    let active = |world: &World, at| sum(world, at, "etcd_network_active_peers");
+    let active = |world: &TestCluster, at| sum(world, at, "etcd_network_active_peers");
     assert_eq!([0, 1, 2].map(|at| active(&world, at)), [2, 2, 2]);
     let known = sum(&world, 0, "etcd_network_known_peers");
     assert_eq!(known, 3, "it knows itself, too");
@@ -486,8 +486,8 @@ fn a_disconnected_member_is_unhealthy() {
 /// repeatedly without a step of any member.
 #[test]
 fn a_pause_does_not_make_peers_silent() {
-    let mut world = World::new(3, quick());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, quick());
+    world.run_until("ready", TestCluster::all_ready);
     world.run_for(300_000_000);
     for _ in 0..20 {
         world.now += 5_000_000_000;

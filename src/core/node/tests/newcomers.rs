@@ -14,7 +14,7 @@ fn read(key: &str) -> Request {
     })
 }
 
-impl World {
+impl TestCluster {
     /// Sends all kinds of calls that a member serves from its own state.
     fn send_all_local_calls(&mut self, at: usize) -> Vec<CallId> {
         let requests = [
@@ -62,7 +62,7 @@ fn revision(answer: &Result<Response, ApiError>) -> Option<i64> {
 /// serves no calls from that store, and its watches start at the revision of the cluster.
 #[test]
 fn a_late_member_serves_no_empty_store() {
-    let mut world = World::new(3, NodeConfig::default());
+    let mut world = TestCluster::new(3, NodeConfig::default());
     world.kill(2);
     world.run_until("the others are ready", |world| {
         world.members[..2].iter().all(|member| member.ready)
@@ -75,7 +75,7 @@ fn a_late_member_serves_no_empty_store() {
     let calls = world.send_all_local_calls(2);
     let stream = StreamId::new(5);
     world.watch(2, stream);
-    let answered = |world: &World| calls.iter().all(|call| world.replies.contains_key(call));
+    let answered = |world: &TestCluster| calls.iter().all(|call| world.replies.contains_key(call));
     world.run_until("answers", answered);
     assert!(world.members[2].ready, "it answers when it serves");
     for call in &calls {
@@ -83,7 +83,7 @@ fn a_late_member_serves_no_empty_store() {
         assert!(shown.is_none_or(|shown| shown >= 21), "revision {shown:?}");
     }
     world.put(0, "a", "new").expect("written");
-    let events = |world: &World| {
+    let events = |world: &TestCluster| {
         let items = world.streams.iter().filter(|(of, _)| *of == stream);
         let events = items.filter_map(|(_, item)| match item {
             StreamItem::Watch { response, .. } => Some(response.events.clone()),
@@ -101,8 +101,8 @@ fn a_late_member_serves_no_empty_store() {
 /// that makes clients try another member. A member that has served before responds with its data.
 #[test]
 fn a_new_member_without_quorum_returns_errors() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.put(0, "a", "1").expect("written");
     world.run_until("equal", |world| world.state_hashes().len() == 1);
     world.run_for(500_000_000);
@@ -120,7 +120,7 @@ fn a_new_member_without_quorum_returns_errors() {
     world.watch(1, stream);
     // The member's own health checks show that the process is running.
     for request in [status(), read("a")] {
-        let (began, call) = (world.now, CallId::new(99));
+        let (started_at, call) = (world.now, CallId::new(99));
         let credentials = Credentials::MEMBER;
         let event = Event::Call {
             call,
@@ -130,7 +130,7 @@ fn a_new_member_without_quorum_returns_errors() {
         world.schedule(1, 1, event);
         world.run_until("an answer", |world| world.replies.contains_key(&call));
         assert!(world.replies.remove(&call).expect("just seen").is_ok());
-        assert!(world.now - began < 1_000_000, "answered at once");
+        assert!(world.now - started_at < 1_000_000, "answered at once");
     }
     let answer = world.call(1, read("a"));
     assert_eq!(answer, Err(ApiError::Timeout));

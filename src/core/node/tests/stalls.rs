@@ -9,7 +9,7 @@ fn renewal(id: i64) -> Request {
     Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })
 }
 
-impl World {
+impl TestCluster {
     /// Delays all operations on these I/O queues of a member by up to `nanos`.
     fn stall(&mut self, at: usize, io_queues: &[IoQueue], nanos: u64) {
         for queue in io_queues {
@@ -36,7 +36,7 @@ impl World {
         while self.now < end {
             for at in 0..open.len() {
                 let id = i64::try_from(at).unwrap() + 1;
-                if let Some((call, asked)) = open[at]
+                if let Some((call, requested)) = open[at]
                     && let Some(answer) = self.replies.remove(&call)
                 {
                     match answer {
@@ -45,7 +45,7 @@ impl World {
                         }
                         other => panic!("a renewal through m{at} answers {other:?}"),
                     }
-                    longest = longest.max(self.now - asked);
+                    longest = longest.max(self.now - requested);
                     open[at] = None;
                     next[at] = self.now + 600_000_000;
                 }
@@ -73,8 +73,8 @@ impl World {
 /// other members continue.
 #[test]
 fn a_leader_with_a_stalled_log_steps_down() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.grant_each();
     let old = world.leader().expect("a leader");
     let other = (old + 1) % 3;
@@ -83,7 +83,7 @@ fn a_leader_with_a_stalled_log_steps_down() {
         &[IoQueue::Wal, IoQueue::Keep, IoQueue::Backend],
         30 * SECOND,
     );
-    let begun = world.now;
+    let started = world.now;
     world.put(other, "a", "1").expect("others have written it");
     let longest = world.renew_for(10 * SECOND);
     assert_ne!(world.leader(), Some(old), "it could not write");
@@ -93,7 +93,7 @@ fn a_leader_with_a_stalled_log_steps_down() {
         "a renewed lease ended"
     );
     world.put(other, "a", "2").expect("written");
-    assert!(world.now - begun < 12 * SECOND, "the writes were quick");
+    assert!(world.now - started < 12 * SECOND, "the writes were quick");
     world.run_for(30 * SECOND);
     assert_eq!(world.state_hashes().len(), 1, "the member comes back");
     assert_eq!(world.get(old, "a"), Some("2".into()));
@@ -103,8 +103,8 @@ fn a_leader_with_a_stalled_log_steps_down() {
 /// a stalled member was equally long before.
 #[test]
 fn leadership_moves_to_a_member_that_writes() {
-    let mut world = World::new(5, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(5, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.grant_each();
     world.run_for(SECOND);
     let old = world.leader().expect("a leader");
@@ -132,8 +132,8 @@ fn a_member_awaiting_a_snapshot_can_vote() {
         catchup_entries: 5,
         ..NodeConfig::default()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let old = world.leader().expect("a leader");
     let (other, late) = ((old + 1) % 3, (old + 2) % 3);
     world.kill(late);
@@ -158,8 +158,8 @@ fn a_member_awaiting_a_snapshot_can_vote() {
 /// member could be elected.
 #[test]
 fn a_stalled_leader_stays_without_a_quorum() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let old = world.leader().expect("a leader");
     let term = world.members[old].node.as_ref().unwrap().raft().term();
     for at in [old, (old + 1) % 3] {
@@ -184,8 +184,8 @@ fn a_missing_segment_counts_as_a_log_stall() {
         segment_bytes: 16 * 4096,
         ..NodeConfig::default()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let old = world.leader().expect("a leader");
     let other = (old + 1) % 3;
     world.stall(old, &[IoQueue::Keep], 60 * SECOND);
@@ -204,8 +204,8 @@ fn a_missing_segment_counts_as_a_log_stall() {
 fn a_leader_with_a_stalled_store_steps_down() {
     let mut config = NodeConfig::default();
     config.admission.overlay_bytes_max = 2000;
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let old = world.leader().expect("a leader");
     let other = (old + 1) % 3;
     world.stall(old, &[IoQueue::Backend], 20 * SECOND);
@@ -228,8 +228,8 @@ fn a_pending_batch_is_not_a_stall() {
     let mut config = NodeConfig::default();
     config.admission.overlay_bytes_max = 2000;
     config.batch_interval = Duration::from_secs(10);
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let leader = world.leader().expect("a leader");
     let value = "x".repeat(1000);
     let mut puts = (0..4).map(|_| world.put(leader, "a", &value));
@@ -247,8 +247,8 @@ fn a_pending_batch_is_not_a_stall() {
 /// previous one, as on a single stream.
 #[test]
 fn a_stalled_single_member_keeps_its_leases() {
-    let mut world = World::new(1, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     for id in [1, 2] {
         let grant = rpc::LeaseGrantRequest { ttl: 2, id };
         world.call(0, Request::LeaseGrant(grant)).expect("granted");

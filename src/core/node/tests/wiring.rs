@@ -5,8 +5,8 @@ use super::*;
 
 #[test]
 fn one_member_restarts_without_data_loss() {
-    let mut world = World::new(1, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     assert!(world.put(0, "a", "1").is_ok());
     assert_eq!(world.get(0, "a"), Some("1".into()));
     for round in 0..20 {
@@ -25,8 +25,8 @@ fn one_member_restarts_without_data_loss() {
 
 #[test]
 fn three_members_tolerate_any_single_failure() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     for at in 0..3 {
         world
             .put(at, &format!("k{at}"), "v")
@@ -62,8 +62,8 @@ fn a_lagging_member_recovers_by_snapshot() {
         segment_bytes: 64 * 1024,
         ..NodeConfig::default()
     };
-    let mut world = World::new(3, config);
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
     let lagging = (world.leader().expect("a leader") + 1) % 3;
     world.kill(lagging);
     let serving = (lagging + 1) % 3;
@@ -105,16 +105,16 @@ fn a_snapshot_installs_during_a_pending_commit() {
         catchup_entries: 5,
         ..NodeConfig::default()
     };
-    let mut world = World::new(3, config.clone());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, config.clone());
+    world.run_until("ready", TestCluster::all_ready);
     let lagging = (world.leader().expect("a leader") + 1) % 3;
     world.kill(lagging);
     world.config.batch_interval = Duration::from_secs(20);
     world.boot(lagging);
     world.config.batch_interval = config.batch_interval;
-    world.run_until("ready again", World::all_ready);
+    world.run_until("ready again", TestCluster::all_ready);
     let serving = (lagging + 1) % 3;
-    let put = |world: &mut World, count: usize| {
+    let put = |world: &mut TestCluster, count: usize| {
         for number in 0..count {
             let written = world.put(serving, &format!("key{}", number % 50), "value");
             written.expect("written");
@@ -135,8 +135,8 @@ fn a_snapshot_installs_during_a_pending_commit() {
 
 #[test]
 fn an_isolated_leader_acknowledges_no_write() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let old = world.leader().expect("a leader");
     world.cut_off.insert(old);
     let lost = world.send(old, Request::Put(put("a", "lost")));
@@ -157,8 +157,8 @@ fn an_isolated_leader_acknowledges_no_write() {
 
 #[test]
 fn watches_deliver_each_revision_once() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let stream = StreamId::new(1);
     world.schedule(
         1,
@@ -207,8 +207,8 @@ fn watches_deliver_each_revision_once() {
 
 #[test]
 fn a_stopping_leader_transfers_leadership() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     let leader = world.leader().expect("a leader");
     let before = world.now;
     world.schedule(leader, 1, Event::Signal(Signal::Terminate));
@@ -223,8 +223,8 @@ fn a_stopping_leader_transfers_leadership() {
 
 #[test]
 fn a_corrupt_member_rejects_requests() {
-    let mut world = World::new(3, NodeConfig::default());
-    world.run_until("ready", World::all_ready);
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
     world.put(0, "a", "1").expect("written");
     world.run_for(1_000_000_000);
     let wrong = (world.leader().expect("a leader") + 1) % 3;
@@ -263,7 +263,7 @@ fn a_corrupt_member_rejects_requests() {
 
 #[test]
 fn tickets_identify_their_owner() {
-    let mut tickets = ticket::Tickets::new(Owner::Applier);
-    assert_eq!(owner_of(tickets.issue()), Some(Owner::Applier));
+    let mut tickets = ticket::Tickets::new(TicketOwner::Applier);
+    assert_eq!(owner_of(tickets.issue()), Some(TicketOwner::Applier));
     assert_eq!(owner_of(Ticket::new(7)), None);
 }

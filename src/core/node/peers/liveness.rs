@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
 
-use super::{Peer, Peers, State};
+use super::{LinkState, Peer, Peers};
 use crate::{
     kernel::{Context, Instant, MemberId},
     mutant,
@@ -36,7 +36,7 @@ const SILENT_CHECKS_MAX: u32 = 7;
 const QUIET_CHECKS: u32 = 2;
 /// Number of checks after which a doubted link without a `Pong` is closed. This is short because
 /// the peer has just dialed, so it is running and can respond at once.
-const DOUBTED_CHECKS_MAX: u32 = 3;
+const SUSPECT_CHECKS_MAX: u32 = 3;
 /// Number of checks between two `Ping`s that measure the round trip to an active peer.
 const CHECKS_PER_MEASUREMENT: u64 = 16;
 /// Number of bytes that even a slow link transfers between two checks.
@@ -49,26 +49,26 @@ const FEATURE_LEVEL: u32 = 2;
 const USERS_LEVEL: u32 = 1;
 
 /// Returns the interval of the liveness checks.
-pub(super) fn beat(election: Duration) -> Duration {
+pub(super) fn check_interval(election: Duration) -> Duration {
     election.max(ELECTION_MIN) / CHECKS_PER_ELECTION
 }
 
 /// Liveness of the peer behind an open outgoing link.
 #[derive(Default, Debug)]
-pub(super) struct Pulse {
+pub(super) struct Liveness {
     /// Whether the peer has sent anything since the last check.
-    heard: bool,
+    recently_active: bool,
     /// Number of consecutive checks without a message.
-    silent: u32,
+    silent_checks: u32,
     /// Number of the first `Ping` on this link.
-    first: u64,
+    first_ping: u64,
     /// Number of the last `Ping`, and the time it was sent.
-    asked: Option<(u64, Instant)>,
-    doubted: Option<SuspectLink>,
-    /// Number of bytes sent on the link that no `Pong` has acknowledged. `behind` counts those sent
-    /// after the last `Ping`.
+    last_ping: Option<(u64, Instant)>,
+    suspicion: Option<SuspectLink>,
+    /// Number of bytes sent on the link that no `Pong` has acknowledged.
     unacknowledged_bytes: u64,
-    behind: u64,
+    /// Number of bytes sent after the last `Ping`.
+    bytes_since_ping: u64,
 }
 
 /// State of a link that may lead to an earlier process of the peer.
@@ -77,61 +77,63 @@ struct SuspectLink {
     /// Number of checks since the link became doubted.
     check_count: u32,
     /// First `Ping` whose `Pong` confirms the link. An earlier one may be answered on both links.
-    first: u64,
+    first_ping: u64,
 }
 
 /// Result of a liveness check.
-enum Look {
-    Well,
-    Ask,
-    Gone(&'static str),
+enum LivenessVerdict {
+    Alive,
+    NeedsPing,
+    Lost(&'static str),
 }
 
-impl Pulse {
-    /// Creates the state of a new link. `first` is the number of the next `Ping`.
-    pub(super) fn begin(first: u64) -> Self {
+impl Liveness {
+    /// Creates the state of a new link. `first_ping` is the number of the next `Ping`.
+    pub(super) fn new(first_ping: u64) -> Self {
         Self {
-            heard: true,
-            first,
+            recently_active: true,
+            first_ping,
             ..Self::default()
         }
     }
 
     /// Records a message of the peer on any link.
     pub(super) fn on_peer_message(&mut self) {
-        self.heard = true;
+        self.recently_active = true;
     }
 
     /// Counts bytes sent on the link.
     pub(super) fn on_send(&mut self, bytes: usize) {
         self.unacknowledged_bytes += bytes as u64;
-        self.behind += bytes as u64;
+        self.bytes_since_ping += bytes as u64;
     }
 
     /// Returns true if the peer has been silent long enough to send a `Ping`.
     pub(super) fn is_quiet(&self) -> bool {
-        self.silent >= QUIET_CHECKS
+        self.silent_checks >= QUIET_CHECKS
     }
 
-    fn look(&mut self, measures: bool) -> Look {
-        self.silent = match std::mem::take(&mut self.heard) {
+    fn check(&mut self, measure_rtt: bool) -> LivenessVerdict {
+        self.silent_checks = match std::mem::take(&mut self.recently_active) {
             true => 0,
-            false => self.silent + 1,
+            false => self.silent_checks + 1,
         };
-        if self.silent >= SILENT_CHECKS_MAX && !mutant!("silent-links-kept") {
-            return Look::Gone("nothing was heard of the member for too long");
+        if self.silent_checks >= SILENT_CHECKS_MAX && !mutant!("silent-links-kept") {
+            return LivenessVerdict::Lost("nothing was heard of the member for too long");
         }
-        if let Some(doubt) = &mut self.doubted {
-            doubt.check_count += 1;
+        if let Some(suspicion) = &mut self.suspicion {
+            suspicion.check_count += 1;
             let allowed =
-                u64::from(DOUBTED_CHECKS_MAX) + self.unacknowledged_bytes / BYTES_PER_CHECK;
-            if u64::from(doubt.check_count) >= allowed && !mutant!("links-to-earlier-lives-kept") {
-                return Look::Gone("the member answers on another link only");
+                u64::from(SUSPECT_CHECKS_MAX) + self.unacknowledged_bytes / BYTES_PER_CHECK;
+            if u64::from(suspicion.check_count) >= allowed
+                && !mutant!("links-to-earlier-lives-kept")
+            {
+                return LivenessVerdict::Lost("the member answers on another link only");
             }
         }
-        match self.is_quiet() || self.doubted.is_some() || measures {
-            true => Look::Ask,
-            false => Look::Well,
+        match self.is_quiet() || self.suspicion.is_some() || measure_rtt {
+            true => LivenessVerdict::NeedsPing,
+            false => LivenessVerdict::Alive,
         }
     }
 }
@@ -139,52 +141,52 @@ impl Pulse {
 impl Peers {
     /// Returns the members that may not support users: older versions, and members that have not
     /// reported their level.
-    pub fn without_users(&self) -> impl Iterator<Item = MemberId> {
-        self.below(USERS_LEVEL)
+    pub fn members_without_users(&self) -> impl Iterator<Item = MemberId> {
+        self.members_below_level(USERS_LEVEL)
     }
 
     /// Returns the members that may not support storing the writers of revisions.
     pub fn members_without_writers(&self) -> impl Iterator<Item = MemberId> {
-        self.below(FEATURE_LEVEL)
+        self.members_below_level(FEATURE_LEVEL)
     }
 
-    fn below(&self, least: u32) -> impl Iterator<Item = MemberId> {
-        let knows = move |peer: &Peer| peer.level.is_some_and(|level| level >= least);
+    fn members_below_level(&self, level_min: u32) -> impl Iterator<Item = MemberId> {
+        let is_supported = move |peer: &Peer| peer.level.is_some_and(|level| level >= level_min);
         let peers = self.peers.iter();
         peers
-            .filter(move |(_, peer)| !knows(peer))
+            .filter(move |(_, peer)| !is_supported(peer))
             .map(|(id, _)| *id)
     }
 
     /// Checks every peer with an outgoing link.
-    pub(super) fn look(&mut self, cx: &mut Context<'_, Mail>) {
-        self.looks += 1;
-        let measures = self.looks.is_multiple_of(CHECKS_PER_MEASUREMENT);
-        let mut found = Vec::new();
+    pub(super) fn check_liveness(&mut self, cx: &mut Context<'_, Mail>) {
+        self.check_count += 1;
+        let measure_rtt = self.check_count.is_multiple_of(CHECKS_PER_MEASUREMENT);
+        let mut verdicts = Vec::new();
         for (id, peer) in &mut self.peers {
             if peer.is_up() {
-                found.push((*id, peer.pulse.look(measures)));
+                verdicts.push((*id, peer.liveness.check(measure_rtt)));
             }
         }
-        self.look_at = (!found.is_empty()).then(|| cx.now.after(self.beat));
-        for (id, look) in found {
-            match look {
-                Look::Well => {}
-                Look::Ask => self.ask(id, cx),
-                Look::Gone(reason) => self.give_up(id, reason, cx),
+        self.check_at = (!verdicts.is_empty()).then(|| cx.now.after(self.check_interval));
+        for (id, verdict) in verdicts {
+            match verdict {
+                LivenessVerdict::Alive => {}
+                LivenessVerdict::NeedsPing => self.send_ping(id, cx),
+                LivenessVerdict::Lost(reason) => self.close_link(id, reason, cx),
             }
         }
     }
 
     /// Sends a `Ping` on the outgoing link to a peer.
-    pub(super) fn ask(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
+    pub(super) fn send_ping(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
         self.pings += 1;
         let number = self.pings;
         let level = FEATURE_LEVEL;
         self.send_body(id, Body::Ping(Ping { number, level }), cx);
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.pulse.asked = Some((number, cx.now));
-            peer.pulse.behind = 0;
+            peer.liveness.last_ping = Some((number, cx.now));
+            peer.liveness.bytes_since_ping = 0;
         }
     }
 
@@ -195,18 +197,20 @@ impl Peers {
             return;
         };
         match peer.state {
-            State::Dialing(_) => return,
-            State::Down { .. } => {}
-            State::Up(_) if peer.pulse.is_quiet() && !mutant!("links-to-earlier-lives-kept") => {
-                self.give_up(id, "the member has dialled anew", cx);
+            LinkState::Dialing(_) => return,
+            LinkState::Down { .. } => {}
+            LinkState::Up(_)
+                if peer.liveness.is_quiet() && !mutant!("links-to-earlier-lives-kept") =>
+            {
+                self.close_link(id, "the member has dialled anew", cx);
             }
-            State::Up(_) => {
-                let first = self.pings + 1;
-                peer.pulse.doubted.get_or_insert(SuspectLink {
+            LinkState::Up(_) => {
+                let first_ping = self.pings + 1;
+                peer.liveness.suspicion.get_or_insert(SuspectLink {
                     check_count: 0,
-                    first,
+                    first_ping,
                 });
-                return self.ask(id, cx);
+                return self.send_ping(id, cx);
             }
         }
         self.dial_now(id, cx);
@@ -236,19 +240,19 @@ impl Peers {
         }) = body
             && let Some(peer) = self.peers.get_mut(&from)
         {
-            let pulse = &mut peer.pulse;
-            let asked = pulse.asked.take_if(|(asked, _)| asked == number);
-            let first = match &pulse.doubted {
-                Some(doubt) => doubt.first,
-                None => pulse.first,
+            let liveness = &mut peer.liveness;
+            let last_ping = liveness.last_ping.take_if(|(sent, _)| sent == number);
+            let first_ping = match &liveness.suspicion {
+                Some(suspicion) => suspicion.first_ping,
+                None => liveness.first_ping,
             };
-            if (first..=self.pings).contains(number) {
-                pulse.doubted = None;
-                pulse.unacknowledged_bytes = pulse.behind;
+            if (first_ping..=self.pings).contains(number) {
+                liveness.suspicion = None;
+                liveness.unacknowledged_bytes = liveness.bytes_since_ping;
             }
-            if let Some((_, left)) = asked {
-                peer.quality.round_trips.took(cx.now.since(left));
-                self.on_peer_clock(from, *wall_nanos, left, cx);
+            if let Some((_, sent_at)) = last_ping {
+                peer.counters.round_trips.took(cx.now.since(sent_at));
+                self.on_peer_clock(from, *wall_nanos, sent_at, cx);
             }
         }
     }

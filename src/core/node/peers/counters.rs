@@ -47,7 +47,7 @@ impl Peers {
         );
         for (id, peer) in &self.peers {
             let remote = format!("{:x}", id.get());
-            let quality = &peer.quality;
+            let counters = &peer.counters;
             let pair = || vec![("Local", local.clone()), ("Remote", remote.clone())];
             let to = |label: &'static str| vec![(label, remote.clone())];
             report.add(
@@ -56,14 +56,14 @@ impl Peers {
                 MetricValue::Gauge(1),
                 known,
             );
-            let was_up = peer.complained && mutant!("lost-peers-shown-as-active");
+            let was_up = peer.loss_logged && mutant!("lost-peers-shown-as-active");
             let up = MetricValue::Gauge(u64::from(peer.is_up() || was_up));
             let help = "1 for each other member that this one is connected to and hears of.";
             report.add("etcd_network_active_peers", pair(), up, help);
-            let lost = MetricValue::Counter(quality.lost);
+            let lost = MetricValue::Counter(counters.lost);
             let help = "Links to other members that ended.";
             report.add("etcd_network_disconnected_peers_total", pair(), lost, help);
-            let failures = MetricValue::Counter(quality.sent_failures);
+            let failures = MetricValue::Counter(counters.sent_failures);
             let help = "Messages to another member that could not be sent.";
             report.add(
                 "etcd_network_peer_sent_failures_total",
@@ -71,11 +71,11 @@ impl Peers {
                 failures,
                 help,
             );
-            let failures = MetricValue::Counter(quality.received_failures);
+            let failures = MetricValue::Counter(counters.received_failures);
             let help = "Messages of another member that were no messages.";
             let name = "etcd_network_peer_received_failures_total";
             report.add(name, to("From"), failures, help);
-            let trips = MetricValue::Histogram(quality.round_trips.clone());
+            let trips = MetricValue::Histogram(counters.round_trips.clone());
             let help = "How long a question to another member took to come back.";
             let name = "etcd_network_peer_round_trip_time_seconds";
             report.add(name, to("To"), trips, help);
