@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Number of keys in the first chunk. The size of the values determines later ones.
-const FIRST_KEYS: u64 = 10;
+const FIRST_CHUNK_KEYS: u64 = 10;
 
 /// State of one RangeStream.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct Chunks {
     after: Option<Bytes>,
     keys_max: u64,
     /// Target size of a chunk in bytes.
-    bytes_aim: usize,
+    target_bytes: usize,
     /// Header of the first response.
     header: Option<ResponseHeader>,
 }
@@ -48,12 +48,12 @@ pub enum Sent {
 
 impl Chunks {
     /// Starts a stream for a checked request.
-    pub fn new(request: RangeRequest, bytes_aim: usize) -> Self {
+    pub fn new(request: RangeRequest, target_bytes: usize) -> Self {
         Self {
             request,
             after: None,
-            keys_max: FIRST_KEYS,
-            bytes_aim,
+            keys_max: FIRST_CHUNK_KEYS,
+            target_bytes,
             header: None,
         }
     }
@@ -89,7 +89,7 @@ impl Chunks {
             let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
             self.request.limit = self.request.limit.saturating_sub(sent).max(1);
         }
-        self.keys_max = next_keys(self.keys_max, response.encoded_len(), self.bytes_aim);
+        self.keys_max = next_keys(self.keys_max, response.encoded_len(), self.target_bytes);
         Some(Sent::More(response))
     }
 }
@@ -100,16 +100,16 @@ pub struct Cut {
     kvs: vec::IntoIter<KeyValue>,
     /// Header, `more` and `count` for the last chunk.
     rest: Option<RangeResponse>,
-    bytes_aim: usize,
+    target_bytes: usize,
 }
 
 impl Cut {
     /// Ends each chunk with the record that reaches the target size.
-    pub fn new(mut whole: RangeResponse, bytes_aim: usize) -> Self {
+    pub fn new(mut whole: RangeResponse, target_bytes: usize) -> Self {
         Self {
             kvs: std::mem::take(&mut whole.kvs).into_iter(),
             rest: Some(whole),
-            bytes_aim,
+            target_bytes,
         }
     }
 }
@@ -120,7 +120,7 @@ impl Iterator for Cut {
     fn next(&mut self) -> Option<RangeResponse> {
         self.rest.as_ref()?;
         let (mut kvs, mut bytes) = (Vec::new(), 0);
-        while bytes < self.bytes_aim
+        while bytes < self.target_bytes
             && let Some(kv) = self.kvs.next()
         {
             bytes += kv.encoded_len();
@@ -137,10 +137,10 @@ impl Iterator for Cut {
 
 /// Doubles the number of keys if chunks are below half of the target size, and halves it if they
 /// are above twice that size.
-fn next_keys(keys: u64, bytes: usize, bytes_aim: usize) -> u64 {
-    let next = if bytes < bytes_aim / 2 {
+fn next_keys(keys: u64, bytes: usize, target_bytes: usize) -> u64 {
+    let next = if bytes < target_bytes / 2 {
         keys.saturating_mul(2)
-    } else if bytes > bytes_aim.saturating_mul(2) {
+    } else if bytes > target_bytes.saturating_mul(2) {
         keys / 2
     } else {
         keys
@@ -204,9 +204,9 @@ mod tests {
     fn a_whole_answer_is_cut_and_nothing_is_lost() {
         let mut whole = answer(5, "a", true).response;
         whole.kvs = vec![whole.kvs[0].clone(); 9];
-        for bytes_aim in [1, 7, 1000] {
-            let chunks: Vec<_> = Cut::new(whole.clone(), bytes_aim).collect();
-            assert_eq!(chunks.len(), 9_usize.div_ceil(bytes_aim.div_ceil(3)));
+        for target_bytes in [1, 7, 1000] {
+            let chunks: Vec<_> = Cut::new(whole.clone(), target_bytes).collect();
+            assert_eq!(chunks.len(), 9_usize.div_ceil(target_bytes.div_ceil(3)));
             let merged: Vec<_> = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
             assert_eq!(merged, whole.kvs);
             let (last, before) = chunks.split_last().unwrap();

@@ -40,10 +40,10 @@ pub fn range_stream_unsupported(request: &RangeRequest) -> Option<&'static str> 
     // Ascending by key is the order of the store. A request with a sort target but no order is
     // supported. Its response is read as a whole, as for Range.
     let unsorted = request.sort_order == SortOrder::None as i32;
-    let upwards = request.sort_order == SortOrder::Ascend as i32;
+    let ascending = request.sort_order == SortOrder::Ascend as i32;
     let by_key = request.sort_target == SortTarget::Key as i32;
-    let as_stored = unsorted || (upwards && by_key);
-    if !as_stored {
+    let in_store_order = unsorted || (ascending && by_key);
+    if !in_store_order {
         return Some("RangeStream does not support custom sort orders");
     }
     let filters = [
@@ -83,15 +83,15 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), ApiError> {
 /// Rejects a Txn that has too many operations, an invalid operation, or two changes of the same
 /// key.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
-    parts(request, ops_max)?;
-    changes(&request.success)?;
-    changes(&request.failure)?;
+    check_operations(request, ops_max)?;
+    collect_changes(&request.success)?;
+    collect_changes(&request.failure)?;
     Ok(())
 }
 
 /// Checks the operations of a transaction. A nested transaction may have `ops_max` operations less
 /// the length of the longest list of the transaction around it.
-fn parts(request: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
+fn check_operations(request: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     let longest = request
         .compare
         .len()
@@ -108,16 +108,16 @@ fn parts(request: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
         Some(Request::RequestRange(request)) => range(request),
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete_range(request),
-        Some(Request::RequestTxn(request)) => parts(request, ops_max - longest),
+        Some(Request::RequestTxn(request)) => check_operations(request, ops_max - longest),
         None => Err(ApiError::KeyNotFound),
     })
 }
 
 /// Keys changed by one branch, including nested branches.
 #[derive(Default)]
-struct Changes<'a> {
+struct BranchChanges<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Spans<'a>,
+    deletes: KeySpans<'a>,
 }
 
 /// Rejects a key that is put twice, or put and deleted, if both can happen in one execution.
@@ -125,8 +125,8 @@ struct Changes<'a> {
 /// The order determines which conflicts are found, and is the same as in etcd: first the deletes of
 /// this level, then the nested transactions one by one, then the puts of this level. A nested put
 /// is therefore not compared with the deletes of a later nested transaction.
-fn changes(ops: &[RequestOp]) -> Result<Changes<'_>, ApiError> {
-    let mut level = Changes::default();
+fn collect_changes(ops: &[RequestOp]) -> Result<BranchChanges<'_>, ApiError> {
+    let mut level = BranchChanges::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
             level.deletes.insert(&delete.key, &delete.range_end);
@@ -136,20 +136,20 @@ fn changes(ops: &[RequestOp]) -> Result<Changes<'_>, ApiError> {
         let Some(Request::RequestTxn(nested)) = &op.request else {
             continue;
         };
-        let then = changes(&nested.success)?;
-        let otherwise = changes(&nested.failure)?;
-        for key in &then.puts {
+        let success = collect_changes(&nested.success)?;
+        let failure = collect_changes(&nested.failure)?;
+        for key in &success.puts {
             level.put(key)?;
         }
-        for key in &otherwise.puts {
+        for key in &failure.puts {
             // Only one of the two branches is executed, so both may put the same key.
-            if then.puts.contains(key) {
+            if success.puts.contains(key) {
                 continue;
             }
             level.put(key)?;
         }
-        level.deletes.extend(then.deletes);
-        level.deletes.extend(otherwise.deletes);
+        level.deletes.extend(success.deletes);
+        level.deletes.extend(failure.deletes);
     }
     for op in ops {
         if let Some(Request::RequestPut(put)) = &op.request {
@@ -159,7 +159,7 @@ fn changes(ops: &[RequestOp]) -> Result<Changes<'_>, ApiError> {
     Ok(level)
 }
 
-impl<'a> Changes<'a> {
+impl<'a> BranchChanges<'a> {
     fn put(&mut self, key: &'a [u8]) -> Result<(), ApiError> {
         if self.deletes.contains(key) || !self.puts.insert(key) {
             return Err(ApiError::DuplicateKey);
@@ -173,23 +173,23 @@ impl<'a> Changes<'a> {
 ///
 /// Invariant: the ends ascend in the order of the begins, and no two spans touch.
 #[derive(Default)]
-struct Spans<'a> {
-    ends: BTreeMap<&'a [u8], Cut<'a>>,
+struct KeySpans<'a> {
+    ends: BTreeMap<&'a [u8], SpanEnd<'a>>,
 }
 
 /// End of a span: before a key (exclusive) or directly after it (inclusive).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Cut<'a> {
+enum SpanEnd<'a> {
     Before(&'a [u8]),
-    Behind(&'a [u8]),
+    After(&'a [u8]),
 }
 
-impl Cut<'_> {
+impl SpanEnd<'_> {
     /// Returns true if the key is before the end.
     fn covers(self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key < end,
-            Self::Behind(end) => key <= end,
+            Self::After(end) => key <= end,
         }
     }
 
@@ -197,35 +197,35 @@ impl Cut<'_> {
     fn touches(self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key <= end,
-            Self::Behind(end) => key <= end || is_next(end, key),
+            Self::After(end) => key <= end || is_successor(end, key),
         }
     }
 
     fn ends_after(self, other: Self) -> bool {
         match (self, other) {
-            (Self::Before(one), Self::Before(two)) | (Self::Behind(one), Self::Behind(two)) => {
+            (Self::Before(one), Self::Before(two)) | (Self::After(one), Self::After(two)) => {
                 one > two
             }
-            (Self::Before(one), Self::Behind(two)) => one > two && !is_next(two, one),
-            (Self::Behind(one), Self::Before(two)) => one >= two,
+            (Self::Before(one), Self::After(two)) => one > two && !is_successor(two, one),
+            (Self::After(one), Self::Before(two)) => one >= two,
         }
     }
 }
 
 /// Returns true if `next` is the immediate successor of `key` in byte order.
-fn is_next(key: &[u8], next: &[u8]) -> bool {
+fn is_successor(key: &[u8], next: &[u8]) -> bool {
     next.len() == key.len() + 1 && next.starts_with(key) && next[key.len()] == 0
 }
 
-impl<'a> Spans<'a> {
+impl<'a> KeySpans<'a> {
     /// Adds the keys of a delete request. When a request is executed, a `range_end` of one zero
     /// byte means all keys from `key` on. etcd's check instead compares it literally, which gives
     /// an empty span, and this function does the same.
     fn insert(&mut self, key: &'a Bytes, range_end: &'a Bytes) {
         if range_end.is_empty() {
-            self.join(key, Cut::Behind(key));
+            self.join(key, SpanEnd::After(key));
         } else if key < range_end {
-            self.join(key, Cut::Before(range_end));
+            self.join(key, SpanEnd::Before(range_end));
         }
     }
 
@@ -242,23 +242,23 @@ impl<'a> Spans<'a> {
             .is_some_and(|(_, end)| end.covers(key))
     }
 
-    fn join(&mut self, mut begin: &'a [u8], mut end: Cut<'a>) {
+    fn join(&mut self, mut begin: &'a [u8], mut end: SpanEnd<'a>) {
         let before = self.ends.range(..=begin).next_back();
-        if let Some((earlier, reach)) = before.map(|(key, cut)| (*key, *cut))
-            && reach.touches(begin)
+        if let Some((earlier, span_end)) = before.map(|(key, cut)| (*key, *cut))
+            && span_end.touches(begin)
         {
             begin = earlier;
-            if reach.ends_after(end) {
-                end = reach;
+            if span_end.ends_after(end) {
+                end = span_end;
             }
         }
-        while let Some((later, reach)) = self.ends.range(begin..).next()
+        while let Some((later, span_end)) = self.ends.range(begin..).next()
             && end.touches(later)
         {
-            let (later, reach) = (*later, *reach);
+            let (later, span_end) = (*later, *span_end);
             self.ends.remove(later);
-            if reach.ends_after(end) {
-                end = reach;
+            if span_end.ends_after(end) {
+                end = span_end;
             }
         }
         self.ends.insert(begin, end);

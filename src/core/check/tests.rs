@@ -213,7 +213,7 @@ proptest! {
 
     #[test]
     fn duplicate_write_check_matches_the_model(ops in ops()) {
-        prop_assert_eq!(changes(&ops).is_err(), naive(&ops).is_none());
+        prop_assert_eq!(collect_changes(&ops).is_err(), naive(&ops).is_none());
     }
 
     #[test]
@@ -224,7 +224,7 @@ proptest! {
             .into_iter()
             .map(|(from, to)| (Bytes::from(from), to.map(Bytes::from).unwrap_or_default()))
             .collect();
-        let mut joined = Spans::default();
+        let mut joined = KeySpans::default();
         for (from, to) in &spans {
             joined.insert(from, to);
         }

@@ -28,11 +28,11 @@ use crate::{
 #[derive(Clone)]
 pub struct Executor<B: Backend> {
     backend: B,
-    open: Arc<Mutex<BTreeMap<SnapshotId, Pinned<B>>>>,
+    open: Arc<Mutex<BTreeMap<SnapshotId, PinnedSnapshot<B>>>>,
     stage: Arc<Mutex<Option<(SnapshotId, Decoder)>>>,
 }
 
-type Pinned<B> = Arc<Mutex<<B as Backend>::Snapshot>>;
+type PinnedSnapshot<B> = Arc<Mutex<<B as Backend>::Snapshot>>;
 
 impl<B: Backend> Executor<B> {
     /// Creates an executor without pinned or staged snapshots.

@@ -112,19 +112,19 @@ impl Handshake {
         if &bytes[..8] != MAGIC {
             return Err("what answers is not a member of this kind".to_owned());
         }
-        if word(&bytes[8..12]) != VERSION {
+        if read_u32(&bytes[8..12]) != VERSION {
             return Ok(Heard::OtherVersion);
         }
-        if word(&bytes[40..]) != crc32fast::hash(&bytes[..40]) {
+        if read_u32(&bytes[40..]) != crc32fast::hash(&bytes[..40]) {
             return Err("a handshake arrived damaged".to_owned());
         }
-        let verdict = Verdict::from_number(word(&bytes[12..16]))
+        let verdict = Verdict::from_number(read_u32(&bytes[12..16]))
             .ok_or_else(|| "a handshake with an unknown verdict".to_owned())?;
         Ok(Heard::Handshake(Self {
             verdict,
-            cluster: ClusterId::new(long(&bytes[16..24])),
-            sender: MemberId::new(long(&bytes[24..32])),
-            receiver: MemberId::new(long(&bytes[32..40])),
+            cluster: ClusterId::new(read_u64(&bytes[16..24])),
+            sender: MemberId::new(read_u64(&bytes[24..32])),
+            receiver: MemberId::new(read_u64(&bytes[32..40])),
         }))
     }
 
@@ -138,13 +138,17 @@ impl Handshake {
 
     /// Returns the reply of `member` to a received handshake. Frames can follow only if its verdict
     /// is `Welcome`.
-    pub fn answer(heard: Heard, cluster: ClusterId, member: MemberId) -> Self {
-        let (verdict, receiver) = match heard {
+    pub fn answer(decoded: Heard, cluster: ClusterId, member: MemberId) -> Self {
+        let (verdict, receiver) = match decoded {
             Heard::OtherVersion => (Verdict::Version, MemberId::ZERO),
             Heard::Handshake(Self::INQUIRY) => (Verdict::Welcome, MemberId::ZERO),
-            Heard::Handshake(said) if said.cluster != cluster => (Verdict::Cluster, said.sender),
-            Heard::Handshake(said) if said.receiver != member => (Verdict::Receiver, said.sender),
-            Heard::Handshake(said) => (Verdict::Welcome, said.sender),
+            Heard::Handshake(remote) if remote.cluster != cluster => {
+                (Verdict::Cluster, remote.sender)
+            }
+            Heard::Handshake(remote) if remote.receiver != member => {
+                (Verdict::Receiver, remote.sender)
+            }
+            Heard::Handshake(remote) => (Verdict::Welcome, remote.sender),
         };
         Self {
             verdict,
@@ -156,23 +160,23 @@ impl Handshake {
 
     /// Returns the reason why a member of cluster `own` has no link to the sender of this
     /// handshake, and a remedy.
-    pub fn refusal(heard: Heard, own: ClusterId, verdict: Verdict) -> String {
-        match heard {
-            Heard::Handshake(said) if verdict == Verdict::Cluster => format!(
+    pub fn refusal(decoded: Heard, own: ClusterId, verdict: Verdict) -> String {
+        match decoded {
+            Heard::Handshake(remote) if verdict == Verdict::Cluster => format!(
                 "cluster ID mismatch: this member belongs to cluster {:x}, member {:x} to cluster \
                  {:x}; if one of the clusters was restored from a backup, stop the member of the \
                  old cluster and restore its data directory from the same file with the same flags",
                 own.get(),
-                said.sender.get(),
-                said.cluster.get()
+                remote.sender.get(),
+                remote.cluster.get()
             ),
             Heard::Handshake(_) | Heard::OtherVersion => verdict.reason().to_owned(),
         }
     }
 
     /// Checks the reply to a handshake that was sent to `peer`.
-    pub fn accept(heard: Heard, cluster: ClusterId, peer: MemberId) -> Verdict {
-        match heard {
+    pub fn accept(decoded: Heard, cluster: ClusterId, peer: MemberId) -> Verdict {
+        match decoded {
             Heard::OtherVersion => Verdict::Version,
             Heard::Handshake(answer) if answer.verdict != Verdict::Welcome => answer.verdict,
             Heard::Handshake(answer) if answer.cluster != cluster => Verdict::Cluster,
@@ -205,11 +209,11 @@ pub struct Header {
 impl Header {
     /// Decodes a header. Rejects a length above the limit, so that no memory is allocated for it.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, String> {
-        let length = word(&bytes[..4]) as usize;
+        let length = read_u32(&bytes[..4]) as usize;
         if length == 0 || length > limits::FRAME_BYTES_MAX {
             return Err(format!("a frame of {length} bytes is not allowed"));
         }
-        let crc = word(&bytes[4..]);
+        let crc = read_u32(&bytes[4..]);
         Ok(Self { length, crc })
     }
 
@@ -230,11 +234,11 @@ impl Header {
     }
 }
 
-fn word(bytes: &[u8]) -> u32 {
+fn read_u32(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(bytes.try_into().expect("four bytes"))
 }
 
-fn long(bytes: &[u8]) -> u64 {
+fn read_u64(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
 }
 
@@ -254,13 +258,13 @@ mod tests {
     #[test]
     fn damaged_handshakes_are_rejected() {
         for verdict in [Verdict::Welcome, Verdict::Cluster, Verdict::Receiver] {
-            let said = handshake(verdict);
-            let bytes = said.encode();
-            assert_eq!(Handshake::decode(&bytes), Ok(Heard::Handshake(said)));
+            let remote = handshake(verdict);
+            let bytes = remote.encode();
+            assert_eq!(Handshake::decode(&bytes), Ok(Heard::Handshake(remote)));
             for at in 0..bytes.len() {
                 let mut damaged = bytes;
                 damaged[at] ^= 0x40;
-                assert_ne!(Handshake::decode(&damaged), Ok(Heard::Handshake(said)));
+                assert_ne!(Handshake::decode(&damaged), Ok(Heard::Handshake(remote)));
             }
         }
     }
@@ -268,8 +272,8 @@ mod tests {
     /// Goal: the error names both clusters, in the logs of both members.
     #[test]
     fn handshake_errors_name_both_clusters() {
-        let heard = Heard::Handshake(handshake(Verdict::Cluster));
-        let refusal = |verdict| Handshake::refusal(heard, ClusterId::new(0xab), verdict);
+        let decoded = Heard::Handshake(handshake(Verdict::Cluster));
+        let refusal = |verdict| Handshake::refusal(decoded, ClusterId::new(0xab), verdict);
         let text = refusal(Verdict::Cluster);
         for part in ["cluster ID mismatch", "to cluster ab,", "to cluster 7;"] {
             assert!(text.contains(part), "{text}");
@@ -281,20 +285,27 @@ mod tests {
     #[test]
     fn links_of_foreign_members_are_rejected() {
         let (cluster, member) = (ClusterId::new(7), MemberId::new(9));
-        let said = Heard::Handshake(handshake(Verdict::Welcome));
-        let verdict = |heard, cluster, member| Handshake::answer(heard, cluster, member).verdict;
-        assert_eq!(verdict(said, cluster, member), Verdict::Welcome);
-        assert_eq!(verdict(said, ClusterId::new(8), member), Verdict::Cluster);
-        assert_eq!(verdict(said, cluster, MemberId::new(8)), Verdict::Receiver);
+        let remote = Heard::Handshake(handshake(Verdict::Welcome));
+        let verdict =
+            |decoded, cluster, member| Handshake::answer(decoded, cluster, member).verdict;
+        assert_eq!(verdict(remote, cluster, member), Verdict::Welcome);
+        assert_eq!(verdict(remote, ClusterId::new(8), member), Verdict::Cluster);
+        assert_eq!(
+            verdict(remote, cluster, MemberId::new(8)),
+            Verdict::Receiver
+        );
         assert_eq!(
             verdict(Heard::OtherVersion, cluster, member),
             Verdict::Version
         );
         let peer = MemberId::new(u64::MAX);
-        assert_eq!(Handshake::accept(said, cluster, peer), Verdict::Welcome);
-        assert_eq!(Handshake::accept(said, cluster, member), Verdict::Receiver);
+        assert_eq!(Handshake::accept(remote, cluster, peer), Verdict::Welcome);
         assert_eq!(
-            Handshake::accept(said, ClusterId::new(8), peer),
+            Handshake::accept(remote, cluster, member),
+            Verdict::Receiver
+        );
+        assert_eq!(
+            Handshake::accept(remote, ClusterId::new(8), peer),
             Verdict::Cluster
         );
         let refused = Heard::Handshake(handshake(Verdict::Cluster));

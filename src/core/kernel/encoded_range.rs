@@ -101,7 +101,7 @@ impl EncodedRange {
     pub fn joined(self) -> RangeResponse {
         let mut whole = self.rest;
         for part in self.parts {
-            whole.merge(part).expect(WHOLE);
+            whole.merge(part).expect(PART_IS_VALID);
         }
         whole
     }
@@ -120,12 +120,12 @@ pub(super) fn append_part(part: Bytes, end: &mut Vec<u8>, message: &mut Vec<Byte
 }
 
 /// Panic message for a part that cannot be decoded.
-const WHOLE: &str = "a part is whole records that were checked";
+const PART_IS_VALID: &str = "a part is whole records that were checked";
 
 fn skip(rest: &mut &[u8]) {
-    encoding::decode_key(rest).expect(WHOLE);
-    let len = encoding::decode_varint(rest).expect(WHOLE);
-    let len = usize::try_from(len).expect(WHOLE);
+    encoding::decode_key(rest).expect(PART_IS_VALID);
+    let len = encoding::decode_varint(rest).expect(PART_IS_VALID);
+    let len = usize::try_from(len).expect(PART_IS_VALID);
     *rest = &rest[len..];
 }
 

@@ -70,7 +70,7 @@ impl EncodedTxn {
     /// Appends the whole message to `out` and returns the result as a list of buffers.
     pub fn into_message(mut self, mut out: Vec<u8>) -> Vec<Bytes> {
         let responses = std::mem::take(&mut self.rest.responses);
-        self.rest.encode(&mut out).expect(GROWS);
+        self.rest.encode(&mut out).expect(BUFFER_HAS_SPACE);
         let mut message = Vec::new();
         for (response, parts) in responses.into_iter().zip(self.records) {
             if parts.is_empty() {
@@ -80,7 +80,9 @@ impl EncodedTxn {
             let len = range_len(&response, &parts);
             put_field(RESPONSES_TAG, field_len(RANGE_TAG, len), &mut out);
             put_field(RANGE_TAG, len, &mut out);
-            range_of(&response).encode(&mut out).expect(GROWS);
+            range_of(&response)
+                .encode(&mut out)
+                .expect(BUFFER_HAS_SPACE);
             for part in parts {
                 append_part(part, &mut out, &mut message);
             }
@@ -109,7 +111,7 @@ impl EncodedTxn {
 }
 
 /// Panic message for a failed encoding, which cannot happen with a growing buffer.
-const GROWS: &str = "a growing buffer has space";
+const BUFFER_HAS_SPACE: &str = "a growing buffer has space";
 
 fn range_of(response: &ResponseOp) -> &RangeResponse {
     match &response.response {

@@ -242,7 +242,7 @@ mod tests {
     /// Goal: every cause has its own text, and only an I/O error suggests replacing the disk.
     #[test]
     fn only_io_errors_suggest_a_new_disk() {
-        let told = |kind| Fault::Disk(DiskError::new(kind, "/data: because")).to_string();
+        let message = |kind| Fault::Disk(DiskError::new(kind, "/data: because")).to_string();
         for kind in [
             DiskErrorKind::Io,
             DiskErrorKind::Full,
@@ -250,7 +250,7 @@ mod tests {
             DiskErrorKind::Missing,
             DiskErrorKind::Refused,
         ] {
-            let text = told(kind);
+            let text = message(kind);
             assert!(text.contains("/data: because"), "{text}");
             assert_eq!(
                 text.contains("replace"),
@@ -258,6 +258,6 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(told(DiskErrorKind::Full).contains("no space"));
+        assert!(message(DiskErrorKind::Full).contains("no space"));
     }
 }

@@ -90,13 +90,16 @@ impl Histogram {
     }
 
     /// Adds a duration.
-    pub fn took(&mut self, span: Duration) {
-        self.took_each(span, 1);
+    pub fn took(&mut self, duration: Duration) {
+        self.took_each(duration, 1);
     }
 
     /// Adds a duration `times` times.
-    pub fn took_each(&mut self, span: Duration, times: u64) {
-        self.add(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX), times);
+    pub fn took_each(&mut self, duration: Duration, times: u64) {
+        self.add(
+            u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX),
+            times,
+        );
     }
 
     /// Returns the bounds of the buckets.

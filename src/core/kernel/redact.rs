@@ -50,30 +50,30 @@ fn redact_urls(text: &str) -> Cow<'_, str> {
     if !text.contains('@') {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::new();
+    let mut redacted = String::new();
     let mut rest = text;
     while let Some(start) = rest.find(SCHEME_SEPARATOR) {
         let (before, after) = rest.split_at(start + SCHEME_SEPARATOR.len());
-        shown.push_str(before);
+        redacted.push_str(before);
         let end = after.find(char::is_whitespace).unwrap_or(after.len());
         let end = after[..end].find(SCHEME_SEPARATOR).unwrap_or(end);
         rest = match after[..end].rfind('@') {
             Some(at) => {
-                shown.push_str(REDACTED);
+                redacted.push_str(REDACTED);
                 &after[at..]
             }
             None => after,
         };
     }
-    match shown.is_empty() {
+    match redacted.is_empty() {
         true => Cow::Borrowed(text),
-        false => Cow::Owned(shown + rest),
+        false => Cow::Owned(redacted + rest),
     }
 }
 
 /// Replaces private keys in PEM format. A key without an end marker extends to the end of the text.
 fn redact_keys(text: &str) -> String {
-    let mut shown = String::new();
+    let mut redacted = String::new();
     let mut rest = text;
     while let Some(start) = rest.find(PEM_BEGIN) {
         let (before, block) = rest.split_at(start);
@@ -81,15 +81,15 @@ fn redact_keys(text: &str) -> String {
         let body = label_end.map_or(PEM_BEGIN.len(), |end| {
             PEM_BEGIN.len() + end + PEM_DASHES.len()
         });
-        shown.push_str(before);
-        shown.push_str(&block[..body]);
+        redacted.push_str(before);
+        redacted.push_str(&block[..body]);
         rest = &block[body..];
         if label_end.is_none() || block[..body].contains("KEY") {
-            shown.push_str(REDACTED);
+            redacted.push_str(REDACTED);
             rest = rest.find(PEM_END).map_or("", |end| &rest[end..]);
         }
     }
-    shown + rest
+    redacted + rest
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn passwords_in_urls_are_hidden() {
-        for (text, shown) in [
+        for (text, redacted) in [
             ("http://a:1,http://b:2", "http://a:1,http://b:2"),
             ("mail me@x", "mail me@x"),
             ("http://a:1 mail me@x", "http://a:1 mail me@x"),
@@ -113,19 +113,19 @@ mod tests {
             ),
             ("http://u:p/w#@a:1 refused", "http://***@a:1 refused"),
         ] {
-            assert_eq!(redact(text), shown);
+            assert_eq!(redact(text), redacted);
         }
     }
 
     #[test]
     fn redact_url_hides_any_password() {
-        for (text, shown) in [
+        for (text, redacted) in [
             ("a:1", "a:1"),
             ("u:p w@a:1", "***@a:1"),
             ("http://u:p w://x@a:1", "http://***@a:1"),
             ("u:p@a:1://", "***@a:1://"),
         ] {
-            assert_eq!(redact_url(text), shown);
+            assert_eq!(redact_url(text), redacted);
         }
     }
 
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn only_private_keys_are_hidden() {
         let key = "a -----BEGIN EC PRIVATE KEY-----\nMHc=\n-----END EC PRIVATE KEY----- b";
-        let shown = "a -----BEGIN EC PRIVATE KEY-----***-----END EC PRIVATE KEY----- b";
-        assert_eq!(redact(key), shown);
+        let redacted = "a -----BEGIN EC PRIVATE KEY-----***-----END EC PRIVATE KEY----- b";
+        assert_eq!(redact(key), redacted);
         for cut in ["-----BEGIN PRIVATE KEY-----MHc=", "-----BEGIN MHc="] {
             assert!(!redact(cut).contains("MHc"), "{cut}");
         }

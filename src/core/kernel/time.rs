@@ -20,10 +20,10 @@ impl Instant {
         self.0
     }
 
-    /// Returns the time `span` later, or the maximum on overflow.
+    /// Returns the time `duration` later, or the maximum on overflow.
     #[must_use]
-    pub fn after(self, span: Duration) -> Self {
-        let nanos = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
+    pub fn after(self, duration: Duration) -> Self {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
     }
 

@@ -18,31 +18,31 @@ use bytes::Bytes;
 use super::order::compare;
 
 /// A key and its value. `None` removes the key.
-type Pair = (Bytes, Option<Bytes>);
+type WriteEntry = (Bytes, Option<Bytes>);
 
 /// Writes to one bucket. A later write of a key replaces the earlier one.
 #[derive(Clone, Debug)]
-pub struct Writes(Form);
+pub struct Writes(WritesRepr);
 
 #[derive(Clone, Debug)]
-enum Form {
-    Rising(Vec<Pair>),
+enum WritesRepr {
+    Rising(Vec<WriteEntry>),
     Any(BTreeMap<Bytes, Option<Bytes>>),
 }
 
 /// Iterator over writes in key order.
 #[derive(Clone, Debug)]
-pub struct Iter<'a>(Walk<'a>);
+pub struct Iter<'a>(IterRepr<'a>);
 
 #[derive(Clone, Debug)]
-enum Walk<'a> {
-    Rising(slice::Iter<'a, Pair>),
+enum IterRepr<'a> {
+    Rising(slice::Iter<'a, WriteEntry>),
     Any(btree_map::Range<'a, Bytes, Option<Bytes>>),
 }
 
 impl Default for Writes {
     fn default() -> Self {
-        Self(Form::Rising(Vec::new()))
+        Self(WritesRepr::Rising(Vec::new()))
     }
 }
 
@@ -59,7 +59,7 @@ impl Writes {
     /// Adds or replaces the write of a key. `None` removes the key.
     pub fn insert(&mut self, key: Bytes, write: Option<Bytes>) {
         match &mut self.0 {
-            Form::Rising(pairs) => {
+            WritesRepr::Rising(pairs) => {
                 if pairs
                     .last()
                     .is_none_or(|(last, _)| compare(last, &key).is_lt())
@@ -69,9 +69,9 @@ impl Writes {
                 }
                 let mut tree: BTreeMap<_, _> = std::mem::take(pairs).into_iter().collect();
                 tree.insert(key, write);
-                self.0 = Form::Any(tree);
+                self.0 = WritesRepr::Any(tree);
             }
-            Form::Any(tree) => {
+            WritesRepr::Any(tree) => {
                 tree.insert(key, write);
             }
         }
@@ -80,15 +80,15 @@ impl Writes {
     /// Returns the write of a key, or `None` if there is none.
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         match &self.0 {
-            Form::Rising(pairs) => {
+            WritesRepr::Rising(pairs) => {
                 let (first, _) = pairs.first()?;
                 if compare(key, first).is_lt() {
                     return None;
                 }
-                let place = pairs.binary_search_by(|(at, _)| compare(at, key));
-                place.ok().map(|place| &pairs[place].1)
+                let position = pairs.binary_search_by(|(at, _)| compare(at, key));
+                position.ok().map(|position| &pairs[position].1)
             }
-            Form::Any(tree) => tree.get(key),
+            WritesRepr::Any(tree) => tree.get(key),
         }
     }
 
@@ -101,15 +101,15 @@ impl Writes {
     /// below `from`.
     pub fn range(&self, from: &[u8], to: Option<&[u8]>) -> Iter<'_> {
         Iter(match &self.0 {
-            Form::Rising(pairs) => {
+            WritesRepr::Rising(pairs) => {
                 let before =
                     |bound: &[u8]| pairs.partition_point(|(key, _)| compare(key, bound).is_lt());
                 let end = to.map_or(pairs.len(), before);
-                Walk::Rising(pairs[before(from)..end].iter())
+                IterRepr::Rising(pairs[before(from)..end].iter())
             }
-            Form::Any(tree) => {
+            WritesRepr::Any(tree) => {
                 let to = to.map_or(Bound::Unbounded, Bound::Excluded);
-                Walk::Any(tree.range::<[u8], _>((Bound::Included(from), to)))
+                IterRepr::Any(tree.range::<[u8], _>((Bound::Included(from), to)))
             }
         })
     }
@@ -117,8 +117,8 @@ impl Writes {
     /// Returns the number of written keys, including removed ones.
     pub fn len(&self) -> usize {
         match &self.0 {
-            Form::Rising(pairs) => pairs.len(),
-            Form::Any(tree) => tree.len(),
+            WritesRepr::Rising(pairs) => pairs.len(),
+            WritesRepr::Any(tree) => tree.len(),
         }
     }
 
@@ -135,8 +135,8 @@ impl Writes {
     /// Removes and returns the write of the last key.
     pub fn pop_last(&mut self) -> Option<(Bytes, Option<Bytes>)> {
         match &mut self.0 {
-            Form::Rising(pairs) => pairs.pop(),
-            Form::Any(tree) => tree.pop_last(),
+            WritesRepr::Rising(pairs) => pairs.pop(),
+            WritesRepr::Any(tree) => tree.pop_last(),
         }
     }
 }
@@ -146,8 +146,8 @@ impl<'a> Iterator for Iter<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         match &mut self.0 {
-            Walk::Rising(pairs) => pairs.next().map(|(key, write)| (key, write)),
-            Walk::Any(range) => range.next(),
+            IterRepr::Rising(pairs) => pairs.next().map(|(key, write)| (key, write)),
+            IterRepr::Any(range) => range.next(),
         }
     }
 }
@@ -155,8 +155,8 @@ impl<'a> Iterator for Iter<'a> {
 impl DoubleEndedIterator for Iter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
         match &mut self.0 {
-            Walk::Rising(pairs) => pairs.next_back().map(|(key, write)| (key, write)),
-            Walk::Any(range) => range.next_back(),
+            IterRepr::Rising(pairs) => pairs.next_back().map(|(key, write)| (key, write)),
+            IterRepr::Any(range) => range.next_back(),
         }
     }
 }
@@ -200,13 +200,13 @@ mod tests {
                 keys.dedup_by(|left, right| left.0 == right.0);
             }
             let (mut writes, mut model) = (Writes::default(), BTreeMap::new());
-            for (place, (key, removed)) in keys.iter().enumerate() {
-                let write = (!removed).then(|| Bytes::from(vec![place as u8]));
+            for (position, (key, removed)) in keys.iter().enumerate() {
+                let write = (!removed).then(|| Bytes::from(vec![position as u8]));
                 writes.insert(bytes(key), write.clone());
                 model.insert(bytes(key), write);
             }
             let rises = keys.is_sorted_by(|left, right| left.0 < right.0);
-            prop_assert_eq!(matches!(writes.0, Form::Rising(_)), rises);
+            prop_assert_eq!(matches!(writes.0, WritesRepr::Rising(_)), rises);
             prop_assert!(writes.iter().eq(&model));
             prop_assert!(writes.iter().rev().eq(model.iter().rev()));
             prop_assert_eq!(writes.len(), model.len());
