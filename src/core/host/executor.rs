@@ -56,7 +56,7 @@ impl<B: Backend> Executor<B> {
             DiskOp::WalPrepare { .. } | DiskOp::WalWrite { .. } | DiskOp::WalRemove { .. } => {
                 Err(DiskError::new(
                     DiskErrorKind::Io,
-                    format!("an operation of queue {:?} came to the backend", op.queue()),
+                    format!("the backend cannot execute queue {:?}", op.queue()),
                 ))
             }
             DiskOp::Commit { batch } => self.backend.commit(batch).map(DiskOutcome::Backend),

@@ -110,13 +110,13 @@ impl Handshake {
     /// wrong.
     pub fn decode(bytes: &[u8; HANDSHAKE_BYTES]) -> Result<Heard, String> {
         if &bytes[..8] != MAGIC {
-            return Err("what answers is not a member of this kind".to_owned());
+            return Err("the remote end does not use fated's peer protocol".to_owned());
         }
         if read_u32(&bytes[8..12]) != VERSION {
             return Ok(Heard::OtherVersion);
         }
         if read_u32(&bytes[40..]) != crc32fast::hash(&bytes[..40]) {
-            return Err("a handshake arrived damaged".to_owned());
+            return Err("handshake checksum mismatch".to_owned());
         }
         let verdict = Verdict::from_number(read_u32(&bytes[12..16]))
             .ok_or_else(|| "a handshake with an unknown verdict".to_owned())?;
@@ -190,7 +190,7 @@ impl Handshake {
 pub fn header(payload: &[u8]) -> [u8; HEADER_BYTES] {
     assert!(
         payload.len() <= limits::FRAME_BYTES_MAX,
-        "a frame exceeds its bound"
+        "a frame exceeds the size limit"
     );
     let length = u32::try_from(payload.len()).expect("bounded by FRAME_BYTES_MAX");
     let mut out = [0; HEADER_BYTES];
@@ -228,7 +228,7 @@ impl Header {
             return Err("the link ended within a frame".to_owned());
         }
         if crc32fast::hash(payload) != self.crc && !mutant!("frame-checksum-unchecked") {
-            return Err("a frame arrived damaged".to_owned());
+            return Err("frame checksum mismatch".to_owned());
         }
         Ok(())
     }

@@ -120,7 +120,7 @@ pub(super) fn append_part(part: Bytes, end: &mut Vec<u8>, message: &mut Vec<Byte
 }
 
 /// Panic message for a part that cannot be decoded.
-const PART_IS_VALID: &str = "a part is whole records that were checked";
+const PART_IS_VALID: &str = "a part consists of complete, validated records";
 
 fn skip(rest: &mut &[u8]) {
     encoding::decode_key(rest).expect(PART_IS_VALID);

@@ -48,14 +48,14 @@ impl Entropy {
     /// Returns a number below `bound`, which must not be zero. The bias is below 2^-32 for bounds
     /// below 2^32.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "a number below zero was asked for");
+        assert!(bound > 0, "the upper bound must be positive");
         let wide = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the upper half of a 128-bit product fits")
     }
 
     /// Returns a number from `low` to `high`, inclusive.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        assert!(low <= high, "an empty range was asked for");
+        assert!(low <= high, "the range must not be empty");
         low + self.below(high - low + 1)
     }
 

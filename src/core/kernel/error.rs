@@ -191,12 +191,12 @@ fn write_disk_fault(error: &DiskError, f: &mut fmt::Formatter<'_>) -> fmt::Resul
     match error.kind {
         DiskErrorKind::Io => write!(
             f,
-            "the disk failed, so nothing more can be acknowledged ({error}); mend or replace the \
+            "the disk failed, so nothing more can be acknowledged ({error}); repair or replace the \
              disk and start the member again"
         ),
         DiskErrorKind::Full => write!(
             f,
-            "no space is left for what the member has to write, so nothing more can be \
+            "no space is left on the disk of the member, so nothing more can be \
              acknowledged ({}); start the member again when there is space: it keeps everything \
              that was acknowledged",
             error.detail
@@ -208,13 +208,13 @@ fn write_disk_fault(error: &DiskError, f: &mut fmt::Formatter<'_>) -> fmt::Resul
         ),
         DiskErrorKind::Corrupt => write!(
             f,
-            "what the disk holds is damaged, so the member cannot go on ({error}); if the cluster \
-             has other members, remove this one, empty its data directory and add it anew, else \
+            "the data on disk is damaged, so the member cannot continue ({error}); if the cluster \
+             has other members, remove this one, empty its data directory and add it again, else \
              restore a copy of the directory"
         ),
         DiskErrorKind::Missing => write!(
             f,
-            "a file of the member is gone ({error}); mount or restore the data directory and start \
+            "a file of the member is missing ({error}); mount or restore the data directory and start \
              the member again"
         ),
     }

@@ -578,7 +578,7 @@ impl<B: Backend> Applier<B> {
         let commit = self
             .commits
             .pop_front()
-            .expect("a commit completed that nobody submitted");
+            .expect("completion of an unknown commit");
         assert_eq!(commit.ticket, ticket, "commits complete in order");
         self.machine.committed()?;
         self.removals

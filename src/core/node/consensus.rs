@@ -378,7 +378,7 @@ impl Consensus {
             let snapshot = self
                 .restored_snapshot
                 .take()
-                .expect("raft installs only what was restored");
+                .expect("raft installs only a restored snapshot");
             let keep_after = meta.id.index;
             let install = ApplierInput::Install {
                 id: snapshot,

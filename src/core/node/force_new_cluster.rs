@@ -45,7 +45,7 @@ pub(super) fn prepare<B: Backend>(
     let is_removed = removal.is_some_and(|at| log.entries[at].id.index <= committed);
     if cluster.is_removed(own_id) || is_removed {
         return Err(Fault::State(
-            "--force-new-cluster: this member was removed from its cluster, so what came after is \
+            "--force-new-cluster: this member was removed from its cluster, so later writes are \
              not in its data; force a member that was not removed, or restore a backup"
                 .to_owned(),
         ));

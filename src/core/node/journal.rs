@@ -147,7 +147,7 @@ impl Journal {
         }
         assert!(
             self.pending_writes.remove(&ticket),
-            "a write completed that nobody submitted"
+            "completion of an unknown log write"
         );
         if self.pending_writes.is_empty() {
             self.pending_since = None;
@@ -285,12 +285,12 @@ impl Journal {
         self.encoder.check();
         assert!(
             self.then.is_empty() || !self.pending_writes.is_empty(),
-            "mail waits for a round that is not on its way"
+            "mail waits for a write round that is not in progress"
         );
         assert_eq!(
             self.encoder.is_in_flight(),
             !self.pending_writes.is_empty(),
-            "the encoder and the journal disagree about what is on its way"
+            "the encoder and the journal disagree about the writes in flight"
         );
     }
 }

@@ -35,9 +35,9 @@ impl<B: Backend> Node<B> {
         let help = "Index of the last log entry that is known to be committed.";
         report.gauge("etcd_server_proposals_committed_total", committed, help);
         let late = self.consensus.late_heartbeats();
-        let help = "Rounds of heartbeats that left late because something held this leader up.";
+        let help = "Heartbeat rounds that were sent late because this leader was busy.";
         report.counter("etcd_server_heartbeat_send_failures_total", late, help);
-        let help = "Leases this member ended, as the leader, because they ran out.";
+        let help = "Expired leases that this member proposed to revoke as the leader.";
         let expired = self.leases.expired();
         report.counter("etcd_debugging_server_lease_expired_total", expired, help);
         let watches = self.watches.counters();
@@ -48,7 +48,7 @@ impl<B: Backend> Node<B> {
         report.gauge(
             "etcd_debugging_mvcc_watcher_total",
             watchers,
-            "Watches on them.",
+            "Watches on all open streams.",
         );
         let behind = watches.watchers_behind as u64;
         let help = "Watches that have history to read.";

@@ -158,7 +158,7 @@ impl<B: Backend> Node<B> {
                 delivered += 1;
                 assert!(
                     delivered <= limits::MAIL_PER_STEP_MAX,
-                    "a step does not come to an end"
+                    "a step exceeded its mail limit"
                 );
                 self.deliver(mail, &mut cx);
             }
@@ -218,9 +218,10 @@ impl<B: Backend> Node<B> {
         cx.emit(Effect::Log(LogLine {
             level: LogLevel::Warn,
             caller: Caller::here(),
-            message: "users can be added once every member runs a version that knows them; start \
+            message:
+                "users can be added once every member runs a version that supports them; start \
                       or replace these members first"
-                .to_owned(),
+                    .to_owned(),
             fields: vec![("member-ids", unsupported.join(","))],
         }));
         let refused = std::mem::replace(request, Request::Health);
@@ -367,10 +368,13 @@ impl<B: Backend> Node<B> {
         self.applier.machine().auth().check();
         let raft = self.consensus.raft();
         let applied = self.applier.machine().applied_index();
-        assert!(applied <= raft.committed(), "applied what is not committed");
+        assert!(
+            applied <= raft.committed(),
+            "applied index exceeds the commit index"
+        );
         assert!(
             applied <= raft.durable().index,
-            "applied what is not durable"
+            "applied index exceeds the durable index"
         );
     }
 
@@ -481,7 +485,7 @@ fn deliver_event(event: Event, cx: &mut Context<'_, Mail>) {
             Some(TicketOwner::Snapshots) => {
                 Mail::Snapshots(SnapshotsInput::Done { ticket, outcome })
             }
-            None => panic!("the host returned a ticket that nobody issued: {ticket}"),
+            None => panic!("the host returned an unknown ticket: {ticket}"),
         },
         Event::Signal(Signal::Terminate) => Mail::Frontend(FrontendInput::Terminate),
     };

@@ -542,7 +542,10 @@ impl Peers {
         );
         for id in self.incoming.values() {
             let peer_links = self.incoming.values().filter(|other| *other == id);
-            assert!(peer_links.count() <= INCOMING_MAX, "incoming links pile up");
+            assert!(
+                peer_links.count() <= INCOMING_MAX,
+                "too many incoming links from one peer"
+            );
         }
     }
 }
@@ -623,7 +626,7 @@ fn reply_to_wire(id: u64, result: Result<Response, ApiError>) -> PeerReply {
                 response,
             }
         }
-        Ok(other) => unreachable!("peers are never asked for {other:?}"),
+        Ok(other) => unreachable!("unexpected response to a forwarded call: {other:?}"),
         Err(error) => PeerReply {
             id,
             error: error.number(),

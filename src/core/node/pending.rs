@@ -152,7 +152,7 @@ impl PendingCalls {
         }
         self.bytes += state.bytes;
         let previous = self.calls.insert(call, state);
-        assert!(previous.is_none(), "a call came in twice");
+        assert!(previous.is_none(), "duplicate call id");
         if has_deadline {
             self.deadlines
                 .push_back((now.after(self.call_timeout), call));
@@ -334,7 +334,7 @@ impl PendingCalls {
         assert_eq!(
             forwarded.len(),
             self.peer_calls.len(),
-            "no question waits twice"
+            "a forwarded call is pending twice"
         );
         for (request, call) in &self.requests {
             let state = self

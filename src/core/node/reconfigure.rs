@@ -45,7 +45,7 @@ impl Change {
             Request::MemberRemove(request) => Self::Remove(request),
             Request::MemberUpdate(request) => Self::Update(request),
             Request::MemberPromote(request) => Self::Promote(request),
-            other => unreachable!("no change of the members: {other:?}"),
+            other => unreachable!("not a member change: {other:?}"),
         }
     }
 

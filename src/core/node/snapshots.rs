@@ -528,7 +528,7 @@ impl Snapshots {
         let job = self
             .jobs
             .remove(&ticket)
-            .expect("an operation completed that nobody submitted");
+            .expect("completion of an unknown snapshot operation");
         let outcome = match outcome {
             Ok(outcome) => outcome,
             Err(error) => return self.on_failed(&job, error, cx),
@@ -625,7 +625,7 @@ impl Snapshots {
         for outgoing in self.outgoing.values() {
             assert!(
                 outgoing.window.len() as u64 <= bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX),
-                "more chunks are on their way than may be"
+                "too many snapshot chunks in flight"
             );
         }
     }

@@ -242,7 +242,7 @@ impl ApplierMetrics {
         );
         let help = "Leases granted.";
         report.counter("etcd_debugging_lease_granted_total", self.granted, help);
-        let help = "Leases ended, by clients or because they ran out.";
+        let help = "Leases revoked by clients or on expiry.";
         report.counter("etcd_debugging_lease_revoked_total", self.revoked, help);
         let help = "Leases renewed by this member as the leader.";
         report.counter("etcd_debugging_lease_renewed_total", self.renewed, help);
@@ -260,20 +260,20 @@ impl ApplierMetrics {
                 ("success", success.to_string()),
             ];
             let value = MetricValue::Histogram(histogram.clone());
-            let help = "How long the step took in which a request was applied.";
+            let help = "Duration of the step in which a request was applied.";
             report.add("etcd_server_apply_duration_seconds", labels, value, help);
         }
         for (success, histogram) in &self.reads {
             let labels = vec![("success", success.to_string())];
             let value = MetricValue::Histogram(histogram.clone());
-            let help = "How long the step took in which a range was read.";
+            let help = "Duration of the step in which a range was read.";
             report.add("etcd_server_range_duration_seconds", labels, value, help);
         }
         let help = "Requests whose application took longer than --warning-apply-duration.";
         report.counter("etcd_server_slow_apply_total", self.slow_applies, help);
-        let help = "How long hashing the whole store took.";
+        let help = "Time to hash the whole store.";
         report.histogram("etcd_mvcc_hash_duration_seconds", &self.hashes, help);
-        let help = "How long hashing the history up to a revision took.";
+        let help = "Time to hash the history up to a revision.";
         report.histogram(
             "etcd_mvcc_hash_rev_duration_seconds",
             &self.revision_hashes,
@@ -285,13 +285,13 @@ impl ApplierMetrics {
         let name = "etcd_debugging_mvcc_db_compaction_keys_total";
         report.counter(name, self.removed, "Records removed by compactions.");
         let name = "etcd_debugging_mvcc_db_compaction_last";
-        let help = "When the last compaction ended, in seconds since 1970; 0 before the first.";
+        let help = "End of the last compaction, in seconds since 1970; 0 before the first.";
         report.gauge(name, self.compacted_at.as_secs(), help);
         let name = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds";
-        let help = "How long compactions took from their first slice to their last.";
+        let help = "Duration of compactions from their first slice to their last.";
         report.histogram(name, &self.compactions, help);
         let name = "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds";
-        let help = "How long other work waited for a slice of a compaction.";
+        let help = "Time that other work waited for a slice of a compaction.";
         report.histogram(name, &self.store_pauses, help);
         let name = "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds";
         report.histogram(name, &self.index_pauses, help);
@@ -337,7 +337,7 @@ impl<B: Backend> Applier<B> {
         let compacted = machine.store().compact_revision().max(0).cast_unsigned();
         let help = "The revision of the last compaction; 0 before the first.";
         report.gauge("etcd_debugging_mvcc_compact_revision", compacted, help);
-        let help = "1 while a snapshot from the leader becomes the state, else 0.";
+        let help = "1 while a snapshot from the leader is being installed, else 0.";
         let install = u64::from(self.install.is_some());
         report.gauge(
             "etcd_server_snapshot_apply_in_progress_total",

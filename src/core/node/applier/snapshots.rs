@@ -61,7 +61,7 @@ impl<B: Backend> Applier<B> {
         let applied = self.machine.applied();
         assert_eq!(
             applied, install.meta.id,
-            "the snapshot is not what its sender said it was"
+            "the installed snapshot does not match its metadata"
         );
         self.metrics.on_installed(&self.machine);
         let index = applied.index;

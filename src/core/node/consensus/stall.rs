@@ -83,11 +83,7 @@ impl Consensus {
         // An existing search keeps its pause. A member that regains leadership with a stalled disk
         // does not transfer it again at once.
         let search = self.search.get_or_insert_with(|| {
-            warn(
-                "the disk takes nothing; looking for another leader",
-                None,
-                cx,
-            );
+            warn("the disk is stalled; looking for another leader", None, cx);
             TransfereeSearch {
                 log_stalled,
                 probe: None,

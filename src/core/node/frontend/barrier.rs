@@ -169,7 +169,7 @@ impl ReadBarrier {
             self.round
                 .as_ref()
                 .is_none_or(|round| !round.calls.is_empty()),
-            "a barrier is on its way for nobody"
+            "a read barrier is in progress without calls"
         );
     }
 }

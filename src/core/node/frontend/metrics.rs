@@ -80,21 +80,21 @@ impl FrontendMetrics {
             promotion_failures,
         } = self;
         let has_leader = u64::from(member.leader().is_some());
-        let help = "1 if this member knows a leader, else 0.";
+        let help = "1 if this member has a leader, else 0.";
         report.gauge("etcd_server_has_leader", has_leader, help);
         let is_leader = u64::from(member.is_leader());
         report.gauge(
             "etcd_server_is_leader",
             is_leader,
-            "1 if this member leads, else 0.",
+            "1 if this member is the leader, else 0.",
         );
         let learner = u64::from(member.is_learner());
         report.gauge(
             "etcd_server_is_learner",
             learner,
-            "1 if this member learns, else 0.",
+            "1 if this member is a learner, else 0.",
         );
-        let help = "How often this member saw a leader appear.";
+        let help = "Number of leader changes seen by this member.";
         report.counter(
             "etcd_server_leader_changes_seen_total",
             *leader_changes,
@@ -103,7 +103,8 @@ impl FrontendMetrics {
         let help = "Proposals of this member's clients that are not applied yet.";
         let writes = pending.writes() as u64;
         report.gauge("etcd_server_proposals_pending", writes, help);
-        let help = "Proposals of this member's clients that timed out or were refused or given up.";
+        let help =
+            "Proposals of this member's clients that timed out or were rejected or cancelled.";
         report.counter(
             "etcd_server_proposals_failed_total",
             *proposals_failed,
@@ -112,7 +113,7 @@ impl FrontendMetrics {
         let slow = barrier.retries() + barrier.failures();
         let help = "Read barriers that were not confirmed in half a second.";
         report.counter("etcd_server_slow_read_indexes_total", slow, help);
-        let help = "Read barriers that were not confirmed while anybody waited for them.";
+        let help = "Read barriers that were not confirmed before their calls ended.";
         report.counter(
             "etcd_server_read_indexes_failed_total",
             barrier.failures(),
@@ -124,14 +125,14 @@ impl FrontendMetrics {
                 ("success", success.to_string()),
             ];
             let value = MetricValue::Histogram(histogram.clone());
-            let help = "How long requests took from their arrival in the core to their answer.";
+            let help = "Time from the arrival of a request in the core to its response.";
             report.add("etcd_server_request_duration_seconds", labels, value, help);
         }
-        let help = "Learners promoted while this member led.";
+        let help = "Learners promoted while this member was the leader.";
         report.counter("etcd_server_learner_promote_successes", *promotions, help);
         for (reason, count) in promotion_failures {
             let labels = vec![("Reason", (*reason).to_owned())];
-            let help = "Promotions refused while this member led, by reason.";
+            let help = "Promotions rejected while this member was the leader, by reason.";
             let value = MetricValue::Counter(*count);
             report.add("etcd_server_learner_promote_failures", labels, value, help);
         }

@@ -66,10 +66,14 @@ impl Promotion {
         }
         self.last_error = error;
         let (level, message, fields) = match error {
-            None => (LogLevel::Info, "the cluster lets this member vote", vec![]),
+            None => (
+                LogLevel::Info,
+                "this member was promoted to a voter",
+                vec![],
+            ),
             Some(error) => (
                 LogLevel::Warn,
-                "the leader does not let this member vote yet; it is asked again",
+                "promotion of this member failed; retrying",
                 vec![("error", error.to_string())],
             ),
         };

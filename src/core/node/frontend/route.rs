@@ -97,8 +97,8 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
         | Request::SnapshotOpen
         | Request::SnapshotRead { .. }
         | Request::SnapshotClose { .. }) => Route::Local(request, false),
-        Request::Metrics => unreachable!("the node answers it from its actors"),
-        Request::Invalid(..) => unreachable!("it is answered on arrival"),
+        Request::Metrics => unreachable!("the node serves metrics before routing"),
+        Request::Invalid(..) => unreachable!("invalid requests are rejected before routing"),
     }
 }
 

@@ -58,7 +58,7 @@ impl Peers {
             );
             let was_up = peer.loss_logged && mutant!("lost-peers-shown-as-active");
             let up = MetricValue::Gauge(u64::from(peer.is_up() || was_up));
-            let help = "1 for each other member that this one is connected to and hears of.";
+            let help = "1 for each other member that is connected and responsive.";
             report.add("etcd_network_active_peers", pair(), up, help);
             let lost = MetricValue::Counter(counters.lost);
             let help = "Links to other members that ended.";
@@ -72,11 +72,11 @@ impl Peers {
                 help,
             );
             let failures = MetricValue::Counter(counters.received_failures);
-            let help = "Messages of another member that were no messages.";
+            let help = "Invalid messages received from another member.";
             let name = "etcd_network_peer_received_failures_total";
             report.add(name, to("From"), failures, help);
             let trips = MetricValue::Histogram(counters.round_trips.clone());
-            let help = "How long a question to another member took to come back.";
+            let help = "Round-trip time to another member.";
             let name = "etcd_network_peer_round_trip_time_seconds";
             report.add(name, to("To"), trips, help);
         }

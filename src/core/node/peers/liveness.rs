@@ -119,7 +119,7 @@ impl Liveness {
             false => self.silent_checks + 1,
         };
         if self.silent_checks >= SILENT_CHECKS_MAX && !mutant!("silent-links-kept") {
-            return LivenessVerdict::Lost("nothing was heard of the member for too long");
+            return LivenessVerdict::Lost("timed out waiting for a message from the member");
         }
         if let Some(suspicion) = &mut self.suspicion {
             suspicion.check_count += 1;
@@ -128,7 +128,7 @@ impl Liveness {
             if u64::from(suspicion.check_count) >= allowed
                 && !mutant!("links-to-earlier-lives-kept")
             {
-                return LivenessVerdict::Lost("the member answers on another link only");
+                return LivenessVerdict::Lost("the member responds only on another link");
             }
         }
         match self.is_quiet() || self.suspicion.is_some() || measure_rtt {
@@ -202,7 +202,7 @@ impl Peers {
             LinkState::Up(_)
                 if peer.liveness.is_quiet() && !mutant!("links-to-earlier-lives-kept") =>
             {
-                self.close_link(id, "the member has dialled anew", cx);
+                self.close_link(id, "the member has reconnected", cx);
             }
             LinkState::Up(_) => {
                 let first_ping = self.pings + 1;

@@ -95,10 +95,10 @@ impl SnapshotMetrics {
 impl Snapshots {
     /// Adds the metrics of snapshots to a report.
     pub fn metrics(&self, report: &mut MetricReport) {
-        let help = "How long clients took to read a backup of the store.";
+        let help = "Time that clients took to read a backup of the store.";
         let name = "etcd_disk_backend_snapshot_duration_seconds";
         report.histogram(name, &self.metrics.backups, help);
-        let help = "How long it took until a snapshot from the leader was whole and durable.";
+        let help = "Time to receive a snapshot from the leader and make it durable.";
         let name = "etcd_snap_db_save_total_duration_seconds";
         report.histogram(name, &self.metrics.saved, help);
         // One transaction reads the current state, and each pinned snapshot has another.
@@ -136,17 +136,17 @@ fn transfers(
         let labels = || vec![(label, format!("{:x}", id.get()))];
         let [success, failures, inflight, duration] = *names;
         let done = MetricValue::Counter(transfers.done);
-        report.add(success, labels(), done, "Snapshots that arrived whole.");
+        report.add(success, labels(), done, "Completed snapshot transfers.");
         let failed = MetricValue::Counter(transfers.failed);
-        report.add(failures, labels(), failed, "Snapshots that did not arrive.");
+        report.add(failures, labels(), failed, "Failed snapshot transfers.");
         let in_progress = MetricValue::Gauge(u64::from(transfers.since.is_some()));
-        report.add(inflight, labels(), in_progress, "Snapshots on their way.");
-        let took = MetricValue::Histogram(transfers.took.clone());
         report.add(
-            duration,
+            inflight,
             labels(),
-            took,
-            "How long snapshots were on their way.",
+            in_progress,
+            "Snapshot transfers in progress.",
         );
+        let took = MetricValue::Histogram(transfers.took.clone());
+        report.add(duration, labels(), took, "Duration of snapshot transfers.");
     }
 }
