@@ -214,8 +214,8 @@ fn write_disk_fault(error: &DiskError, f: &mut fmt::Formatter<'_>) -> fmt::Resul
         ),
         DiskErrorKind::Missing => write!(
             f,
-            "a file of the member is missing ({error}); mount or restore the data directory and start \
-             the member again"
+            "a file of the member is missing ({error}); mount or restore the data directory and \
+             start the member again"
         ),
     }
 }
