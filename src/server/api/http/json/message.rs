@@ -4,9 +4,16 @@
 //! field that occurs twice, in either spelling, is rejected, and so are two members of a oneof. An
 //! unknown enum name is rejected too. If it were replaced by the first value, a comparison in a
 //! transaction would silently change its meaning.
+//!
+//! The deserializer of prost-reflect cannot apply these rules. It lets a duplicate field overwrite
+//! the first, and it ignores unknown enum names whenever it ignores unknown fields. It also rejects
+//! base64 with line breaks and integers such as `"1e3"`, and its errors quote values, which may be
+//! passwords. Responses need none of these rules, so prost-reflect encodes them.
 
-use std::borrow::Cow;
-
+use base64::{
+    Engine, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
+};
 use bytes::Bytes;
 use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Value,
@@ -107,57 +114,30 @@ fn single(text: &mut Text<'_>, field: &FieldDescriptor) -> Result<Value, Fault> 
         (Kind::String, Token::String) => Some(Value::String(text.string()?.into_owned())),
         (Kind::Bytes, Token::String) => base64(&text.string()?).map(Value::Bytes),
         (Kind::Enum(kind), Token::String) => {
-            let number = number_of(kind, &text.string()?);
-            let known = || Fault::meaning(start.at, unknown(field, &kind_names(kind), &start));
-            Some(Value::EnumNumber(number.ok_or_else(known)?))
+            number_of(kind, &text.string()?).map(Value::EnumNumber)
         }
         (_, Token::Number) => number(&kind, text.number()?),
         (_, Token::String) => number(&kind, &text.string()?),
         (_, _) => None,
     };
-    value.ok_or_else(|| {
-        let mut start = start;
-        let at = start.at;
-        let shown = start.skip().unwrap_or_default();
-        let (kind, name) = (kind_name(&kind), field.json_name());
-        Fault::meaning(
-            at,
-            format!("invalid value for {kind} field {name}: {shown}"),
-        )
-    })
+    value.ok_or_else(|| invalid_value(start, field, token))
 }
 
-fn unknown(field: &FieldDescriptor, known: &str, start: &Text<'_>) -> String {
-    let shown = start.clone().skip().unwrap_or_default().into_owned();
-    let name = field.json_name();
-    format!("invalid value for enum field {name}: {shown}, which is none of {known}")
-}
-
-fn kind_names(kind: &EnumDescriptor) -> String {
-    let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
-    names.join(", ")
-}
-
-fn kind_name(kind: &Kind) -> &'static str {
-    match kind {
-        Kind::Double => "double",
-        Kind::Float => "float",
-        Kind::Int32 => "int32",
-        Kind::Int64 => "int64",
-        Kind::Uint32 => "uint32",
-        Kind::Uint64 => "uint64",
-        Kind::Sint32 => "sint32",
-        Kind::Sint64 => "sint64",
-        Kind::Fixed32 => "fixed32",
-        Kind::Fixed64 => "fixed64",
-        Kind::Sfixed32 => "sfixed32",
-        Kind::Sfixed64 => "sfixed64",
-        Kind::Bool => "bool",
-        Kind::String => "string",
-        Kind::Bytes => "bytes",
-        Kind::Message(_) => "message",
-        Kind::Enum(_) => "enum",
-    }
+/// Returns the error for the value at the parser's position, which does not fit its field.
+fn invalid_value(mut text: Text<'_>, field: &FieldDescriptor, token: Token) -> Fault {
+    let (at, name) = (text.at, field.json_name());
+    let shown = text.skip().unwrap_or_default();
+    let cause = match field.kind() {
+        Kind::Enum(kind) if token == Token::String => {
+            let names: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
+            let names = names.join(", ");
+            format!("invalid value for enum field {name}: {shown}, which is none of {names}")
+        }
+        Kind::Enum(_) => format!("invalid value for enum field {name}: {shown}"),
+        // `Debug` prints a scalar type as in a `.proto` file.
+        scalar => format!("invalid value for {scalar:?} field {name}: {shown}"),
+    };
+    Fault::meaning(at, cause)
 }
 
 /// Returns the enum value with this name. Case is ignored.
@@ -215,50 +195,20 @@ fn whole(text: &str) -> Option<i128> {
 /// Decodes base64 in the standard or the URL alphabet, with or without padding. Line breaks are
 /// ignored, because some tools wrap their output.
 fn base64(text: &str) -> Option<Bytes> {
-    let text: Cow<'_, [u8]> = match text.contains(['\r', '\n']) {
-        false => Cow::Borrowed(text.as_bytes()),
-        true => Cow::Owned(
-            text.bytes()
-                .filter(|byte| !b"\r\n".contains(byte))
-                .collect(),
-        ),
+    const CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
+        .with_decode_allow_trailing_bits(true)
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent);
+    static LENIENT: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, CONFIG);
+    // The library accepts incomplete padding, and Go does not.
+    let decode = |text: &str| match text.ends_with('=') && !text.len().is_multiple_of(4) {
+        true => None,
+        false => LENIENT.decode(text).ok().map(Bytes::from),
     };
-    let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
-    let text_bare = &text[..text.len() - padding];
-    if padding > 0 && (padding > 2 || !text.len().is_multiple_of(4)) || text_bare.len() % 4 == 1 {
-        return None;
-    }
-    let mut out = Vec::with_capacity(text_bare.len() / 4 * 3 + 2);
-    for quad in text_bare.chunks(4) {
-        let mut bits = 0_u32;
-        for byte in quad {
-            let sextet = SEXTETS[usize::from(*byte)];
-            if sextet == NO_SEXTET {
-                return None;
-            }
-            bits = bits << 6 | u32::from(sextet);
-        }
-        bits <<= 6 * (4 - quad.len());
-        out.extend_from_slice(&bits.to_be_bytes()[1..quad.len()]);
-    }
-    Some(out.into())
+    decode(text).or_else(|| {
+        let one_line = text.replace(['\r', '\n'], "");
+        decode(&one_line.replace('-', "+").replace('_', "/"))
+    })
 }
-
-const NO_SEXTET: u8 = 0xff;
-
-/// Value of each base64 character in both alphabets.
-static SEXTETS: [u8; 256] = {
-    let mut sextets = [NO_SEXTET; 256];
-    let alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut at = 0;
-    while at < alphabet.len() {
-        sextets[alphabet[at] as usize] = at as u8;
-        at += 1;
-    }
-    sextets[b'-' as usize] = 62;
-    sextets[b'_' as usize] = 63;
-    sextets
-};
 
 #[cfg(test)]
 mod tests {

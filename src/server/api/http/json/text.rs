@@ -1,6 +1,10 @@
 //! JSON parser (RFC 8259) that reports the position of each error.
 //!
 //! Error texts match those of Go's `encoding/json`, so that users can search for them.
+//!
+//! serde_json cannot replace this parser. Its errors have other texts and no code from which Go's
+//! could be derived. It gives a visitor neither the position at which a value begins nor the digits
+//! of a number, so `9007199254740993.0` would be rounded to another lease ID.
 
 use std::borrow::Cow;
 
@@ -126,67 +130,58 @@ impl<'a> Text<'a> {
         })
     }
 
-    fn enter(&mut self) -> Result<(), Fault> {
-        self.at += 1;
-        self.depth += 1;
-        match self.depth > DEPTH_MAX {
-            true => Err(self.fault("exceeded max depth".to_owned())),
-            false => Ok(()),
-        }
-    }
-
     /// Parses an object. Calls `member` at the start of each value with the field name and the
     /// position of the name.
     pub fn object(
         &mut self,
         mut member: impl FnMut(&mut Self, &str, usize) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.enter()?;
-        self.skip_blanks();
-        let mut first = true;
-        while !(first && self.byte() == Some(b'}')) {
-            self.skip_blanks();
-            let at = self.at;
-            if self.byte() != Some(b'"') {
-                return Err(self.unexpected("looking for beginning of object key string"));
+        self.sequence(b'}', "after object key:value pair", |parser| {
+            parser.skip_blanks();
+            let at = parser.at;
+            if parser.byte() != Some(b'"') {
+                return Err(parser.unexpected("looking for beginning of object key string"));
             }
-            let name = self.string()?;
-            self.skip_blanks();
-            if self.byte() != Some(b':') {
-                return Err(self.unexpected("after object key"));
+            let name = parser.string()?;
+            parser.skip_blanks();
+            if parser.byte() != Some(b':') {
+                return Err(parser.unexpected("after object key"));
             }
-            self.at += 1;
-            member(self, &name, at)?;
-            self.skip_blanks();
-            match self.byte() {
-                Some(b',') => self.at += 1,
-                Some(b'}') => break,
-                Some(_) | None => return Err(self.unexpected("after object key:value pair")),
-            }
-            first = false;
-        }
-        self.at += 1;
-        self.depth -= 1;
-        Ok(())
+            parser.at += 1;
+            member(parser, &name, at)
+        })
     }
 
     /// Parses an array. Calls `element` at the start of each element.
     pub fn array(
         &mut self,
-        mut element: impl FnMut(&mut Self) -> Result<(), Fault>,
+        element: impl FnMut(&mut Self) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.enter()?;
+        self.sequence(b']', "after array element", element)
+    }
+
+    /// Parses an opening bracket and comma-separated items up to the bracket `close`.
+    fn sequence(
+        &mut self,
+        close: u8,
+        place: &str,
+        mut item: impl FnMut(&mut Self) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        self.at += 1;
+        self.depth += 1;
+        if self.depth > DEPTH_MAX {
+            return Err(self.fault("exceeded max depth".to_owned()));
+        }
         self.skip_blanks();
-        let mut first = true;
-        while !(first && self.byte() == Some(b']')) {
-            element(self)?;
+        let mut is_closed = self.byte() == Some(close);
+        while !is_closed {
+            item(self)?;
             self.skip_blanks();
             match self.byte() {
                 Some(b',') => self.at += 1,
-                Some(b']') => break,
-                Some(_) | None => return Err(self.unexpected("after array element")),
+                Some(byte) if byte == close => is_closed = true,
+                Some(_) | None => return Err(self.unexpected(place)),
             }
-            first = false;
         }
         self.at += 1;
         self.depth -= 1;
