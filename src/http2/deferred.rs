@@ -17,9 +17,10 @@ use std::{
 };
 
 use super::{
-    CallPlan, Prepared,
+    CallPlan,
     driver::Fatal,
     frame::Reason,
+    service::Prepared,
     state::{State, Stream},
 };
 use crate::limits;

@@ -16,10 +16,11 @@ use tokio::{
 };
 
 use super::{
-    CONNECTION_WINDOW_BYTES, CallPlan, Rules, STREAM_WINDOW_BYTES, Serve,
+    CallPlan, Rules, Serve,
     deferred::Backpressure,
     frame::{self, Reason, setting},
     frames::Reading,
+    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     state::Shared,
 };
 use crate::limits;
@@ -44,8 +45,23 @@ pub(super) struct Fatal(pub Reason, pub &'static [u8]);
 /// The connection failed or was closed by the client.
 struct Broken;
 
+/// Serves a connection until it is closed. `began` contains the bytes already read, which begin
+/// with the preface. Once `stop` is true, running calls are completed and new ones are rejected.
+pub async fn serve<S, V>(
+    socket: S,
+    began: Vec<u8>,
+    service: V,
+    rules: Rules,
+    stop: watch::Receiver<bool>,
+) where
+    S: AsyncRead + AsyncWrite + Unpin,
+    V: Serve,
+{
+    Driver::new(socket, began, service, rules).run(stop).await;
+}
+
 /// Task that drives one connection.
-pub(super) struct Driver<S, V: Serve> {
+struct Driver<S, V: Serve> {
     socket: S,
     reading: Reading<V>,
     shared: Shared<V::Plan>,
@@ -107,7 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
         let mut stopping = false;
         poll_fn(|cx| {
             if let Some(began) = first.take() {
-                self.take_in(began);
+                self.look_at(&began);
             }
             if !stopping && stopped.as_mut().poll(cx).is_ready() {
                 stopping = true;
@@ -249,10 +265,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
             self.look_at(&landing[..start + came]);
             Poll::Ready(Ok(full))
         })
-    }
-
-    fn take_in(&mut self, bytes: Vec<u8>) {
-        self.look_at(&bytes);
     }
 
     fn look_at(&mut self, bytes: &[u8]) {

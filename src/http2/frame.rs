@@ -2,6 +2,8 @@
 
 use bytes::{BufMut, BytesMut};
 
+/// Connection preface sent by the client.
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame header in bytes.
 pub(super) const HEADER_BYTES: usize = 9;
 /// Maximum payload of a received frame in bytes. The smallest limit that the RFC allows.

@@ -7,7 +7,7 @@ use http::{HeaderMap, StatusCode};
 use tonic::body::Body;
 
 use super::{
-    CallPlan, Prepared, Rules, Serve,
+    CallPlan, Rules, Serve,
     answering::StreamResponder,
     deferred::Backpressure,
     driver::Fatal,
@@ -17,6 +17,7 @@ use super::{
     inbound,
     ping_limit::{self, PingLimiter, Scene},
     request_header,
+    service::Prepared,
     state::{Inbound, Shared, State, Stream},
     withdrawn::{self, RapidResetCounter},
 };
@@ -368,9 +369,7 @@ impl<V: Serve> Reading<V> {
         let shared = self.shared.clone();
         if id <= self.highest {
             let fields = self.decode(block)?;
-            let odd = |field: &Field| !matches!(field.name, Name::Header(_));
-            let sound = !fields.list.iter().any(odd);
-            return self.on_trailers(&mut shared.lock(), id, ends, sound);
+            return self.on_trailers(&mut shared.lock(), id, ends, &fields);
         }
         self.highest = id;
         let prepared = self.prepare(block)?;
@@ -460,14 +459,14 @@ impl<V: Serve> Reading<V> {
         Ok(fields)
     }
 
-    /// Processes trailers, which are a header block on an existing stream. `sound` is false if they
+    /// Processes trailers, which are a header block on an existing stream. They must not
     /// contain pseudo-headers.
     fn on_trailers(
         &self,
         state: &mut State<V::Plan>,
         id: u32,
         ends: bool,
-        sound: bool,
+        fields: &Fields,
     ) -> Result<(), Fatal> {
         let Some(stream) = state.streams.get_mut(&id) else {
             return match state.accepts_late_frame(id, ends) {
@@ -479,7 +478,8 @@ impl<V: Serve> Reading<V> {
             state.reset(id, Reason::StreamClosed);
             return Ok(());
         }
-        if !ends || !sound || !stream.counts(0, true) {
+        let is_regular = |field: &Field| matches!(field.name, Name::Header(_));
+        if !ends || !fields.list.iter().all(is_regular) || !stream.counts(0, true) {
             state.reset(id, Reason::Protocol);
             return Ok(());
         }

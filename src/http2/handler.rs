@@ -4,8 +4,8 @@
 //!
 //! Invariants: one message of a stream is processed at a time, so responses keep their order. Bytes
 //! of unprocessed messages are not credited to the client's window, which therefore limits them.
-//! Locks are taken in the order connection, then handle. Responses are delivered with no other lock
-//! held.
+//! Locks are taken in the order connection, then service. Responses are delivered with no other
+//! lock held.
 
 use std::{fmt, sync::Arc};
 
@@ -40,7 +40,7 @@ pub trait StreamHandler<P: CallPlan>: fmt::Debug + Send {
     /// Receives a callback that ends the stream from outside. Called before the first message.
     fn begin(&mut self, end: Arc<dyn StreamCloser<P::Error>>);
 
-    /// Returns the trailers of a stream that ends because of an error of the member.
+    /// Returns the trailers of a stream that ends because of an error of the service.
     fn fail(&mut self, error: P::Error) -> HeaderMap;
 
     /// Starts the call for a message. Its response is passed to `listener`. Returns trailers if the
@@ -198,7 +198,7 @@ impl<P: CallPlan> State<P> {
         }
     }
 
-    /// Ends a stream because of an error of the member, also while a message is being processed.
+    /// Ends a stream because of an error of the service, also while a message is being processed.
     fn fail(&mut self, id: u32, error: P::Error) {
         if let Some(stream) = self.streams.get_mut(&id)
             && let Inbound::Handled(handled) = &mut stream.inbound

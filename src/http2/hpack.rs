@@ -376,7 +376,7 @@ impl Encoder {
 }
 
 /// Returns a status message with only the escapes that gRPC requires. tonic escapes spaces too, but
-/// scripts search raw trailers for etcd's texts.
+/// scripts search raw trailers for error texts.
 fn unescaped(message: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(message.len());
     let mut rest = message;

@@ -1,5 +1,9 @@
 //! Limits on the memory of a connection, each with the effect of reaching it.
 
+/// Flow-control window of one stream in bytes.
+pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+/// Flow-control window of one connection in bytes.
+pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Bytes of responses buffered for writing to one client. Beyond it, responses are not copied to
 /// the buffer, and new calls are deferred.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 128 * 1024;

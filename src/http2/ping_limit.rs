@@ -1,4 +1,4 @@
-//! Disconnects clients that ping too often, as etcd does (`--grpc-keepalive-min-time`).
+//! Disconnects clients that ping too often.
 //!
 //! The rules are those of grpc-go: a ping that arrives too early is a strike. Data or headers sent
 //! to the client between two pings reset the strikes. The third strike closes the connection with

@@ -16,12 +16,14 @@ use http::{HeaderMap, StatusCode};
 use tokio::task::AbortHandle;
 
 use super::{
-    CONNECTION_WINDOW_BYTES, CallPlan, Prepared, STREAM_WINDOW_BYTES,
+    CallPlan,
     deferred::{Deferred, DeferredBytes},
     frame::{self, Reason},
     handler::HandledStream,
     hpack::Encoder,
+    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     outbox::Outbox,
+    service::Prepared,
 };
 use crate::limits;
 

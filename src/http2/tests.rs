@@ -21,7 +21,10 @@ use http::HeaderMap;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Frame;
 
-use super::*;
+use super::{
+    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    *,
+};
 
 /// Service that echoes requests. The path selects the behavior; see `answer` and `begin`.
 #[derive(Clone, Default, Debug)]

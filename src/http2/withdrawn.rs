@@ -1,5 +1,5 @@
 //! Disconnects clients that keep resetting calls immediately after starting them ("rapid reset",
-//! CVE-2023-44487). Each such call costs the member as much as a completed one, and the client
+//! CVE-2023-44487). Each such call costs the server as much as a completed one, and the client
 //! almost nothing.
 //!
 //! A call counts if its stream was started and reset within one read. Each other call offsets one

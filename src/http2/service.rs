@@ -1,0 +1,79 @@
+//! Interface between a connection and the application that serves its calls.
+
+use std::{fmt, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use tonic::body::Body;
+
+use super::{DeferredBytes, RequestHeader, StreamHandler};
+
+/// Information that a service derives once from the header of a call on the fast path.
+pub trait CallPlan: Send + Sync + 'static {
+    /// Response to one message of a stream, before its handler encodes it.
+    type Response: fmt::Debug;
+    /// Error that ends a stream.
+    type Error: fmt::Debug;
+}
+
+/// Serves the requests of a connection.
+pub trait Serve: Clone + Send + 'static {
+    /// Prepared information for a call on the fast path.
+    type Plan: CallPlan;
+    /// Resource held until the response is sent or dropped.
+    type Held: Send + 'static;
+
+    /// Returns a plan if a call with this header may take the fast path. Equal headers must give
+    /// equal plans during a connection.
+    fn plan(&self, header: &RequestHeader) -> Option<Self::Plan>;
+
+    /// Starts a unary call. Returns the message if the call must take the slow path.
+    fn begin(
+        &self,
+        plan: &Self::Plan,
+        message: Bytes,
+    ) -> Result<impl Future<Output = (Reply, Self::Held)> + Send + 'static, Bytes>;
+
+    /// Returns the handler of a streaming call on the fast path, or `None` for other calls.
+    fn stream_handler(&self, plan: &Self::Plan) -> Option<Box<dyn StreamHandler<Self::Plan>>>;
+
+    /// Serves a request on the slow path.
+    fn answer(
+        &self,
+        request: Request<Body>,
+    ) -> impl Future<Output = (Response<Body>, Self::Held)> + Send + 'static;
+
+    /// Called when a client is disconnected with this reason.
+    fn on_sent_away(&self, reason: &str);
+}
+
+/// Response to a call on the fast path.
+#[derive(Debug)]
+pub enum Reply {
+    /// One message with its gRPC prefix. The status is OK.
+    Message(Bytes),
+    /// Any other response.
+    Response(Box<Response<Body>>),
+}
+
+/// Limits and timeouts for connections.
+#[derive(Clone, Debug)]
+pub struct Rules {
+    /// Maximum number of open calls per connection.
+    pub streams_max: u32,
+    /// Minimum interval between pings of a client.
+    pub ping_apart_min: Duration,
+    /// Idle time after which the server pings a client. `None` to send no pings.
+    pub ping_after: Option<Duration>,
+    /// Time that a client has to respond to a ping.
+    pub ping_timeout: Duration,
+    /// Size of the deferred calls of all connections.
+    pub deferred: DeferredBytes,
+}
+
+/// A decoded request header and its plan.
+#[derive(Debug)]
+pub(super) struct Prepared<P> {
+    pub header: RequestHeader,
+    pub plan: Option<P>,
+}
