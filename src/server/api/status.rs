@@ -14,22 +14,22 @@ pub fn of(error: ApiError) -> Status {
 
 /// Returns the status for a response of the core that does not match the type of its request. This
 /// is a bug in fated, but no reason to stop the process.
-pub fn mismatch() -> Status {
+pub(crate) fn mismatch() -> Status {
     Status::internal("etcdserver: the answer does not belong to the request")
 }
 
 /// Returns the status for an unknown action in a request.
-pub fn unknown_method() -> Status {
+pub(crate) fn unknown_method() -> Status {
     Status::unknown("etcdserver: unknown method")
 }
 
 /// Returns the status for an error on a client's request stream.
-pub fn of_inbound(status: &Status) -> Status {
+pub(crate) fn of_inbound(status: &Status) -> Status {
     reworded(status.code(), status.message()).unwrap_or_else(|| status.clone())
 }
 
 /// Replaces tonic's text for an oversized message with that of grpc-go.
-pub fn reword_headers(headers: &mut HeaderMap) {
+pub(crate) fn reword_headers(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else {
         return;
     };
@@ -41,7 +41,7 @@ pub fn reword_headers(headers: &mut HeaderMap) {
 }
 
 /// Adds grpc-go's text to an `UNIMPLEMENTED` response, which tonic sends without one.
-pub fn add_unimplemented_text(headers: &mut HeaderMap, path: &str, served: &[&str]) {
+pub(crate) fn add_unimplemented_text(headers: &mut HeaderMap, path: &str, served: &[&str]) {
     let status = headers.get("grpc-status");
     if status.is_none_or(|code| code != "12") || headers.contains_key("grpc-message") {
         return;

@@ -19,7 +19,8 @@ use http::HeaderMap;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-pub use self::{passwords::Passwords, shown::Shown, signed::Signer};
+use self::passwords::Passwords;
+pub use self::{shown::Shown, signed::Signer};
 use fated_core::kernel::{ApiError, Credentials, Identity, TokenDigest};
 
 use super::{client::Client, status};
@@ -58,7 +59,7 @@ struct Issued {
 
 /// A simple token. Its `Debug` output shows only the digest.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(String);
+pub(crate) struct Token(String);
 
 impl std::fmt::Debug for Token {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -82,12 +83,12 @@ impl Token {
     }
 
     /// Returns the digest under which the cluster stores the token.
-    pub fn digest(&self) -> TokenDigest {
+    pub(crate) fn digest(&self) -> TokenDigest {
         digest(&self.0)
     }
 
     /// Returns the token as text for its user.
-    pub fn into_text(self) -> String {
+    pub(crate) fn into_text(self) -> String {
         self.0
     }
 }
@@ -99,7 +100,7 @@ fn digest(token: &str) -> TokenDigest {
 
 impl Logins {
     /// Creates the component with a bcrypt cost and the TTL of tokens.
-    pub fn new(bcrypt_cost: u32, token_time_to_live: Duration) -> Self {
+    pub(crate) fn new(bcrypt_cost: u32, token_time_to_live: Duration) -> Self {
         Self {
             passwords: Passwords::new(bcrypt_cost),
             reuse: REUSE.min(token_time_to_live / 8),
@@ -117,13 +118,13 @@ impl Logins {
 
     /// Uses signed tokens instead of tokens stored by the cluster, if there is a signer.
     #[must_use]
-    pub fn signed_by(self, signer: Option<Arc<Signer>>) -> Self {
+    pub(crate) fn signed_by(self, signer: Option<Arc<Signer>>) -> Self {
         Self { signer, ..self }
     }
 
     /// Sets whether the common name of a client certificate authenticates clients without a token.
     #[must_use]
-    pub fn by_certificate(self, by_certificate: bool) -> Self {
+    pub(crate) fn by_certificate(self, by_certificate: bool) -> Self {
         Self {
             by_certificate,
             ..self
@@ -131,18 +132,18 @@ impl Logins {
     }
 
     /// Returns the signer of tokens.
-    pub fn signer(&self) -> Option<&Signer> {
+    pub(crate) fn signer(&self) -> Option<&Signer> {
         self.signer.as_deref()
     }
 
     /// Returns the component that hashes and verifies passwords.
-    pub fn passwords(&self) -> &Passwords {
+    pub(crate) fn passwords(&self) -> &Passwords {
         &self.passwords
     }
 
     /// Returns a token for an authenticated user, and whether the cluster already has it. Reuses
     /// the last token if it is recent and the auth revision is unchanged.
-    pub fn token_for(&self, user: &str, revision: u64) -> Result<(Token, bool), Status> {
+    pub(crate) fn token_for(&self, user: &str, revision: u64) -> Result<(Token, bool), Status> {
         if let Some(issued) = self.issued().get(user)
             && issued.revision == revision
             && issued.at.elapsed() < self.reuse
@@ -153,7 +154,7 @@ impl Logins {
     }
 
     /// Remembers a token after the cluster has stored it.
-    pub fn on_issued(&self, user: &str, revision: u64, token: &Token) {
+    pub(crate) fn on_issued(&self, user: &str, revision: u64, token: &Token) {
         let mut issued = self.issued();
         if issued.len() >= ISSUED_MAX && !issued.contains_key(user) {
             issued.clear();
@@ -167,7 +168,7 @@ impl Logins {
     }
 
     /// Returns the user to whom this member issued the token, if it is the user's last one.
-    pub fn issued_to(&self, token: &TokenDigest) -> Option<String> {
+    pub(crate) fn issued_to(&self, token: &TokenDigest) -> Option<String> {
         let issued = self.issued();
         let mut all = issued.iter();
         let found = all.find(|(_, issued)| issued.token.digest() == *token);
@@ -179,7 +180,11 @@ impl Logins {
     }
 
     /// Reads the credentials of a request from its headers and its connection.
-    pub fn credentials(&self, headers: &HeaderMap, client: &Client) -> Result<Credentials, Status> {
+    pub(crate) fn credentials(
+        &self,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> Result<Credentials, Status> {
         if let Some(version) = headers.get("client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
@@ -204,7 +209,7 @@ impl Logins {
     }
 
     /// Returns the identity for a token.
-    pub fn holder(&self, token: &str) -> Identity {
+    pub(crate) fn holder(&self, token: &str) -> Identity {
         match &self.signer {
             Some(signer) => signer.identity(token),
             None => {
@@ -229,7 +234,7 @@ impl Logins {
 
 /// Returns the identity for a simple token.
 #[cfg(test)]
-pub fn holder_of(token: &str) -> Identity {
+pub(crate) fn holder_of(token: &str) -> Identity {
     Identity::Token(digest(token))
 }
 

@@ -33,7 +33,7 @@ const UNKNOWN_USER_HASH: &str = "$2a$10$7EqJtq98hPqEX7fNZaFWoOhi5pYbQRsD0wZ6vJkk
 type Work = Box<dyn FnOnce() + Send>;
 
 /// Hashes and verifies passwords.
-pub struct Passwords {
+pub(crate) struct Passwords {
     cost: u32,
     /// Random salt of this process.
     salt: [u8; 32],

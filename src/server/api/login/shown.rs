@@ -28,7 +28,7 @@ impl fmt::Debug for Shown {
 
 impl Shown {
     /// Stores the token of a client.
-    pub fn add(&self, digest: TokenDigest, token: &str) {
+    pub(crate) fn add(&self, digest: TokenDigest, token: &str) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (young, old) = &mut *all;
         if young.contains_key(&digest) {

@@ -18,14 +18,14 @@ use prometheus::{
     Encoder, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder, core::Collector,
 };
 
-pub use self::{
+pub(crate) use self::{
     rpc::{Counted, Rpcs, Short},
     watch::WatchMetrics,
 };
 use fated_core::kernel::metric::Metric;
 
 /// Content type of the Prometheus text format.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Level of detail of the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -41,7 +41,7 @@ pub enum Detail {
 pub type WriteStallProbe = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// Called with the address of a disconnected client and the reason sent to it.
-pub type DisconnectCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
+pub(crate) type DisconnectCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
 
 /// Metrics of the API layer, and the registry that it shares with the host. Clones share the
 /// metrics.
@@ -62,7 +62,7 @@ struct Shared {
 
 /// Results of health checks.
 #[derive(Clone, Debug)]
-pub struct HealthMetrics {
+pub(crate) struct HealthMetrics {
     /// Number of successful requests to `/health`.
     pub success: IntCounter,
     /// Number of failed requests to `/health`.
@@ -106,39 +106,39 @@ impl Instruments {
     }
 
     /// Returns the metrics of RPCs on the client port.
-    pub fn rpcs(&self) -> &Rpcs {
+    pub(crate) fn rpcs(&self) -> &Rpcs {
         &self.shared.rpcs
     }
 
     /// Returns the metrics of watch streams.
-    pub fn watch(&self) -> &WatchMetrics {
+    pub(crate) fn watch(&self) -> &WatchMetrics {
         &self.shared.watch
     }
 
     /// Returns the metrics of health checks.
-    pub fn health(&self) -> &HealthMetrics {
+    pub(crate) fn health(&self) -> &HealthMetrics {
         &self.shared.health
     }
 
     /// Returns how long the disk operation that clients currently wait for has been running.
-    pub fn stalled(&self) -> Duration {
+    pub(crate) fn stalled(&self) -> Duration {
         (self.shared.stalled)()
     }
 
     /// Sets the callback for disconnected clients. Only the first call has an effect.
-    pub fn tell_sent_away(&self, listener: DisconnectCallback) {
+    pub(crate) fn tell_sent_away(&self, listener: DisconnectCallback) {
         let _ = self.shared.sent_away.set(listener);
     }
 
     /// Reports that a client was disconnected.
-    pub fn on_sent_away(&self, client: &str, reason: &str) {
+    pub(crate) fn on_sent_away(&self, client: &str, reason: &str) {
         if let Some(listener) = self.shared.sent_away.get() {
             listener(client, reason);
         }
     }
 
     /// Sets the metrics for the version and the feature gates.
-    pub fn set_build(&self, version: &str, features: &[Feature]) {
+    pub(crate) fn set_build(&self, version: &str, features: &[Feature]) {
         self.shared.build.with_label_values(&[version]).set(1);
         let options = Opts::new(
             "etcd_server_feature_enabled",
@@ -154,7 +154,7 @@ impl Instruments {
     }
 
     /// Returns all metrics in text format. `core` contains the current metrics of the core.
-    pub fn text(&self, core: &[Metric]) -> String {
+    pub(crate) fn text(&self, core: &[Metric]) -> String {
         let mut families = self.shared.registry.gather();
         families::add_descriptors(&mut families);
         families::add_core(&mut families, core);
@@ -168,7 +168,7 @@ impl Instruments {
 
 /// A feature gate of etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Feature {
+pub(crate) struct Feature {
     /// Name of the gate.
     pub name: &'static str,
     /// Stage: `ALPHA` or `BETA`.
@@ -178,7 +178,7 @@ pub struct Feature {
 }
 
 /// Feature gates of etcd 3.7 with their default values.
-pub const FEATURES: [Feature; 9] = {
+pub(crate) const FEATURES: [Feature; 9] = {
     const fn gate(name: &'static str, stage: &'static str, open: bool) -> Feature {
         Feature { name, stage, open }
     }
@@ -224,7 +224,7 @@ impl HealthMetrics {
     }
 
     /// Records the result of a named check.
-    pub fn checked(&self, page: &str, check: &str, well: bool) {
+    pub(crate) fn checked(&self, page: &str, check: &str, well: bool) {
         self.last
             .with_label_values(&[page, check])
             .set(i64::from(well));

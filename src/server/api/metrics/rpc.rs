@@ -39,7 +39,7 @@ const UNKNOWN: usize = 2;
 
 /// Metrics of the RPCs on the client port.
 #[derive(Clone, Debug)]
-pub struct Rpcs {
+pub(crate) struct Rpcs {
     shared: Arc<Shared>,
 }
 
@@ -251,7 +251,7 @@ impl Shared {
 
 /// Metrics for calls of one method on the fast path.
 #[derive(Debug)]
-pub struct Short {
+pub(crate) struct Short {
     shared: Arc<Shared>,
     method: Arc<Method>,
     client: Option<IntCounter>,
@@ -285,7 +285,7 @@ impl Short {
 
 /// Metrics of one running call. Dropping it before its end counts the call as cancelled.
 #[derive(Debug)]
-pub struct Counted {
+pub(crate) struct Counted {
     shared: Arc<Shared>,
     running: Running,
 }

@@ -9,7 +9,7 @@ use super::register;
 
 /// Metrics of watch streams.
 #[derive(Clone, Debug)]
-pub struct WatchMetrics {
+pub(crate) struct WatchMetrics {
     events: IntCounter,
     pending: IntGauge,
     responses: Histogram,
@@ -80,7 +80,7 @@ impl WatchMetrics {
 
 /// Responses taken together. All are recorded with the waiting time of the first one.
 #[derive(Debug)]
-pub struct Taking<'a> {
+pub(crate) struct Taking<'a> {
     metrics: &'a WatchMetrics,
     waited: f64,
     events: u64,
