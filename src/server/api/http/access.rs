@@ -4,15 +4,14 @@
 //! DNS rebinding, where the name of the page's own host resolves to this address. The list of
 //! origins tells browsers whose pages may read responses (CORS).
 
-use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 
-use super::{Page, TEXT, page};
+use super::{Page, TEXT, page, with_nosniff};
 use crate::api::ApiLimits;
 
 const ANY_HOST_OR_ORIGIN: &str = "*";
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
-const CONTENT_TYPE_OPTIONS: HeaderName = HeaderName::from_static("x-content-type-options");
 
 /// Returns the error page for a request whose host is not on the list.
 pub fn refusal<B>(limits: &ApiLimits, request: &Request<B>) -> Option<Page> {
@@ -33,10 +32,11 @@ pub fn refusal<B>(limits: &ApiLimits, request: &Request<B>) -> Option<Page> {
          This keeps out web pages that reach this address by a name of their own \
          (\"DNS rebinding\", CVE-2018-5702).\n\n"
     );
-    let mut refusal = page(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
-    let nosniff = HeaderValue::from_static("nosniff");
-    refusal.headers_mut().insert(CONTENT_TYPE_OPTIONS, nosniff);
-    Some(refusal)
+    Some(with_nosniff(page(
+        StatusCode::MISDIRECTED_REQUEST,
+        TEXT,
+        text,
+    )))
 }
 
 /// Returns the value of `Access-Control-Allow-Origin` if the origin of the request is allowed.

@@ -9,7 +9,7 @@ use fated_core::kernel::{
 use http::{HeaderMap, HeaderValue, Method, Request as Incoming, StatusCode, header};
 use serde_json::json;
 
-use super::{Page, TEXT, health, packed, page};
+use super::{Page, TEXT, health, packed, page, reject_method};
 use crate::api::{Handle, metrics};
 
 /// Maximum time to wait for the core. After that, the page is sent without the core's data.
@@ -17,22 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns an error page unless the method is GET.
 pub fn only_get<B>(incoming: &Incoming<B>) -> Option<Page> {
-    only(Method::GET, incoming)
-}
-
-/// Returns an error page unless the request has this method.
-pub fn only<B>(method: Method, incoming: &Incoming<B>) -> Option<Page> {
-    if incoming.method() == method {
-        return None;
-    }
-    let body = "Method Not Allowed\n".to_owned();
-    let mut refused = page(StatusCode::METHOD_NOT_ALLOWED, TEXT, body);
-    let headers = refused.headers_mut();
-    let allowed = HeaderValue::from_str(method.as_str());
-    headers.insert(header::ALLOW, allowed.expect("methods are plain"));
-    let value = HeaderValue::from_static("nosniff");
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, value);
-    Some(refused)
+    reject_method(&[Method::GET], incoming.method())
 }
 
 /// Serves `/version`: the versions of the server, the cluster and the storage.

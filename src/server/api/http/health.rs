@@ -14,7 +14,7 @@ use fated_proto::etcdserverpb::{AlarmType, RangeRequest, StatusRequest, StatusRe
 use http::{HeaderValue, Request as Incoming, StatusCode, header};
 use serde_json::json;
 
-use super::{Page, TEXT, endpoints::only_get, page};
+use super::{Page, TEXT, endpoints::only_get, page, with_nosniff};
 use crate::api::Handle;
 
 /// Duration of a disk write after which `/livez` fails. Far above the latency of a slow disk, so
@@ -253,13 +253,6 @@ impl<'a> Query<'a> {
             .filter(|(key, value)| *key == name && !value.is_empty());
         own.map(|(_, value)| value).collect()
     }
-}
-
-fn with_nosniff(mut page: Page) -> Page {
-    let headers = page.headers_mut();
-    let value = HeaderValue::from_static("nosniff");
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, value);
-    page
 }
 
 #[cfg(test)]

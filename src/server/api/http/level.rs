@@ -9,7 +9,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use serde_json::{Value, json};
 
-use super::{Page, endpoints::only, page};
+use super::{Page, page, reject_method};
 use crate::api::Handle;
 
 /// Maximum size of a request in bytes. A request contains a single word.
@@ -21,7 +21,7 @@ where
     B: hyper::body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    if let Some(refused) = only(Method::PUT, &incoming) {
+    if let Some(refused) = reject_method(&[Method::PUT], incoming.method()) {
         return refused;
     }
     let body = Limited::new(incoming.into_body(), BODY_BYTES_MAX);

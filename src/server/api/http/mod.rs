@@ -18,7 +18,7 @@ pub(crate) mod v2;
 pub(crate) mod websocket;
 
 use bytes::Bytes;
-use http::{Response, StatusCode, header};
+use http::{Method, Response, StatusCode, header};
 use http_body_util::Full;
 
 /// Response with a complete body.
@@ -34,4 +34,25 @@ pub fn page(code: StatusCode, kind: &'static str, body: String) -> Page {
     let kind = header::HeaderValue::from_static(kind);
     page.headers_mut().insert(header::CONTENT_TYPE, kind);
     page
+}
+
+/// Adds the header that stops browsers from guessing the content type.
+fn with_nosniff(mut page: Page) -> Page {
+    let value = header::HeaderValue::from_static("nosniff");
+    page.headers_mut()
+        .insert(header::X_CONTENT_TYPE_OPTIONS, value);
+    page
+}
+
+/// Returns an error page unless the method is one of those allowed.
+fn reject_method(allowed: &[Method], method: &Method) -> Option<Page> {
+    if allowed.contains(method) {
+        return None;
+    }
+    let text = "Method Not Allowed\n".to_owned();
+    let mut rejection = page(StatusCode::METHOD_NOT_ALLOWED, TEXT, text);
+    let names: Vec<&str> = allowed.iter().map(Method::as_str).collect();
+    let names = names.join(",").parse().expect("method names are ASCII");
+    rejection.headers_mut().insert(header::ALLOW, names);
+    Some(with_nosniff(rejection))
 }

@@ -9,8 +9,8 @@ use http_body_util::Full;
 use tonic::body::Body;
 
 use super::{
-    Failure, add_cluster_header, add_index_headers, form::Form, json, json_page, now, only,
-    refusal, run, stats::Counted, told, waits, who, writes,
+    Failure, add_cluster_header, add_index_headers, form::Form, json, json_page, now, refusal,
+    reject_method, run, stats::Counted, told, waits, who, writes,
 };
 use crate::api::{Handle, grpc::Services};
 
@@ -47,7 +47,7 @@ pub(super) async fn answer(
     key: &[u8],
     request: Incoming<Body>,
 ) -> Response<Body> {
-    if let Some(refused) = only(&METHODS, request.method()) {
+    if let Some(refused) = reject_method(&METHODS, request.method()) {
         return refused.map(Body::new);
     }
     let limit = services.handle().limits().health_timeout;

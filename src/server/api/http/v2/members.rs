@@ -13,7 +13,7 @@ use tonic::body::Body;
 use super::{
     Failure, TEXT, add_cluster_header, health,
     json::{self, Object},
-    json_page, message, only, page, told, who,
+    json_page, message, page, reject_method, told, who, with_nosniff,
 };
 use crate::api::{Handle, grpc::Services, http::Page};
 
@@ -23,7 +23,7 @@ const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Serves `/v2/machines`: the client URLs of all members.
 pub(super) async fn machines(services: &Services, request: &Parts) -> Page {
-    if let Some(refused) = only(&[Method::GET, Method::HEAD], &request.method) {
+    if let Some(refused) = reject_method(&[Method::GET, Method::HEAD], &request.method) {
         return refused;
     }
     let members = match who::asks(services, request).await {
@@ -37,17 +37,12 @@ pub(super) async fn machines(services: &Services, request: &Parts) -> Page {
     let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
     let mut urls: Vec<String> = urls.collect();
     urls.sort();
-    let mut machines = page(StatusCode::OK, TEXT, urls.join(", "));
-    let nosniff = http::HeaderValue::from_static("nosniff");
-    machines
-        .headers_mut()
-        .insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
-    machines
+    with_nosniff(page(StatusCode::OK, TEXT, urls.join(", ")))
 }
 
 /// Serves a path below `/v2/members`.
 pub(super) async fn answer(services: &Services, below: &[u8], request: Incoming<Body>) -> Page {
-    if let Some(refused) = only(&METHODS, request.method()) {
+    if let Some(refused) = reject_method(&METHODS, request.method()) {
         return refused;
     }
     let (parts, body) = request.into_parts();

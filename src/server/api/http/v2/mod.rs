@@ -28,7 +28,7 @@ use http_body_util::Full;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 
-use super::{Page, TEXT, health, page, router};
+use super::{Page, TEXT, health, page, reject_method, router, with_nosniff};
 use crate::api::{Handle, grpc::Services};
 
 pub use ends::end_nodes;
@@ -185,11 +185,7 @@ fn json_page(status: StatusCode, body: Bytes) -> Page {
     *page.status_mut() = status;
     let headers = page.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    page
+    with_nosniff(page)
 }
 
 /// Returns a message in the format of etcd's member and statistics pages.
@@ -197,24 +193,6 @@ fn message(status: StatusCode, text: &str) -> Page {
     let mut object = json::Object::new();
     object.text("message", text.as_bytes());
     json_page(status, object.end().into())
-}
-
-/// Returns an error page unless the method is in the list.
-fn only(methods: &[Method], method: &Method) -> Option<Page> {
-    if methods.contains(method) {
-        return None;
-    }
-    let text = "Method Not Allowed\n".to_owned();
-    let mut refused = page(StatusCode::METHOD_NOT_ALLOWED, TEXT, text);
-    let names: Vec<&str> = methods.iter().map(Method::as_str).collect();
-    let names = HeaderValue::from_str(&names.join(",")).expect("methods are plain");
-    let headers = refused.headers_mut();
-    headers.insert(header::ALLOW, names);
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    Some(refused)
 }
 
 /// Adds the cluster ID to a response, once it is known.

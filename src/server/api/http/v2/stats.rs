@@ -18,7 +18,7 @@ use http::{Method, StatusCode};
 use super::{
     health,
     json::{self, Object},
-    json_page, members, message, only,
+    json_page, members, message, reject_method,
 };
 use crate::api::{Handle, http::Page};
 
@@ -82,7 +82,7 @@ impl Counts {
 
 /// Serves `/v2/stats/store`.
 pub(super) fn store_stats(handle: &Handle, method: &Method) -> Page {
-    if let Some(refused) = only(&[Method::GET], method) {
+    if let Some(refused) = reject_method(&[Method::GET], method) {
         return refused;
     }
     let memory = handle.v2();
@@ -98,7 +98,7 @@ pub(super) fn store_stats(handle: &Handle, method: &Method) -> Page {
 
 /// Serves `/v2/stats/self`.
 pub(super) async fn member_stats(handle: &Handle, method: &Method) -> Page {
-    if let Some(refused) = only(&[Method::GET], method) {
+    if let Some(refused) = reject_method(&[Method::GET], method) {
         return refused;
     }
     let status = health::status(handle).await.unwrap_or_default();
@@ -127,7 +127,7 @@ pub(super) async fn member_stats(handle: &Handle, method: &Method) -> Page {
 
 /// Serves `/v2/stats/leader`.
 pub(super) async fn leader_stats(handle: &Handle, method: &Method) -> Page {
-    if let Some(refused) = only(&[Method::GET], method) {
+    if let Some(refused) = reject_method(&[Method::GET], method) {
         return refused;
     }
     let status = health::status(handle).await.unwrap_or_default();
