@@ -18,10 +18,10 @@ use std::{
 
 use super::{
     CallPlan,
-    driver::Fatal,
-    frame::Reason,
-    service::Prepared,
-    state::{State, Stream},
+    driver::ConnectionError,
+    frame::ErrorCode,
+    service::PreparedCall,
+    state::{ConnectionState, Stream},
 };
 use crate::limits;
 
@@ -30,7 +30,7 @@ const TOO_MANY_CALLS: &[u8] = b"too many calls while their answers are not read"
 /// Reason sent to a client whose frames cause too many unread replies, such as resets.
 const TOO_MANY_FRAMES: &[u8] = b"too many frames while their answers are not read";
 /// Minimum queue length at which ended streams are removed.
-const CALLS_MIN: usize = 64;
+const PRUNE_LENGTH_MIN: usize = 64;
 
 /// Total size in bytes of the deferred calls of all clients. Clones share it.
 #[derive(Clone, Default, Debug)]
@@ -44,11 +44,11 @@ impl DeferredBytes {
 
 /// Deferred calls of one client.
 #[derive(Debug)]
-pub(super) struct Deferred {
+pub(super) struct DeferredCalls {
     /// Stream IDs in order of arrival. Some streams may have ended.
     calls: VecDeque<u32>,
     bytes: usize,
-    all: DeferredBytes,
+    total: DeferredBytes,
 }
 
 /// Action required of the connection because of unread responses.
@@ -57,39 +57,39 @@ pub(super) enum Backpressure {
     /// No action.
     None,
     /// Some deferred calls may begin.
-    Eased,
+    Resume,
     /// The connection must be closed.
-    Over(Fatal),
+    Disconnect(ConnectionError),
 }
 
-impl Deferred {
-    pub fn new(all: DeferredBytes) -> Self {
+impl DeferredCalls {
+    pub fn new(total: DeferredBytes) -> Self {
         Self {
             calls: VecDeque::new(),
             bytes: 0,
-            all,
+            total,
         }
     }
 
     fn add(&mut self, id: u32, bytes: usize) {
         self.calls.push_back(id);
         self.bytes += bytes;
-        self.all.0.fetch_add(bytes, Ordering::Relaxed);
+        self.total.0.fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
-        self.all.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.total.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn is_over(&self) -> bool {
+    fn exceeds_limit(&self) -> bool {
         self.bytes > limits::CLIENT_DEFERRED_BYTES_MAX
             || self.bytes > limits::CLIENT_DEFERRED_BYTES_MIN
-                && self.all.get() > limits::DEFERRED_BYTES_MAX
+                && self.total.get() > limits::DEFERRED_BYTES_MAX
     }
 }
 
-impl Drop for Deferred {
+impl Drop for DeferredCalls {
     fn drop(&mut self) {
         self.release(self.bytes);
     }
@@ -97,13 +97,13 @@ impl Drop for Deferred {
 
 impl<P: CallPlan> Stream<P> {
     fn deferred_bytes(&self) -> usize {
-        limits::DEFERRED_CALL_BYTES + self.head_bytes
+        limits::DEFERRED_CALL_BYTES + self.header_bytes
     }
 }
 
-impl<P: CallPlan> State<P> {
+impl<P: CallPlan> ConnectionState<P> {
     /// Stores a call until its response can be sent.
-    pub fn defer(&mut self, id: u32, prepared: &Arc<Prepared<P>>) {
+    pub fn defer(&mut self, id: u32, prepared: &Arc<PreparedCall<P>>) {
         let stream = self.streams.get_mut(&id).expect("the call came on it");
         if stream.deferred.is_some() {
             return; // The call is already deferred, and more of its data has arrived.
@@ -111,25 +111,25 @@ impl<P: CallPlan> State<P> {
         stream.deferred = Some(Arc::clone(prepared));
         let bytes = stream.deferred_bytes();
         self.deferred.add(id, bytes);
-        if self.deferred.calls.len() > 2 * self.streams.len() + CALLS_MIN {
+        if self.deferred.calls.len() > 2 * self.streams.len() + PRUNE_LENGTH_MIN {
             let streams = &self.streams;
             self.deferred.calls.retain(|id| streams.contains_key(id));
         }
     }
 
     /// Returns true if a call may begin now.
-    pub fn may_begin(&self) -> bool {
-        self.begun < limits::CALLS_AT_A_TIME && self.is_read()
+    pub fn can_start_call(&self) -> bool {
+        self.calls_started < limits::CALLS_PER_POLL_MAX && self.client_is_reading()
     }
 
     /// Returns true if the client appears to read its responses.
-    fn is_read(&self) -> bool {
-        self.has_room() && self.stalled < limits::CLIENT_STALLED_ANSWERS_MAX
+    fn client_is_reading(&self) -> bool {
+        self.has_capacity() && self.stalled < limits::CLIENT_STALLED_RESPONSES_MAX
     }
 
     /// Returns the next deferred call that may begin.
-    pub fn next_deferred(&mut self) -> Option<(u32, Arc<Prepared<P>>)> {
-        while self.may_begin() {
+    pub fn next_deferred(&mut self) -> Option<(u32, Arc<PreparedCall<P>>)> {
+        while self.can_start_call() {
             let id = self.deferred.calls.pop_front()?;
             let Some(stream) = self.streams.get_mut(&id) else {
                 continue;
@@ -144,26 +144,26 @@ impl<P: CallPlan> State<P> {
     }
 
     /// Stops counting the deferred call of a stream that ends.
-    pub fn forget_deferred(&mut self, stream: &mut Stream<P>) {
+    pub fn release_deferred(&mut self, stream: &mut Stream<P>) {
         if stream.deferred.take().is_some() {
             self.deferred.release(stream.deferred_bytes());
         }
     }
 
     pub fn backpressure(&self) -> Backpressure {
-        if self.is_read() {
+        if self.client_is_reading() {
             return match self.deferred.calls.is_empty() {
                 true => Backpressure::None,
-                false => Backpressure::Eased,
+                false => Backpressure::Resume,
             };
         }
-        let message = if self.deferred.is_over() {
+        let message = if self.deferred.exceeds_limit() {
             TOO_MANY_CALLS
         } else if self.out.len() > limits::CLIENT_UNREAD_BYTES_MAX {
             TOO_MANY_FRAMES
         } else {
             return Backpressure::None;
         };
-        Backpressure::Over(Fatal(Reason::EnhanceYourCalm, message))
+        Backpressure::Disconnect(ConnectionError(ErrorCode::EnhanceYourCalm, message))
     }
 }

@@ -16,12 +16,12 @@ use tokio::{
 };
 
 use super::{
-    CallPlan, Rules, Serve,
+    CallPlan, CallService, ConnectionConfig,
     deferred::Backpressure,
-    frame::{self, Reason, setting},
-    frames::Reading,
+    frame::{self, ErrorCode, setting},
     limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
-    state::Shared,
+    reader::FrameReader,
+    state::SharedConnection,
 };
 use crate::limits;
 
@@ -40,50 +40,53 @@ thread_local! {
 
 /// Error code and text with which the server closes a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Fatal(pub Reason, pub &'static [u8]);
+pub(super) struct ConnectionError(pub ErrorCode, pub &'static [u8]);
 
 /// The connection failed or was closed by the client.
-struct Broken;
+struct ConnectionLost;
 
-/// Serves a connection until it is closed. `began` contains the bytes already read, which begin
-/// with the preface. Once `stop` is true, running calls are completed and new ones are rejected.
+/// Serves a connection until it is closed. `initial_bytes` contains the bytes already read, which
+/// begin with the preface. Once `stop` is true, running calls are completed and new ones are
+/// rejected.
 pub async fn serve<S, V>(
     socket: S,
-    began: Vec<u8>,
+    initial_bytes: Vec<u8>,
     service: V,
-    rules: Rules,
+    config: ConnectionConfig,
     stop: watch::Receiver<bool>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
-    V: Serve,
+    V: CallService,
 {
-    Driver::new(socket, began, service, rules).run(stop).await;
+    Driver::new(socket, initial_bytes, service, config)
+        .run(stop)
+        .await;
 }
 
 /// Task that drives one connection.
-struct Driver<S, V: Serve> {
+struct Driver<S, V: CallService> {
     socket: S,
-    reading: Reading<V>,
-    shared: Shared<V::Plan>,
+    reader: FrameReader<V>,
+    shared: SharedConnection<V::Plan>,
     /// Received part of an incomplete frame.
-    held: Vec<u8>,
-    pulse: Pulse,
+    partial_frame: Vec<u8>,
+    keepalive: KeepAliveTimer,
     /// Set once the final GOAWAY is queued. Only queued output is still written.
-    leaving: bool,
+    closing: bool,
     /// Set if the final GOAWAY reports an error.
-    sent_away: bool,
+    closed_with_error: bool,
     /// Deadline for writing the remaining output.
-    leaving_until: Option<Pin<Box<Sleep>>>,
-    leaving_timeout: Duration,
+    close_deadline: Option<Pin<Box<Sleep>>>,
+    close_timeout: Duration,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
-    pub fn new(socket: S, began: Vec<u8>, service: V, rules: Rules) -> Self {
-        let shared = Shared::new(rules.deferred.clone());
-        let leaving_timeout = rules.ping_timeout;
+impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
+    pub fn new(socket: S, initial_bytes: Vec<u8>, service: V, config: ConnectionConfig) -> Self {
+        let shared = SharedConnection::new(config.deferred.clone());
+        let close_timeout = config.ping_timeout;
         {
             let mut state = shared.lock();
-            let out = state.out.small();
+            let out = state.out.frame_buffer();
             let mut settings = vec![
                 (setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
                 (
@@ -91,39 +94,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
                     limits::HEADER_FIELDS_BYTES_MAX as u32,
                 ),
             ];
-            if rules.streams_max < u32::MAX {
-                settings.push((setting::MAX_CONCURRENT_STREAMS, rules.streams_max));
+            if config.streams_max < u32::MAX {
+                settings.push((setting::MAX_CONCURRENT_STREAMS, config.streams_max));
             }
             frame::put_settings(out, &settings);
-            let more = i64::from(CONNECTION_WINDOW_BYTES) - frame::WINDOW_DEFAULT;
-            let more = u32::try_from(more).expect("more than the default");
-            frame::put_window_update(out, 0, more);
+            let increment = i64::from(CONNECTION_WINDOW_BYTES) - frame::WINDOW_DEFAULT;
+            let increment = u32::try_from(increment).expect("more than the default");
+            frame::put_window_update(out, 0, increment);
         }
         Self {
             socket,
-            pulse: Pulse::new(&rules),
-            reading: Reading::new(service, rules, shared.clone()),
+            keepalive: KeepAliveTimer::new(&config),
+            reader: FrameReader::new(service, config, shared.clone()),
             shared,
-            held: began,
-            leaving: false,
-            sent_away: false,
-            leaving_until: None,
-            leaving_timeout,
+            partial_frame: initial_bytes,
+            closing: false,
+            closed_with_error: false,
+            close_deadline: None,
+            close_timeout,
         }
     }
 
     /// Serves the connection until it is closed.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let began = std::mem::take(&mut self.held);
-        let mut first = Some(began);
+        let initial_bytes = std::mem::take(&mut self.partial_frame);
+        let mut first = Some(initial_bytes);
         let mut stopped = pin!(async move {
             // A dropped sender also means that the server stops.
             let _ = stop.wait_for(|stop| *stop).await;
         });
         let mut stopping = false;
         poll_fn(|cx| {
-            if let Some(began) = first.take() {
-                self.look_at(&began);
+            if let Some(initial_bytes) = first.take() {
+                self.process(&initial_bytes);
             }
             if !stopping && stopped.as_mut().poll(cx).is_ready() {
                 stopping = true;
@@ -133,17 +136,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
         })
         .await;
         self.shared.lock().end();
-        if self.leaving {
+        if self.closing {
             let mut socket = self.socket;
             poll_fn(|cx| Pin::new(&mut socket).poll_shutdown(cx))
                 .await
                 .ok();
-            let linger = if self.sent_away {
+            let linger = if self.closed_with_error {
                 LINGER
             } else {
                 Duration::ZERO
             };
-            let until = Instant::now() + self.leaving_timeout;
+            let until = Instant::now() + self.close_timeout;
             // If a socket is closed with unread data, the kernel resets the connection and the
             // client may lose the GOAWAY.
             for _ in 0..LINGER_READS {
@@ -160,48 +163,48 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
 
     /// Rejects new calls from now on.
     fn stop(&mut self) {
-        if self.leaving {
+        if self.closing {
             return;
         }
         let mut state = self.shared.lock();
         frame::put_goaway(
-            state.out.small(),
-            self.reading.last_stream(),
-            Reason::NoError,
+            state.out.frame_buffer(),
+            self.reader.last_stream(),
+            ErrorCode::NoError,
             b"",
         );
-        self.reading.reject_new_streams();
+        self.reader.reject_new_streams();
     }
 
     /// Ready when the connection is closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.shared.lock().set_driver_waker(cx.waker());
         match self.poll_fallible(cx) {
-            Poll::Ready(Ok(()) | Err(Broken)) => Poll::Ready(()),
+            Poll::Ready(Ok(()) | Err(ConnectionLost)) => Poll::Ready(()),
             Poll::Pending => Poll::Pending,
         }
     }
 
-    fn poll_fallible(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Broken>> {
-        if !self.leaving && self.pulse.is_lost(&self.shared, cx) {
-            return Poll::Ready(Err(Broken));
+    fn poll_fallible(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionLost>> {
+        if !self.closing && self.keepalive.poll_expired(&self.shared, cx) {
+            return Poll::Ready(Err(ConnectionLost));
         }
         loop {
             let wrote = self.poll_write(cx)?;
-            if self.leaving || self.reading.is_done() {
-                self.leaving = true;
+            if self.closing || self.reader.is_done() {
+                self.closing = true;
                 return match wrote {
                     Poll::Ready(()) => Poll::Ready(Ok(())),
-                    Poll::Pending => self.poll_leaving(cx),
+                    Poll::Pending => self.poll_close(cx),
                 };
             }
             let backpressure = self.shared.lock().backpressure();
             match backpressure {
                 Backpressure::None => {}
-                Backpressure::Eased if self.reading.begin_deferred() => cx.waker().wake_by_ref(),
-                Backpressure::Eased => {}
-                Backpressure::Over(fatal) => {
-                    self.close_with_goaway(fatal);
+                Backpressure::Resume if self.reader.start_deferred() => cx.waker().wake_by_ref(),
+                Backpressure::Resume => {}
+                Backpressure::Disconnect(error) => {
+                    self.close_with_goaway(error);
                     continue;
                 }
             }
@@ -217,12 +220,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
 
     /// Waits until the remaining output is written. Discards received data meanwhile, because the
     /// client may only start to read after it has sent everything.
-    fn poll_leaving(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Broken>> {
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionLost>> {
         let until = self
-            .leaving_until
-            .get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + self.leaving_timeout)));
+            .close_deadline
+            .get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + self.close_timeout)));
         if until.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(Broken));
+            return Poll::Ready(Err(ConnectionLost));
         }
         // A client that has closed its sending side may still read.
         if let Poll::Ready(ControlFlow::Continue(())) = poll_discard(&mut self.socket, cx) {
@@ -233,59 +236,59 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: Serve> Driver<S, V> {
     }
 
     /// Writes queued output. Ready when the queue is empty.
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, Broken> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, ConnectionLost> {
         let mut state = self.shared.lock();
-        let had_room = state.has_room();
+        let had_capacity = state.has_capacity();
         let wrote = state.out.poll_write(&mut self.socket, cx);
         // Streams without data to send wait only for space in the queue.
-        if state.has_room() && (!had_room || state.window > 0) {
+        if state.has_capacity() && (!had_capacity || state.window > 0) {
             state.wake_waiting();
         }
         match wrote {
             Poll::Ready(Ok(())) => Ok(Poll::Ready(())),
-            Poll::Ready(Err(_)) => Err(Broken),
+            Poll::Ready(Err(_)) => Err(ConnectionLost),
             Poll::Pending => Ok(Poll::Pending),
         }
     }
 
     /// Reads once and processes the data. Returns true if more data may be available at once.
-    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Broken>> {
-        READ_BUFFER.with_borrow_mut(|landing| {
-            let start = self.held.len();
-            landing[..start].copy_from_slice(&self.held);
-            let mut buf = ReadBuf::new(&mut landing[start..]);
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ConnectionLost>> {
+        READ_BUFFER.with_borrow_mut(|buffer| {
+            let start = self.partial_frame.len();
+            buffer[..start].copy_from_slice(&self.partial_frame);
+            let mut buf = ReadBuf::new(&mut buffer[start..]);
             let read = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buf));
-            let came = buf.filled().len();
-            if read.is_err() || came == 0 {
-                return Poll::Ready(Err(Broken));
+            let received = buf.filled().len();
+            if read.is_err() || received == 0 {
+                return Poll::Ready(Err(ConnectionLost));
             }
-            self.held.clear();
-            self.pulse.beat();
+            self.partial_frame.clear();
+            self.keepalive.on_data();
             let full = buf.remaining() == 0;
-            self.look_at(&landing[..start + came]);
+            self.process(&buffer[..start + received]);
             Poll::Ready(Ok(full))
         })
     }
 
-    fn look_at(&mut self, bytes: &[u8]) {
-        match self.reading.take(bytes) {
-            Ok(rest) => self.held.extend_from_slice(rest),
-            Err(fatal) => self.close_with_goaway(fatal),
+    fn process(&mut self, bytes: &[u8]) {
+        match self.reader.process(bytes) {
+            Ok(rest) => self.partial_frame.extend_from_slice(rest),
+            Err(error) => self.close_with_goaway(error),
         }
     }
 
     /// Closes the connection with a GOAWAY.
-    fn close_with_goaway(&mut self, Fatal(reason, message): Fatal) {
-        let last = self.reading.last_stream();
+    fn close_with_goaway(&mut self, ConnectionError(reason, message): ConnectionError) {
+        let last = self.reader.last_stream();
         let mut state = self.shared.lock();
         // The client will not read the responses to its calls.
         state.end_streams();
-        frame::put_goaway(state.out.small(), last, reason, message);
+        frame::put_goaway(state.out.frame_buffer(), last, reason, message);
         drop(state);
-        self.leaving = true;
-        self.sent_away = true;
+        self.closing = true;
+        self.closed_with_error = true;
         if !message.is_empty() {
-            self.reading.tell_sent_away(message);
+            self.reader.report_disconnect(message);
         }
     }
 }
@@ -295,8 +298,8 @@ fn poll_discard(
     socket: &mut (impl AsyncRead + Unpin),
     cx: &mut Context<'_>,
 ) -> Poll<ControlFlow<()>> {
-    READ_BUFFER.with_borrow_mut(|landing| {
-        let mut buf = ReadBuf::new(landing);
+    READ_BUFFER.with_borrow_mut(|buffer| {
+        let mut buf = ReadBuf::new(buffer);
         let read = ready!(Pin::new(socket).poll_read(cx, &mut buf));
         match read.is_err() || buf.filled().is_empty() {
             true => Poll::Ready(ControlFlow::Break(())),
@@ -306,53 +309,57 @@ fn poll_discard(
 }
 
 /// Detects dead connections with pings.
-struct Pulse {
-    after: Option<Duration>,
+struct KeepAliveTimer {
+    interval: Option<Duration>,
     timeout: Duration,
     /// Time at which data last arrived.
-    heard: Instant,
+    last_received: Instant,
     /// Whether a ping was sent and no data has arrived since.
-    asked: bool,
+    ping_pending: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Pulse {
-    fn new(rules: &Rules) -> Self {
+impl KeepAliveTimer {
+    fn new(config: &ConnectionConfig) -> Self {
         let now = Instant::now();
         Self {
-            after: rules.ping_after,
-            timeout: rules.ping_timeout,
-            heard: now,
-            asked: false,
-            timer: rules
-                .ping_after
-                .map(|after| Box::pin(sleep_until(now + after))),
+            interval: config.keepalive_interval,
+            timeout: config.ping_timeout,
+            last_received: now,
+            ping_pending: false,
+            timer: config
+                .keepalive_interval
+                .map(|interval| Box::pin(sleep_until(now + interval))),
         }
     }
 
-    fn beat(&mut self) {
-        self.asked = false;
-        if self.after.is_some() {
-            self.heard = Instant::now();
+    fn on_data(&mut self) {
+        self.ping_pending = false;
+        if self.interval.is_some() {
+            self.last_received = Instant::now();
         }
     }
 
     /// Sends a ping to an idle client. Returns true if the client has not responded in time.
-    fn is_lost<P: CallPlan>(&mut self, shared: &Shared<P>, cx: &mut Context<'_>) -> bool {
-        let (Some(after), Some(timer)) = (self.after, &mut self.timer) else {
+    fn poll_expired<P: CallPlan>(
+        &mut self,
+        shared: &SharedConnection<P>,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let (Some(interval), Some(timer)) = (self.interval, &mut self.timer) else {
             return false;
         };
         while timer.as_mut().poll(cx).is_ready() {
-            let next = self.heard + after;
-            if self.asked {
+            let next = self.last_received + interval;
+            if self.ping_pending {
                 return true;
             }
             if next > Instant::now() {
                 timer.as_mut().reset(next);
                 continue;
             }
-            self.asked = true;
-            frame::put_ping(shared.lock().out.small(), 0, *b"thereyet");
+            self.ping_pending = true;
+            frame::put_ping(shared.lock().out.frame_buffer(), 0, *b"thereyet");
             timer.as_mut().reset(Instant::now() + self.timeout);
         }
         false

@@ -42,7 +42,7 @@ pub(super) mod setting {
 
 /// Error codes of section 7.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reason {
+pub(super) enum ErrorCode {
     NoError = 0,
     Protocol = 1,
     Internal = 2,
@@ -117,7 +117,7 @@ pub(super) fn put_ping(out: &mut BytesMut, flags: u8, payload: [u8; 8]) {
 }
 
 /// Appends an RST_STREAM frame.
-pub(super) fn put_reset(out: &mut BytesMut, stream: u32, reason: Reason) {
+pub(super) fn put_reset(out: &mut BytesMut, stream: u32, reason: ErrorCode) {
     put_header(out, 4, RST_STREAM, 0, stream);
     out.put_u32(reason as u32);
 }
@@ -129,7 +129,7 @@ pub(super) fn put_window_update(out: &mut BytesMut, stream: u32, bytes: u32) {
 }
 
 /// Appends a GOAWAY frame. `last` is the highest stream that is still processed.
-pub(super) fn put_goaway(out: &mut BytesMut, last: u32, reason: Reason, message: &[u8]) {
+pub(super) fn put_goaway(out: &mut BytesMut, last: u32, reason: ErrorCode, message: &[u8]) {
     put_header(out, 8 + message.len(), GOAWAY, 0, 0);
     out.put_u32(last);
     out.put_u32(reason as u32);

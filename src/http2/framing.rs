@@ -10,7 +10,7 @@ use tonic::Status;
 /// Length of a message prefix in bytes.
 pub const PREFIX_BYTES: usize = 5;
 /// Flag of an uncompressed message.
-pub const PLAIN: u8 = 0;
+pub const UNCOMPRESSED: u8 = 0;
 /// Flag of a compressed message.
 pub const COMPRESSED: u8 = 1;
 
@@ -26,11 +26,11 @@ pub fn check_length(length: usize) -> Result<(), Status> {
 
 /// Appends the prefix of an uncompressed message.
 pub fn put_prefix(out: &mut impl BufMut, length: usize) {
-    out.put_slice(&prefix_of(PLAIN, length));
+    out.put_slice(&encode_prefix(UNCOMPRESSED, length));
 }
 
 /// Returns the prefix of a message.
-pub fn prefix_of(flag: u8, length: usize) -> [u8; PREFIX_BYTES] {
+pub fn encode_prefix(flag: u8, length: usize) -> [u8; PREFIX_BYTES] {
     let length = u32::try_from(length).expect("messages are bounded");
     let [a, b, c, d] = length.to_be_bytes();
     [flag, a, b, c, d]
@@ -63,14 +63,14 @@ pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Returns the trailers of a response that ends with this status.
-pub fn ended(status: &Status) -> HeaderMap {
+pub fn status_trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     match status.add_header(&mut trailers) {
         Ok(()) => trailers,
         // The text of the status cannot be encoded as a header. Send only the code.
-        Err(plain) => {
+        Err(fallback) => {
             let mut trailers = HeaderMap::new();
-            let code = HeaderValue::from(plain.code() as i32);
+            let code = HeaderValue::from(fallback.code() as i32);
             trailers.insert("grpc-status", code);
             trailers
         }
@@ -78,7 +78,7 @@ pub fn ended(status: &Status) -> HeaderMap {
 }
 
 /// Returns the trailers of a successful response.
-pub fn well() -> HeaderMap {
+pub fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     trailers

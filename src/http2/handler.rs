@@ -13,12 +13,11 @@ use bytes::{Buf, Bytes, BytesMut};
 use http::HeaderMap;
 
 use super::{
-    CallPlan,
-    answering::send,
-    frame,
-    state::{Inbound, Shared, State},
+    CallPlan, frame,
+    responder::send,
+    state::{ConnectionState, Inbound, SharedConnection},
 };
-use crate::framing::{PLAIN, PREFIX_BYTES, read_prefix};
+use crate::framing::{PREFIX_BYTES, UNCOMPRESSED, read_prefix};
 
 /// Receives responses by callback, without a task that waits for them.
 pub trait ResponseSink<R, E>: fmt::Debug + Send + Sync {
@@ -45,16 +44,16 @@ pub trait StreamHandler<P: CallPlan>: fmt::Debug + Send {
 
     /// Starts the call for a message. Its response is passed to `listener`. Returns trailers if the
     /// stream must end.
-    fn ask(
+    fn on_message(
         &mut self,
         message: &[u8],
         listener: &Arc<dyn ResponseSink<P::Response, P::Error>>,
     ) -> Result<(), HeaderMap>;
 
     /// Appends a response with its gRPC prefix. Returns trailers if the stream must end.
-    fn tell(
+    fn encode_response(
         &mut self,
-        answer: Result<P::Response, P::Error>,
+        response: Result<P::Response, P::Error>,
         out: &mut BytesMut,
     ) -> Result<(), HeaderMap>;
 
@@ -65,134 +64,138 @@ pub trait StreamHandler<P: CallPlan>: fmt::Debug + Send {
 
 /// State of one such stream.
 #[derive(Debug)]
-pub(super) struct HandledStream<P: CallPlan> {
+pub(super) struct HandlerStream<P: CallPlan> {
     handler: Box<dyn StreamHandler<P>>,
     listener: Arc<dyn ResponseSink<P::Response, P::Error>>,
     /// Received bytes that are not yet processed.
-    held: BytesMut,
-    /// Number of bytes at the end of `held` that are not yet credited to the client's window.
-    owed: usize,
+    buffer: BytesMut,
+    /// Number of bytes at the end of `buffer` that are not yet credited to the client's window.
+    uncredited: usize,
     /// Whether a message is being processed.
     busy: bool,
 }
 
 /// Result of processing received data.
 #[derive(Default, Debug)]
-pub(super) struct Step {
+pub(super) struct HandlerProgress {
     /// Number of bytes to credit to the client's window.
-    taken: usize,
+    credit: usize,
     /// Trailers, if the stream ends.
     end: Option<HeaderMap>,
 }
 
 /// Content at the start of a buffer.
-enum Front {
+enum BufferHead {
     /// A complete message with this many bytes after its prefix.
     Message(usize),
     /// An incomplete message.
-    Part,
+    Incomplete,
     /// Invalid data.
-    Odd,
+    Invalid,
 }
 
-impl<P: CallPlan> HandledStream<P> {
-    pub fn new(mut handler: Box<dyn StreamHandler<P>>, shared: Shared<P>, stream: u32) -> Self {
-        let outlet = Arc::new(HandledStreamSink { shared, stream });
-        handler.begin(Arc::clone(&outlet) as Arc<dyn StreamCloser<P::Error>>);
+impl<P: CallPlan> HandlerStream<P> {
+    pub fn new(
+        mut handler: Box<dyn StreamHandler<P>>,
+        shared: SharedConnection<P>,
+        stream: u32,
+    ) -> Self {
+        let sink = Arc::new(HandlerSink { shared, stream });
+        handler.begin(Arc::clone(&sink) as Arc<dyn StreamCloser<P::Error>>);
         Self {
             handler,
-            listener: outlet,
-            held: BytesMut::new(),
-            owed: 0,
+            listener: sink,
+            buffer: BytesMut::new(),
+            uncredited: 0,
             busy: false,
         }
     }
 
     /// Returns the number of bytes that are not yet credited to the client's window.
-    pub fn owed(&self) -> usize {
-        self.owed
+    pub fn uncredited(&self) -> usize {
+        self.uncredited
     }
 
     /// Processes received data. `ended` is true for the last data of the stream.
-    pub fn take(&mut self, mut data: &[u8], ended: bool) -> Step {
-        let mut taken = 0;
+    pub fn on_data(&mut self, mut data: &[u8], ended: bool) -> HandlerProgress {
+        let mut credit = 0;
         // The data is usually exactly one message and none is waiting. It is then not copied.
         if !self.busy
-            && self.held.is_empty()
-            && let Front::Message(length) = self.front(data)
+            && self.buffer.is_empty()
+            && let BufferHead::Message(length) = self.peek(data)
         {
             let (message, rest) = data.split_at(PREFIX_BYTES + length);
-            if let Err(trailers) = self.ask(&message[PREFIX_BYTES..]) {
-                return Step {
-                    taken: data.len(),
+            if let Err(trailers) = self.on_message(&message[PREFIX_BYTES..]) {
+                return HandlerProgress {
+                    credit: data.len(),
                     end: Some(trailers),
                 };
             }
-            taken = message.len();
+            credit = message.len();
             data = rest;
         }
-        self.held.extend_from_slice(data);
-        self.owed += data.len();
-        let mut step = self.go_on(ended);
-        step.taken += taken;
-        step
+        self.buffer.extend_from_slice(data);
+        self.uncredited += data.len();
+        let mut progress = self.process_next(ended);
+        progress.credit += credit;
+        progress
     }
 
     /// Starts the next message if none is being processed.
-    fn go_on(&mut self, ended: bool) -> Step {
+    fn process_next(&mut self, ended: bool) -> HandlerProgress {
         if self.busy {
-            return Step::default();
+            return HandlerProgress::default();
         }
-        let end = match self.front(&self.held) {
-            Front::Message(length) => {
-                let held = std::mem::take(&mut self.held);
-                let asked = self.ask(&held[PREFIX_BYTES..][..length]);
-                self.held = held;
-                self.held.advance(PREFIX_BYTES + length);
-                asked.err()
+        let end = match self.peek(&self.buffer) {
+            BufferHead::Message(length) => {
+                let buffer = std::mem::take(&mut self.buffer);
+                let result = self.on_message(&buffer[PREFIX_BYTES..][..length]);
+                self.buffer = buffer;
+                self.buffer.advance(PREFIX_BYTES + length);
+                result.err()
             }
-            Front::Part if !ended => None,
-            Front::Part | Front::Odd => Some(self.handler.end(&self.held)),
+            BufferHead::Incomplete if !ended => None,
+            BufferHead::Incomplete | BufferHead::Invalid => Some(self.handler.end(&self.buffer)),
         };
         if end.is_some() {
-            self.held.clear();
+            self.buffer.clear();
         }
-        let owed = match self.busy {
-            true => self.owed.min(self.held.len()),
+        let uncredited = match self.busy {
+            true => self.uncredited.min(self.buffer.len()),
             false => 0, // Nothing is left to credit later.
         };
-        Step {
-            taken: std::mem::replace(&mut self.owed, owed) - owed,
+        HandlerProgress {
+            credit: std::mem::replace(&mut self.uncredited, uncredited) - uncredited,
             end,
         }
     }
 
-    fn ask(&mut self, message: &[u8]) -> Result<(), HeaderMap> {
-        self.handler.ask(message, &self.listener)?;
+    fn on_message(&mut self, message: &[u8]) -> Result<(), HeaderMap> {
+        self.handler.on_message(message, &self.listener)?;
         self.busy = true;
         Ok(())
     }
 
-    fn front(&self, bytes: &[u8]) -> Front {
+    fn peek(&self, bytes: &[u8]) -> BufferHead {
         let Some((prefix, message)) = bytes.split_first_chunk() else {
-            return Front::Part;
+            return BufferHead::Incomplete;
         };
         let (flag, length) = read_prefix(prefix);
-        if flag != PLAIN || length > self.handler.bytes_max() {
-            Front::Odd
+        if flag != UNCOMPRESSED || length > self.handler.bytes_max() {
+            BufferHead::Invalid
         } else if message.len() < length {
-            Front::Part
+            BufferHead::Incomplete
         } else {
-            Front::Message(length)
+            BufferHead::Message(length)
         }
     }
 }
 
-impl<P: CallPlan> State<P> {
+impl<P: CallPlan> ConnectionState<P> {
     /// Applies the result of processing received data.
-    pub fn on_step(&mut self, id: u32, step: Step) {
-        self.credit_receive_windows(id, step.taken);
-        if let Some(trailers) = step.end {
+    pub fn apply_progress(&mut self, id: u32, progress: HandlerProgress) {
+        self.credit_receive_windows(id, progress.credit);
+        if let Some(trailers) = progress.end {
             self.put_trailers(id, &trailers);
             self.finish(id);
         }
@@ -201,88 +204,95 @@ impl<P: CallPlan> State<P> {
     /// Ends a stream because of an error of the service, also while a message is being processed.
     fn fail(&mut self, id: u32, error: P::Error) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && let Inbound::Handled(handled) = &mut stream.inbound
+            && let Inbound::Handler(handled) = &mut stream.inbound
         {
             let end = Some(handled.handler.fail(error));
-            let taken = std::mem::take(&mut handled.owed);
-            self.on_step(id, Step { taken, end });
+            let credit = std::mem::take(&mut handled.uncredited);
+            self.apply_progress(id, HandlerProgress { credit, end });
         }
     }
 
     /// Continues with the next message after a response has been queued.
-    fn on_told(&mut self, id: u32) {
+    fn on_response_queued(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && let Inbound::Handled(handled) = &mut stream.inbound
+            && let Inbound::Handler(handled) = &mut stream.inbound
         {
             handled.busy = false;
-            let step = handled.go_on(stream.ended);
-            self.on_step(id, step);
+            let progress = handled.process_next(stream.ended);
+            self.apply_progress(id, progress);
         }
     }
 
     /// Queues a response. Returns it if the windows or the queue have no space for it.
-    fn tell(&mut self, id: u32, answer: Result<P::Response, P::Error>) -> Option<Bytes> {
-        let has_room = self.has_room();
+    fn queue_response(
+        &mut self,
+        id: u32,
+        response: Result<P::Response, P::Error>,
+    ) -> Option<Bytes> {
+        let has_capacity = self.has_capacity();
         let stream = self.streams.get_mut(&id)?;
-        let Inbound::Handled(handled) = &mut stream.inbound else {
+        let Inbound::Handler(handled) = &mut stream.inbound else {
             unreachable!("a stream that is handled is so to its end");
         };
         assert!(handled.busy, "an answer belongs to a question");
-        let out = self.out.small();
+        let out = self.out.frame_buffer();
         let start = out.len();
         frame::put_header(out, 0, frame::DATA, 0, id);
         let data = out.len();
-        if let Err(trailers) = handled.handler.tell(answer, out) {
+        if let Err(trailers) = handled.handler.encode_response(response, out) {
             out.truncate(start);
-            let taken = std::mem::take(&mut handled.owed);
+            let credit = std::mem::take(&mut handled.uncredited);
             let end = Some(trailers);
-            self.on_step(id, Step { taken, end });
+            self.apply_progress(id, HandlerProgress { credit, end });
             return None;
         }
         let length = out.len() - data;
         let bytes = i64::try_from(length).expect("an answer is small");
-        if !has_room || bytes > self.window.min(stream.window) || length > frame::FRAME_BYTES_MAX {
-            let late = out.split_off(data).freeze();
+        if !has_capacity
+            || bytes > self.window.min(stream.window)
+            || length > frame::FRAME_BYTES_MAX
+        {
+            let overflow = out.split_off(data).freeze();
             out.truncate(start);
-            return Some(late);
+            return Some(overflow);
         }
         frame::put_length(&mut out[start..], length);
         self.window -= bytes;
         stream.window -= bytes;
-        self.spoke = true;
+        self.sent_since_ping = true;
         self.wake_driver();
-        self.on_told(id);
+        self.on_response_queued(id);
         None
     }
 }
 
 /// Delivers responses and errors to a stream.
-struct HandledStreamSink<P: CallPlan> {
-    shared: Shared<P>,
+struct HandlerSink<P: CallPlan> {
+    shared: SharedConnection<P>,
     stream: u32,
 }
 
-impl<P: CallPlan> fmt::Debug for HandledStreamSink<P> {
+impl<P: CallPlan> fmt::Debug for HandlerSink<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Outlet({})", self.stream)
     }
 }
 
-impl<P: CallPlan> StreamCloser<P::Error> for HandledStreamSink<P> {
+impl<P: CallPlan> StreamCloser<P::Error> for HandlerSink<P> {
     fn end(&self, error: P::Error) {
         self.shared.lock().fail(self.stream, error);
     }
 }
 
-impl<P: CallPlan> ResponseSink<P::Response, P::Error> for HandledStreamSink<P> {
-    fn on_response(&self, answer: Result<P::Response, P::Error>) {
-        let late = self.shared.lock().tell(self.stream, answer);
-        let Some(late) = late else { return };
+impl<P: CallPlan> ResponseSink<P::Response, P::Error> for HandlerSink<P> {
+    fn on_response(&self, response: Result<P::Response, P::Error>) {
+        let overflow = self.shared.lock().queue_response(self.stream, response);
+        let Some(overflow) = overflow else { return };
         let (shared, stream) = (self.shared.clone(), self.stream);
         tokio::spawn(async move {
             // Fails if the stream has ended meanwhile.
-            if send(&shared, stream, late, false).await.is_ok() {
-                shared.lock().on_told(stream);
+            if send(&shared, stream, overflow, false).await.is_ok() {
+                shared.lock().on_response_queued(stream);
             }
         });
     }

@@ -18,7 +18,7 @@ pub(super) const TABLE_BYTES: usize = 4096;
 const ENTRY_BYTES: usize = 32;
 const HUFFMAN: u8 = 0x80;
 /// Maximum capacity in bytes of the string buffer that is kept between blocks.
-const TEXT_BYTES_KEPT: usize = 4096;
+const TEXT_CAPACITY_MAX: usize = 4096;
 
 /// Name of a field.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ pub(super) enum Name {
     Path,
     Header(HeaderName),
     /// An invalid name, or one that no request may have.
-    Odd,
+    Invalid,
 }
 
 /// A decoded field.
@@ -45,21 +45,21 @@ pub(super) struct Field {
 
 /// Name of a field and its length in bytes.
 #[derive(Clone)]
-struct Label {
+struct SizedName {
     name: Name,
     bytes: usize,
 }
 
 /// The block is invalid, so the state of the dynamic table is lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Unreadable;
+pub(super) struct DecodeError;
 
 /// Decoded fields of a block.
 #[derive(Debug, Default)]
 pub(super) struct Fields {
     pub list: Vec<Field>,
     /// Whether the fields exceed the limit. The excess fields are missing from `list`.
-    pub over: bool,
+    pub truncated: bool,
     /// Whether the block has changed the table. If so, the same bytes may have another meaning next
     /// time.
     pub changed: bool,
@@ -79,7 +79,7 @@ pub(super) struct Decoder {
 
 static STATIC: LazyLock<Vec<Field>> = LazyLock::new(|| {
     let field = |(name, value): &(&str, &str)| Field {
-        name: Label::new(name.as_bytes()).name,
+        name: SizedName::new(name.as_bytes()).name,
         value: HeaderValue::from_str(value).ok(),
         name_bytes: name.len(),
         bytes: name.len() + value.len() + ENTRY_BYTES,
@@ -87,7 +87,7 @@ static STATIC: LazyLock<Vec<Field>> = LazyLock::new(|| {
     STATIC_TABLE.iter().map(field).collect()
 });
 
-impl Label {
+impl SizedName {
     fn new(name: &[u8]) -> Self {
         let bytes = name.len();
         let name = match name {
@@ -96,7 +96,7 @@ impl Label {
             b":authority" => Name::Authority,
             b":path" => Name::Path,
             // Rejects uppercase letters and unknown pseudo-headers.
-            other => HeaderName::from_lowercase(other).map_or(Name::Odd, Name::Header),
+            other => HeaderName::from_lowercase(other).map_or(Name::Invalid, Name::Header),
         };
         Self { name, bytes }
     }
@@ -113,10 +113,10 @@ impl Decoder {
     }
 
     /// Decodes a block. Fields that exceed `list_max` bytes in total are omitted.
-    pub fn read(&mut self, block: &[u8], list_max: usize) -> Result<Fields, Unreadable> {
+    pub fn read(&mut self, block: &[u8], list_max: usize) -> Result<Fields, DecodeError> {
         let mut cursor = Cursor { bytes: block };
         let mut fields = Fields::default();
-        let mut begun = false;
+        let mut has_fields = false;
         while let Some(first) = cursor.bytes.first() {
             // The number of leading zero bits identifies the representation. The remaining bits
             // begin an integer.
@@ -128,7 +128,7 @@ impl Decoder {
                     fields.changed = true;
                     field
                 }
-                2 if begun => return Err(Unreadable),
+                2 if has_fields => return Err(DecodeError),
                 2 => {
                     self.resize(cursor.integer(5)?)?;
                     fields.changed = true;
@@ -136,38 +136,38 @@ impl Decoder {
                 }
                 _ => self.literal(&mut cursor, 4)?,
             };
-            begun = true;
-            fields.over |= fields.bytes + field.bytes > list_max
+            has_fields = true;
+            fields.truncated |= fields.bytes + field.bytes > list_max
                 || fields.list.len() == limits::HEADER_FIELDS_MAX;
-            if !fields.over {
+            if !fields.truncated {
                 fields.bytes += field.bytes;
                 fields.list.push(field);
             }
         }
-        if self.text.capacity() > TEXT_BYTES_KEPT {
+        if self.text.capacity() > TEXT_CAPACITY_MAX {
             self.text = Vec::new();
         }
         Ok(fields)
     }
 
-    fn entry(&self, index: usize) -> Result<Field, Unreadable> {
-        let index = index.checked_sub(1).ok_or(Unreadable)?;
+    fn entry(&self, index: usize) -> Result<Field, DecodeError> {
+        let index = index.checked_sub(1).ok_or(DecodeError)?;
         let field = match index.checked_sub(STATIC_TABLE.len()) {
             None => STATIC.get(index),
             Some(index) => self.table.get(index),
         };
-        field.cloned().ok_or(Unreadable)
+        field.cloned().ok_or(DecodeError)
     }
 
-    fn literal(&mut self, cursor: &mut Cursor<'_>, bits: u32) -> Result<Field, Unreadable> {
+    fn literal(&mut self, cursor: &mut Cursor<'_>, bits: u32) -> Result<Field, DecodeError> {
         let label = match cursor.integer(bits)? {
             0 => {
                 cursor.string(&mut self.text)?;
-                Label::new(&self.text)
+                SizedName::new(&self.text)
             }
             index => {
                 let field = self.entry(index)?;
-                Label {
+                SizedName {
                     name: field.name,
                     bytes: field.name_bytes,
                 }
@@ -188,9 +188,9 @@ impl Decoder {
         self.evict();
     }
 
-    fn resize(&mut self, bytes_max: usize) -> Result<(), Unreadable> {
+    fn resize(&mut self, bytes_max: usize) -> Result<(), DecodeError> {
         if bytes_max > TABLE_BYTES {
-            return Err(Unreadable);
+            return Err(DecodeError);
         }
         self.bytes_max = bytes_max;
         self.evict();
@@ -211,14 +211,14 @@ struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
-    fn byte(&mut self) -> Result<u8, Unreadable> {
-        let (first, rest) = self.bytes.split_first().ok_or(Unreadable)?;
+    fn byte(&mut self) -> Result<u8, DecodeError> {
+        let (first, rest) = self.bytes.split_first().ok_or(DecodeError)?;
         self.bytes = rest;
         Ok(*first)
     }
 
     /// Decodes an integer with a prefix of `bits` bits (section 5.1).
-    fn integer(&mut self, bits: u32) -> Result<usize, Unreadable> {
+    fn integer(&mut self, bits: u32) -> Result<usize, DecodeError> {
         let mask = (1_u8 << bits) - 1;
         let mut value = usize::from(self.byte()? & mask);
         if value < usize::from(mask) {
@@ -233,24 +233,24 @@ impl Cursor<'_> {
                 return Ok(value);
             }
         }
-        Err(Unreadable)
+        Err(DecodeError)
     }
 
     /// Decodes a string (section 5.2) into `text`.
-    fn string(&mut self, text: &mut Vec<u8>) -> Result<(), Unreadable> {
-        let coded = self.bytes.first().ok_or(Unreadable)? & HUFFMAN != 0;
+    fn string(&mut self, text: &mut Vec<u8>) -> Result<(), DecodeError> {
+        let is_huffman = self.bytes.first().ok_or(DecodeError)? & HUFFMAN != 0;
         let length = self.integer(7)?;
-        let (bytes, rest) = self.bytes.split_at_checked(length).ok_or(Unreadable)?;
+        let (bytes, rest) = self.bytes.split_at_checked(length).ok_or(DecodeError)?;
         self.bytes = rest;
         text.clear();
-        if !coded {
+        if !is_huffman {
             text.extend_from_slice(bytes);
             return Ok(());
         }
         // The shortest code has five bits, which limits the length of the text.
         match huffman::decode(bytes, text, length * 8 / 5) {
             true => Ok(()),
-            false => Err(Unreadable),
+            false => Err(DecodeError),
         }
     }
 }
@@ -263,7 +263,7 @@ pub(super) struct Encoder {
     /// `grpc-status: 0`.
     entries: u8,
     /// Whether the client has reduced its dynamic table, which is then not used.
-    plain: bool,
+    table_disabled: bool,
     /// Whether the next block must announce a table size of 0.
     must_announce_size: bool,
 }
@@ -276,8 +276,8 @@ const GRPC: &str = "application/grpc";
 impl Encoder {
     /// Applies the client's setting for the size of its dynamic table.
     pub fn on_table_size(&mut self, bytes: u32) {
-        if (bytes as usize) < TABLE_BYTES && !self.plain {
-            self.plain = true;
+        if (bytes as usize) < TABLE_BYTES && !self.table_disabled {
+            self.table_disabled = true;
             self.must_announce_size = true;
         }
     }
@@ -301,14 +301,14 @@ impl Encoder {
     }
 
     /// Appends the headers of a successful gRPC response.
-    pub fn put_well_header(&mut self, out: &mut BytesMut) {
+    pub fn put_ok_header(&mut self, out: &mut BytesMut) {
         self.begin(out);
         out.put_u8(STATUS_OK);
         self.put_content_type(out);
     }
 
     /// Appends the trailers of a successful gRPC response.
-    pub fn put_well_trailers(&mut self, out: &mut BytesMut) {
+    pub fn put_ok_trailers(&mut self, out: &mut BytesMut) {
         self.begin(out);
         self.put_status_ok(out);
     }
@@ -321,7 +321,7 @@ impl Encoder {
     }
 
     fn put_content_type(&mut self, out: &mut BytesMut) {
-        match (self.plain, self.entries) {
+        match (self.table_disabled, self.entries) {
             (true, _) => {
                 put_integer(out, 0, 4, 31); // Name of the static entry `content-type`.
                 put_string(out, GRPC.as_bytes());
@@ -336,7 +336,7 @@ impl Encoder {
     }
 
     fn put_status_ok(&mut self, out: &mut BytesMut) {
-        match (self.plain, self.entries) {
+        match (self.table_disabled, self.entries) {
             (false, 2) => out.put_u8(0x80 | NEWEST),
             (false, 1) => {
                 out.put_u8(0x40);
@@ -368,7 +368,7 @@ impl Encoder {
             out.put_u8(if value.is_sensitive() { 0x10 } else { 0 });
             put_string(out, name.as_str().as_bytes());
             match name == "grpc-message" {
-                true => put_string(out, &unescaped(value.as_bytes())),
+                true => put_string(out, &minimize_escapes(value.as_bytes())),
                 false => put_string(out, value.as_bytes()),
             }
         }
@@ -377,17 +377,17 @@ impl Encoder {
 
 /// Returns a status message with only the escapes that gRPC requires. tonic escapes spaces too, but
 /// scripts search raw trailers for error texts.
-fn unescaped(message: &[u8]) -> Vec<u8> {
+fn minimize_escapes(message: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(message.len());
     let mut rest = message;
-    while let [first, behind @ ..] = rest {
-        let digits = behind.get(..2).filter(|_| *first == b'%');
+    while let [first, tail @ ..] = rest {
+        let digits = tail.get(..2).filter(|_| *first == b'%');
         let byte = digits
             .and_then(|digits| std::str::from_utf8(digits).ok())
             .and_then(|digits| u8::from_str_radix(digits, 16).ok())
             .filter(|byte| (b' '..=b'~').contains(byte) && *byte != b'%');
         plain.push(byte.unwrap_or(*first));
-        rest = &behind[if byte.is_some() { 2 } else { 0 }..];
+        rest = &tail[if byte.is_some() { 2 } else { 0 }..];
     }
     plain
 }
@@ -401,13 +401,13 @@ pub(super) fn is_connection_specific(name: &HeaderName) -> bool {
         || name == "proxy-connection"
 }
 
-fn put_integer(out: &mut BytesMut, mark: u8, bits: u32, value: usize) {
+fn put_integer(out: &mut BytesMut, flags: u8, bits: u32, value: usize) {
     let mask = (1_usize << bits) - 1;
     if value < mask {
-        out.put_u8(mark | value as u8);
+        out.put_u8(flags | value as u8);
         return;
     }
-    out.put_u8(mark | mask as u8);
+    out.put_u8(flags | mask as u8);
     let mut rest = value - mask;
     while rest >= 0x80 {
         out.put_u8(0x80 | (rest & 0x7f) as u8);

@@ -30,7 +30,7 @@ const LENGTHS: [u8; 256] = [
 
 /// Codes of equal length.
 #[derive(Clone, Copy, Debug)]
-struct Group {
+struct CodeGroup {
     bits: u32,
     /// First code and number of codes.
     first: u32,
@@ -40,18 +40,18 @@ struct Group {
 }
 
 #[derive(Debug)]
-struct Table {
+struct DecodeTable {
     symbols: Vec<u8>,
     /// Symbol and code length for each value of the next `SHORT_BITS` bits. The length is 0 if the
     /// code is longer.
     short: Vec<(u8, u8)>,
     /// Groups of the longer codes.
-    long: Vec<Group>,
+    long: Vec<CodeGroup>,
 }
 
-static TABLE: LazyLock<Table> = LazyLock::new(Table::new);
+static TABLE: LazyLock<DecodeTable> = LazyLock::new(DecodeTable::new);
 
-impl Table {
+impl DecodeTable {
     fn new() -> Self {
         let mut table = Self {
             symbols: Vec::with_capacity(LENGTHS.len()),
@@ -70,7 +70,7 @@ impl Table {
             code <<= bits - before;
             before = bits;
             let count = u32::try_from(symbols.len()).expect("at most 256");
-            let group = Group {
+            let group = CodeGroup {
                 bits,
                 first: code,
                 count,
@@ -97,38 +97,38 @@ pub(super) fn decode(coded: &[u8], text: &mut Vec<u8>, bytes_max: usize) -> bool
     let table = &*TABLE;
     let full = text.len() + bytes_max;
     // Unread bits are at the upper end.
-    let (mut window, mut have) = (0_u64, 0_u32);
+    let (mut window, mut bit_count) = (0_u64, 0_u32);
     let mut rest = coded.iter();
     loop {
-        while have <= 56
+        while bit_count <= 56
             && let Some(byte) = rest.next()
         {
-            window |= u64::from(*byte) << (56 - have);
-            have += 8;
+            window |= u64::from(*byte) << (56 - bit_count);
+            bit_count += 8;
         }
-        if have == 0 {
+        if bit_count == 0 {
             return true;
         }
         let (symbol, bits) = match table.short[(window >> (64 - SHORT_BITS)) as usize] {
             (symbol, bits @ 1..) => (symbol, u32::from(bits)),
-            (_, 0) => match long(table, window) {
+            (_, 0) => match decode_long_code(table, window) {
                 Some(found) => found,
-                None => return is_padding(window, have),
+                None => return is_padding(window, bit_count),
             },
         };
-        if bits > have {
-            return is_padding(window, have);
+        if bits > bit_count {
+            return is_padding(window, bit_count);
         }
         if text.len() == full {
             return false;
         }
         text.push(symbol);
         window <<= bits;
-        have -= bits;
+        bit_count -= bits;
     }
 }
 
-fn long(table: &Table, window: u64) -> Option<(u8, u32)> {
+fn decode_long_code(table: &DecodeTable, window: u64) -> Option<(u8, u32)> {
     table.long.iter().find_map(|group| {
         let code = u32::try_from(window >> (64 - group.bits)).expect("30 bits at most");
         let at = code.checked_sub(group.first)?;
@@ -138,8 +138,8 @@ fn long(table: &Table, window: u64) -> Option<(u8, u32)> {
 }
 
 /// Returns true if the rest is valid padding: fewer than 8 bits, all ones.
-fn is_padding(window: u64, have: u32) -> bool {
-    have < 8 && window >> (64 - have) == (1 << have) - 1
+fn is_padding(window: u64, bit_count: u32) -> bool {
+    bit_count < 8 && window >> (64 - bit_count) == (1 << bit_count) - 1
 }
 
 #[cfg(test)]

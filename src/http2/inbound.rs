@@ -12,18 +12,18 @@ use tonic::Status;
 
 use super::{
     CallPlan,
-    state::{Inbound, Shared},
+    state::{Inbound, SharedConnection},
 };
 
 /// Request body of one stream. After it is dropped, further data is discarded.
 pub(super) struct Body<P: CallPlan> {
-    shared: Shared<P>,
+    shared: SharedConnection<P>,
     stream: u32,
     ended: bool,
 }
 
 impl<P: CallPlan> Body<P> {
-    pub fn new(shared: Shared<P>, stream: u32) -> Self {
+    pub fn new(shared: SharedConnection<P>, stream: u32) -> Self {
         Self {
             shared,
             stream,
@@ -51,7 +51,7 @@ impl<P: CallPlan> HttpBody for Body<P> {
             return Poll::Ready(Some(Err(gone)));
         };
         let ended = stream.ended;
-        if let Inbound::Pieces(pieces, reader) = &mut stream.inbound {
+        if let Inbound::Chunks(pieces, reader) = &mut stream.inbound {
             if let Some(piece) = pieces.pop_front() {
                 state.credit_receive_windows(self.stream, piece.len());
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
@@ -72,11 +72,11 @@ impl<P: CallPlan> Drop for Body<P> {
         let Some(stream) = state.streams.get_mut(&self.stream) else {
             return;
         };
-        let before = std::mem::replace(&mut stream.inbound, Inbound::Ignored);
-        if let Inbound::Pieces(pieces, _) = before {
+        let before = std::mem::replace(&mut stream.inbound, Inbound::Discard);
+        if let Inbound::Chunks(pieces, _) = before {
             let left: VecDeque<Bytes> = pieces;
-            let owed = stream.owed(left.iter().map(Bytes::len).sum());
-            state.take(owed);
+            let uncredited = stream.uncredited(left.iter().map(Bytes::len).sum());
+            state.credit_connection_window(uncredited);
         }
     }
 }

@@ -1,18 +1,18 @@
 //! HTTP/2 server (RFC 9113), optimized for many small gRPC calls.
 //!
-//! Implement [`Serve`] and pass each accepted connection to [`serve`].
+//! Implement [`CallService`] and pass each accepted connection to [`serve`].
 //!
 //! A general HTTP/2 library spends about half of the CPU time of a read request on features that
 //! such calls do not need: header maps, streaming bodies, and several tasks and buffers for each
 //! call. This implementation processes the frames of a connection directly in the read buffer. A
-//! header block equal to the previous one is not decoded again. A unary call (`Serve::plan`) is
-//! served without an HTTP request. A stream of small messages (`Serve::stream_handler`) needs no
-//! task. All responses that are ready are sent with one write. Everything else becomes a `Request`
-//! with a body and takes the slow path. General libraries also reject header fields that some gRPC
-//! clients send, and they hide the pings of a client, which therefore cannot be limited.
+//! header block equal to the previous one is not decoded again. A unary call (`CallService::plan`)
+//! is served without an HTTP request. A stream of small messages (`CallService::stream_handler`)
+//! needs no task. All responses that are ready are sent with one write. Everything else becomes a
+//! `Request` with a body and takes the slow path. General libraries also reject header fields that
+//! some gRPC clients send, and they hide the pings of a client, which therefore cannot be limited.
 //!
-//! `driver` reads frames and writes output. `frames` processes each frame. `state` is shared by the
-//! driver and the response tasks. `answering` sends responses. `inbound` is the body of a request.
+//! `driver` reads frames and writes output. `reader` processes each frame. `state` is shared by the
+//! driver and the response tasks. `responder` sends responses. `inbound` is the body of a request.
 //! `handler` serves streams on the fast path. `deferred` stores calls of clients that do not read
 //! their responses.
 //!
@@ -24,11 +24,9 @@
 //!   `limits`). Beyond them, the connection is closed with the reason.
 //! - All other ready tasks run between two reads of one connection.
 
-mod answering;
 mod deferred;
 mod driver;
 mod frame;
-mod frames;
 pub mod framing;
 mod handler;
 mod hpack;
@@ -37,10 +35,12 @@ mod inbound;
 pub mod limits;
 mod outbox;
 mod ping_limit;
+mod rapid_reset;
+mod reader;
 mod request_header;
+mod responder;
 mod service;
 mod state;
-mod withdrawn;
 
 pub use self::{
     deferred::DeferredBytes,
@@ -48,7 +48,7 @@ pub use self::{
     frame::PREFACE,
     handler::{ResponseSink, StreamCloser, StreamHandler},
     request_header::RequestHeader,
-    service::{CallPlan, Reply, Rules, Serve},
+    service::{CallPlan, CallService, ConnectionConfig, Reply},
 };
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 128 * 1024;
 /// Unary responses that may wait for the flow-control window of one client. Beyond it, new calls
 /// are deferred.
-pub const CLIENT_STALLED_ANSWERS_MAX: usize = 32;
+pub const CLIENT_STALLED_RESPONSES_MAX: usize = 32;
 /// Calls that one connection starts before its task yields. Further calls are deferred to the next
 /// run of the task, when it is known whether the client reads the responses.
-pub const CALLS_AT_A_TIME: usize = 256;
+pub const CALLS_PER_POLL_MAX: usize = 256;
 /// Bytes buffered for writing to one client, including replies to control frames. Beyond it, the
 /// connection is closed with GOAWAY.
 pub const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;

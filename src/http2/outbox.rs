@@ -34,7 +34,7 @@ impl Outbox {
     }
 
     /// Returns the buffer to which small frames are appended.
-    pub fn small(&mut self) -> &mut BytesMut {
+    pub fn frame_buffer(&mut self) -> &mut BytesMut {
         if self.last.is_empty() {
             self.last.reserve(SMALL_BYTES);
         }
@@ -89,10 +89,10 @@ impl Outbox {
 
     fn advance(&mut self, mut written: usize) {
         while let Some(first) = self.queue.front_mut() {
-            let some = written.min(first.len());
-            first.advance(some);
-            written -= some;
-            self.bytes_queued -= some;
+            let count = written.min(first.len());
+            first.advance(count);
+            written -= count;
+            self.bytes_queued -= count;
             if !first.is_empty() {
                 return;
             }

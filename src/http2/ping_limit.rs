@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 /// Reason sent to such clients.
-pub(super) const MESSAGE: &[u8] = b"too_many_pings";
+pub(super) const GOAWAY_TEXT: &[u8] = b"too_many_pings";
 /// Number of strikes without consequences.
 const STRIKES_MAX: u32 = 2;
 /// Minimum interval between pings while no stream is open.
@@ -23,10 +23,10 @@ pub(super) struct PingLimiter {
 
 /// State of the connection when a ping arrives.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Scene {
+pub(super) struct PingContext {
     pub now: Instant,
     /// Whether data or headers were sent since the last ping.
-    pub spoke: bool,
+    pub sent_since_ping: bool,
     /// Whether a stream is open.
     pub busy: bool,
 }
@@ -42,18 +42,18 @@ impl PingLimiter {
     }
 
     /// Returns true if the client must be disconnected because of this ping.
-    pub fn is_too_many(&mut self, scene: Scene) -> bool {
-        let before = self.last_ping.replace(scene.now);
-        if scene.spoke {
+    pub fn exceeds_limit(&mut self, context: PingContext) -> bool {
+        let before = self.last_ping.replace(context.now);
+        if context.sent_since_ping {
             self.strikes = 0;
             return false;
         }
-        let ping_interval_min = if scene.busy {
+        let ping_interval_min = if context.busy {
             self.ping_interval_min
         } else {
             IDLE_PING_INTERVAL_MIN
         };
-        if before.is_some_and(|before| before + ping_interval_min > scene.now) {
+        if before.is_some_and(|before| before + ping_interval_min > context.now) {
             self.strikes += 1;
         }
         self.strikes > STRIKES_MAX
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     struct Client {
-        police: PingLimiter,
+        ping_limiter: PingLimiter,
         now: Instant,
         busy: bool,
     }
@@ -73,17 +73,17 @@ mod tests {
     impl Client {
         fn new(busy: bool) -> Self {
             Self {
-                police: PingLimiter::new(Duration::from_millis(100)),
+                ping_limiter: PingLimiter::new(Duration::from_millis(100)),
                 now: Instant::now(),
                 busy,
             }
         }
 
-        fn ping(&mut self, apart_ms: u64, spoke: bool) -> bool {
+        fn ping(&mut self, apart_ms: u64, sent_since_ping: bool) -> bool {
             self.now += Duration::from_millis(apart_ms);
-            self.police.is_too_many(Scene {
+            self.ping_limiter.exceeds_limit(PingContext {
                 now: self.now,
-                spoke,
+                sent_since_ping,
                 busy: self.busy,
             })
         }

@@ -24,25 +24,25 @@ pub(super) struct Malformed;
 
 impl RequestHeader {
     /// Builds the header from decoded fields.
-    pub(super) fn of(fields: Vec<Field>) -> Result<Self, Malformed> {
+    pub(super) fn from_fields(fields: Vec<Field>) -> Result<Self, Malformed> {
         let (mut method, mut scheme, mut authority, mut path) = (None, None, None, None);
         let mut headers = HeaderMap::with_capacity(fields.len());
         for field in fields {
             let value = field.value.ok_or(Malformed)?;
-            let place = match field.name {
+            let slot = match field.name {
                 Name::Method => &mut method,
                 Name::Scheme => &mut scheme,
                 Name::Authority => &mut authority,
                 Name::Path => &mut path,
                 Name::Header(name) => {
-                    fits(&name, &value)?;
+                    validate_field(&name, &value)?;
                     headers.append(name, value);
                     continue;
                 }
-                Name::Odd => return Err(Malformed),
+                Name::Invalid => return Err(Malformed),
             };
             // Pseudo-headers must occur once and precede all other fields.
-            if place.replace(value).is_some() || !headers.is_empty() {
+            if slot.replace(value).is_some() || !headers.is_empty() {
                 return Err(Malformed);
             }
         }
@@ -54,7 +54,7 @@ impl RequestHeader {
         });
         Ok(Self {
             method: method.map_err(|_| Malformed)?,
-            uri: uri_of(&scheme, authority.as_ref(), path)?,
+            uri: build_uri(&scheme, authority.as_ref(), path)?,
             headers,
             length: length.transpose()?,
         })
@@ -71,19 +71,19 @@ impl RequestHeader {
     }
 }
 
-fn fits(name: &HeaderName, value: &HeaderValue) -> Result<(), Malformed> {
-    let odd = is_connection_specific(name) || (name == header::TE && value != "trailers");
-    if odd { Err(Malformed) } else { Ok(()) }
+fn validate_field(name: &HeaderName, value: &HeaderValue) -> Result<(), Malformed> {
+    let is_forbidden = is_connection_specific(name) || (name == header::TE && value != "trailers");
+    if is_forbidden { Err(Malformed) } else { Ok(()) }
 }
 
 /// Builds the URI. An invalid authority is omitted, because only plain HTTP requests use it.
-fn uri_of(
+fn build_uri(
     scheme: &HeaderValue,
     authority: Option<&HeaderValue>,
     path: HeaderValue,
 ) -> Result<Uri, Malformed> {
     let mut parts = uri::Parts::default();
-    let authority = authority.map(|authority| host_of(authority.as_bytes()));
+    let authority = authority.map(|authority| host_and_port(authority.as_bytes()));
     let authority = authority.and_then(|host| uri::Authority::try_from(host).ok());
     if let Some(authority) = authority {
         parts.authority = Some(authority);
@@ -97,11 +97,11 @@ fn uri_of(
 
 /// Returns host and port. Some Go clients send the whole endpoint URL as the authority, for example
 /// etcdctl 3.4 with `http://127.0.0.1:2379` or with `--cluster`.
-fn host_of(said: &[u8]) -> &[u8] {
+fn host_and_port(authority: &[u8]) -> &[u8] {
     let rest = [&b"http://"[..], b"https://"]
         .iter()
-        .find_map(|scheme| said.strip_prefix(*scheme));
-    let Some(rest) = rest else { return said };
+        .find_map(|scheme| authority.strip_prefix(*scheme));
+    let Some(rest) = rest else { return authority };
     let end = rest.iter().position(|byte| b"/?#".contains(byte));
     &rest[..end.unwrap_or(rest.len())]
 }
@@ -118,7 +118,7 @@ mod tests {
     fn header(fields: &[(&str, &str)]) -> Result<RequestHeader, Malformed> {
         let block: Vec<u8> = fields.iter().flat_map(|(n, v)| literal(n, v)).collect();
         let fields = Decoder::new().read(&block, 1 << 16).unwrap();
-        RequestHeader::of(fields.list)
+        RequestHeader::from_fields(fields.list)
     }
 
     const BASE: [(&str, &str); 3] = [(":method", "POST"), (":scheme", "http"), (":path", "/a/b")];
@@ -145,14 +145,14 @@ mod tests {
 
     #[test]
     fn an_authority_may_be_a_url_or_a_path() {
-        for (said, meant) in [
+        for (authority, meant) in [
             ("http://h:1", Some("h:1")),
             ("https://h:1/x", Some("h:1")),
             ("/run/etcd.sock", None),
             ("", None),
             ("http://", None),
         ] {
-            let header = with(&[(":authority", said)]).unwrap();
+            let header = with(&[(":authority", authority)]).unwrap();
             assert_eq!(header.uri.authority().map(uri::Authority::as_str), meant);
             assert_eq!(header.uri.path(), "/a/b");
         }
@@ -165,7 +165,7 @@ mod tests {
             fields.remove(left_out);
             assert!(header(&fields).is_err());
         }
-        let odd = [
+        let is_forbidden = [
             (":path", "/c"),
             (":status", "200"),
             (":other", "1"),
@@ -177,7 +177,7 @@ mod tests {
             ("te", "gzip"),
             ("content-length", "x"),
         ];
-        for field in odd {
+        for field in is_forbidden {
             assert!(with(&[field]).is_err(), "{field:?}");
         }
         assert!(

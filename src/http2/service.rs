@@ -17,11 +17,11 @@ pub trait CallPlan: Send + Sync + 'static {
 }
 
 /// Serves the requests of a connection.
-pub trait Serve: Clone + Send + 'static {
+pub trait CallService: Clone + Send + 'static {
     /// Prepared information for a call on the fast path.
     type Plan: CallPlan;
     /// Resource held until the response is sent or dropped.
-    type Held: Send + 'static;
+    type Permit: Send + 'static;
 
     /// Returns a plan if a call with this header may take the fast path. Equal headers must give
     /// equal plans during a connection.
@@ -32,19 +32,19 @@ pub trait Serve: Clone + Send + 'static {
         &self,
         plan: &Self::Plan,
         message: Bytes,
-    ) -> Result<impl Future<Output = (Reply, Self::Held)> + Send + 'static, Bytes>;
+    ) -> Result<impl Future<Output = (Reply, Self::Permit)> + Send + 'static, Bytes>;
 
     /// Returns the handler of a streaming call on the fast path, or `None` for other calls.
     fn stream_handler(&self, plan: &Self::Plan) -> Option<Box<dyn StreamHandler<Self::Plan>>>;
 
     /// Serves a request on the slow path.
-    fn answer(
+    fn respond(
         &self,
         request: Request<Body>,
-    ) -> impl Future<Output = (Response<Body>, Self::Held)> + Send + 'static;
+    ) -> impl Future<Output = (Response<Body>, Self::Permit)> + Send + 'static;
 
     /// Called when a client is disconnected with this reason.
-    fn on_sent_away(&self, reason: &str);
+    fn on_disconnect(&self, reason: &str);
 }
 
 /// Response to a call on the fast path.
@@ -58,13 +58,13 @@ pub enum Reply {
 
 /// Limits and timeouts for connections.
 #[derive(Clone, Debug)]
-pub struct Rules {
+pub struct ConnectionConfig {
     /// Maximum number of open calls per connection.
     pub streams_max: u32,
     /// Minimum interval between pings of a client.
-    pub ping_apart_min: Duration,
+    pub ping_interval_min: Duration,
     /// Idle time after which the server pings a client. `None` to send no pings.
-    pub ping_after: Option<Duration>,
+    pub keepalive_interval: Option<Duration>,
     /// Time that a client has to respond to a ping.
     pub ping_timeout: Duration,
     /// Size of the deferred calls of all connections.
@@ -73,7 +73,7 @@ pub struct Rules {
 
 /// A decoded request header and its plan.
 #[derive(Debug)]
-pub(super) struct Prepared<P> {
+pub(super) struct PreparedCall<P> {
     pub header: RequestHeader,
     pub plan: Option<P>,
 }

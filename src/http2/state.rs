@@ -17,48 +17,48 @@ use tokio::task::AbortHandle;
 
 use super::{
     CallPlan,
-    deferred::{Deferred, DeferredBytes},
-    frame::{self, Reason},
-    handler::HandledStream,
+    deferred::{DeferredBytes, DeferredCalls},
+    frame::{self, ErrorCode},
+    handler::HandlerStream,
     hpack::Encoder,
     limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     outbox::Outbox,
-    service::Prepared,
+    service::PreparedCall,
 };
 use crate::limits;
 
-/// Number of streams remembered in `cut`. Exceeds the number on which a client can send before it
-/// receives the end of its stream.
-const CUT_MAX: usize = 1024;
+/// Number of streams remembered in `half_closed`. Exceeds the number on which a client can send
+/// before it receives the end of its stream.
+const HALF_CLOSED_MAX: usize = 1024;
 
 /// Minimum queue length at which ended streams are removed.
-const WAITING_MIN: usize = 64;
+const PRUNE_LENGTH_MIN: usize = 64;
 
 /// Shared state of one connection. Clones refer to the same state.
 #[derive(Debug)]
-pub(super) struct Shared<P: CallPlan>(Arc<Mutex<State<P>>>);
+pub(super) struct SharedConnection<P: CallPlan>(Arc<Mutex<ConnectionState<P>>>);
 
-impl<P: CallPlan> Clone for Shared<P> {
+impl<P: CallPlan> Clone for SharedConnection<P> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<P: CallPlan> Shared<P> {
+impl<P: CallPlan> SharedConnection<P> {
     /// Creates the state of a new connection. `deferred` counts the deferred calls of all
     /// connections.
     pub fn new(deferred: DeferredBytes) -> Self {
-        Self(Arc::new(Mutex::new(State::new(deferred))))
+        Self(Arc::new(Mutex::new(ConnectionState::new(deferred))))
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, State<P>> {
+    pub fn lock(&self) -> MutexGuard<'_, ConnectionState<P>> {
         self.0.lock().expect("no holder of the lock panics")
     }
 }
 
 /// State of one connection.
 #[derive(Debug)]
-pub(super) struct State<P: CallPlan> {
+pub(super) struct ConnectionState<P: CallPlan> {
     pub out: Outbox,
     pub streams: BTreeMap<u32, Stream<P>>,
     pub encoder: Encoder,
@@ -71,22 +71,20 @@ pub(super) struct State<P: CallPlan> {
     /// Receive window of the connection in bytes.
     pub inbound_window: i64,
     /// Number of processed bytes not yet credited to the receive window.
-    taken: u32,
+    pending_credit: u32,
     /// Streams that wait for space in `out` or in `window`.
-    waiting: VecDeque<u32>,
+    blocked_streams: VecDeque<u32>,
     /// Calls deferred because the client does not read its responses.
-    pub deferred: Deferred,
+    pub deferred: DeferredCalls,
     /// Number of calls started since other tasks last ran.
-    pub begun: usize,
+    pub calls_started: usize,
     /// Number of unary responses that wait because the client does not read.
     pub stalled: usize,
     driver: Option<Waker>,
     /// Streams that the server ended before the client did. The client may still send on them.
-    cut: BTreeSet<u32>,
+    half_closed: BTreeSet<u32>,
     /// Whether data or headers were sent since the last ping.
-    pub spoke: bool,
-    /// Whether the connection is closed.
-    pub over: bool,
+    pub sent_since_ping: bool,
 }
 
 /// An open stream.
@@ -102,34 +100,34 @@ pub(super) struct Stream<P: CallPlan> {
     /// Receive window of the stream in bytes.
     pub inbound_window: i64,
     /// Number of processed bytes not yet credited to the receive window.
-    taken: u32,
+    pending_credit: u32,
     /// Number of buffered bytes that are already credited to the connection window.
-    pub prepaid: usize,
+    pub credited_early: usize,
     /// Waker of the task that sends the response.
     sender: Option<Waker>,
     is_waiting: bool,
     /// Task that serves the stream.
     pub task: Option<AbortHandle>,
     /// Size in bytes of the headers that belong to this call only.
-    pub head_bytes: usize,
+    pub header_bytes: usize,
     /// Whether the call took the fast path. Its response is then a single message.
-    pub is_short: bool,
+    pub is_fast_path: bool,
     is_stalled: bool,
     /// Prepared call, while it is deferred.
-    pub deferred: Option<Arc<Prepared<P>>>,
+    pub deferred: Option<Arc<PreparedCall<P>>>,
 }
 
 /// Destination of the request data of a stream.
 #[derive(Debug)]
 pub(super) enum Inbound<P: CallPlan> {
     /// Buffer for a call that may take the fast path.
-    Gathered(Arc<Prepared<P>>, BytesMut),
+    Unary(Arc<PreparedCall<P>>, BytesMut),
     /// Data that waits for the reader of the body, and the reader's waker.
-    Pieces(VecDeque<Bytes>, Option<Waker>),
+    Chunks(VecDeque<Bytes>, Option<Waker>),
     /// Handler of a stream on the fast path.
-    Handled(HandledStream<P>),
+    Handler(HandlerStream<P>),
     /// The body is no longer read, and further data is discarded.
-    Ignored,
+    Discard,
 }
 
 impl<P: CallPlan> Stream<P> {
@@ -141,23 +139,23 @@ impl<P: CallPlan> Stream<P> {
             length_left,
             window,
             inbound_window: i64::from(STREAM_WINDOW_BYTES),
-            taken: 0,
-            prepaid: 0,
+            pending_credit: 0,
+            credited_early: 0,
             sender: None,
             is_waiting: false,
             task: None,
-            head_bytes: 0,
-            is_short: false,
+            header_bytes: 0,
+            is_fast_path: false,
             is_stalled: false,
             deferred: None,
         }
     }
 
     /// Returns how many of `bytes` processed bytes are not yet credited to the connection window.
-    pub fn owed(&mut self, bytes: usize) -> usize {
-        let prepaid = bytes.min(self.prepaid);
-        self.prepaid -= prepaid;
-        bytes - prepaid
+    pub fn uncredited(&mut self, bytes: usize) -> usize {
+        let credited_early = bytes.min(self.credited_early);
+        self.credited_early -= credited_early;
+        bytes - credited_early
     }
 
     pub fn wake_sender(&mut self) {
@@ -167,7 +165,7 @@ impl<P: CallPlan> Stream<P> {
     }
 
     pub fn wake_reader(&mut self) {
-        if let Inbound::Pieces(_, reader) = &mut self.inbound
+        if let Inbound::Chunks(_, reader) = &mut self.inbound
             && let Some(reader) = reader.take()
         {
             reader.wake();
@@ -177,9 +175,9 @@ impl<P: CallPlan> Stream<P> {
 
 /// The stream has ended or was reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Gone;
+pub(super) struct StreamClosed;
 
-impl<P: CallPlan> State<P> {
+impl<P: CallPlan> ConnectionState<P> {
     fn new(deferred: DeferredBytes) -> Self {
         Self {
             out: Outbox::default(),
@@ -189,21 +187,20 @@ impl<P: CallPlan> State<P> {
             stream_window: frame::WINDOW_DEFAULT,
             frame_max: frame::FRAME_BYTES_MAX,
             inbound_window: i64::from(CONNECTION_WINDOW_BYTES),
-            taken: 0,
-            waiting: VecDeque::new(),
-            deferred: Deferred::new(deferred),
-            begun: 0,
+            pending_credit: 0,
+            blocked_streams: VecDeque::new(),
+            deferred: DeferredCalls::new(deferred),
+            calls_started: 0,
             stalled: 0,
             driver: None,
-            cut: BTreeSet::new(),
-            spoke: false,
-            over: false,
+            half_closed: BTreeSet::new(),
+            sent_since_ping: false,
         }
     }
 
     /// Stores the waker of the driver. Called each time the driver is polled.
     pub fn set_driver_waker(&mut self, waker: &Waker) {
-        self.begun = 0;
+        self.calls_started = 0;
         match &self.driver {
             Some(known) if known.will_wake(waker) => {}
             Some(_) | None => self.driver = Some(waker.clone()),
@@ -218,13 +215,13 @@ impl<P: CallPlan> State<P> {
     }
 
     /// Returns true if responses may be queued.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.out.len() < limits::CLIENT_UNSENT_BYTES_MAX
     }
 
     /// Wakes all streams that wait for space or for the connection window, in order.
     pub fn wake_waiting(&mut self) {
-        while let Some(stream) = self.waiting.pop_front() {
+        while let Some(stream) = self.blocked_streams.pop_front() {
             if let Some(stream) = self.streams.get_mut(&stream) {
                 stream.is_waiting = false;
                 stream.wake_sender();
@@ -239,27 +236,27 @@ impl<P: CallPlan> State<P> {
         id: u32,
         bytes: usize,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<usize, Gone>> {
-        let has_room = self.has_room();
+    ) -> Poll<Result<usize, StreamClosed>> {
+        let has_capacity = self.has_capacity();
         let window = self.window;
         let Some(stream) = self.streams.get_mut(&id) else {
-            return Poll::Ready(Err(Gone));
+            return Poll::Ready(Err(StreamClosed));
         };
         let open = usize::try_from(window.min(stream.window)).unwrap_or(0);
-        let some = bytes.min(open).min(self.frame_max);
-        if has_room && (some > 0 || bytes == 0) {
-            return Poll::Ready(Ok(some));
+        let capacity = bytes.min(open).min(self.frame_max);
+        if has_capacity && (capacity > 0 || bytes == 0) {
+            return Poll::Ready(Ok(capacity));
         }
         stream.sender = Some(cx.waker().clone());
         // A stream that waits only for its own window is woken by its window update.
-        if has_room && window > 0 {
+        if has_capacity && window > 0 {
             return Poll::Pending;
         }
-        if stream.is_short && !std::mem::replace(&mut stream.is_stalled, true) {
+        if stream.is_fast_path && !std::mem::replace(&mut stream.is_stalled, true) {
             self.stalled += 1;
         }
         if !std::mem::replace(&mut stream.is_waiting, true) {
-            self.waiting.push_back(id);
+            self.blocked_streams.push_back(id);
             self.remove_ended_waiters();
         }
         Poll::Pending
@@ -268,17 +265,23 @@ impl<P: CallPlan> State<P> {
     /// Removes ended streams from the queue. Without this, a client that opens no window could
     /// start and reset streams without limit.
     fn remove_ended_waiters(&mut self) {
-        if self.waiting.len() > 2 * self.streams.len() + WAITING_MIN {
+        if self.blocked_streams.len() > 2 * self.streams.len() + PRUNE_LENGTH_MIN {
             let streams = &self.streams;
-            self.waiting.retain(|id| streams.contains_key(id));
+            self.blocked_streams.retain(|id| streams.contains_key(id));
         }
     }
 
     /// Appends the headers of a response.
-    pub fn put_header(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, ends: bool) {
+    pub fn put_header(
+        &mut self,
+        id: u32,
+        status: StatusCode,
+        headers: &HeaderMap,
+        end_stream: bool,
+    ) {
         let mut block = BytesMut::new();
         self.encoder.put_header(&mut block, status, headers);
-        self.put_block(id, &block, ends);
+        self.put_block(id, &block, end_stream);
     }
 
     /// Appends the trailers of a response.
@@ -288,9 +291,9 @@ impl<P: CallPlan> State<P> {
         self.put_block(id, &block, true);
     }
 
-    fn put_block(&mut self, id: u32, block: &[u8], ends: bool) {
-        self.spoke = true;
-        let stream_flag = if ends { frame::END_STREAM } else { 0 };
+    fn put_block(&mut self, id: u32, block: &[u8], end_stream: bool) {
+        self.sent_since_ping = true;
+        let stream_flag = if end_stream { frame::END_STREAM } else { 0 };
         let mut pieces = block.chunks(self.frame_max).peekable();
         let mut kind = (frame::HEADERS, stream_flag);
         while let Some(piece) = pieces.next() {
@@ -299,7 +302,7 @@ impl<P: CallPlan> State<P> {
             } else {
                 0
             };
-            let out = self.out.small();
+            let out = self.out.frame_buffer();
             frame::put_header(out, piece.len(), kind.0, kind.1 | last, id);
             out.extend_from_slice(piece);
             kind = (frame::CONTINUATION, 0);
@@ -307,52 +310,52 @@ impl<P: CallPlan> State<P> {
     }
 
     /// Appends data for which `poll_send_capacity` has returned space.
-    pub fn put_data(&mut self, id: u32, data: Bytes, ends: bool) {
+    pub fn put_data(&mut self, id: u32, data: Bytes, end_stream: bool) {
         let bytes = i64::try_from(data.len()).expect("a frame is small");
         self.window -= bytes;
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.window -= bytes;
         }
-        self.spoke = true;
-        let flags = if ends { frame::END_STREAM } else { 0 };
-        frame::put_header(self.out.small(), data.len(), frame::DATA, flags, id);
+        self.sent_since_ping = true;
+        let flags = if end_stream { frame::END_STREAM } else { 0 };
+        frame::put_header(self.out.frame_buffer(), data.len(), frame::DATA, flags, id);
         self.out.put(data);
     }
 
     /// Appends a complete response with one message if the windows and the queue have space for it.
     /// Returns false otherwise.
-    pub fn try_put_response(&mut self, id: u32, message: &[u8]) -> Result<bool, Gone> {
-        let has_room = self.has_room();
-        let stream = self.streams.get(&id).ok_or(Gone)?;
+    pub fn try_put_response(&mut self, id: u32, message: &[u8]) -> Result<bool, StreamClosed> {
+        let has_capacity = self.has_capacity();
+        let stream = self.streams.get(&id).ok_or(StreamClosed)?;
         let bytes = i64::try_from(message.len()).unwrap_or(i64::MAX);
         let open = self.window.min(stream.window);
-        if !has_room || bytes > open || message.len() > self.frame_max {
+        if !has_capacity || bytes > open || message.len() > self.frame_max {
             return Ok(false);
         }
         self.window -= bytes;
-        self.put_well_header(id);
-        let out = self.out.small();
+        self.put_ok_header(id);
+        let out = self.out.frame_buffer();
         frame::put_header(out, message.len(), frame::DATA, 0, id);
         out.extend_from_slice(message);
-        self.put_well_trailers(id);
+        self.put_ok_trailers(id);
         Ok(true)
     }
 
     /// Appends the headers of a successful gRPC response.
-    pub fn put_well_header(&mut self, id: u32) {
-        self.framed(id, frame::END_HEADERS, Encoder::put_well_header);
+    pub fn put_ok_header(&mut self, id: u32) {
+        self.put_short_block(id, frame::END_HEADERS, Encoder::put_ok_header);
     }
 
     /// Appends the trailers of a successful gRPC response.
-    pub fn put_well_trailers(&mut self, id: u32) {
+    pub fn put_ok_trailers(&mut self, id: u32) {
         let flags = frame::END_HEADERS | frame::END_STREAM;
-        self.framed(id, flags, Encoder::put_well_trailers);
+        self.put_short_block(id, flags, Encoder::put_ok_trailers);
     }
 
     /// Appends a short header block. Its length is filled in afterwards.
-    fn framed(&mut self, id: u32, flags: u8, block: fn(&mut Encoder, &mut BytesMut)) {
-        self.spoke = true;
-        let out = self.out.small();
+    fn put_short_block(&mut self, id: u32, flags: u8, block: fn(&mut Encoder, &mut BytesMut)) {
+        self.sent_since_ping = true;
+        let out = self.out.frame_buffer();
         let start = out.len();
         frame::put_header(out, 0, frame::HEADERS, flags, id);
         block(&mut self.encoder, out);
@@ -373,46 +376,46 @@ impl<P: CallPlan> State<P> {
         let Some(stream) = self.streams.remove(&id) else {
             return false;
         };
-        let sends = !stream.ended;
-        if sends {
-            self.cut(id);
+        let is_incomplete = !stream.ended;
+        if is_incomplete {
+            self.mark_half_closed(id);
         }
         self.release_stream(stream);
-        sends
+        is_incomplete
     }
 
     /// Resets a stream on which the client still sends although the response is complete.
     pub fn reset_unread_request(&mut self, id: u32) {
         if self.awaits_request_end(id) {
-            frame::put_reset(self.out.small(), id, Reason::NoError);
+            frame::put_reset(self.out.frame_buffer(), id, ErrorCode::NoError);
         }
     }
 
-    fn cut(&mut self, id: u32) {
-        self.cut.insert(id);
-        if self.cut.len() > CUT_MAX {
-            self.cut.pop_first();
+    fn mark_half_closed(&mut self, id: u32) {
+        self.half_closed.insert(id);
+        if self.half_closed.len() > HALF_CLOSED_MAX {
+            self.half_closed.pop_first();
         }
     }
 
     /// Returns true if a stream has ended although the client still sends on it.
     pub fn awaits_request_end(&self, id: u32) -> bool {
-        self.cut.contains(&id)
+        self.half_closed.contains(&id)
     }
 
-    /// Returns true if the client may still send on an ended stream. `ends` is true for the last
-    /// frame of the request.
-    pub fn accepts_late_frame(&mut self, id: u32, ends: bool) -> bool {
-        match ends {
-            true => self.cut.remove(&id),
-            false => self.cut.contains(&id),
+    /// Returns true if the client may still send on an ended stream. `end_stream` is true for the
+    /// last frame of the request.
+    pub fn accepts_late_frame(&mut self, id: u32, end_stream: bool) -> bool {
+        match end_stream {
+            true => self.half_closed.remove(&id),
+            false => self.half_closed.contains(&id),
         }
     }
 
     /// Resets a stream with this error code.
-    pub fn reset(&mut self, id: u32, reason: Reason) {
-        frame::put_reset(self.out.small(), id, reason);
-        self.cut(id);
+    pub fn reset(&mut self, id: u32, reason: ErrorCode) {
+        frame::put_reset(self.out.frame_buffer(), id, reason);
+        self.mark_half_closed(id);
         self.abandon(id);
     }
 
@@ -429,21 +432,20 @@ impl<P: CallPlan> State<P> {
     fn release_stream(&mut self, mut stream: Stream<P>) {
         stream.wake_reader();
         stream.wake_sender();
-        self.forget_deferred(&mut stream);
+        self.release_deferred(&mut stream);
         self.stalled -= usize::from(stream.is_stalled);
-        let held = match &stream.inbound {
-            Inbound::Pieces(pieces, _) => pieces.iter().map(Bytes::len).sum(),
-            Inbound::Gathered(_, gathered) => gathered.len(),
-            Inbound::Handled(handled) => handled.owed(),
-            Inbound::Ignored => 0,
+        let buffered = match &stream.inbound {
+            Inbound::Chunks(pieces, _) => pieces.iter().map(Bytes::len).sum(),
+            Inbound::Unary(_, buffer) => buffer.len(),
+            Inbound::Handler(handled) => handled.uncredited(),
+            Inbound::Discard => 0,
         };
-        self.take(stream.owed(held));
+        self.credit_connection_window(stream.uncredited(buffered));
         self.wake_driver();
     }
 
     /// Ends all streams because the connection is closed.
     pub fn end(&mut self) {
-        self.over = true;
         self.out.clear();
         self.end_streams();
     }
@@ -457,12 +459,12 @@ impl<P: CallPlan> State<P> {
     }
 
     /// Credits processed bytes to the receive window of the connection.
-    pub fn take(&mut self, bytes: usize) {
-        self.taken += u32::try_from(bytes).expect("not more than the window");
-        if self.taken >= CONNECTION_WINDOW_BYTES / 2 {
-            let taken = std::mem::take(&mut self.taken);
-            self.inbound_window += i64::from(taken);
-            frame::put_window_update(self.out.small(), 0, taken);
+    pub fn credit_connection_window(&mut self, bytes: usize) {
+        self.pending_credit += u32::try_from(bytes).expect("not more than the window");
+        if self.pending_credit >= CONNECTION_WINDOW_BYTES / 2 {
+            let pending_credit = std::mem::take(&mut self.pending_credit);
+            self.inbound_window += i64::from(pending_credit);
+            frame::put_window_update(self.out.frame_buffer(), 0, pending_credit);
             self.wake_driver();
         }
     }
@@ -470,17 +472,17 @@ impl<P: CallPlan> State<P> {
     /// Credits processed bytes to the receive windows of a stream and of the connection.
     pub fn credit_receive_windows(&mut self, id: u32, bytes: usize) {
         let Some(stream) = self.streams.get_mut(&id) else {
-            return self.take(bytes);
+            return self.credit_connection_window(bytes);
         };
-        let owed = stream.owed(bytes);
-        stream.taken += u32::try_from(bytes).expect("not more than the window");
-        if stream.taken >= STREAM_WINDOW_BYTES / 2 && !stream.ended {
-            let taken = std::mem::take(&mut stream.taken);
-            stream.inbound_window += i64::from(taken);
-            frame::put_window_update(self.out.small(), id, taken);
+        let uncredited = stream.uncredited(bytes);
+        stream.pending_credit += u32::try_from(bytes).expect("not more than the window");
+        if stream.pending_credit >= STREAM_WINDOW_BYTES / 2 && !stream.ended {
+            let pending_credit = std::mem::take(&mut stream.pending_credit);
+            stream.inbound_window += i64::from(pending_credit);
+            frame::put_window_update(self.out.frame_buffer(), id, pending_credit);
             self.wake_driver();
         }
-        self.take(owed);
+        self.credit_connection_window(uncredited);
     }
 }
 
@@ -492,16 +494,16 @@ mod tests {
     /// waiting for.
     #[test]
     fn reset_streams_leave_no_state() {
-        let mut state: State<String> = State::new(DeferredBytes::default());
+        let mut state: ConnectionState<String> = ConnectionState::new(DeferredBytes::default());
         state.window = 0;
         let mut cx = Context::from_waker(Waker::noop());
         for id in (1..100_000).step_by(2) {
-            let inbound = Inbound::Pieces(VecDeque::new(), None);
+            let inbound = Inbound::Chunks(VecDeque::new(), None);
             state.streams.insert(id, Stream::new(inbound, 100, None));
             assert!(state.poll_send_capacity(id, 10, &mut cx).is_pending());
-            state.reset(id, Reason::Refused);
+            state.reset(id, ErrorCode::Refused);
         }
-        assert!(state.waiting.len() <= WAITING_MIN + 1);
-        assert!(state.cut.len() <= CUT_MAX);
+        assert!(state.blocked_streams.len() <= PRUNE_LENGTH_MIN + 1);
+        assert!(state.half_closed.len() <= HALF_CLOSED_MAX);
     }
 }

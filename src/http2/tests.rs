@@ -15,42 +15,46 @@ use std::{
         atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll},
+    time::Duration,
 };
 
-use http::HeaderMap;
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Frame;
+use tokio::sync::watch;
+use tonic::body::Body;
 
 use super::{
     limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     *,
 };
 
-/// Service that echoes requests. The path selects the behavior; see `answer` and `begin`.
+/// Service that echoes requests. The path selects the behavior; see `respond` and `begin`.
 #[derive(Clone, Default, Debug)]
 struct Echo {
-    short: Arc<AtomicUsize>,
-    general: Arc<AtomicUsize>,
+    fast_calls: Arc<AtomicUsize>,
+    slow_calls: Arc<AtomicUsize>,
     /// Number of running calls.
     waiting: Arc<AtomicUsize>,
-    asked: handled::Asked,
-    ends: handled::Ends,
+    pending: handled::PendingMessages,
+    ends: handled::Closers,
     /// Reasons sent to disconnected clients.
-    sent_away: Arc<Mutex<Vec<String>>>,
+    disconnect_reasons: Arc<Mutex<Vec<String>>>,
 }
 
 /// Increments a counter until it is dropped.
 #[derive(Debug)]
-struct Counted(Arc<AtomicUsize>);
+struct CallGuard(Arc<AtomicUsize>);
 
-impl Counted {
+impl CallGuard {
     fn new(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(count))
     }
 }
 
-impl Drop for Counted {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -66,14 +70,14 @@ impl CallPlan for String {
     type Error = ();
 }
 
-impl Serve for Echo {
+impl CallService for Echo {
     type Plan = String;
-    type Held = ();
+    type Permit = ();
 
     fn plan(&self, header: &RequestHeader) -> Option<String> {
         let path = header.uri.path();
-        let short = path.starts_with("/short") || path.starts_with("/stream");
-        short.then(|| path.to_owned())
+        let fast_calls = path.starts_with("/short") || path.starts_with("/stream");
+        fast_calls.then(|| path.to_owned())
     }
 
     fn begin(
@@ -84,52 +88,55 @@ impl Serve for Echo {
         if &message[..] == b"odd" {
             return Err(message);
         }
-        self.short.fetch_add(1, Ordering::Relaxed);
-        let counted = Counted::new(&self.waiting);
+        self.fast_calls.fetch_add(1, Ordering::Relaxed);
+        let counted = CallGuard::new(&self.waiting);
         let (waits, large) = (plan == "/short/wait", plan == "/short/large");
         Ok(async move {
             let _counted = counted;
             if waits {
                 std::future::pending::<()>().await;
             }
-            let answer = match large {
+            let response = match large {
                 true => framed(&vec![7; 100_000]),
                 false => framed(&message),
             };
-            (Reply::Message(answer), ())
+            (Reply::Message(response), ())
         })
     }
 
     fn stream_handler(&self, plan: &String) -> Option<Box<dyn StreamHandler<String>>> {
-        let handler = || handled::EchoHandler::new(&self.waiting, &self.asked, &self.ends);
+        let handler = || handled::EchoHandler::new(&self.waiting, &self.pending, &self.ends);
         plan.starts_with("/stream")
             .then(|| Box::new(handler()) as _)
     }
 
-    fn answer(
+    fn respond(
         &self,
         request: Request<Body>,
     ) -> impl Future<Output = (Response<Body>, ())> + Send + 'static {
-        let answer = self.clone().general(request);
-        async { (answer.await, ()) }
+        let response = self.clone().slow_path(request);
+        async { (response.await, ()) }
     }
 
-    fn on_sent_away(&self, reason: &str) {
-        self.sent_away.lock().unwrap().push(reason.to_owned());
+    fn on_disconnect(&self, reason: &str) {
+        self.disconnect_reasons
+            .lock()
+            .unwrap()
+            .push(reason.to_owned());
     }
 }
 
 impl Echo {
-    async fn general(self, request: Request<Body>) -> Response<Body> {
-        self.general.fetch_add(1, Ordering::Relaxed);
-        let _counted = Counted::new(&self.waiting);
+    async fn slow_path(self, request: Request<Body>) -> Response<Body> {
+        self.slow_calls.fetch_add(1, Ordering::Relaxed);
+        let _counted = CallGuard::new(&self.waiting);
         match request.uri().path() {
             "/wait" => std::future::pending().await,
             "/early" => Response::new(Body::new(Full::new(Bytes::from_static(b"early")))),
-            "/broken" => Response::new(Body::new(Breaks)),
+            "/broken" => Response::new(Body::new(FailingBody)),
             "/large" => Response::new(Body::new(Full::new(Bytes::from(vec![7; 3_000_000])))),
             _ => {
-                let mut response = Response::new(Body::new(Trailing(request.into_body())));
+                let mut response = Response::new(Body::new(TrailerBody(request.into_body())));
                 let value = http::HeaderValue::from_static("b");
                 response.headers_mut().insert("a", value);
                 response
@@ -139,9 +146,9 @@ impl Echo {
 }
 
 /// Body that appends trailers.
-struct Trailing(Body);
+struct TrailerBody(Body);
 
-impl hyper::body::Body for Trailing {
+impl hyper::body::Body for TrailerBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -161,9 +168,9 @@ impl hyper::body::Body for Trailing {
 }
 
 /// Body that returns an error.
-struct Breaks;
+struct FailingBody;
 
-impl hyper::body::Body for Breaks {
+impl hyper::body::Body for FailingBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -175,11 +182,11 @@ impl hyper::body::Body for Breaks {
     }
 }
 
-fn rules() -> Rules {
-    Rules {
+fn config() -> ConnectionConfig {
+    ConnectionConfig {
         streams_max: 100,
-        ping_apart_min: Duration::from_secs(5),
-        ping_after: None,
+        ping_interval_min: Duration::from_secs(5),
+        keepalive_interval: None,
         ping_timeout: Duration::from_secs(5),
         deferred: DeferredBytes::default(),
     }

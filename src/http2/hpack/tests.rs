@@ -23,7 +23,7 @@ fn shown(fields: &[Field]) -> Vec<(String, String)> {
         Name::Authority => ":authority".to_owned(),
         Name::Path => ":path".to_owned(),
         Name::Header(name) => name.as_str().to_owned(),
-        Name::Odd => "?".to_owned(),
+        Name::Invalid => "?".to_owned(),
     };
     let value = |value: &Option<HeaderValue>| match value {
         Some(value) => value.to_str().unwrap().to_owned(),
@@ -70,7 +70,7 @@ fn rfc_7541_request_examples_are_decoded() {
         for (block, expected) in blocks.iter().zip([&first[..], &second, &third]) {
             let fields = decoder.read(&hex(block), LIST_MAX).unwrap();
             assert_eq!(shown(&fields.list), pairs(expected));
-            assert!(fields.changed && !fields.over);
+            assert!(fields.changed && !fields.truncated);
         }
         assert_eq!(decoder.bytes, 164, "as the rule counts it");
     }
@@ -110,7 +110,7 @@ fn malformed_header_blocks_are_rejected() {
     ];
     for block in blocks {
         let read = Decoder::new().read(&hex(block), LIST_MAX);
-        assert_eq!(read.err(), Some(Unreadable), "{block}");
+        assert_eq!(read.err(), Some(DecodeError), "{block}");
     }
 }
 
@@ -132,10 +132,10 @@ fn fields_beyond_the_limit_are_left_out() {
     let mut decoder = Decoder::new();
     let block = hex("40016101 31 40016201 32");
     let fields = decoder.read(&block, 67).unwrap();
-    assert!(fields.over);
+    assert!(fields.truncated);
     assert_eq!(shown(&fields.list), pairs(&[("a", "1")]));
     assert_eq!(decoder.table.len(), 2);
-    assert!(!decoder.read(&hex("bebf"), 68).unwrap().over);
+    assert!(!decoder.read(&hex("bebf"), 68).unwrap().truncated);
 }
 
 /// Goal: blocks from the encoder decode to the original fields, repeatedly and with any table size
@@ -148,7 +148,7 @@ fn our_own_blocks_are_read_back() {
     let long = "x".repeat(300);
     headers.insert("grpc-message", HeaderValue::from_str(&long).unwrap());
     headers.insert("connection", HeaderValue::from_static("close"));
-    let well = crate::framing::well();
+    let well = crate::framing::ok_trailers();
     for small in [None, Some(0), Some(4096), Some(100)] {
         let (mut encoder, mut decoder) = (Encoder::default(), Decoder::new());
         let mut read = |out: &BytesMut| {
@@ -160,11 +160,11 @@ fn our_own_blocks_are_read_back() {
                 encoder.on_table_size(bytes);
             }
             let mut out = BytesMut::new();
-            encoder.put_well_header(&mut out);
+            encoder.put_ok_header(&mut out);
             // The decoder has no name for `:status`, which only responses have.
             assert_eq!(read(&out), pairs(&[("?", "200"), ("content-type", GRPC)]));
             let trailers: [fn(&mut Encoder, &mut BytesMut, &HeaderMap); 2] = [
-                |encoder, out, _| encoder.put_well_trailers(out),
+                |encoder, out, _| encoder.put_ok_trailers(out),
                 Encoder::put_trailers,
             ];
             for put in trailers {

@@ -7,25 +7,25 @@ use bytes::BytesMut;
 use super::{super::frame::*, raw::*, *};
 
 /// Messages that wait for a response.
-pub type Asked = Arc<Mutex<Vec<(Vec<u8>, Arc<dyn ResponseSink<(), ()>>)>>>;
+pub type PendingMessages = Arc<Mutex<Vec<(Vec<u8>, Arc<dyn ResponseSink<(), ()>>)>>>;
 
 /// Callbacks that end the open streams.
-pub type Ends = Arc<Mutex<Vec<Arc<dyn StreamCloser<()>>>>>;
+pub type Closers = Arc<Mutex<Vec<Arc<dyn StreamCloser<()>>>>>;
 
 /// Handler that echoes each message when the test delivers the response.
 #[derive(Debug)]
 pub struct EchoHandler {
-    _counted: Counted,
-    asked: Asked,
-    ends: Ends,
+    _counted: CallGuard,
+    pending: PendingMessages,
+    ends: Closers,
     last: Vec<u8>,
 }
 
 impl EchoHandler {
-    pub fn new(waiting: &Arc<AtomicUsize>, asked: &Asked, ends: &Ends) -> Self {
+    pub fn new(waiting: &Arc<AtomicUsize>, pending: &PendingMessages, ends: &Closers) -> Self {
         Self {
-            _counted: Counted::new(waiting),
-            asked: Arc::clone(asked),
+            _counted: CallGuard::new(waiting),
+            pending: Arc::clone(pending),
             ends: Arc::clone(ends),
             last: Vec::new(),
         }
@@ -52,7 +52,7 @@ impl StreamHandler<String> for EchoHandler {
         trailers("ended", b"")
     }
 
-    fn ask(
+    fn on_message(
         &mut self,
         message: &[u8],
         listener: &Arc<dyn ResponseSink<(), ()>>,
@@ -61,14 +61,18 @@ impl StreamHandler<String> for EchoHandler {
             return Err(trailers("refused", b""));
         }
         self.last = message.to_vec();
-        let mut asked = self.asked.lock().unwrap();
-        asked.push((message.to_vec(), Arc::clone(listener)));
+        let mut pending = self.pending.lock().unwrap();
+        pending.push((message.to_vec(), Arc::clone(listener)));
         Ok(())
     }
 
-    fn tell(&mut self, answer: Result<(), ()>, out: &mut BytesMut) -> Result<(), HeaderMap> {
+    fn encode_response(
+        &mut self,
+        response: Result<(), ()>,
+        out: &mut BytesMut,
+    ) -> Result<(), HeaderMap> {
         out.extend_from_slice(b"what a failure leaves");
-        answer.map_err(|_| trailers("failed", b""))?;
+        response.map_err(|_| trailers("failed", b""))?;
         out.truncate(out.len() - b"what a failure leaves".len());
         out.extend_from_slice(&super::framed(&self.last));
         Ok(())
@@ -79,41 +83,44 @@ impl StreamHandler<String> for EchoHandler {
     }
 }
 
-impl Raw {
+impl RawClient {
     /// Waits for the only message being processed.
-    async fn asked(&self) -> (Vec<u8>, Arc<dyn ResponseSink<(), ()>>) {
-        let asked = async {
+    async fn pending(&self) -> (Vec<u8>, Arc<dyn ResponseSink<(), ()>>) {
+        let pending = async {
             loop {
-                if let Some(asked) = self.echo.asked.lock().unwrap().pop() {
-                    return asked;
+                if let Some(pending) = self.echo.pending.lock().unwrap().pop() {
+                    return pending;
                 }
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let asked = tokio::time::timeout(TIMEOUT, asked).await;
-        let asked = asked.expect("a question");
-        assert!(self.echo.asked.lock().unwrap().is_empty(), "one at a time");
-        asked
+        let pending = tokio::time::timeout(TIMEOUT, pending).await;
+        let pending = pending.expect("a question");
+        assert!(
+            self.echo.pending.lock().unwrap().is_empty(),
+            "one at a time"
+        );
+        pending
     }
 
     /// Waits for this message and responds to it.
-    async fn answers(&self, message: &[u8]) {
-        let (asked, listener) = self.asked().await;
-        assert_eq!(asked, message);
+    async fn respond_to(&self, message: &[u8]) {
+        let (pending, listener) = self.pending().await;
+        assert_eq!(pending, message);
         listener.on_response(Ok(()));
     }
 
-    async fn opens(said: &[(u16, u32)]) -> Self {
-        let mut raw = Self::begin(said).await;
-        raw.says(&open(1, "/stream", false)).await;
-        let header = raw.hears().await;
+    async fn open_stream(text: &[(u16, u32)]) -> Self {
+        let mut raw = Self::begin(text).await;
+        raw.send(&open(1, "/stream", false)).await;
+        let header = raw.receive().await;
         assert_eq!((header.kind, header.flags), (HEADERS, END_HEADERS));
         raw.decoder.read(&header.payload, 1 << 16).unwrap();
         raw
     }
 
     async fn expect_trailers(&mut self, text: &str, rest: usize) {
-        let end = self.hears().await;
+        let end = self.receive().await;
         assert_eq!((end.kind, end.flags), (HEADERS, END_HEADERS | END_STREAM));
         let fields = self.decoder.read(&end.payload, 1 << 16).unwrap().list;
         let values = fields.into_iter().map(|field| field.value.unwrap());
@@ -130,19 +137,25 @@ async fn messages_are_answered_in_turn() {
     let messages = [&b"one"[..], b"", b"three"];
     let words = messages.map(framed).concat();
     for cut in 0..=words.len() {
-        let mut raw = Raw::opens(&[]).await;
-        raw.says(&frame(DATA, 0, 1, &words[..cut])).await;
+        let mut raw = RawClient::open_stream(&[]).await;
+        raw.send(&frame(DATA, 0, 1, &words[..cut])).await;
         if cut > framed(b"one").len() {
-            raw.answers(b"one").await;
-            assert_eq!(raw.hears().await, came(DATA, 0, 1, &framed(b"one")));
+            raw.respond_to(b"one").await;
+            assert_eq!(
+                raw.receive().await,
+                received_frame(DATA, 0, 1, &framed(b"one"))
+            );
         }
         let padded = [&[2][..], &words[cut..], &[0; 2]].concat();
-        raw.says(&frame(DATA, END_STREAM | PADDED, 1, &padded))
+        raw.send(&frame(DATA, END_STREAM | PADDED, 1, &padded))
             .await;
         let answered = usize::from(cut > framed(b"one").len());
         for message in &messages[answered..] {
-            raw.answers(message).await;
-            assert_eq!(raw.hears().await, came(DATA, 0, 1, &framed(message)));
+            raw.respond_to(message).await;
+            assert_eq!(
+                raw.receive().await,
+                received_frame(DATA, 0, 1, &framed(message))
+            );
         }
         raw.expect_trailers("over", 0).await;
         raw.expect_no_frame().await;
@@ -152,50 +165,53 @@ async fn messages_are_answered_in_turn() {
 
 #[tokio::test]
 async fn responses_wait_for_the_send_window() {
-    let mut raw = Raw::opens(&[(setting::INITIAL_WINDOW_SIZE, 10)]).await;
+    let mut raw = RawClient::open_stream(&[(setting::INITIAL_WINDOW_SIZE, 10)]).await;
     let words = [framed(b"first"), framed(b"second")].concat();
-    raw.says(&frame(DATA, END_STREAM, 1, &words)).await;
-    raw.answers(b"first").await;
-    assert_eq!(raw.hears().await, came(DATA, 0, 1, &framed(b"first")));
-    raw.answers(b"second").await;
+    raw.send(&frame(DATA, END_STREAM, 1, &words)).await;
+    raw.respond_to(b"first").await;
+    assert_eq!(
+        raw.receive().await,
+        received_frame(DATA, 0, 1, &framed(b"first"))
+    );
+    raw.respond_to(b"second").await;
     raw.expect_no_frame().await;
-    raw.says(&window(1, 4)).await;
-    assert_eq!(raw.hears().await.payload, framed(b"second")[..4]);
-    raw.says(&window(1, 100)).await;
-    assert_eq!(raw.hears().await.payload, framed(b"second")[4..]);
+    raw.send(&window(1, 4)).await;
+    assert_eq!(raw.receive().await.payload, framed(b"second")[..4]);
+    raw.send(&window(1, 100)).await;
+    assert_eq!(raw.receive().await.payload, framed(b"second")[4..]);
     raw.expect_trailers("over", 0).await;
 }
 
 /// Goal: unprocessed messages are limited by the window. A single message may exceed it.
 #[tokio::test]
 async fn unprocessed_messages_occupy_the_window() {
-    let mut raw = Raw::opens(&[]).await;
-    raw.says(&window(1, 1 << 24)).await;
-    raw.says(&window(0, 1 << 24)).await;
+    let mut raw = RawClient::open_stream(&[]).await;
+    raw.send(&window(1, 1 << 24)).await;
+    raw.send(&window(0, 1 << 24)).await;
     let long = framed(&[7; 1_500_000]);
-    let mut given = STREAM_WINDOW_BYTES as usize;
+    let mut provided = STREAM_WINDOW_BYTES as usize;
     let mut updates = 0;
     for piece in long.chunks(16_000) {
-        while given < piece.len() {
-            let more = raw.hears().await;
+        while provided < piece.len() {
+            let more = raw.receive().await;
             assert_eq!((more.kind, more.stream), (WINDOW_UPDATE, 1));
-            given += u32::from_be_bytes(more.payload[..].try_into().unwrap()) as usize;
+            provided += u32::from_be_bytes(more.payload[..].try_into().unwrap()) as usize;
             updates += 1;
         }
-        given -= piece.len();
-        raw.says(&frame(DATA, 0, 1, piece)).await;
+        provided -= piece.len();
+        raw.send(&frame(DATA, 0, 1, piece)).await;
     }
     assert!(updates > 0);
-    let (_, listener) = raw.asked().await;
+    let (_, listener) = raw.pending().await;
     // The stream is now processing that message.
-    while given >= 16_000 {
-        given -= 16_000;
-        raw.says(&frame(DATA, 0, 1, &[0; 16_000])).await;
+    while provided >= 16_000 {
+        provided -= 16_000;
+        raw.send(&frame(DATA, 0, 1, &[0; 16_000])).await;
     }
     let mut before = 0;
     loop {
-        raw.says(&frame(PING, 0, 0, b"anythin?")).await;
-        let next = raw.hears().await;
+        raw.send(&frame(PING, 0, 0, b"anythin?")).await;
+        let next = raw.receive().await;
         if next.kind == PING {
             break;
         }
@@ -204,31 +220,31 @@ async fn unprocessed_messages_occupy_the_window() {
     }
     assert!(before <= 1, "only what belongs to the long message");
     listener.on_response(Ok(()));
-    let mut came = 0;
-    while came < long.len() {
-        let next = raw.hears().await;
-        came += if next.kind == DATA {
+    let mut received_frame = 0;
+    while received_frame < long.len() {
+        let next = raw.receive().await;
+        received_frame += if next.kind == DATA {
             next.payload.len()
         } else {
             0
         };
     }
-    raw.asked().await; // The next message, which is empty.
-    raw.leaves().await;
+    raw.pending().await; // The next message, which is empty.
+    raw.disconnect().await;
 }
 
 /// Goal: a stream ends exactly once, whatever the reason, and its running call is cancelled.
 #[tokio::test]
 async fn streams_end_by_errors_and_by_their_clients() {
-    let mut raw = Raw::opens(&[]).await;
+    let mut raw = RawClient::open_stream(&[]).await;
     let words = [&framed(b"one")[..], &[1, 0, 0, 0, 1, 9]].concat();
-    raw.says(&frame(DATA, 0, 1, &words)).await;
-    raw.answers(b"one").await;
-    assert_eq!(raw.hears().await.kind, DATA);
+    raw.send(&frame(DATA, 0, 1, &words)).await;
+    raw.respond_to(b"one").await;
+    assert_eq!(raw.receive().await.kind, DATA);
     raw.expect_trailers("over", 6).await; // a compressed message
-    raw.expect_reset(1, Reason::NoError).await;
+    raw.expect_reset(1, ErrorCode::NoError).await;
 
-    for (at, (said, text, rest)) in [
+    for (at, (sent, text, rest)) in [
         (framed(b"refused"), "refused", 0),
         (Bytes::from_static(&[0, 0, 0, 0, 3, 1]), "over", 6), // truncated
         (Bytes::from_static(&[0, 9, 0, 0, 0, 1]), "over", 6), // too long
@@ -237,60 +253,60 @@ async fn streams_end_by_errors_and_by_their_clients() {
     .enumerate()
     {
         let stream = at as u32 * 2 + 3;
-        raw.says(&open(stream, "/stream", false)).await;
-        let header = raw.hears().await;
+        raw.send(&open(stream, "/stream", false)).await;
+        let header = raw.receive().await;
         raw.decoder.read(&header.payload, 1 << 16).unwrap();
-        raw.says(&frame(DATA, END_STREAM, stream, &said)).await;
+        raw.send(&frame(DATA, END_STREAM, stream, &sent)).await;
         raw.expect_trailers(text, rest).await;
     }
     raw.wait_for_running_calls(0).await;
 
-    raw.says(&open(9, "/stream", false)).await;
-    let header = raw.hears().await;
+    raw.send(&open(9, "/stream", false)).await;
+    let header = raw.receive().await;
     raw.decoder.read(&header.payload, 1 << 16).unwrap();
     let words = [framed(b"one"), framed(b"two")].concat();
-    raw.says(&frame(DATA, 0, 9, &words)).await;
-    let (_, listener) = raw.asked().await;
+    raw.send(&frame(DATA, 0, 9, &words)).await;
+    let (_, listener) = raw.pending().await;
     listener.on_response(Err(()));
     raw.expect_trailers("failed", 0).await;
-    raw.expect_reset(9, Reason::NoError).await;
+    raw.expect_reset(9, ErrorCode::NoError).await;
 
-    raw.says(&open(11, "/stream", false)).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    raw.says(&frame(DATA, 0, 11, &framed(b"one"))).await;
-    let (_, listener) = raw.asked().await;
-    raw.says(&frame(RST_STREAM, 0, 11, &[0, 0, 0, 8])).await;
+    raw.send(&open(11, "/stream", false)).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    raw.send(&frame(DATA, 0, 11, &framed(b"one"))).await;
+    let (_, listener) = raw.pending().await;
+    raw.send(&frame(RST_STREAM, 0, 11, &[0, 0, 0, 8])).await;
     raw.wait_for_running_calls(0).await;
     listener.on_response(Ok(()));
     raw.expect_no_frame().await;
     // Trailers end a stream like its last data. A stream without data is not a stream of messages.
-    raw.says(&open(13, "/stream", false)).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    raw.says(&frame(HEADERS, 5, 13, b"\x00\x01a\x01b")).await;
-    assert_eq!(raw.hears().await.flags, END_HEADERS | END_STREAM);
-    raw.says(&open(15, "/stream", true)).await;
+    raw.send(&open(13, "/stream", false)).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    raw.send(&frame(HEADERS, 5, 13, b"\x00\x01a\x01b")).await;
+    assert_eq!(raw.receive().await.flags, END_HEADERS | END_STREAM);
+    raw.send(&open(15, "/stream", true)).await;
     assert_eq!(raw.expect_response(15).await, b"");
-    raw.leaves().await;
+    raw.disconnect().await;
 }
 
 /// Goal: a stream ends when the member ends it, also while a message is being processed.
 #[tokio::test]
 async fn streams_end_from_outside() {
-    let mut raw = Raw::begin(&[]).await;
+    let mut raw = RawClient::begin(&[]).await;
     for (stream, asks) in [(1, false), (3, true)] {
-        raw.says(&open(stream, "/stream", false)).await;
-        let header = raw.hears().await;
+        raw.send(&open(stream, "/stream", false)).await;
+        let header = raw.receive().await;
         raw.decoder.read(&header.payload, 1 << 16).unwrap();
         if asks {
-            raw.says(&frame(DATA, 0, stream, &framed(b"one"))).await;
-            raw.asked().await;
+            raw.send(&frame(DATA, 0, stream, &framed(b"one"))).await;
+            raw.pending().await;
         }
         let end = raw.echo.ends.lock().unwrap().pop().unwrap();
         end.end(());
         raw.expect_trailers("ended", 0).await;
-        raw.expect_reset(stream, Reason::NoError).await;
+        raw.expect_reset(stream, ErrorCode::NoError).await;
         end.end(()); // no effect on an ended stream
     }
     raw.wait_for_running_calls(0).await;
-    raw.leaves().await;
+    raw.disconnect().await;
 }

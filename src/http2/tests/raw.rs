@@ -28,7 +28,7 @@ pub struct ReceivedFrame {
     pub payload: Vec<u8>,
 }
 
-pub struct Raw {
+pub struct RawClient {
     pub socket: DuplexStream,
     pub echo: Echo,
     pub stop: watch::Sender<bool>,
@@ -74,14 +74,14 @@ pub fn call(stream: u32, path: &str, message: &[u8]) -> Vec<u8> {
     [open(stream, path, false), data].concat()
 }
 
-impl Raw {
+impl RawClient {
     /// Creates a client that has sent nothing.
-    pub fn silent(rules: Rules) -> Self {
+    pub fn silent(config: ConnectionConfig) -> Self {
         let (near, far) = duplex(PIPE_BYTES);
         let (stop, stopped) = watch::channel(false);
         let echo = Echo::default();
-        let deferred = rules.deferred.clone();
-        let server = serve(near, Vec::new(), echo.clone(), rules, stopped);
+        let deferred = config.deferred.clone();
+        let server = serve(near, Vec::new(), echo.clone(), config, stopped);
         Self {
             socket: far,
             echo,
@@ -93,17 +93,17 @@ impl Raw {
     }
 
     /// Creates a client that has sent these settings and received those of the server.
-    pub async fn begin(said: &[(u16, u32)]) -> Self {
-        let mut raw = Self::silent(rules());
-        raw.says(&[PREFACE.to_vec(), settings(said)].concat()).await;
-        assert_eq!(raw.hears().await.kind, SETTINGS);
-        let more = raw.hears().await;
+    pub async fn begin(text: &[(u16, u32)]) -> Self {
+        let mut raw = Self::silent(config());
+        raw.send(&[PREFACE.to_vec(), settings(text)].concat()).await;
+        assert_eq!(raw.receive().await.kind, SETTINGS);
+        let more = raw.receive().await;
         assert_eq!((more.kind, more.stream), (WINDOW_UPDATE, 0));
-        assert_eq!(raw.hears().await, came(SETTINGS, ACK, 0, &[]));
+        assert_eq!(raw.receive().await, received_frame(SETTINGS, ACK, 0, &[]));
         raw
     }
 
-    pub async fn says(&mut self, bytes: &[u8]) {
+    pub async fn send(&mut self, bytes: &[u8]) {
         let wrote = tokio::time::timeout(TIMEOUT, self.socket.write_all(bytes)).await;
         wrote.expect("it is read").unwrap();
     }
@@ -116,25 +116,33 @@ impl Raw {
             let header = FrameHeader::read(&header).unwrap();
             let mut payload = vec![0; header.length];
             self.socket.read_exact(&mut payload).await.unwrap();
-            Some(came(header.kind, header.flags, header.stream, &payload))
+            Some(received_frame(
+                header.kind,
+                header.flags,
+                header.stream,
+                &payload,
+            ))
         };
         let read = tokio::time::timeout(TIMEOUT, read).await;
         read.expect("a frame or the end")
     }
 
-    pub async fn hears(&mut self) -> ReceivedFrame {
+    pub async fn receive(&mut self) -> ReceivedFrame {
         self.next().await.expect("not the end yet")
     }
 
     /// Verifies that no frame but the reply to a ping arrives.
     pub async fn expect_no_frame(&mut self) {
-        self.says(&frame(PING, 0, 0, b"anythin?")).await;
-        assert_eq!(self.hears().await, came(PING, ACK, 0, b"anythin?"));
+        self.send(&frame(PING, 0, 0, b"anythin?")).await;
+        assert_eq!(
+            self.receive().await,
+            received_frame(PING, ACK, 0, b"anythin?")
+        );
     }
 
     /// Returns the data of a response, and verifies its headers and trailers.
     pub async fn expect_response(&mut self, stream: u32) -> Vec<u8> {
-        let header = self.hears().await;
+        let header = self.receive().await;
         assert_eq!(
             (header.kind, header.flags, header.stream),
             (HEADERS, END_HEADERS, stream)
@@ -142,7 +150,7 @@ impl Raw {
         self.decoder.read(&header.payload, 1 << 16).unwrap();
         let mut data = Vec::new();
         loop {
-            let next = self.hears().await;
+            let next = self.receive().await;
             assert_eq!(next.stream, stream);
             if next.kind == HEADERS {
                 assert_eq!(next.flags, END_HEADERS | END_STREAM);
@@ -156,7 +164,7 @@ impl Raw {
     }
 
     /// Verifies that the connection is closed with this error code.
-    pub async fn expect_goaway(&mut self, reason: Reason) {
+    pub async fn expect_goaway(&mut self, reason: ErrorCode) {
         let mut last = None;
         while let Some(next) = self.next().await {
             last = Some(next);
@@ -171,13 +179,13 @@ impl Raw {
     }
 
     /// Verifies that a stream is reset with this error code.
-    pub async fn expect_reset(&mut self, stream: u32, reason: Reason) {
-        let expected = came(RST_STREAM, 0, stream, &(reason as u32).to_be_bytes());
-        assert_eq!(self.hears().await, expected);
+    pub async fn expect_reset(&mut self, stream: u32, reason: ErrorCode) {
+        let expected = received_frame(RST_STREAM, 0, stream, &(reason as u32).to_be_bytes());
+        assert_eq!(self.receive().await, expected);
     }
 
     /// Disconnects and verifies that all calls end.
-    pub async fn leaves(self) {
+    pub async fn disconnect(self) {
         drop(self.socket);
         self.server.await.unwrap();
         let waiting = async {
@@ -201,7 +209,7 @@ impl Raw {
     }
 }
 
-pub fn came(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> ReceivedFrame {
+pub fn received_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> ReceivedFrame {
     ReceivedFrame {
         kind,
         flags,

@@ -7,38 +7,38 @@ use super::{super::frame::*, raw::*, *};
 async fn connections_end_for_the_right_reason() {
     let huge = [0, 0, 0x40, 0, 0xff];
     let setting = |name: u16, value: u32| settings(&[(name, value)]);
-    let cases: Vec<(&str, Vec<u8>, Reason)> = vec![
+    let cases: Vec<(&str, Vec<u8>, ErrorCode)> = vec![
         (
             "data on no stream",
             frame(DATA, 0, 0, b"x"),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "data on an idle stream",
             frame(DATA, 0, 1, b"x"),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "more padding than data",
             { [open(1, "/wait", false), frame(DATA, PADDED, 1, b"\x05abc")].concat() },
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
-        ("a stream of ours", open(2, "/", true), Reason::Protocol),
-        ("no stream", open(0, "/", true), Reason::Protocol),
+        ("a stream of ours", open(2, "/", true), ErrorCode::Protocol),
+        ("no stream", open(0, "/", true), ErrorCode::Protocol),
         (
             "a stream of before",
             { [open(5, "/wait", true), open(3, "/", true)].concat() },
-            Reason::StreamClosed,
+            ErrorCode::StreamClosed,
         ),
         (
             "an unreadable block",
             frame(HEADERS, END_HEADERS, 1, &[0x80]),
-            Reason::Compression,
+            ErrorCode::Compression,
         ),
         (
             "something within a block",
             { [frame(HEADERS, 0, 1, &[0x83]), frame(PING, 0, 0, &[0; 8])].concat() },
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "the rest of another block",
@@ -49,12 +49,12 @@ async fn connections_end_for_the_right_reason() {
                 ]
                 .concat()
             },
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "the rest of no block",
             frame(CONTINUATION, 4, 1, &[]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "empty rests",
@@ -65,7 +65,7 @@ async fn connections_end_for_the_right_reason() {
                 ]
                 .concat()
             },
-            Reason::EnhanceYourCalm,
+            ErrorCode::EnhanceYourCalm,
         ),
         (
             "an endless block",
@@ -73,12 +73,12 @@ async fn connections_end_for_the_right_reason() {
                 let rest = frame(CONTINUATION, 0, 1, &[0; 16_000]);
                 [frame(HEADERS, 0, 1, &[0x83]), rest.repeat(135)].concat()
             },
-            Reason::EnhanceYourCalm,
+            ErrorCode::EnhanceYourCalm,
         ),
         (
             "a priority of no stream",
             frame(PRIORITY, 0, 0, &[0; 5]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a stream that depends on itself",
@@ -86,107 +86,115 @@ async fn connections_end_for_the_right_reason() {
                 let block = [&[0, 0, 0, 1, 0][..], &block("/")].concat();
                 frame(HEADERS, END_HEADERS | PRIORITIZED, 1, &block)
             },
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a reset of an idle stream",
             frame(RST_STREAM, 0, 1, &[0; 4]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a short reset",
             { [open(1, "/wait", true), frame(RST_STREAM, 0, 1, &[0; 3])].concat() },
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
         (
             "settings of a stream",
             frame(SETTINGS, 0, 1, &[]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "odd settings",
             frame(SETTINGS, 0, 0, &[0; 5]),
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
         (
             "taken settings",
             frame(SETTINGS, ACK, 0, &[0; 6]),
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
-        ("a push", setting(setting::ENABLE_PUSH, 2), Reason::Protocol),
+        (
+            "a push",
+            setting(setting::ENABLE_PUSH, 2),
+            ErrorCode::Protocol,
+        ),
         (
             "short frames",
             setting(setting::MAX_FRAME_SIZE, 16_383),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "long frames",
             setting(setting::MAX_FRAME_SIZE, 1 << 24),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a wide window",
             { setting(setting::INITIAL_WINDOW_SIZE, 1 << 31) },
-            Reason::FlowControl,
+            ErrorCode::FlowControl,
         ),
         (
             "a flood of settings",
             settings(&[]).repeat(1000),
-            Reason::EnhanceYourCalm,
+            ErrorCode::EnhanceYourCalm,
         ),
         (
             "a promise",
             frame(PUSH_PROMISE, 4, 1, &[0; 4]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a ping of a stream",
             frame(PING, 0, 1, &[0; 8]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a short ping",
             frame(PING, 0, 0, &[0; 7]),
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
         (
             "a short farewell",
             frame(GOAWAY, 0, 0, &[0; 7]),
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
         (
             "a farewell of a stream",
             frame(GOAWAY, 0, 1, &[0; 8]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
-        ("no more window", window(0, 0), Reason::Protocol),
+        ("no more window", window(0, 0), ErrorCode::Protocol),
         (
             "too much window",
             window(0, 0x7fff_ffff),
-            Reason::FlowControl,
+            ErrorCode::FlowControl,
         ),
-        ("window of an idle stream", window(1, 1), Reason::Protocol),
+        (
+            "window of an idle stream",
+            window(1, 1),
+            ErrorCode::Protocol,
+        ),
         (
             "a short window",
             frame(WINDOW_UPDATE, 0, 0, &[0; 3]),
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
         (
             "a frame that is too long",
             [&huge[2..], &[0; 20]].concat(),
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
     ];
     for (what, bytes, reason) in cases {
-        let mut raw = Raw::begin(&[]).await;
+        let mut raw = RawClient::begin(&[]).await;
         let bytes = match what {
             "a frame that is too long" => frame(DATA, 0, 1, &[0; 16_385]),
             _ => bytes,
         };
         println!("{what}");
-        raw.says(&bytes).await;
+        raw.send(&bytes).await;
         raw.expect_goaway(reason).await;
-        raw.leaves().await;
+        raw.disconnect().await;
     }
 }
 
@@ -199,62 +207,70 @@ async fn streams_end_for_the_right_reason() {
         let header = frame(HEADERS, END_HEADERS, 1, &long);
         [header, frame(DATA, END_STREAM, 1, data)].concat()
     };
-    let cases: Vec<(&str, Vec<u8>, Reason)> = vec![
+    let cases: Vec<(&str, Vec<u8>, ErrorCode)> = vec![
         (
             "no method",
             frame(HEADERS, 5, 1, &[0x86, 0x84]),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
-        ("two paths", frame(HEADERS, 5, 1, &pseudo), Reason::Protocol),
-        ("less than was said", with_length(b"abc"), Reason::Protocol),
+        (
+            "two paths",
+            frame(HEADERS, 5, 1, &pseudo),
+            ErrorCode::Protocol,
+        ),
+        (
+            "less than was said",
+            with_length(b"abc"),
+            ErrorCode::Protocol,
+        ),
         (
             "more than was said",
             with_length(b"abcde"),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "a short priority",
             { [open(1, "/wait", true), frame(PRIORITY, 0, 1, &[0; 4])].concat() },
-            Reason::FrameSize,
+            ErrorCode::FrameSize,
         ),
         (
             "no more window",
             [open(1, "/wait", true), window(1, 0)].concat(),
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "too much window",
             { [open(1, "/wait", true), window(1, 0x7fff_ffff)].concat() },
-            Reason::FlowControl,
+            ErrorCode::FlowControl,
         ),
         (
             "data behind the end",
             { [open(1, "/wait", true), frame(DATA, 0, 1, b"x")].concat() },
-            Reason::StreamClosed,
+            ErrorCode::StreamClosed,
         ),
         (
             "trailers behind the end",
             { [open(1, "/wait", true), open(1, "/", true)].concat() },
-            Reason::StreamClosed,
+            ErrorCode::StreamClosed,
         ),
         (
             "trailers that do not end",
             { [open(1, "/wait", false), frame(HEADERS, 4, 1, &[])].concat() },
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
         (
             "trailers of a request",
             { [open(1, "/wait", false), open(1, "/", true)].concat() },
-            Reason::Protocol,
+            ErrorCode::Protocol,
         ),
     ];
     for (what, bytes, reason) in cases {
-        let mut raw = Raw::begin(&[]).await;
+        let mut raw = RawClient::begin(&[]).await;
         println!("{what}");
-        raw.says(&bytes).await;
+        raw.send(&bytes).await;
         raw.expect_reset(1, reason).await;
         raw.wait_for_running_calls(0).await;
-        raw.says(&call(3, "/short", b"more")).await;
+        raw.send(&call(3, "/short", b"more")).await;
         assert_eq!(raw.expect_response(3).await, framed(b"more"));
     }
 }
@@ -265,88 +281,88 @@ async fn an_invalid_preface_closes_the_connection() {
         &b"PRI * HTTP/2.0\r\n\r\nXX"[..],
         &[PREFACE, &frame(PING, 0, 0, &[0; 8])].concat(),
     ] {
-        let mut raw = Raw::silent(rules());
-        raw.says(bytes).await;
-        raw.expect_goaway(Reason::Protocol).await;
+        let mut raw = RawClient::silent(config());
+        raw.send(bytes).await;
+        raw.expect_goaway(ErrorCode::Protocol).await;
     }
 }
 
 #[tokio::test]
 async fn fields_beyond_the_limit_are_answered() {
-    let mut raw = Raw::begin(&[]).await;
+    let mut raw = RawClient::begin(&[]).await;
     // A table entry of 4,000 bytes that is referenced 300 times: more than 1 MiB.
     let name = [&[0x40, 1, b'a', 0x7f, 0xa1, 0x1e][..], &[b'v'; 4000]].concat();
     let bomb = [&block("/")[..], &name, &[0xbe; 300]].concat();
-    raw.says(&frame(HEADERS, END_HEADERS | END_STREAM, 1, &bomb))
+    raw.send(&frame(HEADERS, END_HEADERS | END_STREAM, 1, &bomb))
         .await;
-    let answer = raw.hears().await;
+    let response = raw.receive().await;
     assert_eq!(
-        (answer.kind, answer.flags),
+        (response.kind, response.flags),
         (HEADERS, END_HEADERS | END_STREAM)
     );
-    assert!(answer.payload.ends_with(b"431"));
-    raw.says(&call(3, "/short", b"")).await;
+    assert!(response.payload.ends_with(b"431"));
+    raw.send(&call(3, "/short", b"")).await;
     raw.expect_response(3).await;
 }
 
 #[tokio::test]
 async fn no_more_calls_than_allowed_are_open() {
-    let mut raw = Raw::begin(&[]).await;
-    for at in 0..rules().streams_max {
-        raw.says(&open(at * 2 + 1, "/wait", true)).await;
+    let mut raw = RawClient::begin(&[]).await;
+    for at in 0..config().streams_max {
+        raw.send(&open(at * 2 + 1, "/wait", true)).await;
     }
     raw.wait_for_running_calls(100).await;
-    raw.says(&open(201, "/wait", true)).await;
-    raw.expect_reset(201, Reason::Refused).await;
-    raw.says(&frame(RST_STREAM, 0, 7, &[0, 0, 0, 8])).await;
-    raw.says(&call(203, "/short", b"x")).await;
+    raw.send(&open(201, "/wait", true)).await;
+    raw.expect_reset(201, ErrorCode::Refused).await;
+    raw.send(&frame(RST_STREAM, 0, 7, &[0, 0, 0, 8])).await;
+    raw.send(&call(203, "/short", b"x")).await;
     raw.expect_response(203).await;
     raw.wait_for_running_calls(99).await;
-    raw.leaves().await;
+    raw.disconnect().await;
 }
 
 #[tokio::test]
 async fn data_beyond_the_window_is_rejected() {
-    let mut raw = Raw::begin(&[]).await;
-    raw.says(&open(1, "/wait", false)).await;
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&open(1, "/wait", false)).await;
     for _ in 0..STREAM_WINDOW_BYTES / 16_384 {
-        raw.says(&frame(DATA, 0, 1, &[0; 16_384])).await;
+        raw.send(&frame(DATA, 0, 1, &[0; 16_384])).await;
     }
     raw.expect_no_frame().await;
-    raw.says(&frame(DATA, 0, 1, &[0; 1])).await;
-    raw.expect_reset(1, Reason::FlowControl).await;
+    raw.send(&frame(DATA, 0, 1, &[0; 1])).await;
+    raw.expect_reset(1, ErrorCode::FlowControl).await;
     // Window updates for discarded data are sent only occasionally. Until then, the data counts
     // towards the connection window.
     let full = frame(DATA, 0, 0, &[0; 16_384]);
     for (stream, frames) in [(3, 64), (5, 64), (7, 63)] {
-        raw.says(&open(stream, "/wait", false)).await;
+        raw.send(&open(stream, "/wait", false)).await;
         let mut full = full.clone();
         full[5..9].copy_from_slice(&u32::to_be_bytes(stream));
         for _ in 0..frames {
-            raw.says(&full).await;
+            raw.send(&full).await;
         }
     }
     raw.expect_no_frame().await;
-    raw.says(&frame(DATA, 0, 7, &[0; 16_384])).await;
-    raw.expect_goaway(Reason::FlowControl).await;
+    raw.send(&frame(DATA, 0, 7, &[0; 16_384])).await;
+    raw.expect_goaway(ErrorCode::FlowControl).await;
 }
 
 /// Goal: a client that pings too often is disconnected with the reason, unless it receives data in
 /// between.
 #[tokio::test]
 async fn who_pings_too_often_is_sent_away() {
-    let mut raw = Raw::begin(&[]).await;
+    let mut raw = RawClient::begin(&[]).await;
     let ping = frame(PING, 0, 0, b"12345678");
     for round in 0..10 {
-        raw.says(&call(round * 2 + 1, "/short", b"x")).await;
+        raw.send(&call(round * 2 + 1, "/short", b"x")).await;
         raw.expect_response(round * 2 + 1).await;
         for _ in 0..3 {
-            raw.says(&ping).await;
-            assert_eq!(raw.hears().await.flags, ACK);
+            raw.send(&ping).await;
+            assert_eq!(raw.receive().await.flags, ACK);
         }
     }
-    raw.says(&ping).await;
-    let last = raw.hears().await;
+    raw.send(&ping).await;
+    let last = raw.receive().await;
     assert_eq!(last.kind, GOAWAY);
     assert_eq!(last.payload[4..], *b"\0\0\0\x0btoo_many_pings");
     assert_eq!(raw.next().await, None);
@@ -354,22 +370,22 @@ async fn who_pings_too_often_is_sent_away() {
 
 #[tokio::test]
 async fn an_unresponsive_client_is_disconnected() {
-    let brief = Rules {
-        ping_after: Some(Duration::from_millis(100)),
+    let brief = ConnectionConfig {
+        keepalive_interval: Some(Duration::from_millis(100)),
         ping_timeout: Duration::from_millis(100),
-        ..rules()
+        ..config()
     };
-    let mut raw = Raw::silent(brief);
-    raw.says(&[PREFACE.to_vec(), settings(&[])].concat()).await;
+    let mut raw = RawClient::silent(brief);
+    raw.send(&[PREFACE.to_vec(), settings(&[])].concat()).await;
     for _ in 0..3 {
-        raw.hears().await;
+        raw.receive().await;
     }
     for _ in 0..3 {
-        let ping = raw.hears().await;
+        let ping = raw.receive().await;
         assert_eq!((ping.kind, ping.flags), (PING, 0));
-        raw.says(&frame(PING, ACK, 0, &ping.payload)).await;
+        raw.send(&frame(PING, ACK, 0, &ping.payload)).await;
     }
-    assert_eq!(raw.hears().await.kind, PING);
+    assert_eq!(raw.receive().await.kind, PING);
     assert_eq!(raw.next().await, None, "nobody answered");
     raw.server.await.unwrap();
 }

@@ -3,22 +3,22 @@
 use super::{super::frame::*, raw::*, *};
 use crate::limits;
 
-impl Raw {
+impl RawClient {
     /// Returns a client that has read nothing and whose calls are now deferred, and the number of
     /// its calls.
-    async fn blocked(rules: Rules) -> (Self, usize) {
-        let mut raw = Self::silent(Rules {
+    async fn blocked(config: ConnectionConfig) -> (Self, usize) {
+        let mut raw = Self::silent(ConnectionConfig {
             streams_max: u32::MAX,
-            ..rules
+            ..config
         });
         let begin = settings(&[(setting::INITIAL_WINDOW_SIZE, 1 << 30)]);
         let begin = [PREFACE.to_vec(), begin, window(0, 1 << 30)].concat();
-        raw.says(&begin).await;
-        raw.says(&open(1, "/large", true)).await;
+        raw.send(&begin).await;
+        raw.send(&open(1, "/large", true)).await;
         // The response of 3 MB fills the pipe. After that, calls are deferred.
         let mut calls = 1;
         while raw.deferred.get() == 0 {
-            raw.says(&call(1 + 2 * calls, "/short", b"x")).await;
+            raw.send(&call(1 + 2 * calls, "/short", b"x")).await;
             calls += 1;
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -29,7 +29,7 @@ impl Raw {
     async fn read_stream_ends(&mut self, count: usize) {
         let mut ended = 0;
         while ended < count {
-            let next = self.hears().await;
+            let next = self.receive().await;
             let ends = matches!(next.kind, DATA | HEADERS) && next.flags & END_STREAM != 0;
             ended += usize::from(ends);
             assert_ne!(next.kind, GOAWAY, "{next:?}");
@@ -52,34 +52,34 @@ impl Raw {
 /// receives all responses. Method: send more calls and bodies than the pipe holds.
 #[tokio::test]
 async fn unread_responses_are_delivered_later() {
-    let (mut raw, calls) = Raw::blocked(rules()).await;
-    let begun = raw.echo.short.load(Ordering::Relaxed);
+    let (mut raw, calls) = RawClient::blocked(config()).await;
+    let started = raw.echo.fast_calls.load(Ordering::Relaxed);
     let piece = vec![7; 16_000];
     for stream in [100_001, 100_003, 100_005] {
-        raw.says(&open(stream, "/echo", false)).await;
+        raw.send(&open(stream, "/echo", false)).await;
         for _ in 0..60 {
-            raw.says(&frame(DATA, 0, stream, &piece)).await;
+            raw.send(&frame(DATA, 0, stream, &piece)).await;
         }
-        raw.says(&frame(DATA, END_STREAM, stream, b"end")).await;
+        raw.send(&frame(DATA, END_STREAM, stream, b"end")).await;
     }
     for at in 0..3000 {
-        raw.says(&call(200_001 + at * 2, "/short", b"more")).await;
+        raw.send(&call(200_001 + at * 2, "/short", b"more")).await;
     }
     raw.wait_for_deferred_calls(|calls| calls > 3003).await;
-    assert_eq!(raw.echo.short.load(Ordering::Relaxed), begun);
+    assert_eq!(raw.echo.fast_calls.load(Ordering::Relaxed), started);
     raw.read_stream_ends(calls + 3 + 3000).await;
     raw.expect_only_window_updates().await;
     assert_eq!(raw.deferred.get(), 0);
-    raw.leaves().await;
+    raw.disconnect().await;
 }
 
-impl Raw {
+impl RawClient {
     async fn expect_only_window_updates(&mut self) {
-        self.says(&frame(PING, 0, 0, b"anythin?")).await;
+        self.send(&frame(PING, 0, 0, b"anythin?")).await;
         loop {
-            let next = self.hears().await;
+            let next = self.receive().await;
             if next.kind != WINDOW_UPDATE {
-                assert_eq!(next, came(PING, ACK, 0, b"anythin?"));
+                assert_eq!(next, received_frame(PING, ACK, 0, b"anythin?"));
                 return;
             }
         }
@@ -89,24 +89,24 @@ impl Raw {
 /// Goal: resets and window updates are processed while nothing can be written.
 #[tokio::test]
 async fn calls_can_be_given_up_without_reading() {
-    let (mut raw, _) = Raw::blocked(rules()).await;
+    let (mut raw, _) = RawClient::blocked(config()).await;
     let before = raw.deferred.get() / limits::DEFERRED_CALL_BYTES;
-    raw.says(&open(100_001, "/wait", false)).await;
-    raw.says(&call(100_003, "/short/wait", b"x")).await;
+    raw.send(&open(100_001, "/wait", false)).await;
+    raw.send(&call(100_003, "/short/wait", b"x")).await;
     raw.wait_for_deferred_calls(|calls| calls == before + 2)
         .await;
     for stream in [100_001, 100_003] {
-        raw.says(&frame(RST_STREAM, 0, stream, &[0, 0, 0, 8])).await;
+        raw.send(&frame(RST_STREAM, 0, stream, &[0, 0, 0, 8])).await;
     }
     raw.wait_for_deferred_calls(|calls| calls == before).await;
-    raw.says(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await;
-    raw.says(&window(0, 5)).await;
-    raw.says(&frame(PING, 0, 0, b"anythin?")).await;
-    while raw.hears().await.kind != PING {}
-    raw.leaves().await;
+    raw.send(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await;
+    raw.send(&window(0, 5)).await;
+    raw.send(&frame(PING, 0, 0, b"anythin?")).await;
+    while raw.receive().await.kind != PING {}
+    raw.disconnect().await;
 }
 
-impl Raw {
+impl RawClient {
     /// Waits until the approximate number of deferred calls satisfies `enough`.
     async fn wait_for_deferred_calls(&self, enough: impl Fn(usize) -> bool) {
         let waiting = async {
@@ -123,41 +123,41 @@ impl Raw {
 /// and leaves no state behind.
 #[tokio::test]
 async fn who_never_reads_is_sent_away() {
-    let (mut raw, _) = Raw::blocked(rules()).await;
+    let (mut raw, _) = RawClient::blocked(config()).await;
     let calls = limits::CLIENT_DEFERRED_BYTES_MAX / limits::DEFERRED_CALL_BYTES;
     for at in 0..calls as u32 + 1000 {
-        raw.says(&call(100_001 + at * 2, "/short", b"x")).await;
+        raw.send(&call(100_001 + at * 2, "/short", b"x")).await;
     }
-    let told = raw.read_goaway_text().await;
-    assert_eq!(told, "too many calls while their answers are not read");
-    assert_eq!(*raw.echo.sent_away.lock().unwrap(), [told]);
+    let reported = raw.read_goaway_text().await;
+    assert_eq!(reported, "too many calls while their answers are not read");
+    assert_eq!(*raw.echo.disconnect_reasons.lock().unwrap(), [reported]);
     assert_eq!(raw.deferred.get(), 0);
-    raw.leaves().await;
+    raw.disconnect().await;
 }
 
 /// Goal: the replies to invalid frames are limited too. Method: send malformed requests.
 #[tokio::test]
 async fn a_client_that_never_reads_is_disconnected() {
-    let mut raw = Raw::begin(&[]).await;
+    let mut raw = RawClient::begin(&[]).await;
     let frames = (PIPE_BYTES + limits::CLIENT_UNREAD_BYTES_MAX) / 13 + 10_000;
     for at in 0..frames as u32 {
-        raw.says(&frame(HEADERS, 5, at * 2 + 1, &[0x86])).await;
+        raw.send(&frame(HEADERS, 5, at * 2 + 1, &[0x86])).await;
     }
-    let told = raw.read_goaway_text().await;
-    assert_eq!(told, "too many frames while their answers are not read");
-    raw.leaves().await;
+    let reported = raw.read_goaway_text().await;
+    assert_eq!(reported, "too many frames while their answers are not read");
+    raw.disconnect().await;
 }
 
 /// Goal: the server does not wait forever for a client to read the final GOAWAY, even if the client
 /// keeps sending.
 #[tokio::test]
 async fn the_wait_for_an_unread_goaway_is_limited() {
-    let brief = Rules {
+    let brief = ConnectionConfig {
         ping_timeout: Duration::from_millis(100),
-        ..rules()
+        ..config()
     };
-    let (mut raw, _) = Raw::blocked(brief).await;
-    raw.says(&open(2, "/", true)).await; // even stream IDs are reserved for the server
+    let (mut raw, _) = RawClient::blocked(brief).await;
+    raw.send(&open(2, "/", true)).await; // even stream IDs are reserved for the server
     let data = frame(DATA, 0, 1, &[0; 16_000]);
     let conversation = async {
         while tokio::io::AsyncWriteExt::write_all(&mut raw.socket, &data)
@@ -175,18 +175,18 @@ async fn the_wait_for_an_unread_goaway_is_limited() {
 #[tokio::test]
 async fn interleaved_calls_do_not_block_each_other() {
     const CALLS: u32 = 90;
-    let mut raw = Raw::begin(&[(setting::INITIAL_WINDOW_SIZE, 1 << 30)]).await;
-    raw.says(&super::raw::window(0, 1 << 30)).await;
+    let mut raw = RawClient::begin(&[(setting::INITIAL_WINDOW_SIZE, 1 << 30)]).await;
+    raw.send(&super::raw::window(0, 1 << 30)).await;
     let message = framed(&[7; 100_000]);
     let mut window = CONNECTION_WINDOW_BYTES as usize;
     for piece in message.chunks(10_000) {
         for at in 0..CALLS {
             let stream = at * 2 + 1;
             if piece.as_ptr() == message.as_ptr() {
-                raw.says(&open(stream, "/short/none", false)).await;
+                raw.send(&open(stream, "/short/none", false)).await;
             }
             while window < piece.len() {
-                let next = raw.hears().await;
+                let next = raw.receive().await;
                 if (next.kind, next.stream) == (WINDOW_UPDATE, 0) {
                     window += u32::from_be_bytes(next.payload[..].try_into().unwrap()) as usize;
                 }
@@ -198,12 +198,12 @@ async fn interleaved_calls_do_not_block_each_other() {
             window -= piece.len();
             let ends = piece.len() < 10_000;
             let flags = if ends { END_STREAM } else { 0 };
-            raw.says(&frame(DATA, flags, stream, piece)).await;
+            raw.send(&frame(DATA, flags, stream, piece)).await;
         }
     }
     raw.read_stream_ends(CALLS as usize).await;
     raw.expect_only_window_updates().await;
-    raw.leaves().await;
+    raw.disconnect().await;
 }
 
 fn field(name: &str, value: usize) -> Vec<u8> {
@@ -241,31 +241,37 @@ fn blocks(stream: u32, block: &[u8]) -> Vec<u8> {
 /// block above the limit closes the connection with the reason.
 #[tokio::test]
 async fn headers_may_be_long() {
-    let mut raw = Raw::begin(&[]).await;
-    raw.says(&open(1, "/wait", false)).await;
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&open(1, "/wait", false)).await;
     let with = |fields: &[Vec<u8>]| [block("/early"), fields.concat()].concat();
-    raw.says(&blocks(3, &with(&[field("a", 200_000)]))).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    assert_eq!(raw.hears().await, came(DATA, END_STREAM, 3, b"early"));
+    raw.send(&blocks(3, &with(&[field("a", 200_000)]))).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    assert_eq!(
+        raw.receive().await,
+        received_frame(DATA, END_STREAM, 3, b"early")
+    );
     let most = limits::HEADER_FIELDS_BYTES_MAX - 1000;
-    raw.says(&blocks(5, &with(&[field("a", most)]))).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    assert_eq!(raw.hears().await.stream, 5);
-    let short = |at: usize| format!("\0\x06a{at:05}\x01v").into_bytes();
-    let many: Vec<Vec<u8>> = (0..limits::HEADER_FIELDS_MAX - 3).map(short).collect();
-    raw.says(&blocks(7, &with(&many))).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    assert_eq!(raw.hears().await, came(DATA, END_STREAM, 7, b"early"));
-    let more = [&many[..], &[short(99_999)]].concat();
+    raw.send(&blocks(5, &with(&[field("a", most)]))).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    assert_eq!(raw.receive().await.stream, 5);
+    let fast_calls = |at: usize| format!("\0\x06a{at:05}\x01v").into_bytes();
+    let many: Vec<Vec<u8>> = (0..limits::HEADER_FIELDS_MAX - 3).map(fast_calls).collect();
+    raw.send(&blocks(7, &with(&many))).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    assert_eq!(
+        raw.receive().await,
+        received_frame(DATA, END_STREAM, 7, b"early")
+    );
+    let more = [&many[..], &[fast_calls(99_999)]].concat();
     for (stream, fields) in [(9, vec![field("a", most + 1000)]), (11, more)] {
-        raw.says(&blocks(stream, &with(&fields))).await;
-        let refused = raw.hears().await;
-        assert_eq!((refused.kind, refused.stream), (HEADERS, stream));
-        assert!(refused.payload.ends_with(b"431"));
+        raw.send(&blocks(stream, &with(&fields))).await;
+        let rejection = raw.receive().await;
+        assert_eq!((rejection.kind, rejection.stream), (HEADERS, stream));
+        assert!(rejection.payload.ends_with(b"431"));
     }
     raw.wait_for_running_calls(1).await;
     let endless = with(&[field("a", limits::HEADER_BLOCK_BYTES_MAX)]);
-    raw.says(&blocks(13, &endless)).await;
+    raw.send(&blocks(13, &endless)).await;
     assert_eq!(
         raw.read_goaway_text().await,
         "a header block is longer than 2 MiB"

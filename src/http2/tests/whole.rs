@@ -9,22 +9,22 @@ use super::{super::frame::*, raw::*, *};
 
 #[tokio::test]
 async fn plain_calls_take_the_fast_path() {
-    let mut raw = Raw::begin(&[]).await;
+    let mut raw = RawClient::begin(&[]).await;
     for (at, message) in [&b"abc"[..], b"", &[1; 5000], b"abc"].iter().enumerate() {
         let stream = at as u32 * 2 + 1;
-        raw.says(&call(stream, "/short", message)).await;
+        raw.send(&call(stream, "/short", message)).await;
         assert_eq!(raw.expect_response(stream).await, framed(message));
     }
-    assert_eq!(raw.echo.short.load(Ordering::Relaxed), 4);
+    assert_eq!(raw.echo.fast_calls.load(Ordering::Relaxed), 4);
     // A message that the service rejects, a truncated one, one that is too long, and a call without
     // data.
-    raw.says(&call(9, "/short", b"odd")).await;
+    raw.send(&call(9, "/short", b"odd")).await;
     assert_eq!(raw.expect_response(9).await, framed(b"odd"));
-    raw.says(&open(11, "/short", false)).await;
-    raw.says(&frame(DATA, END_STREAM, 11, &[0, 0, 0, 0, 9, 1]))
+    raw.send(&open(11, "/short", false)).await;
+    raw.send(&frame(DATA, END_STREAM, 11, &[0, 0, 0, 0, 9, 1]))
         .await;
     assert_eq!(raw.expect_response(11).await, [0, 0, 0, 0, 9, 1]);
-    raw.says(&open(13, "/short", false)).await;
+    raw.send(&open(13, "/short", false)).await;
     let long = framed(&[3; 300_000]);
     let mut pieces = long.chunks(16_000).peekable();
     while let Some(piece) = pieces.next() {
@@ -33,15 +33,15 @@ async fn plain_calls_take_the_fast_path() {
         } else {
             0
         };
-        raw.says(&frame(DATA, end, 13, piece)).await;
+        raw.send(&frame(DATA, end, 13, piece)).await;
     }
-    raw.says(&window(0, 1 << 20)).await;
-    raw.says(&window(13, 1 << 20)).await;
+    raw.send(&window(0, 1 << 20)).await;
+    raw.send(&window(13, 1 << 20)).await;
     assert_eq!(raw.expect_response(13).await, long);
-    raw.says(&open(15, "/short", true)).await;
+    raw.send(&open(15, "/short", true)).await;
     assert_eq!(raw.expect_response(15).await, b"");
-    assert_eq!(raw.echo.short.load(Ordering::Relaxed), 4);
-    assert_eq!(raw.echo.general.load(Ordering::Relaxed), 4);
+    assert_eq!(raw.echo.fast_calls.load(Ordering::Relaxed), 4);
+    assert_eq!(raw.echo.slow_calls.load(Ordering::Relaxed), 4);
 }
 
 /// Goal: frames are recognized however they are split. Method: the same data, split at every
@@ -68,12 +68,12 @@ async fn frames_are_found_in_any_pieces() {
     ]
     .concat();
     for cut in 0..words.len() {
-        let mut raw = Raw::silent(rules());
-        raw.says(&words[..cut]).await;
+        let mut raw = RawClient::silent(config());
+        raw.send(&words[..cut]).await;
         tokio::task::yield_now().await;
-        raw.says(&words[cut..]).await;
+        raw.send(&words[cut..]).await;
         for _ in 0..3 {
-            raw.hears().await;
+            raw.receive().await;
         }
         let mut answers = [(1, &b"one"[..]), (3, b"padded"), (5, &[8, 9])].into_iter();
         for (stream, message) in answers.by_ref() {
@@ -83,7 +83,7 @@ async fn frames_are_found_in_any_pieces() {
                 "cut at {cut}"
             );
         }
-        assert_eq!(raw.echo.short.load(Ordering::Relaxed), 3);
+        assert_eq!(raw.echo.fast_calls.load(Ordering::Relaxed), 3);
     }
 }
 
@@ -91,25 +91,25 @@ async fn frames_are_found_in_any_pieces() {
 async fn answers_keep_within_the_windows() {
     let small = [(setting::INITIAL_WINDOW_SIZE, 10)];
     for (path, header) in [("/short/large", 5), ("/large", 0)] {
-        let mut raw = Raw::begin(&small).await;
-        raw.says(&call(1, path, b"x")).await;
-        assert_eq!(raw.hears().await.kind, HEADERS);
-        assert_eq!(raw.hears().await.payload.len(), 10);
+        let mut raw = RawClient::begin(&small).await;
+        raw.send(&call(1, path, b"x")).await;
+        assert_eq!(raw.receive().await.kind, HEADERS);
+        assert_eq!(raw.receive().await.payload.len(), 10);
         raw.expect_no_frame().await;
-        raw.says(&window(1, 5)).await;
-        assert_eq!(raw.hears().await.payload.len(), 5);
+        raw.send(&window(1, 5)).await;
+        assert_eq!(raw.receive().await.payload.len(), 5);
         // A smaller initial window reduces the windows of open streams.
-        raw.says(&settings(&[(setting::INITIAL_WINDOW_SIZE, 0)]))
+        raw.send(&settings(&[(setting::INITIAL_WINDOW_SIZE, 0)]))
             .await;
-        assert_eq!(raw.hears().await.kind, SETTINGS);
-        raw.says(&window(1, 9)).await;
+        assert_eq!(raw.receive().await.kind, SETTINGS);
+        raw.send(&window(1, 9)).await;
         raw.expect_no_frame().await;
-        raw.says(&window(1, 2)).await;
-        assert_eq!(raw.hears().await.payload.len(), 1);
-        raw.says(&window(1, 1 << 30)).await;
+        raw.send(&window(1, 2)).await;
+        assert_eq!(raw.receive().await.payload.len(), 1);
+        raw.send(&window(1, 1 << 30)).await;
         let mut bytes = 16;
         while bytes < WINDOW_DEFAULT as usize {
-            let next = raw.hears().await;
+            let next = raw.receive().await;
             assert_eq!(next.kind, DATA);
             assert!(next.payload[header..].iter().all(|byte| *byte == 7));
             bytes += next.payload.len();
@@ -117,16 +117,16 @@ async fn answers_keep_within_the_windows() {
         assert_eq!(bytes, WINDOW_DEFAULT as usize, "{path}");
         raw.expect_no_frame().await;
         // A response without data is not blocked by the window.
-        raw.says(&frame(
+        raw.send(&frame(
             HEADERS,
             5,
             3,
             &[&block("/early")[..], b"\x00\x01a\x01b"].concat(),
         ))
         .await;
-        raw.says(&window(0, 3)).await;
-        let mut kinds = [raw.hears().await, raw.hears().await];
-        kinds.sort_by_key(|came| came.kind);
+        raw.send(&window(0, 3)).await;
+        let mut kinds = [raw.receive().await, raw.receive().await];
+        kinds.sort_by_key(|received_frame| received_frame.kind);
         assert_eq!((kinds[0].kind, kinds[0].payload.len()), (DATA, 3));
         assert_eq!((kinds[1].kind, kinds[1].stream), (HEADERS, 3));
     }
@@ -135,55 +135,58 @@ async fn answers_keep_within_the_windows() {
 /// Goal: a reset cancels the call.
 #[tokio::test]
 async fn calls_that_are_given_up_end() {
-    let mut raw = Raw::begin(&[]).await;
-    raw.says(&call(1, "/short/wait", b"x")).await;
-    raw.says(&open(3, "/wait", false)).await;
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&call(1, "/short/wait", b"x")).await;
+    raw.send(&open(3, "/wait", false)).await;
     raw.wait_for_running_calls(2).await;
-    raw.says(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await;
+    raw.send(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await;
     raw.wait_for_running_calls(1).await;
-    raw.says(&frame(RST_STREAM, 0, 3, &[0, 0, 0, 8])).await;
+    raw.send(&frame(RST_STREAM, 0, 3, &[0, 0, 0, 8])).await;
     raw.wait_for_running_calls(0).await;
-    raw.says(&window(1, 5)).await; // a window update that crossed the reset
-    raw.says(&call(5, "/short/wait", b"x")).await;
+    raw.send(&window(1, 5)).await; // a window update that crossed the reset
+    raw.send(&call(5, "/short/wait", b"x")).await;
     raw.wait_for_running_calls(1).await;
-    raw.leaves().await;
+    raw.disconnect().await;
 }
 
 /// Goal: a client that receives a response early may stop sending its request, or finish it.
 #[tokio::test]
 async fn an_early_response_stops_the_request() {
-    let mut raw = Raw::begin(&[]).await;
-    raw.says(&open(1, "/early", false)).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    assert_eq!(raw.hears().await, came(DATA, END_STREAM, 1, b"early"));
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&open(1, "/early", false)).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    assert_eq!(
+        raw.receive().await,
+        received_frame(DATA, END_STREAM, 1, b"early")
+    );
     // Clients that receive the reset together with the reply can report an error.
     let replied = Instant::now();
-    raw.expect_reset(1, Reason::NoError).await;
+    raw.expect_reset(1, ErrorCode::NoError).await;
     assert!(replied.elapsed() > Duration::from_millis(50));
-    raw.says(&frame(DATA, 0, 1, b"more")).await;
-    raw.says(&open(1, "/", true)).await;
+    raw.send(&frame(DATA, 0, 1, b"more")).await;
+    raw.send(&open(1, "/", true)).await;
     raw.expect_no_frame().await;
-    raw.says(&open(3, "/broken", true)).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
-    raw.expect_reset(3, Reason::Internal).await;
+    raw.send(&open(3, "/broken", true)).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    raw.expect_reset(3, ErrorCode::Internal).await;
 }
 
 #[tokio::test]
 async fn a_stop_lets_calls_end() {
-    let mut raw = Raw::begin(&[]).await;
-    raw.says(&open(1, "/echo", false)).await;
-    assert_eq!(raw.hears().await.kind, HEADERS);
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&open(1, "/echo", false)).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
     raw.stop.send_replace(true);
-    let away = raw.hears().await;
+    let away = raw.receive().await;
     assert_eq!(
         (away.kind, &away.payload[..]),
         (GOAWAY, &[0, 0, 0, 1, 0, 0, 0, 0][..])
     );
-    raw.says(&open(3, "/echo", true)).await;
-    raw.expect_reset(3, Reason::Refused).await;
-    raw.says(&frame(DATA, END_STREAM, 1, b"rest")).await;
-    assert_eq!(raw.hears().await, came(DATA, 0, 1, b"rest"));
-    assert_eq!(raw.hears().await.flags, END_STREAM | END_HEADERS);
+    raw.send(&open(3, "/echo", true)).await;
+    raw.expect_reset(3, ErrorCode::Refused).await;
+    raw.send(&frame(DATA, END_STREAM, 1, b"rest")).await;
+    assert_eq!(raw.receive().await, received_frame(DATA, 0, 1, b"rest"));
+    assert_eq!(raw.receive().await.flags, END_STREAM | END_HEADERS);
     assert_eq!(raw.next().await, None);
     raw.server.await.unwrap();
 }
@@ -193,9 +196,9 @@ async fn a_stop_lets_calls_end() {
 async fn hyper_clients_receive_complete_responses() {
     let (near, far) = duplex(1 << 16);
     let (_stop, stopped) = watch::channel(false);
-    tokio::spawn(serve(near, Vec::new(), Echo::default(), rules(), stopped));
-    let begun = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(far));
-    let (sender, connection) = begun.await.unwrap();
+    tokio::spawn(serve(near, Vec::new(), Echo::default(), config(), stopped));
+    let started = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(far));
+    let (sender, connection) = started.await.unwrap();
     tokio::spawn(connection);
     let mut calls = tokio::task::JoinSet::new();
     for at in 0..60_usize {
@@ -213,10 +216,10 @@ async fn hyper_clients_receive_complete_responses() {
             sender.ready().await.unwrap();
             let response = sender.send_request(request).await.unwrap();
             assert_eq!(response.headers()["a"], "b");
-            let answer = response.into_body().collect().await.unwrap();
+            let reply = response.into_body().collect().await.unwrap();
             if method == "POST" {
-                assert_eq!(answer.trailers().unwrap()["end"], "yes");
-                assert_eq!(answer.to_bytes(), sent);
+                assert_eq!(reply.trailers().unwrap()["end"], "yes");
+                assert_eq!(reply.to_bytes(), sent);
             }
         });
     }

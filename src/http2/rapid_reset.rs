@@ -6,7 +6,7 @@
 //! of them, so clients that cancel some of their calls never reach the limit.
 
 /// Reason sent to such clients.
-pub(super) const MESSAGE: &[u8] = b"too_many_resets";
+pub(super) const GOAWAY_TEXT: &[u8] = b"too_many_resets";
 /// Maximum number by which such calls may exceed all others.
 const RAPID_RESETS_MAX: u32 = 200;
 
@@ -14,7 +14,7 @@ const RAPID_RESETS_MAX: u32 = 200;
 #[derive(Default, Debug)]
 pub(super) struct RapidResetCounter {
     /// Highest stream ID before the current read.
-    known: u32,
+    previous_highest: u32,
     resets_in_this_read: u32,
     surplus: u32,
 }
@@ -23,16 +23,16 @@ impl RapidResetCounter {
     /// Starts a new read. `highest` is the highest stream ID so far.
     pub fn on_read(&mut self, highest: u32) {
         // Clients use odd stream IDs.
-        let begun = (highest - self.known).div_ceil(2);
-        let stand = begun.saturating_sub(self.resets_in_this_read);
-        self.surplus = (self.surplus + self.resets_in_this_read).saturating_sub(stand);
+        let opened = (highest - self.previous_highest).div_ceil(2);
+        let not_reset = opened.saturating_sub(self.resets_in_this_read);
+        self.surplus = (self.surplus + self.resets_in_this_read).saturating_sub(not_reset);
         self.resets_in_this_read = 0;
-        self.known = highest;
+        self.previous_highest = highest;
     }
 
     /// Counts a reset. Returns true if the client must be disconnected.
-    pub fn is_too_many(&mut self, stream: u32) -> bool {
-        self.resets_in_this_read += u32::from(stream > self.known);
+    pub fn exceeds_limit(&mut self, stream: u32) -> bool {
+        self.resets_in_this_read += u32::from(stream > self.previous_highest);
         self.surplus + self.resets_in_this_read > RAPID_RESETS_MAX
     }
 }
@@ -44,17 +44,17 @@ mod tests {
     #[test]
     fn only_rapid_resets_exceed_the_limit() {
         let mut fast = RapidResetCounter::default();
-        assert!((1..=RAPID_RESETS_MAX).all(|call| !fast.is_too_many(2 * call - 1)));
+        assert!((1..=RAPID_RESETS_MAX).all(|call| !fast.exceeds_limit(2 * call - 1)));
         fast.on_read(2 * RAPID_RESETS_MAX - 1);
-        assert!(fast.is_too_many(2 * RAPID_RESETS_MAX + 1));
+        assert!(fast.exceeds_limit(2 * RAPID_RESETS_MAX + 1));
         let mut half = RapidResetCounter::default();
         let mut late = RapidResetCounter::default();
         for call in (1..100_000).step_by(4) {
             half.on_read(call);
-            assert!(!half.is_too_many(call + 2));
+            assert!(!half.exceeds_limit(call + 2));
             half.on_read(call + 2);
             late.on_read(call);
-            assert!(!late.is_too_many(call), "it was there before this read");
+            assert!(!late.exceeds_limit(call), "it was there before this read");
         }
     }
 }

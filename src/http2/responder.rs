@@ -15,8 +15,8 @@ use tonic::body::Body;
 
 use super::{
     CallPlan, Reply,
-    frame::Reason,
-    state::{Gone, Shared},
+    frame::ErrorCode,
+    state::{SharedConnection, StreamClosed},
 };
 use crate::framing::is_grpc;
 
@@ -26,12 +26,12 @@ const RESET_DELAY: Duration = Duration::from_millis(100);
 
 /// Sender of the response to one stream. Dropping it resets an unfinished stream.
 pub(super) struct StreamResponder<P: CallPlan> {
-    shared: Shared<P>,
+    shared: SharedConnection<P>,
     stream: u32,
 }
 
 impl<P: CallPlan> StreamResponder<P> {
-    pub fn new(shared: Shared<P>, stream: u32) -> Self {
+    pub fn new(shared: SharedConnection<P>, stream: u32) -> Self {
         Self { shared, stream }
     }
 
@@ -46,7 +46,7 @@ impl<P: CallPlan> StreamResponder<P> {
         }
     }
 
-    async fn message(&self, message: Bytes) -> Result<(), Gone> {
+    async fn message(&self, message: Bytes) -> Result<(), StreamClosed> {
         {
             let mut state = self.shared.lock();
             if state.try_put_response(self.stream, &message)? {
@@ -55,11 +55,11 @@ impl<P: CallPlan> StreamResponder<P> {
             }
         }
         self.reserve(0).await?;
-        self.shared.lock().put_well_header(self.stream);
+        self.shared.lock().put_ok_header(self.stream);
         self.data(message, false).await?;
         self.reserve(0).await?;
         let mut state = self.shared.lock();
-        state.put_well_trailers(self.stream);
+        state.put_ok_trailers(self.stream);
         state.finish(self.stream);
         Ok(())
     }
@@ -67,17 +67,17 @@ impl<P: CallPlan> StreamResponder<P> {
     /// Sends any response.
     pub async fn response(self, response: Response<Body>, method: &Method) {
         let (mut parts, body) = response.into_parts();
-        let ends = body.is_end_stream() || *method == Method::HEAD;
+        let end_stream = body.is_end_stream() || *method == Method::HEAD;
         // A client that stops sending its request waits for a complete response of known length, or
         // else for a reset.
-        if let Some(length) = body.size_hint().exact().filter(|_| !ends)
+        if let Some(length) = body.size_hint().exact().filter(|_| !end_stream)
             && !is_grpc(&parts.headers)
         {
             parts.headers.entry(CONTENT_LENGTH).or_insert(length.into());
         }
-        let header = self.header(parts.status, &parts.headers, ends).await;
+        let header = self.header(parts.status, &parts.headers, end_stream).await;
         let sent = match header {
-            Ok(()) if !ends => self.body(body).await,
+            Ok(()) if !end_stream => self.body(body).await,
             sent => sent,
         };
         if sent.is_ok() && self.shared.lock().awaits_request_end(self.stream) {
@@ -88,19 +88,19 @@ impl<P: CallPlan> StreamResponder<P> {
         }
     }
 
-    async fn body(&self, body: Body) -> Result<(), Gone> {
+    async fn body(&self, body: Body) -> Result<(), StreamClosed> {
         let mut body = pin!(body);
         while let Some(frame) = body.frame().await {
             let Ok(frame) = frame else {
                 let mut state = self.shared.lock();
-                state.reset(self.stream, Reason::Internal);
-                return Err(Gone);
+                state.reset(self.stream, ErrorCode::Internal);
+                return Err(StreamClosed);
             };
             match frame.into_data() {
                 Ok(data) => {
-                    let ends = body.is_end_stream();
-                    self.data(data, ends).await?;
-                    if ends {
+                    let end_stream = body.is_end_stream();
+                    self.data(data, end_stream).await?;
+                    if end_stream {
                         return Ok(());
                     }
                 }
@@ -118,23 +118,23 @@ impl<P: CallPlan> StreamResponder<P> {
         &self,
         status: StatusCode,
         headers: &HeaderMap,
-        ends: bool,
-    ) -> Result<(), Gone> {
+        end_stream: bool,
+    ) -> Result<(), StreamClosed> {
         self.reserve(0).await?;
         let mut state = self.shared.lock();
-        state.put_header(self.stream, status, headers, ends);
-        if ends {
+        state.put_header(self.stream, status, headers, end_stream);
+        if end_stream {
             state.finish_reply(self.stream);
         }
         state.wake_driver();
         Ok(())
     }
 
-    async fn data(&self, data: Bytes, ends: bool) -> Result<(), Gone> {
-        send(&self.shared, self.stream, data, ends).await
+    async fn data(&self, data: Bytes, end_stream: bool) -> Result<(), StreamClosed> {
+        send(&self.shared, self.stream, data, end_stream).await
     }
 
-    async fn trailers(&self, trailers: &HeaderMap) -> Result<(), Gone> {
+    async fn trailers(&self, trailers: &HeaderMap) -> Result<(), StreamClosed> {
         self.reserve(0).await?;
         let mut state = self.shared.lock();
         state.put_trailers(self.stream, trailers);
@@ -143,33 +143,33 @@ impl<P: CallPlan> StreamResponder<P> {
     }
 
     /// Waits until at least one of `bytes` bytes may be sent. Returns how many may be sent.
-    async fn reserve(&self, bytes: usize) -> Result<usize, Gone> {
+    async fn reserve(&self, bytes: usize) -> Result<usize, StreamClosed> {
         reserve(&self.shared, self.stream, bytes).await
     }
 }
 
 async fn reserve<P: CallPlan>(
-    shared: &Shared<P>,
+    shared: &SharedConnection<P>,
     stream: u32,
     bytes: usize,
-) -> Result<usize, Gone> {
+) -> Result<usize, StreamClosed> {
     poll_fn(|cx| shared.lock().poll_send_capacity(stream, bytes, cx)).await
 }
 
 /// Sends data as the flow-control windows permit.
 pub(super) async fn send<P: CallPlan>(
-    shared: &Shared<P>,
+    shared: &SharedConnection<P>,
     stream: u32,
     mut data: Bytes,
-    ends: bool,
-) -> Result<(), Gone> {
+    end_stream: bool,
+) -> Result<(), StreamClosed> {
     loop {
-        let some = reserve(shared, stream, data.len()).await?;
+        let count = reserve(shared, stream, data.len()).await?;
         let mut state = shared.lock();
-        let piece = data.split_to(some);
+        let piece = data.split_to(count);
         let last = data.is_empty();
-        state.put_data(stream, piece, ends && last);
-        if ends && last {
+        state.put_data(stream, piece, end_stream && last);
+        if end_stream && last {
             state.finish_reply(stream);
         }
         state.wake_driver();
@@ -183,7 +183,7 @@ impl<P: CallPlan> Drop for StreamResponder<P> {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         if state.streams.contains_key(&self.stream) {
-            state.reset(self.stream, Reason::Internal);
+            state.reset(self.stream, ErrorCode::Internal);
         }
     }
 }

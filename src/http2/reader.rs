@@ -7,110 +7,111 @@ use http::{HeaderMap, StatusCode};
 use tonic::body::Body;
 
 use super::{
-    CallPlan, Rules, Serve,
-    answering::StreamResponder,
+    CallPlan, CallService, ConnectionConfig,
     deferred::Backpressure,
-    driver::Fatal,
-    frame::{self, FrameHeader, Reason, setting},
-    handler::HandledStream,
+    driver::ConnectionError,
+    frame::{self, ErrorCode, FrameHeader, setting},
+    handler::HandlerStream,
     hpack::{Decoder, Field, Fields, Name},
     inbound,
-    ping_limit::{self, PingLimiter, Scene},
+    ping_limit::{self, PingContext, PingLimiter},
+    rapid_reset::{self, RapidResetCounter},
     request_header,
-    service::Prepared,
-    state::{Inbound, Shared, State, Stream},
-    withdrawn::{self, RapidResetCounter},
+    responder::StreamResponder,
+    service::PreparedCall,
+    state::{ConnectionState, Inbound, SharedConnection, Stream},
 };
 use crate::{
-    framing::{PLAIN, PREFIX_BYTES, read_prefix},
+    framing::{PREFIX_BYTES, UNCOMPRESSED, read_prefix},
     limits,
 };
 
 /// Maximum size in bytes of a request on the fast path.
-const GATHERED_BYTES_MAX: usize = 64 * 1024;
+const UNARY_BYTES_MAX: usize = 64 * 1024;
 const PRIORITY_BYTES: usize = 5;
 /// Maximum number of SETTINGS frames per read. Each may require an update of every stream.
 const SETTINGS_MAX: u32 = 100;
 /// Maximum size in bytes of a header block that is cached.
-const KNOWN_BLOCK_BYTES_MAX: usize = 16 * 1024;
+const CACHED_BLOCK_BYTES_MAX: usize = 16 * 1024;
 /// Reason sent to a client whose header block exceeds the limit.
 const BLOCK_TOO_LONG: &[u8] = b"a header block is longer than 2 MiB";
 
 /// An incomplete header block.
-struct Block {
+struct PartialBlock {
     stream: u32,
-    ends: bool,
+    end_stream: bool,
     bytes: Vec<u8>,
 }
 
-type Known<P> = Arc<Prepared<P>>;
+type SharedCall<P> = Arc<PreparedCall<P>>;
 
 /// Result of decoding a header block.
-enum Asked<P> {
+enum DecodedBlock<P> {
     /// A valid request, and the size in bytes of the headers that it shares with no other call.
-    Request(Known<P>, usize),
+    Request(SharedCall<P>, usize),
     Malformed,
     TooLarge,
 }
 
 /// Processes the frames of one client.
-pub(super) struct Reading<V: Serve> {
+pub(super) struct FrameReader<V: CallService> {
     service: V,
-    rules: Rules,
-    shared: Shared<V::Plan>,
+    config: ConnectionConfig,
+    shared: SharedConnection<V::Plan>,
     decoder: Decoder,
-    police: PingLimiter,
+    ping_limiter: PingLimiter,
     /// Number of preface bytes received.
     preface: usize,
     /// Whether the first frame has arrived, which must be SETTINGS.
-    begun: bool,
-    block: Option<Block>,
+    first_frame_seen: bool,
+    block: Option<PartialBlock>,
     /// Last header block and its decoded request. Valid until the HPACK table changes.
-    last: Option<(Vec<u8>, Known<V::Plan>)>,
+    cached_block: Option<(Vec<u8>, SharedCall<V::Plan>)>,
     /// Highest stream ID used by the client.
-    highest: u32,
+    last_stream_id: u32,
     /// Whether new streams are rejected.
     closing: bool,
     /// Number of SETTINGS frames in the current read.
     settings: u32,
-    withdrawn: RapidResetCounter,
+    rapid_resets: RapidResetCounter,
 }
 
-const fn fatal(reason: Reason) -> Fatal {
-    Fatal(reason, b"")
+const fn connection_error(reason: ErrorCode) -> ConnectionError {
+    ConnectionError(reason, b"")
 }
 
-const PROTOCOL: Fatal = fatal(Reason::Protocol);
-const FRAME_SIZE: Fatal = fatal(Reason::FrameSize);
-const FLOW_CONTROL: Fatal = fatal(Reason::FlowControl);
+const PROTOCOL: ConnectionError = connection_error(ErrorCode::Protocol);
+const FRAME_SIZE: ConnectionError = connection_error(ErrorCode::FrameSize);
+const FLOW_CONTROL: ConnectionError = connection_error(ErrorCode::FlowControl);
 
-impl<V: Serve> Reading<V> {
-    pub fn new(service: V, rules: Rules, shared: Shared<V::Plan>) -> Self {
+impl<V: CallService> FrameReader<V> {
+    pub fn new(service: V, config: ConnectionConfig, shared: SharedConnection<V::Plan>) -> Self {
         Self {
             service,
-            police: PingLimiter::new(rules.ping_apart_min),
-            rules,
+            ping_limiter: PingLimiter::new(config.ping_interval_min),
+            config,
             shared,
             decoder: Decoder::new(),
             preface: 0,
-            begun: false,
+            first_frame_seen: false,
             block: None,
-            last: None,
-            highest: 0,
+            cached_block: None,
+            last_stream_id: 0,
             closing: false,
             settings: 0,
-            withdrawn: RapidResetCounter::default(),
+            rapid_resets: RapidResetCounter::default(),
         }
     }
 
     /// Returns the highest stream ID that was processed.
     pub fn last_stream(&self) -> u32 {
-        self.highest
+        self.last_stream_id
     }
 
     /// Reports that the client was disconnected for this reason.
-    pub fn tell_sent_away(&self, message: &[u8]) {
-        self.service.on_sent_away(&String::from_utf8_lossy(message));
+    pub fn report_disconnect(&self, message: &[u8]) {
+        self.service
+            .on_disconnect(&String::from_utf8_lossy(message));
     }
 
     /// Rejects new streams from now on.
@@ -119,19 +120,19 @@ impl<V: Serve> Reading<V> {
     }
 
     /// Starts deferred calls. Returns true if more of them may start soon.
-    pub fn begin_deferred(&self) -> bool {
+    pub fn start_deferred(&self) -> bool {
         let mut state = self.shared.lock();
         while let Some((id, prepared)) = state.next_deferred() {
             let stream = state.streams.get_mut(&id).expect("it was deferred");
             match &stream.inbound {
-                Inbound::Gathered(..) => self.on_gathered(&mut state, id, &prepared),
-                Inbound::Pieces(..) | Inbound::Handled(_) | Inbound::Ignored => {
-                    self.answer(stream, id, &prepared);
-                    state.begun += 1;
+                Inbound::Unary(..) => self.start_unary(&mut state, id, &prepared),
+                Inbound::Chunks(..) | Inbound::Handler(_) | Inbound::Discard => {
+                    self.spawn_slow_path(stream, id, &prepared);
+                    state.calls_started += 1;
                 }
             }
         }
-        state.backpressure() == Backpressure::Eased
+        state.backpressure() == Backpressure::Resume
     }
 
     /// Returns true if the server is stopping and all streams have ended.
@@ -140,9 +141,9 @@ impl<V: Serve> Reading<V> {
     }
 
     /// Processes received data. Returns the part that belongs to an incomplete frame.
-    pub fn take<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], Fatal> {
+    pub fn process<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], ConnectionError> {
         self.settings = 0;
-        self.withdrawn.on_read(self.highest);
+        self.rapid_resets.on_read(self.last_stream_id);
         let expected = &super::PREFACE[self.preface..];
         if !expected.is_empty() {
             let count = expected.len().min(bytes.len());
@@ -166,8 +167,8 @@ impl<V: Serve> Reading<V> {
         Ok(bytes)
     }
 
-    fn on_frame(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
-        if !std::mem::replace(&mut self.begun, true)
+    fn on_frame(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
+        if !std::mem::replace(&mut self.first_frame_seen, true)
             && (header.kind != frame::SETTINGS || header.has(frame::ACK))
         {
             return Err(PROTOCOL);
@@ -196,14 +197,14 @@ impl<V: Serve> Reading<V> {
     }
 
     /// Returns an error unless the client has used this stream ID before.
-    fn verify_used_stream_id(&self, stream: u32) -> Result<(), Fatal> {
-        match stream == 0 || stream.is_multiple_of(2) || stream > self.highest {
+    fn verify_used_stream_id(&self, stream: u32) -> Result<(), ConnectionError> {
+        match stream == 0 || stream.is_multiple_of(2) || stream > self.last_stream_id {
             true => Err(PROTOCOL),
             false => Ok(()),
         }
     }
 
-    fn on_data(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_data(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
         self.verify_used_stream_id(header.stream)?;
         let data = frame::unpadded(header, payload).ok_or(PROTOCOL)?;
         let shared = self.shared.clone();
@@ -219,50 +220,50 @@ impl<V: Serve> Reading<V> {
             Some(stream) if !stream.ended => stream,
             Some(_) | None => {
                 if !state.accepts_late_frame(header.stream, header.has(frame::END_STREAM)) {
-                    state.reset(header.stream, Reason::StreamClosed);
+                    state.reset(header.stream, ErrorCode::StreamClosed);
                 }
-                state.take(bytes);
+                state.credit_connection_window(bytes);
                 return Ok(());
             }
         };
         stream.inbound_window -= bytes as i64;
-        let ends = header.has(frame::END_STREAM);
-        let odd = if stream.inbound_window < 0 {
-            Some(Reason::FlowControl)
-        } else if !stream.counts(data.len(), ends) {
-            Some(Reason::Protocol)
+        let end_stream = header.has(frame::END_STREAM);
+        let violation = if stream.inbound_window < 0 {
+            Some(ErrorCode::FlowControl)
+        } else if !stream.count_body_bytes(data.len(), end_stream) {
+            Some(ErrorCode::Protocol)
         } else {
             None
         };
-        if let Some(reason) = odd {
+        if let Some(reason) = violation {
             state.reset(header.stream, reason);
-            state.take(bytes);
+            state.credit_connection_window(bytes);
             return Ok(());
         }
-        stream.ended = ends;
+        stream.ended = end_stream;
         let padding = bytes - data.len();
         match &mut stream.inbound {
-            Inbound::Pieces(pieces, _) => {
+            Inbound::Chunks(pieces, _) => {
                 if !data.is_empty() {
                     pieces.push_back(Bytes::copy_from_slice(data));
                 }
                 stream.wake_reader();
             }
-            Inbound::Ignored => state.credit_receive_windows(header.stream, data.len()),
-            Inbound::Handled(handled) => {
-                let step = handled.take(data, ends);
-                state.on_step(header.stream, step);
+            Inbound::Discard => state.credit_receive_windows(header.stream, data.len()),
+            Inbound::Handler(handled) => {
+                let progress = handled.on_data(data, end_stream);
+                state.apply_progress(header.stream, progress);
             }
-            Inbound::Gathered(prepared, gathered) => {
-                gathered.extend_from_slice(data);
-                if ends || gathered.len() > GATHERED_BYTES_MAX {
+            Inbound::Unary(prepared, buffer) => {
+                buffer.extend_from_slice(data);
+                if end_stream || buffer.len() > UNARY_BYTES_MAX {
                     let prepared = Arc::clone(prepared);
-                    self.on_gathered(state, header.stream, &prepared);
+                    self.start_unary(state, header.stream, &prepared);
                 } else {
                     // Credit the connection window at once. Otherwise, many incomplete calls could
                     // exhaust it and none of them could complete.
-                    stream.prepaid += data.len();
-                    state.take(data.len());
+                    stream.credited_early += data.len();
+                    state.credit_connection_window(data.len());
                 }
             }
         }
@@ -273,154 +274,170 @@ impl<V: Serve> Reading<V> {
     }
 
     /// Starts a call that is complete or too large for the fast path.
-    fn on_gathered(&self, state: &mut State<V::Plan>, id: u32, prepared: &Known<V::Plan>) {
-        if !state.may_begin() {
+    fn start_unary(
+        &self,
+        state: &mut ConnectionState<V::Plan>,
+        id: u32,
+        prepared: &SharedCall<V::Plan>,
+    ) {
+        if !state.can_start_call() {
             return state.defer(id, prepared);
         }
         let stream = state.streams.get_mut(&id).expect("it was gathered on it");
         if stream.deferred.is_some() {
             return; // The call is already deferred.
         }
-        state.begun += 1;
-        let Inbound::Gathered(_, gathered) = &mut stream.inbound else {
+        state.calls_started += 1;
+        let Inbound::Unary(_, buffer) = &mut stream.inbound else {
             unreachable!("only what is gathered comes here");
         };
-        let whole = std::mem::take(gathered).freeze();
+        let body = std::mem::take(buffer).freeze();
         if stream.ended
-            && is_one_message(&whole)
+            && is_one_message(&body)
             && let Some(plan) = &prepared.plan
-            && let Ok(answer) = self.service.begin(plan, whole.slice(PREFIX_BYTES..))
+            && let Ok(response) = self.service.begin(plan, body.slice(PREFIX_BYTES..))
         {
-            let answering = StreamResponder::new(self.shared.clone(), id);
+            let responder = StreamResponder::new(self.shared.clone(), id);
             let task = tokio::spawn(async move {
-                let (reply, _held) = answer.await;
-                answering.reply(reply).await;
+                let (reply, _permit) = response.await;
+                responder.reply(reply).await;
             });
-            stream.inbound = Inbound::Ignored;
-            stream.is_short = true;
+            stream.inbound = Inbound::Discard;
+            stream.is_fast_path = true;
             stream.task = Some(task.abort_handle());
-            let owed = stream.owed(whole.len());
-            state.take(owed);
+            let uncredited = stream.uncredited(body.len());
+            state.credit_connection_window(uncredited);
             return;
         }
-        let pieces = match whole.is_empty() {
+        let pieces = match body.is_empty() {
             true => VecDeque::new(),
-            false => VecDeque::from([whole]),
+            false => VecDeque::from([body]),
         };
-        stream.inbound = Inbound::Pieces(pieces, None);
-        self.answer(stream, id, prepared);
+        stream.inbound = Inbound::Chunks(pieces, None);
+        self.spawn_slow_path(stream, id, prepared);
     }
 
     /// Serves a request on the slow path.
-    fn answer(&self, stream: &mut Stream<V::Plan>, id: u32, prepared: &Prepared<V::Plan>) {
+    fn spawn_slow_path(
+        &self,
+        stream: &mut Stream<V::Plan>,
+        id: u32,
+        prepared: &PreparedCall<V::Plan>,
+    ) {
         let body = Body::new(inbound::Body::new(self.shared.clone(), id));
         let method = prepared.header.method.clone();
-        let response = Box::pin(self.service.answer(prepared.header.request(body)));
-        let answering = StreamResponder::new(self.shared.clone(), id);
+        let response = Box::pin(self.service.respond(prepared.header.request(body)));
+        let responder = StreamResponder::new(self.shared.clone(), id);
         let task = tokio::spawn(async move {
-            let (response, _held) = response.await;
-            answering.response(response, &method).await;
+            let (response, _permit) = response.await;
+            responder.response(response, &method).await;
         });
         stream.task = Some(task.abort_handle());
     }
 
-    fn on_headers(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_headers(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
         if header.stream == 0 || header.stream.is_multiple_of(2) {
             return Err(PROTOCOL);
         }
         let mut block = frame::unpadded(header, payload).ok_or(PROTOCOL)?;
         if header.has(frame::PRIORITIZED) {
             let (priority, rest) = block.split_at_checked(PRIORITY_BYTES).ok_or(FRAME_SIZE)?;
-            if depends_on(priority) == header.stream {
+            if stream_dependency(priority) == header.stream {
                 return Err(PROTOCOL);
             }
             block = rest;
         }
-        let ends = header.has(frame::END_STREAM);
+        let end_stream = header.has(frame::END_STREAM);
         if header.has(frame::END_HEADERS) {
-            return self.on_block(header.stream, ends, block);
+            return self.on_block(header.stream, end_stream, block);
         }
-        self.block = Some(Block {
+        self.block = Some(PartialBlock {
             stream: header.stream,
-            ends,
+            end_stream,
             bytes: block.to_vec(),
         });
         Ok(())
     }
 
-    fn on_continuation(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_continuation(
+        &mut self,
+        header: FrameHeader,
+        payload: &[u8],
+    ) -> Result<(), ConnectionError> {
         let mut block = self.block.take().ok_or(PROTOCOL)?;
         if block.bytes.len() + payload.len() > limits::HEADER_BLOCK_BYTES_MAX {
-            return Err(Fatal(Reason::EnhanceYourCalm, BLOCK_TOO_LONG));
+            return Err(ConnectionError(ErrorCode::EnhanceYourCalm, BLOCK_TOO_LONG));
         }
         block.bytes.extend_from_slice(payload);
         if header.has(frame::END_HEADERS) {
-            return self.on_block(block.stream, block.ends, &block.bytes);
+            return self.on_block(block.stream, block.end_stream, &block.bytes);
         }
         // Without this check, empty frames could continue forever.
         if payload.is_empty() {
-            return Err(fatal(Reason::EnhanceYourCalm));
+            return Err(connection_error(ErrorCode::EnhanceYourCalm));
         }
         self.block = Some(block);
         Ok(())
     }
 
-    fn on_block(&mut self, id: u32, ends: bool, block: &[u8]) -> Result<(), Fatal> {
+    fn on_block(&mut self, id: u32, end_stream: bool, block: &[u8]) -> Result<(), ConnectionError> {
         let shared = self.shared.clone();
-        if id <= self.highest {
+        if id <= self.last_stream_id {
             let fields = self.decode(block)?;
-            return self.on_trailers(&mut shared.lock(), id, ends, &fields);
+            return self.on_trailers(&mut shared.lock(), id, end_stream, &fields);
         }
-        self.highest = id;
+        self.last_stream_id = id;
         let prepared = self.prepare(block)?;
         let mut state = shared.lock();
-        if self.closing || state.streams.len() >= self.rules.streams_max as usize {
-            state.reset(id, Reason::Refused);
+        if self.closing || state.streams.len() >= self.config.streams_max as usize {
+            state.reset(id, ErrorCode::Refused);
             return Ok(());
         }
         match prepared {
-            Asked::Request(prepared, own) => self.begin(&mut state, (id, ends), prepared, own),
-            Asked::Malformed => state.reset(id, Reason::Protocol),
-            Asked::TooLarge => {
+            DecodedBlock::Request(prepared, header_bytes) => {
+                self.open_stream(&mut state, (id, end_stream), prepared, header_bytes)
+            }
+            DecodedBlock::Malformed => state.reset(id, ErrorCode::Protocol),
+            DecodedBlock::TooLarge => {
                 let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
                 state.put_header(id, status, &HeaderMap::new(), true);
-                if !ends {
-                    state.reset(id, Reason::NoError);
+                if !end_stream {
+                    state.reset(id, ErrorCode::NoError);
                 }
             }
         }
         Ok(())
     }
 
-    fn begin(
+    fn open_stream(
         &self,
-        state: &mut State<V::Plan>,
-        (id, ends): (u32, bool),
-        prepared: Known<V::Plan>,
-        head_bytes: usize,
+        state: &mut ConnectionState<V::Plan>,
+        (id, end_stream): (u32, bool),
+        prepared: SharedCall<V::Plan>,
+        header_bytes: usize,
     ) {
         let length = prepared.header.length;
-        if ends && length.is_some_and(|length| length > 0) {
-            return state.reset(id, Reason::Protocol);
+        if end_stream && length.is_some_and(|length| length > 0) {
+            return state.reset(id, ErrorCode::Protocol);
         }
-        let plan = prepared.plan.as_ref().filter(|_| !ends);
+        let plan = prepared.plan.as_ref().filter(|_| !end_stream);
         let inbound = match plan.map(|plan| self.service.stream_handler(plan)) {
             Some(Some(handler)) => {
                 // Some clients wait for the response headers before they send a message.
-                state.put_well_header(id);
-                Inbound::Handled(HandledStream::new(handler, self.shared.clone(), id))
+                state.put_ok_header(id);
+                Inbound::Handler(HandlerStream::new(handler, self.shared.clone(), id))
             }
-            Some(None) => Inbound::Gathered(Arc::clone(&prepared), BytesMut::new()),
-            None => Inbound::Pieces(VecDeque::new(), None),
+            Some(None) => Inbound::Unary(Arc::clone(&prepared), BytesMut::new()),
+            None => Inbound::Chunks(VecDeque::new(), None),
         };
         let mut stream = Stream::new(inbound, state.stream_window, length);
-        stream.ended = ends;
-        stream.head_bytes = head_bytes;
+        stream.ended = end_stream;
+        stream.header_bytes = header_bytes;
         let begins = plan.is_none();
-        let defers = begins && !state.may_begin();
+        let defers = begins && !state.can_start_call();
         if begins && !defers {
-            self.answer(&mut stream, id, &prepared);
-            state.begun += 1;
+            self.spawn_slow_path(&mut stream, id, &prepared);
+            state.calls_started += 1;
         }
         state.streams.insert(id, stream);
         if defers {
@@ -429,32 +446,32 @@ impl<V: Serve> Reading<V> {
     }
 
     /// Decodes a header block, unless it equals the previous one.
-    fn prepare(&mut self, block: &[u8]) -> Result<Asked<V::Plan>, Fatal> {
-        if let Some((bytes, prepared)) = &self.last
+    fn prepare(&mut self, block: &[u8]) -> Result<DecodedBlock<V::Plan>, ConnectionError> {
+        if let Some((bytes, prepared)) = &self.cached_block
             && bytes == block
         {
-            return Ok(Asked::Request(Arc::clone(prepared), 0));
+            return Ok(DecodedBlock::Request(Arc::clone(prepared), 0));
         }
         let fields = self.decode(block)?;
-        if fields.over {
-            return Ok(Asked::TooLarge);
+        if fields.truncated {
+            return Ok(DecodedBlock::TooLarge);
         }
-        let Ok(header) = request_header::RequestHeader::of(fields.list) else {
-            return Ok(Asked::Malformed);
+        let Ok(header) = request_header::RequestHeader::from_fields(fields.list) else {
+            return Ok(DecodedBlock::Malformed);
         };
         let plan = self.service.plan(&header);
-        let prepared = Arc::new(Prepared { header, plan });
-        if !fields.changed && block.len() <= KNOWN_BLOCK_BYTES_MAX {
-            self.last = Some((block.to_vec(), Arc::clone(&prepared)));
+        let prepared = Arc::new(PreparedCall { header, plan });
+        if !fields.changed && block.len() <= CACHED_BLOCK_BYTES_MAX {
+            self.cached_block = Some((block.to_vec(), Arc::clone(&prepared)));
         }
-        Ok(Asked::Request(prepared, fields.bytes))
+        Ok(DecodedBlock::Request(prepared, fields.bytes))
     }
 
-    fn decode(&mut self, block: &[u8]) -> Result<Fields, Fatal> {
+    fn decode(&mut self, block: &[u8]) -> Result<Fields, ConnectionError> {
         let read = self.decoder.read(block, limits::HEADER_FIELDS_BYTES_MAX);
-        let fields = read.map_err(|_| fatal(Reason::Compression))?;
+        let fields = read.map_err(|_| connection_error(ErrorCode::Compression))?;
         if fields.changed {
-            self.last = None;
+            self.cached_block = None;
         }
         Ok(fields)
     }
@@ -463,61 +480,64 @@ impl<V: Serve> Reading<V> {
     /// contain pseudo-headers.
     fn on_trailers(
         &self,
-        state: &mut State<V::Plan>,
+        state: &mut ConnectionState<V::Plan>,
         id: u32,
-        ends: bool,
+        end_stream: bool,
         fields: &Fields,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), ConnectionError> {
         let Some(stream) = state.streams.get_mut(&id) else {
-            return match state.accepts_late_frame(id, ends) {
+            return match state.accepts_late_frame(id, end_stream) {
                 true => Ok(()),
-                false => Err(fatal(Reason::StreamClosed)),
+                false => Err(connection_error(ErrorCode::StreamClosed)),
             };
         };
         if stream.ended {
-            state.reset(id, Reason::StreamClosed);
+            state.reset(id, ErrorCode::StreamClosed);
             return Ok(());
         }
         let is_regular = |field: &Field| matches!(field.name, Name::Header(_));
-        if !ends || !fields.list.iter().all(is_regular) || !stream.counts(0, true) {
-            state.reset(id, Reason::Protocol);
+        if !end_stream || !fields.list.iter().all(is_regular) || !stream.count_body_bytes(0, true) {
+            state.reset(id, ErrorCode::Protocol);
             return Ok(());
         }
         stream.ended = true;
         match &mut stream.inbound {
-            Inbound::Gathered(prepared, _) => {
+            Inbound::Unary(prepared, _) => {
                 let prepared = Arc::clone(prepared);
-                self.on_gathered(state, id, &prepared);
+                self.start_unary(state, id, &prepared);
             }
-            Inbound::Handled(handled) => {
-                let step = handled.take(&[], true);
-                state.on_step(id, step);
+            Inbound::Handler(handled) => {
+                let progress = handled.on_data(&[], true);
+                state.apply_progress(id, progress);
             }
-            Inbound::Pieces(..) | Inbound::Ignored => stream.wake_reader(),
+            Inbound::Chunks(..) | Inbound::Discard => stream.wake_reader(),
         }
         Ok(())
     }
 
-    fn on_priority(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_priority(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
         if header.stream == 0 {
             return Err(PROTOCOL);
         }
         let mut state = self.shared.lock();
         if payload.len() != PRIORITY_BYTES {
-            state.reset(header.stream, Reason::FrameSize);
-        } else if depends_on(payload) == header.stream {
-            state.reset(header.stream, Reason::Protocol);
+            state.reset(header.stream, ErrorCode::FrameSize);
+        } else if stream_dependency(payload) == header.stream {
+            state.reset(header.stream, ErrorCode::Protocol);
         }
         Ok(())
     }
 
-    fn on_reset(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_reset(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
         self.verify_used_stream_id(header.stream)?;
         if payload.len() != 4 {
             return Err(FRAME_SIZE);
         }
-        if self.withdrawn.is_too_many(header.stream) {
-            return Err(Fatal(Reason::EnhanceYourCalm, withdrawn::MESSAGE));
+        if self.rapid_resets.exceeds_limit(header.stream) {
+            return Err(ConnectionError(
+                ErrorCode::EnhanceYourCalm,
+                rapid_reset::GOAWAY_TEXT,
+            ));
         }
         let mut state = self.shared.lock();
         state.accepts_late_frame(header.stream, true);
@@ -525,7 +545,7 @@ impl<V: Serve> Reading<V> {
         Ok(())
     }
 
-    fn on_settings(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_settings(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
         if header.stream != 0 {
             return Err(PROTOCOL);
         }
@@ -541,7 +561,7 @@ impl<V: Serve> Reading<V> {
         }
         self.settings += 1;
         if self.settings > SETTINGS_MAX {
-            return Err(fatal(Reason::EnhanceYourCalm));
+            return Err(connection_error(ErrorCode::EnhanceYourCalm));
         }
         let mut state = self.shared.lock();
         let mut window = None;
@@ -549,18 +569,18 @@ impl<V: Serve> Reading<V> {
             let (name, value) = (setting.get_u16(), setting.get_u32());
             match name {
                 setting::INITIAL_WINDOW_SIZE => window = Some(value),
-                _ => set(&mut state, name, value)?,
+                _ => apply_setting(&mut state, name, value)?,
             }
         }
         // Each change updates all streams, so only the last value is applied.
         if let Some(window) = window {
             set_window(&mut state, i64::from(window))?;
         }
-        frame::put_settings_ack(state.out.small());
+        frame::put_settings_ack(state.out.frame_buffer());
         Ok(())
     }
 
-    fn on_ping(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
+    fn on_ping(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
         if header.stream != 0 {
             return Err(PROTOCOL);
         }
@@ -569,32 +589,39 @@ impl<V: Serve> Reading<V> {
             return Ok(());
         }
         let mut state = self.shared.lock();
-        let scene = Scene {
+        let context = PingContext {
             now: std::time::Instant::now(),
-            spoke: std::mem::take(&mut state.spoke),
+            sent_since_ping: std::mem::take(&mut state.sent_since_ping),
             busy: !state.streams.is_empty(),
         };
-        if self.police.is_too_many(scene) {
-            return Err(Fatal(Reason::EnhanceYourCalm, ping_limit::MESSAGE));
+        if self.ping_limiter.exceeds_limit(context) {
+            return Err(ConnectionError(
+                ErrorCode::EnhanceYourCalm,
+                ping_limit::GOAWAY_TEXT,
+            ));
         }
-        frame::put_ping(state.out.small(), frame::ACK, payload);
+        frame::put_ping(state.out.frame_buffer(), frame::ACK, payload);
         Ok(())
     }
 
-    fn on_window_update(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), Fatal> {
-        let more = <[u8; 4]>::try_from(payload).map_err(|_| FRAME_SIZE)?;
-        let more = i64::from(u32::from_be_bytes(more) & (u32::MAX >> 1));
+    fn on_window_update(
+        &mut self,
+        header: FrameHeader,
+        payload: &[u8],
+    ) -> Result<(), ConnectionError> {
+        let increment = <[u8; 4]>::try_from(payload).map_err(|_| FRAME_SIZE)?;
+        let increment = i64::from(u32::from_be_bytes(increment) & (u32::MAX >> 1));
         let mut state = self.shared.lock();
         if header.stream == 0 {
-            state.window += more;
-            if more == 0 {
+            state.window += increment;
+            if increment == 0 {
                 return Err(PROTOCOL);
             }
             if state.window > frame::WINDOW_MAX {
                 return Err(FLOW_CONTROL);
             }
             // If the output queue is full, the streams would only wait again.
-            if state.has_room() {
+            if state.has_capacity() {
                 state.wake_waiting();
             }
             return Ok(());
@@ -603,11 +630,11 @@ impl<V: Serve> Reading<V> {
         let Some(stream) = state.streams.get_mut(&header.stream) else {
             return Ok(()); // The stream ended before the client received the notification.
         };
-        stream.window += more;
-        if more == 0 {
-            state.reset(header.stream, Reason::Protocol);
+        stream.window += increment;
+        if increment == 0 {
+            state.reset(header.stream, ErrorCode::Protocol);
         } else if stream.window > frame::WINDOW_MAX {
-            state.reset(header.stream, Reason::FlowControl);
+            state.reset(header.stream, ErrorCode::FlowControl);
         } else {
             stream.wake_sender();
         }
@@ -619,17 +646,21 @@ impl<V: Serve> Reading<V> {
 fn is_one_message(bytes: &[u8]) -> bool {
     bytes
         .split_first_chunk()
-        .is_some_and(|(prefix, message)| read_prefix(prefix) == (PLAIN, message.len()))
+        .is_some_and(|(prefix, message)| read_prefix(prefix) == (UNCOMPRESSED, message.len()))
 }
 
-fn depends_on(priority: &[u8]) -> u32 {
+fn stream_dependency(priority: &[u8]) -> u32 {
     let [a, b, c, d, ..] = *priority else {
         return 0;
     };
     u32::from_be_bytes([a, b, c, d]) & (u32::MAX >> 1)
 }
 
-fn set<P: CallPlan>(state: &mut State<P>, name: u16, value: u32) -> Result<(), Fatal> {
+fn apply_setting<P: CallPlan>(
+    state: &mut ConnectionState<P>,
+    name: u16,
+    value: u32,
+) -> Result<(), ConnectionError> {
     match name {
         setting::HEADER_TABLE_SIZE => state.encoder.on_table_size(value),
         setting::ENABLE_PUSH if value > 1 => return Err(PROTOCOL),
@@ -647,13 +678,16 @@ fn set<P: CallPlan>(state: &mut State<P>, name: u16, value: u32) -> Result<(), F
 }
 
 /// Sets the initial window of new streams and adjusts existing streams by the difference.
-fn set_window<P: CallPlan>(state: &mut State<P>, window: i64) -> Result<(), Fatal> {
+fn set_window<P: CallPlan>(
+    state: &mut ConnectionState<P>,
+    window: i64,
+) -> Result<(), ConnectionError> {
     if window > frame::WINDOW_MAX {
         return Err(FLOW_CONTROL);
     }
-    let more = window - std::mem::replace(&mut state.stream_window, window);
+    let increment = window - std::mem::replace(&mut state.stream_window, window);
     for stream in state.streams.values_mut() {
-        stream.window += more;
+        stream.window += increment;
         if stream.window > frame::WINDOW_MAX {
             return Err(FLOW_CONTROL);
         }
@@ -664,14 +698,14 @@ fn set_window<P: CallPlan>(state: &mut State<P>, window: i64) -> Result<(), Fata
 
 impl<P: CallPlan> Stream<P> {
     /// Counts received body bytes. Returns false if they contradict the `content-length` header.
-    fn counts(&mut self, bytes: usize, ends: bool) -> bool {
+    fn count_body_bytes(&mut self, bytes: usize, end_stream: bool) -> bool {
         let Some(left) = &mut self.length_left else {
             return true;
         };
         match left.checked_sub(bytes as u64) {
             Some(rest) => {
                 *left = rest;
-                !ends || rest == 0
+                !end_stream || rest == 0
             }
             None => false,
         }
