@@ -43,7 +43,7 @@ pub const DECODERS: &[Decoder] = &[
     decoder("log", wal::fuzz::samples, wal::fuzz::segment),
     decoder("snapshot", snapshot_samples, snapshot),
     decoder("store", store_samples, store),
-    decoder("saved", saved_samples, saved),
+    decoder("saved", etcd_snapshot_samples, etcd_snapshot),
     decoder(
         "configuration",
         config::fuzz::samples,
@@ -61,14 +61,14 @@ const fn decoder(name: &'static str, samples: fn() -> Vec<Vec<u8>>, take: fn(&[u
 
 /// Decodes the data of a link between members: a handshake, a frame header and a frame.
 fn peer(bytes: &[u8]) {
-    if let Some((said, _)) = bytes.split_first_chunk::<HANDSHAKE_BYTES>() {
-        let mut said = *said;
-        let crc = crc32fast::hash(&said[..HANDSHAKE_BYTES - 4]).to_le_bytes();
-        said[HANDSHAKE_BYTES - 4..].copy_from_slice(&crc);
-        if let Ok(heard) = Handshake::decode(&said) {
+    if let Some((encoded, _)) = bytes.split_first_chunk::<HANDSHAKE_BYTES>() {
+        let mut encoded = *encoded;
+        let crc = crc32fast::hash(&encoded[..HANDSHAKE_BYTES - 4]).to_le_bytes();
+        encoded[HANDSHAKE_BYTES - 4..].copy_from_slice(&crc);
+        if let Ok(handshake) = Handshake::decode(&encoded) {
             let (cluster, member) = (ClusterId::new(7), MemberId::new(9));
-            Handshake::answer(heard, cluster, member).encode();
-            Handshake::accept(heard, cluster, member);
+            Handshake::answer(handshake, cluster, member).encode();
+            Handshake::accept(handshake, cluster, member);
         }
     }
     if let Some((header, payload)) = bytes.split_first_chunk::<HEADER_BYTES>()
@@ -78,8 +78,8 @@ fn peer(bytes: &[u8]) {
     }
     match wire::decode(Bytes::copy_from_slice(bytes)) {
         Some(Frame::Raft(message)) => {
-            let again = wire::decode(wire::encode_raft(&message));
-            assert_eq!(again, Some(Frame::Raft(message)));
+            let decoded = wire::decode(wire::encode_raft(&message));
+            assert_eq!(decoded, Some(Frame::Raft(message)));
         }
         Some(Frame::Peer(message)) => {
             wire::encode_peer(&message);
@@ -116,7 +116,7 @@ fn peer_samples() -> Vec<Vec<u8>> {
 
 /// Restores an etcd snapshot file. The checksum of the meta page is corrected first, so that the
 /// fuzzer reaches the code after the check.
-fn saved(bytes: &[u8]) {
+fn etcd_snapshot(bytes: &[u8]) {
     const META: std::ops::Range<usize> = 16..72;
     let mut file = bytes.to_vec();
     if file.len() >= META.end + 8 {
@@ -134,7 +134,7 @@ fn saved(bytes: &[u8]) {
     }
 }
 
-fn saved_samples() -> Vec<Vec<u8>> {
+fn etcd_snapshot_samples() -> Vec<Vec<u8>> {
     let records = |writer: &mut bolt::Writer| {
         writer.begin("key");
         for main in 2..9_u64 {
@@ -182,7 +182,7 @@ fn snapshot(bytes: &[u8]) {
 
 fn snapshot_samples() -> Vec<Vec<u8>> {
     let samples = store_samples().into_iter().map(|records| {
-        let memory = stored(&records);
+        let memory = store_from_records(&records);
         let snapshot = memory.contents();
         let (mut whole, mut cursor) = (Vec::new(), None);
         loop {
@@ -201,10 +201,10 @@ fn snapshot_samples() -> Vec<Vec<u8>> {
 /// Loads a state machine from arbitrary records, as a snapshot with valid checksums could contain
 /// them. Each record is preceded by a bucket number and two lengths.
 fn store(bytes: &[u8]) {
-    let _ = apply::StateMachine::load(stored(bytes), 1);
+    let _ = apply::StateMachine::load(store_from_records(bytes), 1);
 }
 
-fn stored(mut bytes: &[u8]) -> Memory {
+fn store_from_records(mut bytes: &[u8]) -> Memory {
     let mut batch = WriteBatch::default();
     while let [bucket, key, value, rest @ ..] = bytes {
         let bucket = Bucket::ALL[usize::from(*bucket) % Bucket::ALL.len()];
@@ -261,8 +261,8 @@ mod tests {
                     1 if at < end => changed[at] ^= 1 << self.below(8),
                     2 => drop(changed.drain(at..end)),
                     3 => {
-                        let again = changed[at..end].to_vec();
-                        changed.splice(at..at, again);
+                        let decoded = changed[at..end].to_vec();
+                        changed.splice(at..at, decoded);
                     }
                     _ => changed.truncate(end),
                 }
@@ -305,6 +305,6 @@ mod tests {
     }
 
     endures! {
-        http1 http2 grpc gateway token certificate peer log snapshot store saved configuration
+        http1 http2 grpc gateway token certificate peer log snapshot store etcd_snapshot configuration
     }
 }

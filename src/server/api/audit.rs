@@ -39,13 +39,13 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// Queue of finished calls for the audit log.
 #[derive(Default, Debug)]
 pub struct Audit {
-    waiting: Mutex<Waiting>,
-    more: Condvar,
-    watches: Mutex<BTreeMap<StreamId, Watches>>,
+    queue: Mutex<AuditQueue>,
+    not_empty: Condvar,
+    watches: Mutex<BTreeMap<StreamId, PendingWatches>>,
 }
 
 #[derive(Default, Debug)]
-struct Waiting {
+struct AuditQueue {
     done: Vec<Done>,
     bytes: usize,
     lost: u64,
@@ -54,14 +54,14 @@ struct Waiting {
 
 /// Watches that a client has requested on one stream and that the core has not yet confirmed.
 #[derive(Debug)]
-struct Watches {
+struct PendingWatches {
     credentials: Credentials,
-    asked: VecDeque<WatchCreateRequest>,
+    requests: VecDeque<WatchCreateRequest>,
 }
 
 /// Entries taken from the queue by one call of `Audit::collect`.
 #[derive(Debug)]
-pub struct Collected {
+pub struct AuditBatch {
     /// Finished calls, in the order in which they ended.
     pub done: Vec<Done>,
     /// Number of calls dropped because the queue was full.
@@ -72,7 +72,7 @@ pub struct Collected {
 
 /// A running call. It is recorded when it ends, and also when it is dropped without a response.
 #[derive(Debug)]
-pub(super) struct Begun {
+pub(super) struct AuditGuard {
     audit: Arc<Audit>,
     credentials: Credentials,
     method: &'static str,
@@ -80,27 +80,27 @@ pub(super) struct Begun {
     request: Option<Request>,
 }
 
-impl Begun {
-    fn tell(&mut self, outcome: Result<Success, String>) {
+impl AuditGuard {
+    fn record(&mut self, outcome: Result<Success, String>) {
         if let Some(request) = self.request.take() {
-            let asked = Asked::Call(request);
+            let subject = AuditSubject::Call(request);
             self.audit
-                .add(&self.credentials, self.method, asked, outcome);
+                .add(&self.credentials, self.method, subject, outcome);
         }
     }
 
     /// Records the call with its outcome.
-    pub fn end(mut self, answer: &Answer) {
-        self.tell(match answer {
+    pub fn end(mut self, reply: &Answer) {
+        self.record(match reply {
             Ok(response) => Ok(success(response)),
             Err(error) => Err(error.to_string()),
         });
     }
 }
 
-impl Drop for Begun {
+impl Drop for AuditGuard {
     fn drop(&mut self) {
-        self.tell(Err(ABANDONED_CALL_OUTCOME.to_owned()));
+        self.record(Err(ABANDONED_CALL_OUTCOME.to_owned()));
     }
 }
 
@@ -113,18 +113,18 @@ pub struct Done {
     pub identity: Identity,
     origin: Option<Arc<str>>,
     method: &'static str,
-    asked: Asked,
+    subject: AuditSubject,
     outcome: Result<Success, String>,
 }
 
 #[derive(Debug)]
-enum Asked {
+enum AuditSubject {
     Call(Request),
     Watch(WatchCreateRequest),
     Login(String),
 }
 
-impl Asked {
+impl AuditSubject {
     /// Approximate size in bytes of the keys in memory. Requests that are always small count as 0.
     fn bytes(&self) -> usize {
         match self {
@@ -152,7 +152,7 @@ impl Audit {
         self: &Arc<Self>,
         credentials: &Credentials,
         request: &Request,
-    ) -> Option<Begun> {
+    ) -> Option<AuditGuard> {
         if credentials.identity == Identity::Member {
             return None;
         }
@@ -163,11 +163,11 @@ impl Audit {
             Request::Invalid(_, inner) => inner.kind().rpc?,
             request => request.kind().rpc?,
         };
-        Some(Begun {
+        Some(AuditGuard {
             audit: Arc::clone(self),
             credentials: credentials.clone(),
             method,
-            request: Some(keys::of(request)),
+            request: Some(keys::without_values(request)),
         })
     }
 
@@ -178,13 +178,13 @@ impl Audit {
             succeeded: None,
         };
         let outcome = error.map_or(Ok(success), |error| Err(error.to_owned()));
-        self.add(credentials, LOGIN, Asked::Login(user), outcome);
+        self.add(credentials, LOGIN, AuditSubject::Login(user), outcome);
     }
 
     pub(super) fn on_stream(&self, stream: StreamId, credentials: &Credentials) {
-        let watches = Watches {
+        let watches = PendingWatches {
             credentials: credentials.clone(),
-            asked: VecDeque::new(),
+            requests: VecDeque::new(),
         };
         self.watches().insert(stream, watches);
     }
@@ -193,7 +193,7 @@ impl Audit {
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && let Some(watches) = self.watches().get_mut(&stream)
         {
-            watches.asked.push_back(create.clone());
+            watches.requests.push_back(create.clone());
         }
     }
 
@@ -206,11 +206,11 @@ impl Audit {
         if !response.created {
             return;
         }
-        let answered = self.watches().get_mut(&stream).and_then(|watches| {
-            let create = watches.asked.pop_front()?;
+        let confirmed = self.watches().get_mut(&stream).and_then(|watches| {
+            let create = watches.requests.pop_front()?;
             Some((watches.credentials.clone(), create))
         });
-        if let Some((credentials, create)) = answered {
+        if let Some((credentials, create)) = confirmed {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             let outcome = match response.canceled {
                 true => Err(response.cancel_reason.clone()),
@@ -219,7 +219,7 @@ impl Audit {
                     succeeded: None,
                 }),
             };
-            self.add(&credentials, WATCH, Asked::Watch(create), outcome);
+            self.add(&credentials, WATCH, AuditSubject::Watch(create), outcome);
         }
     }
 
@@ -231,7 +231,7 @@ impl Audit {
         &self,
         credentials: &Credentials,
         method: &'static str,
-        asked: Asked,
+        subject: AuditSubject,
         outcome: Result<Success, String>,
     ) {
         let done = Done {
@@ -239,62 +239,62 @@ impl Audit {
             identity: credentials.identity.clone(),
             origin: credentials.origin.clone(),
             method,
-            asked,
+            subject,
             outcome,
         };
-        let bytes = done.asked.bytes();
-        let mut waiting = self.waiting();
-        if waiting.done.len() == CALLS_MAX || waiting.bytes + bytes > BYTES_MAX {
-            waiting.lost += 1;
+        let bytes = done.subject.bytes();
+        let mut queue = self.queue();
+        if queue.done.len() == CALLS_MAX || queue.bytes + bytes > BYTES_MAX {
+            queue.lost += 1;
             return;
         }
-        waiting.bytes += bytes;
-        waiting.done.push(done);
+        queue.bytes += bytes;
+        queue.done.push(done);
         // The first call wakes the thread, which then collects all calls that follow.
-        if waiting.done.len() == 1 {
-            self.more.notify_one();
+        if queue.done.len() == 1 {
+            self.not_empty.notify_one();
         }
     }
 
     /// Waits for at least one call, then for `pause` so that more calls share one batch.
-    pub fn collect(&self, pause: Duration) -> Collected {
-        let idle = |waiting: &mut Waiting| waiting.done.is_empty() && !waiting.over;
-        let waiting = self.more.wait_while(self.waiting(), idle);
-        drop(waiting.expect("no holder of the lock panics"));
+    pub fn collect(&self, pause: Duration) -> AuditBatch {
+        let idle = |queue: &mut AuditQueue| queue.done.is_empty() && !queue.over;
+        let queue = self.not_empty.wait_while(self.queue(), idle);
+        drop(queue.expect("no holder of the lock panics"));
         std::thread::sleep(pause);
-        let mut waiting = self.waiting();
-        waiting.bytes = 0;
-        Collected {
-            done: std::mem::take(&mut waiting.done),
-            lost: std::mem::take(&mut waiting.lost),
-            over: waiting.over,
+        let mut queue = self.queue();
+        queue.bytes = 0;
+        AuditBatch {
+            done: std::mem::take(&mut queue.done),
+            lost: std::mem::take(&mut queue.lost),
+            over: queue.over,
         }
     }
 
     /// Closes the queue. `collect` then returns without waiting.
     pub fn close(&self) {
-        self.waiting().over = true;
-        self.more.notify_one();
+        self.queue().over = true;
+        self.not_empty.notify_one();
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().expect("no holder of the lock panics")
+    fn queue(&self) -> MutexGuard<'_, AuditQueue> {
+        self.queue.lock().expect("no holder of the lock panics")
     }
 
-    fn watches(&self) -> MutexGuard<'_, BTreeMap<StreamId, Watches>> {
+    fn watches(&self) -> MutexGuard<'_, BTreeMap<StreamId, PendingWatches>> {
         self.watches.lock().expect("no holder of the lock panics")
     }
 }
 
 fn success(response: &Response) -> Success {
     let (header, succeeded) = match response {
-        Response::Range(answer) => (&answer.header, None),
-        Response::EncodedRange(answer) => (&answer.rest.header, None),
-        Response::Put(answer) => (&answer.header, None),
-        Response::DeleteRange(answer) => (&answer.header, None),
-        Response::Txn(answer) => (&answer.header, Some(answer.succeeded)),
-        Response::EncodedTxn(answer) => (&answer.rest.header, Some(answer.rest.succeeded)),
-        Response::Compact(answer) => (&answer.header, None),
+        Response::Range(reply) => (&reply.header, None),
+        Response::EncodedRange(reply) => (&reply.rest.header, None),
+        Response::Put(reply) => (&reply.header, None),
+        Response::DeleteRange(reply) => (&reply.header, None),
+        Response::Txn(reply) => (&reply.header, Some(reply.succeeded)),
+        Response::EncodedTxn(reply) => (&reply.rest.header, Some(reply.rest.succeeded)),
+        Response::Compact(reply) => (&reply.header, None),
         Response::RangeChunk(chunk) => {
             return Success {
                 revision: chunk.revision,
@@ -325,10 +325,10 @@ impl Done {
         for part in [",\"method\":\"", self.method, "\""] {
             out.push_str(part);
         }
-        match &self.asked {
-            Asked::Call(request) => put_request(out, request),
-            Asked::Login(name) => put_field(out, "name", name),
-            Asked::Watch(create) => {
+        match &self.subject {
+            AuditSubject::Call(request) => put_request(out, request),
+            AuditSubject::Login(name) => put_field(out, "name", name),
+            AuditSubject::Watch(create) => {
                 put_keys(out, &create.key, &create.range_end);
                 if create.start_revision != 0 {
                     let _ = write!(out, ",\"from_revision\":{}", create.start_revision);
@@ -411,7 +411,7 @@ fn put_request(out: &mut String, request: &Request) {
         Request::DeleteRange(delete) => put_keys(out, &delete.key, &delete.range_end),
         Request::Txn(txn) => put_txn(out, txn),
         Request::Invalid(_, inner) => put_request(out, inner),
-        Request::Auth(request) => put_details(out, &about_users(request)),
+        Request::Auth(request) => put_details(out, &auth_request_details(request)),
         request => put_details(out, &other_request_details(request)),
     }
 }
@@ -425,7 +425,7 @@ fn put_details(out: &mut String, details: &Value) {
 fn put_txn(out: &mut String, txn: &TxnRequest) {
     out.push_str(",\"compare\":[");
     for compare in &txn.compare {
-        put_member(out, "compare", &compare.key, &compare.range_end);
+        put_element(out, "compare", &compare.key, &compare.range_end);
     }
     for (name, branch) in [("success", &txn.success), ("failure", &txn.failure)] {
         let _ = write!(out, "],\"{name}\":[");
@@ -439,14 +439,14 @@ fn put_txn(out: &mut String, txn: &TxnRequest) {
 fn put_operation(out: &mut String, operation: &RequestOp) {
     match &operation.request {
         Some(request_op::Request::RequestRange(range)) => {
-            put_member(out, "range", &range.key, &range.range_end);
+            put_element(out, "range", &range.key, &range.range_end);
         }
-        Some(request_op::Request::RequestPut(put)) => put_member(out, "put", &put.key, &[]),
+        Some(request_op::Request::RequestPut(put)) => put_element(out, "put", &put.key, &[]),
         Some(request_op::Request::RequestDeleteRange(delete)) => {
-            put_member(out, "delete_range", &delete.key, &delete.range_end);
+            put_element(out, "delete_range", &delete.key, &delete.range_end);
         }
         Some(request_op::Request::RequestTxn(txn)) => {
-            begin_member(out, "txn");
+            begin_element(out, "txn");
             put_txn(out, txn);
             out.push('}');
         }
@@ -454,13 +454,13 @@ fn put_operation(out: &mut String, operation: &RequestOp) {
     }
 }
 
-fn begin_member(out: &mut String, operation: &str) {
+fn begin_element(out: &mut String, operation: &str) {
     let comma = if out.ends_with('[') { "" } else { "," };
     let _ = write!(out, "{comma}{{\"operation\":\"{operation}\"");
 }
 
-fn put_member(out: &mut String, operation: &str, key: &[u8], range_end: &[u8]) {
-    begin_member(out, operation);
+fn put_element(out: &mut String, operation: &str, key: &[u8], range_end: &[u8]) {
+    begin_element(out, operation);
     put_keys(out, key, range_end);
     out.push('}');
 }
@@ -490,7 +490,7 @@ fn other_request_details(request: &Request) -> Value {
     }
 }
 
-fn about_users(request: &AuthRequest) -> Value {
+fn auth_request_details(request: &AuthRequest) -> Value {
     match request {
         AuthRequest::UserAdd(request) => json!({ "name": request.name }),
         AuthRequest::UserGet(request) => json!({ "name": request.name }),
@@ -561,28 +561,28 @@ mod tests {
     fn a_call_is_one_line_without_its_value() {
         let audit = Arc::new(Audit::default());
         let put = |key| Request::Put(put(key));
-        let begun = audit.begin(&client(), &put(b"a")).unwrap();
+        let started = audit.begin(&client(), &put(b"a")).unwrap();
         let header = Some(rpc::ResponseHeader {
             revision: 7,
             ..Default::default()
         });
-        let answer = PutResponse {
+        let response = PutResponse {
             header,
             prev_kv: None,
         };
-        begun.end(&Ok(Response::Put(answer)));
-        let begun = audit.begin(&client(), &put(b"\xff\"")).unwrap();
-        begun.end(&Err(fated_core::kernel::ApiError::PermissionDenied));
+        started.end(&Ok(Response::Put(response)));
+        let started = audit.begin(&client(), &put(b"\xff\"")).unwrap();
+        started.end(&Err(fated_core::kernel::ApiError::PermissionDenied));
         assert!(audit.begin(&Credentials::MEMBER, &put(b"a")).is_none());
         assert!(audit.begin(&client(), &Request::Health).is_none());
         let common = json!({
             "ts": "now", "user": "ann", "address": "10.0.0.1:5", "certificate": "an\"n",
             "method": "/etcdserverpb.KV/Put",
         });
-        let with = |more: Value| {
+        let with = |not_empty: Value| {
             let mut whole = common.clone();
-            let more = more.as_object().unwrap().clone();
-            whole.as_object_mut().unwrap().extend(more);
+            let not_empty = not_empty.as_object().unwrap().clone();
+            whole.as_object_mut().unwrap().extend(not_empty);
             whole
         };
         let expected = [
@@ -614,12 +614,12 @@ mod tests {
             ],
             failure: Vec::new(),
         };
-        let begun = audit.begin(&client(), &Request::Txn(txn)).unwrap();
-        let answer = rpc::TxnResponse {
+        let started = audit.begin(&client(), &Request::Txn(txn)).unwrap();
+        let response = rpc::TxnResponse {
             succeeded: true,
             ..Default::default()
         };
-        begun.end(&Ok(Response::Txn(answer)));
+        started.end(&Ok(Response::Txn(response)));
         let [line] = &lines(&audit)[..] else {
             panic!("one call, one line");
         };
@@ -660,11 +660,11 @@ mod tests {
         audit.on_stream_item(stream, &StreamItem::Watch { response, bytes: 0 });
         audit.on_stream_end(stream);
         audit.on_login(&client(), "bob".to_owned(), None);
-        let told = lines(&audit);
-        assert_eq!(told[0]["outcome"], "etcdserver: permission denied");
-        assert_eq!(told[0]["key"], "w");
+        let reported = lines(&audit);
+        assert_eq!(reported[0]["outcome"], "etcdserver: permission denied");
+        assert_eq!(reported[0]["key"], "w");
         assert_eq!(
-            (&told[1]["name"], &told[1]["method"]),
+            (&reported[1]["name"], &reported[1]["method"]),
             (&json!("bob"), &json!(LOGIN))
         );
     }
@@ -678,21 +678,21 @@ mod tests {
             ..Default::default()
         });
         for _ in 0..3 {
-            let begun = audit.begin(&client(), &large).unwrap();
-            begun.end(&Err(fated_core::kernel::ApiError::NoSpace));
+            let started = audit.begin(&client(), &large).unwrap();
+            started.end(&Err(fated_core::kernel::ApiError::NoSpace));
         }
         let collected = audit.collect(Duration::ZERO);
         assert_eq!((collected.done.len(), collected.lost), (1, 2));
-        assert_eq!(audit.waiting().bytes, 0);
+        assert_eq!(audit.queue().bytes, 0);
     }
 
     #[test]
     fn calls_of_disconnected_clients_are_audited() {
         let audit = Arc::new(Audit::default());
         drop(audit.begin(&client(), &Request::Put(put(b"a"))));
-        let told = lines(&audit);
+        let reported = lines(&audit);
         assert_eq!(
-            (&told[0]["key"], &told[0]["outcome"]),
+            (&reported[0]["key"], &reported[0]["outcome"]),
             (&json!("a"), &json!(ABANDONED_CALL_OUTCOME))
         );
     }

@@ -21,7 +21,7 @@ use tokio::{
 use tonic::body::Body;
 
 pub use super::login::fuzz::{token, token_samples};
-use fated_core::kernel::{ApiError, Event, Request as Asked, Response as Answer};
+use fated_core::kernel::{ApiError, Event, Request as CoreRequest, Response as CoreResponse};
 use fated_http2 as http2;
 use fated_http2::framing;
 use fated_proto::etcdserverpb as rpc;
@@ -31,22 +31,22 @@ use super::{ApiLimits, Handle, descriptors, serve::Service};
 /// Capacity in bytes of the pipe between client and server, for each direction.
 const PIPE_BYTES: usize = 4 * 1024 * 1024;
 /// Number of times that the client yields to the server before it disconnects.
-const TURNS: usize = 30;
+const YIELDS: usize = 30;
 /// Time within which the server must finish after the client has disconnected.
-const LONGEST: Duration = Duration::from_secs(20);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 const GRPC: &str = "application/grpc";
 
-struct Server {
+struct FuzzServer {
     runtime: Runtime,
     service: Service,
     stop: watch::Sender<bool>,
 }
 
 thread_local! {
-    static SERVER: Server = Server::start();
+    static SERVER: FuzzServer = FuzzServer::start();
 }
 
-impl Server {
+impl FuzzServer {
     fn start() -> Self {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime can be made");
@@ -61,7 +61,7 @@ impl Server {
         runtime.spawn(async move {
             while let Some(event) = events.recv().await {
                 if let Event::Call { call, request, .. } = event {
-                    handle.reply(call, answer(&request));
+                    handle.reply(call, stub_response(&request));
                 }
             }
         });
@@ -73,55 +73,55 @@ impl Server {
         }
     }
 
-    fn until_the_end<T>(&self, work: impl Future<Output = T>) -> T {
-        let in_time = async { tokio::time::timeout(LONGEST, work).await };
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        let in_time = async { tokio::time::timeout(FINISH_TIMEOUT, work).await };
         let done = self.runtime.block_on(in_time);
         done.expect("work ends once its client is gone")
     }
 
     /// Sends a request, reads part of the response, and disconnects.
-    fn ask(&self, request: Request<Body>) {
+    fn send(&self, request: Request<Body>) {
         let stop = self.stop.subscribe();
-        let answering = self.service.clone().answer(request, stop);
-        self.until_the_end(async {
+        let future = self.service.clone().respond(request, stop);
+        self.block_on(async {
             let read = async {
-                let mut body = answering.await.into_body();
+                let mut body = future.await.into_body();
                 while body.frame().await.is_some() {}
             };
-            let leave = async {
-                for _ in 0..TURNS {
+            let disconnect = async {
+                for _ in 0..YIELDS {
                     yield_now().await;
                 }
             };
             tokio::select! {
                 () = read => {}
-                () = leave => {}
+                () = disconnect => {}
             }
         });
     }
 }
 
-fn answer(request: &Asked) -> Result<Answer, ApiError> {
+fn stub_response(request: &CoreRequest) -> Result<CoreResponse, ApiError> {
     let header = Some(rpc::ResponseHeader::default());
-    if let Asked::Range(_) = request {
+    if let CoreRequest::Range(_) = request {
         let (kvs, count) = (vec![Default::default()], 1);
-        return Ok(Answer::Range(rpc::RangeResponse {
+        return Ok(CoreResponse::Range(rpc::RangeResponse {
             header,
             kvs,
             count,
             more: false,
         }));
     }
-    if let Asked::Txn(_) = request {
-        return Ok(Answer::Txn(rpc::TxnResponse {
+    if let CoreRequest::Txn(_) = request {
+        return Ok(CoreResponse::Txn(rpc::TxnResponse {
             header,
             succeeded: true,
             responses: Vec::new(),
         }));
     }
-    if let Asked::Put(_) = request {
+    if let CoreRequest::Put(_) = request {
         let prev_kv = None;
-        return Ok(Answer::Put(rpc::PutResponse { header, prev_kv }));
+        return Ok(CoreResponse::Put(rpc::PutResponse { header, prev_kv }));
     }
     Err(ApiError::NoLeader)
 }
@@ -132,21 +132,21 @@ pub fn connection(bytes: &[u8]) {
         let (mut client, socket) = tokio::io::duplex(PIPE_BYTES);
         let stop = server.stop.subscribe();
         let serving = server.service.clone().connection(socket, None, None, stop);
-        let speaking = async move {
+        let client_task = async move {
             // The server may have closed the connection after an invalid frame.
             let _ = client.write_all(bytes).await;
-            let mut answer = vec![0; 64 * 1024];
-            for _ in 0..TURNS {
+            let mut response = vec![0; 64 * 1024];
+            for _ in 0..YIELDS {
                 yield_now().await;
                 poll_fn(|cx| {
-                    let mut answer = ReadBuf::new(&mut answer);
-                    let _ = pin!(&mut client).as_mut().poll_read(cx, &mut answer);
+                    let mut response = ReadBuf::new(&mut response);
+                    let _ = pin!(&mut client).as_mut().poll_read(cx, &mut response);
                     Poll::Ready(())
                 })
                 .await;
             }
         };
-        server.until_the_end(async { tokio::join!(serving, speaking) });
+        server.block_on(async { tokio::join!(serving, client_task) });
     });
 }
 
@@ -244,13 +244,16 @@ pub fn call(bytes: &[u8]) {
     let mut body = BytesMut::new();
     if compressed % 2 == 1 {
         request = request.header("grpc-encoding", "gzip");
-        body.extend_from_slice(&framing::prefix_of(framing::COMPRESSED, message.len()));
+        body.extend_from_slice(&framing::encode_prefix(framing::COMPRESSED, message.len()));
     } else {
-        body.extend_from_slice(&framing::prefix_of(framing::PLAIN, message.len()));
+        body.extend_from_slice(&framing::encode_prefix(
+            framing::UNCOMPRESSED,
+            message.len(),
+        ));
     }
     body.extend_from_slice(message);
     let request = request.body(Body::new(Full::new(body.freeze())));
-    SERVER.with(|server| server.ask(request.expect("a path and a header")));
+    SERVER.with(|server| server.send(request.expect("a path and a header")));
 }
 
 pub fn call_samples() -> Vec<Vec<u8>> {
@@ -275,9 +278,9 @@ pub fn call_samples() -> Vec<Vec<u8>> {
     };
     let (put, txn) = (put.encode_to_vec(), txn.encode_to_vec());
     let count = u8::try_from(descriptors::methods().count()).expect("some dozens");
-    let each = (0..count).map(|method| [&[method, 0][..], &put].concat());
-    let of_txn = (0..count).map(|method| [&[method, 0][..], &txn].concat());
-    each.chain(of_txn).collect()
+    let put_samples = (0..count).map(|method| [&[method, 0][..], &put].concat());
+    let txn_samples = (0..count).map(|method| [&[method, 0][..], &txn].concat());
+    put_samples.chain(txn_samples).collect()
 }
 
 /// Sends a request to the JSON gateway: the part of the path after `/v3/`, a line feed, and the
@@ -289,7 +292,7 @@ pub fn gateway(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(body.unwrap_or_default());
     let request = Request::post(&path[..]).body(Body::new(Full::new(body)));
     if let Ok(request) = request {
-        SERVER.with(|server| server.ask(request));
+        SERVER.with(|server| server.send(request));
     }
 }
 

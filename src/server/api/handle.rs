@@ -24,8 +24,8 @@ use super::{
     audit::Audit,
     behind::Behind,
     http::v2,
-    large::Turns,
-    login::{Logins, Signer},
+    large::LargeReadPermits,
+    login::{Authenticator, Signer},
     metrics::Instruments,
     slow::SlowLog,
     status,
@@ -110,30 +110,30 @@ impl ApiLimits {
 /// Connects the API layer to the core.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<HandleInner>,
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct HandleInner {
     limits: ApiLimits,
     events: mpsc::UnboundedSender<Event>,
-    next: AtomicU64,
-    table: Mutex<Table>,
+    next_id: AtomicU64,
+    table: Mutex<CallTable>,
     ready: watch::Sender<bool>,
     instruments: Instruments,
-    turns: Turns,
+    large_reads: LargeReadPermits,
     slow: OnceLock<SlowLog>,
     audit: OnceLock<Arc<Audit>>,
-    log_level: OnceLock<LogDial>,
-    logins: Logins,
-    behind: OnceLock<Arc<dyn Behind>>,
-    v2: v2::Memory,
+    log_level: OnceLock<LogLevelCallback>,
+    logins: Authenticator,
+    upstream: OnceLock<Arc<dyn Behind>>,
+    v2: v2::V2State,
 }
 
 /// Callback that changes the log level.
-struct LogDial(Box<dyn Fn(LogLevel) + Send + Sync>);
+struct LogLevelCallback(Box<dyn Fn(LogLevel) + Send + Sync>);
 
-impl fmt::Debug for LogDial {
+impl fmt::Debug for LogLevelCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("LogDial")
     }
@@ -142,7 +142,7 @@ impl fmt::Debug for LogDial {
 /// Requirement of a leader by a stream without watches. Dropping it withdraws the requirement.
 #[derive(Debug)]
 pub struct LeaderRequirement {
-    shared: Arc<Shared>,
+    shared: Arc<HandleInner>,
     stream: StreamId,
 }
 
@@ -151,24 +151,24 @@ impl Drop for LeaderRequirement {
         let required = self.shared.table().leader_streams.remove(&self.stream);
         if required.is_some() {
             let stream = self.stream;
-            self.shared.tell(Event::StreamClosed { stream });
+            self.shared.send_event(Event::StreamClosed { stream });
         }
     }
 }
 
 /// Receiver of the response to one call.
 #[derive(Debug)]
-enum Waiter {
+enum CallWaiter {
     Future(oneshot::Sender<Answer>),
     Listener(Arc<dyn ResponseSink<Response, ApiError>>),
 }
 
-impl Waiter {
-    fn tell(self, answer: Answer) {
+impl CallWaiter {
+    fn complete(self, result: Answer) {
         match self {
             // The future may have been dropped before its cancellation reaches the core.
-            Self::Future(waiting) => drop(waiting.send(answer)),
-            Self::Listener(listener) => listener.on_response(answer),
+            Self::Future(pending) => drop(pending.send(result)),
+            Self::Listener(listener) => listener.on_response(result),
         }
     }
 }
@@ -176,9 +176,9 @@ impl Waiter {
 /// Running calls and open streams. `open` becomes false when the core has stopped. No calls or
 /// streams are added after that.
 #[derive(Debug)]
-struct Table {
+struct CallTable {
     open: bool,
-    calls: BTreeMap<CallId, Waiter>,
+    calls: BTreeMap<CallId, CallWaiter>,
     streams: BTreeMap<StreamId, Arc<StreamQueue>>,
     /// Streams without watches that end when the member has no leader.
     leader_streams: BTreeMap<StreamId, Arc<dyn StreamCloser<ApiError>>>,
@@ -198,29 +198,29 @@ impl Handle {
         limits: ApiLimits,
         instruments: Instruments,
     ) -> Self {
-        let table = Table {
+        let table = CallTable {
             open: true,
             calls: BTreeMap::new(),
             streams: BTreeMap::new(),
             leader_streams: BTreeMap::new(),
             shared: None,
         };
-        let shared = Shared {
-            logins: Logins::new(limits.bcrypt_cost, limits.token_time_to_live)
-                .signed_by(limits.signer.clone())
+        let shared = HandleInner {
+            logins: Authenticator::new(limits.bcrypt_cost, limits.token_time_to_live)
+                .with_signer(limits.signer.clone())
                 .by_certificate(limits.by_certificate),
             limits,
             events,
-            next: AtomicU64::new(1),
+            next_id: AtomicU64::new(1),
             table: Mutex::new(table),
             ready: watch::Sender::new(false),
             instruments,
-            turns: Turns::default(),
+            large_reads: LargeReadPermits::default(),
             slow: OnceLock::new(),
             audit: OnceLock::new(),
             log_level: OnceLock::new(),
-            behind: OnceLock::new(),
-            v2: v2::Memory::default(),
+            upstream: OnceLock::new(),
+            v2: v2::V2State::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -238,18 +238,18 @@ impl Handle {
     }
 
     /// Returns the component that authenticates clients.
-    pub fn logins(&self) -> &Logins {
+    pub fn logins(&self) -> &Authenticator {
         &self.shared.logins
     }
 
     /// Returns the state of the v2 API.
-    pub(super) fn v2(&self) -> &v2::Memory {
+    pub(super) fn v2(&self) -> &v2::V2State {
         &self.shared.v2
     }
 
     /// Returns the limiter of concurrent large reads.
-    pub fn turns(&self) -> &Turns {
-        &self.shared.turns
+    pub fn turns(&self) -> &LargeReadPermits {
+        &self.shared.large_reads
     }
 
     /// Sends a request to the core and returns the response. Dropping the future cancels the call.
@@ -258,24 +258,24 @@ impl Handle {
         credentials: Credentials,
         request: Request,
     ) -> impl Future<Output = Answer> + Send + 'static {
-        let begun = self.shared.slow.get().and_then(|log| log.begin(&request));
+        let started = self.shared.slow.get().and_then(|log| log.begin(&request));
         let audit = self.shared.audit.get();
         let audited = audit.and_then(|audit| audit.begin(&credentials, &request));
-        let span = trace::ask(&request);
-        let waiting = self.begin_waiting(credentials, request);
+        let span = trace::request_span(&request);
+        let pending = self.start_pending_call(credentials, request);
         async move {
-            let Some(mut call) = waiting else {
+            let Some(mut call) = pending else {
                 return Err(ApiError::Stopped);
             };
-            let answer = call.wait().await;
+            let result = call.wait().await;
             drop(span);
-            if let (Some(begun), Some(log)) = (begun, call.shared.slow.get()) {
-                log.end(begun, &answer);
+            if let (Some(started), Some(log)) = (started, call.shared.slow.get()) {
+                log.end(started, &result);
             }
-            if let Some(begun) = audited {
-                begun.end(&answer);
+            if let Some(started) = audited {
+                started.end(&result);
             }
-            answer
+            result
         }
     }
 
@@ -287,8 +287,8 @@ impl Handle {
         request: Request,
         listener: Arc<dyn ResponseSink<Response, ApiError>>,
     ) -> Result<CallId, ApiError> {
-        let begun = self.begin_call(credentials, request, Waiter::Listener(listener));
-        begun.ok_or(ApiError::Stopped)
+        let started = self.begin_call(credentials, request, CallWaiter::Listener(listener));
+        started.ok_or(ApiError::Stopped)
     }
 
     /// Ends a stream when the member has lost its leader, as the core ends watch streams. Returns
@@ -297,7 +297,7 @@ impl Handle {
         &self,
         end: Arc<dyn StreamCloser<ApiError>>,
     ) -> Option<LeaderRequirement> {
-        let stream = StreamId::new(self.shared.next.fetch_add(1, Ordering::Relaxed));
+        let stream = StreamId::new(self.shared.next_id.fetch_add(1, Ordering::Relaxed));
         {
             let mut table = self.shared.table();
             if !table.open {
@@ -305,7 +305,7 @@ impl Handle {
             }
             table.leader_streams.insert(stream, end);
         }
-        self.shared.tell(Event::LeaderRequired { stream });
+        self.shared.send_event(Event::LeaderRequired { stream });
         Some(LeaderRequirement {
             shared: Arc::clone(&self.shared),
             stream,
@@ -335,38 +335,41 @@ impl Handle {
 
     /// Calls `listener` when a client changes the log level. Only the first call has an effect.
     pub fn tell_log_level(&self, listener: impl Fn(LogLevel) + Send + Sync + 'static) {
-        let _ = self.shared.log_level.set(LogDial(Box::new(listener)));
+        let _ = self
+            .shared
+            .log_level
+            .set(LogLevelCallback(Box::new(listener)));
     }
 
     /// Changes the log level at the request of a client.
     pub fn set_log_level(&self, level: LogLevel) {
-        if let Some(LogDial(listener)) = self.shared.log_level.get() {
+        if let Some(LogLevelCallback(listener)) = self.shared.log_level.get() {
             listener(level);
         }
     }
 
     /// Makes this process a proxy in front of `members`. Only the first call has an effect.
     pub fn stand_before(&self, members: Arc<dyn Behind>) {
-        let _ = self.shared.behind.set(members);
+        let _ = self.shared.upstream.set(members);
     }
 
     /// Returns the members behind this process if it is a proxy.
     pub fn behind(&self) -> Option<&Arc<dyn Behind>> {
-        self.shared.behind.get()
+        self.shared.upstream.get()
     }
 
     /// Sends a request and discards the response.
     pub fn tell(&self, credentials: Credentials, request: Request) {
-        if let Some(mut call) = self.begin_waiting(credentials, request) {
-            call.answered = true; // Prevents the cancellation on drop.
+        if let Some(mut call) = self.start_pending_call(credentials, request) {
+            call.completed = true; // Prevents the cancellation on drop.
         }
     }
 
     /// Delivers the core's response to a call. Ignores calls that were cancelled.
     pub fn reply(&self, call: CallId, result: Answer) {
-        let waiting = self.shared.table().calls.remove(&call);
-        if let Some(waiting) = waiting {
-            waiting.tell(result);
+        let pending = self.shared.table().calls.remove(&call);
+        if let Some(pending) = pending {
+            pending.complete(result);
         }
     }
 
@@ -385,8 +388,12 @@ impl Handle {
         let table = &mut *table;
         if let Some(queue) = table.streams.get(&stream) {
             match &item {
-                StreamItem::Watch { response, .. } => self.instruments().watch().arrived(response),
-                StreamItem::Shared { response, .. } => self.instruments().watch().arrived(response),
+                StreamItem::Watch { response, .. } => {
+                    self.instruments().watch().on_queued(response)
+                }
+                StreamItem::Shared { response, .. } => {
+                    self.instruments().watch().on_queued(response)
+                }
                 StreamItem::End(_) => {}
             }
             queue.send(item, &mut table.shared);
@@ -415,8 +422,8 @@ impl Handle {
                 std::mem::take(&mut table.leader_streams),
             )
         };
-        for waiting in calls.into_values() {
-            waiting.tell(Err(ApiError::Stopped));
+        for pending in calls.into_values() {
+            pending.complete(Err(ApiError::Stopped));
         }
         for queue in streams.into_values() {
             queue.fail(status::of(ApiError::Stopped));
@@ -427,14 +434,18 @@ impl Handle {
         self.shared.ready.send_replace(false);
     }
 
-    fn begin_waiting(&self, credentials: Credentials, request: Request) -> Option<Waiting> {
-        let (sender, answer) = oneshot::channel();
-        let call = self.begin_call(credentials, request, Waiter::Future(sender))?;
-        Some(Waiting {
+    fn start_pending_call(
+        &self,
+        credentials: Credentials,
+        request: Request,
+    ) -> Option<PendingCall> {
+        let (sender, result) = oneshot::channel();
+        let call = self.begin_call(credentials, request, CallWaiter::Future(sender))?;
+        Some(PendingCall {
             shared: Arc::clone(&self.shared),
             call,
-            answer,
-            answered: false,
+            result,
+            completed: false,
         })
     }
 
@@ -442,9 +453,9 @@ impl Handle {
         &self,
         credentials: Credentials,
         request: Request,
-        waiter: Waiter,
+        waiter: CallWaiter,
     ) -> Option<CallId> {
-        let call = CallId::new(self.shared.next.fetch_add(1, Ordering::Relaxed));
+        let call = CallId::new(self.shared.next_id.fetch_add(1, Ordering::Relaxed));
         {
             let mut table = self.shared.table();
             if !table.open {
@@ -452,7 +463,7 @@ impl Handle {
             }
             table.calls.insert(call, waiter);
         }
-        self.shared.tell(Event::Call {
+        self.shared.send_event(Event::Call {
             call,
             credentials,
             request,
@@ -461,12 +472,12 @@ impl Handle {
     }
 }
 
-impl Shared {
-    fn table(&self) -> MutexGuard<'_, Table> {
+impl HandleInner {
+    fn table(&self) -> MutexGuard<'_, CallTable> {
         self.table.lock().expect("no holder of the lock panics")
     }
 
-    pub fn tell(&self, event: Event) {
+    pub fn send_event(&self, event: Event) {
         // The queue is closed only when the process exits.
         let _ = self.events.send(event);
     }
@@ -485,7 +496,7 @@ impl Shared {
     fn cancel(&self, call: CallId) {
         let waited = self.table().calls.remove(&call);
         if waited.is_some() {
-            self.tell(Event::Cancel { call });
+            self.send_event(Event::Cancel { call });
         }
     }
 
@@ -494,7 +505,7 @@ impl Shared {
         &self,
         credentials: Credentials,
     ) -> Result<(StreamId, Arc<StreamQueue>), ApiError> {
-        let stream = StreamId::new(self.next.fetch_add(1, Ordering::Relaxed));
+        let stream = StreamId::new(self.next_id.fetch_add(1, Ordering::Relaxed));
         let queue = Arc::new(StreamQueue::new());
         {
             let mut table = self.table();
@@ -506,7 +517,7 @@ impl Shared {
         if let Some(audit) = self.audit.get() {
             audit.on_stream(stream, &credentials);
         }
-        self.tell(Event::StreamOpened {
+        self.send_event(Event::StreamOpened {
             stream,
             credentials,
         });
@@ -519,30 +530,30 @@ impl Shared {
             if let Some(audit) = self.audit.get() {
                 audit.on_stream_end(stream);
             }
-            self.tell(Event::StreamClosed { stream });
+            self.send_event(Event::StreamClosed { stream });
         }
     }
 }
 
 /// A running call. Dropping it without a response cancels the call.
-struct Waiting {
-    shared: Arc<Shared>,
+struct PendingCall {
+    shared: Arc<HandleInner>,
     call: CallId,
-    answer: oneshot::Receiver<Answer>,
-    answered: bool,
+    result: oneshot::Receiver<Answer>,
+    completed: bool,
 }
 
-impl Waiting {
+impl PendingCall {
     async fn wait(&mut self) -> Answer {
-        let answer = (&mut self.answer).await;
-        self.answered = true;
-        answer.unwrap_or(Err(ApiError::Stopped))
+        let result = (&mut self.result).await;
+        self.completed = true;
+        result.unwrap_or(Err(ApiError::Stopped))
     }
 }
 
-impl Drop for Waiting {
+impl Drop for PendingCall {
     fn drop(&mut self) {
-        if self.answered {
+        if self.completed {
             return;
         }
         self.shared.cancel(self.call);
@@ -597,9 +608,9 @@ mod tests {
     #[tokio::test]
     async fn a_closed_handle_rejects_all_calls() {
         let (handle, _events) = handle();
-        let waiting = handle.call(Credentials::default(), Request::Health);
+        let pending = handle.call(Credentials::default(), Request::Health);
         handle.close();
-        assert_eq!(waiting.await, Err(ApiError::Stopped));
+        assert_eq!(pending.await, Err(ApiError::Stopped));
         let late = handle.call(Credentials::default(), Request::Health);
         assert_eq!(late.await, Err(ApiError::Stopped));
         let stream = handle.open_stream(Credentials::default());

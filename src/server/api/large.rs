@@ -2,11 +2,11 @@
 //!
 //! Encoding a response of many megabytes as one message would delay all other clients and keep a
 //! second copy in memory. Instead, the parts are sent as they were read, one piece at a time as the
-//! client takes them, and freed afterwards. `Pace` alternates between concurrent large responses,
+//! client takes them, and freed afterwards. `Pacer` alternates between concurrent large responses,
 //! so that a put waits for one piece and not for a piece of each response.
 //!
 //! Invariants: a permit is held from before the range is read until its response is sent or
-//! dropped. `held` is the number of bytes that large responses still have to send.
+//! dropped. `unsent` is the number of bytes that large responses still have to send.
 
 use std::{
     future::Future,
@@ -25,40 +25,40 @@ use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tonic::{Status, body::Body};
 
-use super::pace::Pace;
+use super::pacer::Pacer;
 
 /// Time that a range request may wait for a read permit. Equals the request timeout.
-const TIMEOUT: Duration = Duration::from_secs(7);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Number of records that are encoded before the task yields.
 const RECORDS_PER_YIELD: usize = 100;
 
 /// Limits concurrent large reads.
 #[derive(Debug)]
-pub struct Turns {
+pub struct LargeReadPermits {
     free: Arc<Semaphore>,
-    pace: Pace,
-    held: Arc<watch::Sender<usize>>,
+    pacer: Pacer,
+    unsent: Arc<watch::Sender<usize>>,
 }
 
-impl Default for Turns {
+impl Default for LargeReadPermits {
     fn default() -> Self {
         Self {
             free: Arc::new(Semaphore::new(limits::LARGE_READS_MAX)),
-            pace: Pace::default(),
-            held: Arc::new(watch::Sender::new(0)),
+            pacer: Pacer::default(),
+            unsent: Arc::new(watch::Sender::new(0)),
         }
     }
 }
 
 /// Accounts for the bytes of one response that are not yet sent.
 #[derive(Debug)]
-struct Held {
+struct UnsentBytes {
     bytes: usize,
     all: Arc<watch::Sender<usize>>,
 }
 
-impl Held {
+impl UnsentBytes {
     fn new(bytes: usize, all: &Arc<watch::Sender<usize>>) -> Self {
         all.send_modify(|all| *all += bytes);
         let all = Arc::clone(all);
@@ -73,70 +73,74 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for UnsentBytes {
     fn drop(&mut self) {
         self.release(self.bytes);
     }
 }
 
 /// Permit for one large read. Dropping it admits the next one.
-pub type Turn = OwnedSemaphorePermit;
+pub type LargeReadPermit = OwnedSemaphorePermit;
 
-impl Turns {
+impl LargeReadPermits {
     /// Waits for a permit if the range may be large. Returns `None` for a small range, which needs
     /// no permit.
-    pub async fn wait(&self, request: &RangeRequest) -> Result<Option<Turn>, ApiError> {
-        self.within(TIMEOUT, request).await
+    pub async fn wait(&self, request: &RangeRequest) -> Result<Option<LargeReadPermit>, ApiError> {
+        self.acquire_within(PERMIT_TIMEOUT, request).await
     }
 
     /// Returns true if the unsent large responses exceed `LARGE_READS_BYTES_MAX`. Each client may
     /// then have fewer unsent responses.
     pub fn is_over_byte_limit(&self) -> bool {
-        *self.held.borrow() >= limits::LARGE_READS_BYTES_MAX
+        *self.unsent.borrow() >= limits::LARGE_READS_BYTES_MAX
     }
 
-    async fn within(
+    async fn acquire_within(
         &self,
         timeout: Duration,
         request: &RangeRequest,
-    ) -> Result<Option<Turn>, ApiError> {
+    ) -> Result<Option<LargeReadPermit>, ApiError> {
         let few = request.limit > 0 && request.limit <= limits::SMALL_READ_KEYS;
         if request.range_end.is_empty() || request.count_only || few {
             return Ok(None);
         }
-        let mut held = self.held.subscribe();
-        let turn = async {
-            let turn = Arc::clone(&self.free).acquire_owned().await.ok()?;
-            let light = |held: &usize| *held < limits::LARGE_READS_BYTES_MAX;
-            held.wait_for(light).await.ok()?;
-            Some(turn)
+        let mut unsent = self.unsent.subscribe();
+        let permit = async {
+            let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
+            let is_below_limit = |unsent: &usize| *unsent < limits::LARGE_READS_BYTES_MAX;
+            unsent.wait_for(is_below_limit).await.ok()?;
+            Some(permit)
         };
-        match tokio::time::timeout(timeout, turn).await {
-            Ok(Some(turn)) => Ok(Some(turn)),
+        match tokio::time::timeout(timeout, permit).await {
+            Ok(Some(permit)) => Ok(Some(permit)),
             // Neither the semaphore nor the channel is ever closed, so this is the timeout.
             Ok(None) | Err(_) => Err(ApiError::TooManyRequests),
         }
     }
 
     /// Prepares the response to a range for sending.
-    pub fn range(&self, answer: EncodedRange, turn: Option<Turn>) -> Result<Encoded, Status> {
-        let length = answer.encoded_len();
-        self.framed(length, turn, |start| answer.into_message(start))
+    pub fn range(
+        &self,
+        response: EncodedRange,
+        permit: Option<LargeReadPermit>,
+    ) -> Result<EncodedMessage, Status> {
+        let length = response.encoded_len();
+        self.framed(length, permit, |start| response.into_message(start))
     }
 
     /// Prepares the response to a transaction for sending.
-    pub fn txn(&self, answer: EncodedTxn) -> Result<Encoded, Status> {
-        let length = answer.encoded_len();
-        self.framed(length, None, |start| answer.into_message(start))
+    pub fn txn(&self, response: EncodedTxn) -> Result<EncodedMessage, Status> {
+        let length = response.encoded_len();
+        self.framed(length, None, |start| response.into_message(start))
     }
 
     /// Encodes a message of `length` bytes with its gRPC prefix.
     fn framed(
         &self,
         length: usize,
-        turn: Option<Turn>,
+        permit: Option<LargeReadPermit>,
         put: impl FnOnce(Vec<u8>) -> Vec<Bytes>,
-    ) -> Result<Encoded, Status> {
+    ) -> Result<EncodedMessage, Status> {
         framing::check_length(length)?;
         let whole = length < limits::LARGE_READ_BYTES;
         let copied = length.min(limits::LARGE_READ_BYTES);
@@ -144,17 +148,17 @@ impl Turns {
         framing::put_prefix(&mut start, length);
         let mut message = put(start);
         if whole && message.len() == 1 {
-            return Ok(Encoded::Whole(message.swap_remove(0)));
+            return Ok(EncodedMessage::Whole(message.swap_remove(0)));
         }
-        let held = Held::new(message.iter().map(Bytes::len).sum(), &self.held);
-        let pieces = Pieces::new(message, (turn, held), self.pace.clone());
-        Ok(Encoded::Pieces(Body::new(pieces)))
+        let unsent = UnsentBytes::new(message.iter().map(Bytes::len).sum(), &self.unsent);
+        let pieces = PacedBody::new(message, (permit, unsent), self.pacer.clone());
+        Ok(EncodedMessage::Pieces(Body::new(pieces)))
     }
 }
 
 /// An encoded message with its gRPC prefix.
 #[derive(Debug)]
-pub enum Encoded {
+pub enum EncodedMessage {
     /// A small message, sent as a whole.
     Whole(Bytes),
     /// A large message, sent in pieces.
@@ -174,14 +178,14 @@ pub fn is_small(response: &RangeResponse) -> bool {
 
 /// Encodes a sorted or filtered response in parts. Encoding many records takes milliseconds, so the
 /// task yields after each part.
-pub async fn encoded(mut response: RangeResponse) -> EncodedRange {
+pub async fn encode_in_parts(mut response: RangeResponse) -> EncodedRange {
     let kvs = std::mem::take(&mut response.kvs);
     let mut parts = Vec::new();
-    for (at, some) in kvs.chunks(RECORDS_PER_YIELD).enumerate() {
+    for (at, records) in kvs.chunks(RECORDS_PER_YIELD).enumerate() {
         if at > 0 {
             tokio::task::yield_now().await;
         }
-        parts.push(EncodedRange::part_of(some));
+        parts.push(EncodedRange::part_of(records));
     }
     EncodedRange {
         rest: response,
@@ -191,57 +195,61 @@ pub async fn encoded(mut response: RangeResponse) -> EncodedRange {
 
 /// Response body that sends one gRPC message in pieces.
 #[derive(Debug)]
-struct Pieces {
+struct PacedBody {
     /// Unsent rest of the current part, and the parts after it.
-    begun: Bytes,
+    current_part: Bytes,
     parts: vec::IntoIter<Bytes>,
     /// Number of unsent bytes. Verified to be 0 at the end.
     left: usize,
-    /// Number of bytes that may be sent before the body must wait for `pace` again.
+    /// Number of bytes that may be sent before the body must wait for `pacer` again.
     allowed: usize,
     ended: bool,
-    pace: Pace,
-    /// Position in the queue of `pace`.
-    place: Option<oneshot::Receiver<usize>>,
-    held: Held,
-    _turn: Option<Turn>,
+    pacer: Pacer,
+    /// Position in the queue of `pacer`.
+    grant: Option<oneshot::Receiver<usize>>,
+    unsent: UnsentBytes,
+    _permit: Option<LargeReadPermit>,
 }
 
-impl Pieces {
-    fn new(message: Vec<Bytes>, (turn, held): (Option<Turn>, Held), pace: Pace) -> Self {
-        let left = held.bytes;
+impl PacedBody {
+    fn new(
+        message: Vec<Bytes>,
+        (permit, unsent): (Option<LargeReadPermit>, UnsentBytes),
+        pacer: Pacer,
+    ) -> Self {
+        let left = unsent.bytes;
         Self {
-            begun: Bytes::new(),
+            current_part: Bytes::new(),
             parts: message.into_iter(),
             left,
-            // A response of up to `RANGE_FIRST_BYTES` is sent without waiting for `pace`.
+            // A response of up to `RANGE_FIRST_BYTES` is sent without waiting for `pacer`.
             allowed: match left <= limits::RANGE_FIRST_BYTES {
                 true => left,
                 false => 0,
             },
             ended: false,
-            pace,
-            place: None,
-            held,
-            _turn: turn,
+            pacer,
+            grant: None,
+            unsent,
+            _permit: permit,
         }
     }
 
     /// Returns the next piece, or `None` once everything is sent.
     fn next(&mut self) -> Option<Bytes> {
-        while self.begun.is_empty() {
-            self.begun = self.parts.next()?;
+        while self.current_part.is_empty() {
+            self.current_part = self.parts.next()?;
         }
-        let bytes = self.begun.len().min(limits::RANGE_PIECE_BYTES);
+        let bytes = self.current_part.len().min(limits::RANGE_PIECE_BYTES);
         let bytes = bytes.min(self.allowed);
         self.allowed -= bytes;
         self.left -= bytes;
-        self.held.release(bytes);
-        Some(self.begun.split_to(bytes))
+        self.unsent.release(bytes);
+        Some(self.current_part.split_to(bytes))
     }
 }
 
-impl HttpBody for Pieces {
+impl HttpBody for PacedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -251,12 +259,12 @@ impl HttpBody for Pieces {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let pieces = &mut *self;
         if pieces.left > 0 && pieces.allowed == 0 {
-            let pace = &pieces.pace;
-            let place = pieces.place.get_or_insert_with(|| pace.place());
+            let pacer = &pieces.pacer;
+            let grant = pieces.grant.get_or_insert_with(|| pacer.enqueue());
             // The task that grants pieces ends early only when the runtime shuts down.
-            let given = ready!(Pin::new(place).poll(cx)).unwrap_or(1);
-            pieces.place = None;
-            pieces.allowed = given * limits::RANGE_PIECE_BYTES;
+            let granted = ready!(Pin::new(grant).poll(cx)).unwrap_or(1);
+            pieces.grant = None;
+            pieces.allowed = granted * limits::RANGE_PIECE_BYTES;
         }
         if let Some(piece) = self.next() {
             return Poll::Ready(Some(Ok(Frame::data(piece))));
@@ -265,7 +273,7 @@ impl HttpBody for Pieces {
         if std::mem::replace(&mut self.ended, true) {
             return Poll::Ready(None);
         }
-        Poll::Ready(Some(Ok(Frame::trailers(framing::well()))))
+        Poll::Ready(Some(Ok(Frame::trailers(framing::ok_trailers()))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -301,18 +309,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_sent_large_response_frees_its_permit() {
-        let turns = Turns::default();
+        let permits = LargeReadPermits::default();
         let wanted = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
         };
-        let turn = turns.wait(&wanted).await.unwrap();
-        assert!(turn.is_some());
-        assert_eq!(turns.free.available_permits(), limits::LARGE_READS_MAX - 1);
+        let permit = permits.wait(&wanted).await.unwrap();
+        assert!(permit.is_some());
+        assert_eq!(
+            permits.free.available_permits(),
+            limits::LARGE_READS_MAX - 1
+        );
         let whole = response(5000);
-        let sent = turns.range(encoded(whole.clone()).await, turn);
-        let Encoded::Pieces(mut body) = sent.unwrap() else {
+        let sent = permits.range(encode_in_parts(whole.clone()).await, permit);
+        let EncodedMessage::Pieces(mut body) = sent.unwrap() else {
             panic!("it is large");
         };
         let mut bytes = bytes::BytesMut::new();
@@ -332,59 +343,68 @@ mod tests {
         assert_eq!(length as usize, bytes.len() - 5);
         assert_eq!(RangeResponse::decode(&bytes[5..]).unwrap(), whole);
         drop(body);
-        assert_eq!(*turns.held.borrow(), 0, "nothing is held of what was sent");
-        assert_eq!(turns.free.available_permits(), limits::LARGE_READS_MAX);
-        let Encoded::Whole(small) = turns.range(encoded(response(3)).await, None).unwrap() else {
+        assert_eq!(
+            *permits.unsent.borrow(),
+            0,
+            "nothing is held of what was sent"
+        );
+        assert_eq!(permits.free.available_permits(), limits::LARGE_READS_MAX);
+        let EncodedMessage::Whole(small) = permits
+            .range(encode_in_parts(response(3)).await, None)
+            .unwrap()
+        else {
             panic!("it is small");
         };
         assert_eq!(RangeResponse::decode(&small[5..]).unwrap(), response(3));
-        assert_eq!(small[..5], framing::prefix_of(0, small.len() - 5));
+        assert_eq!(small[..5], framing::encode_prefix(0, small.len() - 5));
     }
 
     #[tokio::test]
     async fn waiting_for_a_read_permit_times_out() {
-        let turns = Turns::default();
+        let permits = LargeReadPermits::default();
         let wanted = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
         };
-        let mut held = Vec::new();
+        let mut unsent = Vec::new();
         for _ in 0..limits::LARGE_READS_MAX {
-            held.push(turns.wait(&wanted).await.unwrap());
+            unsent.push(permits.wait(&wanted).await.unwrap());
         }
         let soon = Duration::from_millis(20);
-        let late = turns.within(soon, &wanted).await;
+        let late = permits.acquire_within(soon, &wanted).await;
         assert_eq!(late.err(), Some(ApiError::TooManyRequests));
         let page = RangeRequest {
             limit: limits::SMALL_READ_KEYS,
             ..wanted.clone()
         };
-        assert!(turns.wait(&page).await.unwrap().is_none());
-        held.pop();
-        assert!(turns.wait(&wanted).await.unwrap().is_some());
+        assert!(permits.wait(&page).await.unwrap().is_none());
+        unsent.pop();
+        assert!(permits.wait(&wanted).await.unwrap().is_some());
     }
 
     /// Goal: unsent responses are limited by bytes too, and no longer count once they are dropped.
     #[tokio::test]
     async fn unsent_bytes_block_further_large_reads() {
-        let turns = Turns::default();
+        let permits = LargeReadPermits::default();
         let wanted = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
         };
-        let turn = turns.wait(&wanted).await.unwrap();
-        let large = turns.range(encoded(response(5000)).await, turn).unwrap();
-        let bytes = *turns.held.borrow();
+        let permit = permits.wait(&wanted).await.unwrap();
+        let large = permits
+            .range(encode_in_parts(response(5000)).await, permit)
+            .unwrap();
+        let bytes = *permits.unsent.borrow();
         assert!(bytes > 5000 * 150, "{bytes}");
-        let rest = Held::new(limits::LARGE_READS_BYTES_MAX - bytes, &turns.held);
+        let rest = UnsentBytes::new(limits::LARGE_READS_BYTES_MAX - bytes, &permits.unsent);
         let soon = Duration::from_millis(20);
-        let late = turns.within(soon, &wanted).await;
+        let late = permits.acquire_within(soon, &wanted).await;
         assert_eq!(late.err(), Some(ApiError::TooManyRequests));
         drop(large);
-        assert!(turns.wait(&wanted).await.unwrap().is_some());
+        assert!(permits.wait(&wanted).await.unwrap().is_some());
         drop(rest);
-        assert_eq!(*turns.held.borrow(), 0);
+        assert_eq!(*permits.unsent.borrow(), 0);
     }
 }

@@ -26,13 +26,13 @@ use tokio::{
 };
 
 /// Time without data after which the connection is closed although the client has not closed it.
-const IDLE: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the last request of a connection was answered before its body was read.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Unread(Arc<AtomicBool>);
+pub(super) struct UnreadBodyFlag(Arc<AtomicBool>);
 
-impl Unread {
+impl UnreadBodyFlag {
     /// Marks all requests as complete. Their connection can then be closed at once.
     pub fn clear(&self) {
         self.0.store(false, Ordering::Relaxed);
@@ -50,7 +50,7 @@ impl Unread {
 #[derive(Debug)]
 pub(super) struct ObservedBody {
     body: Incoming,
-    unread: Unread,
+    unread: UnreadBodyFlag,
 }
 
 impl Body for ObservedBody {
@@ -85,19 +85,19 @@ impl Drop for ObservedBody {
 #[derive(Debug)]
 pub(super) struct LingeringSocket<S> {
     socket: S,
-    unread: Unread,
-    closing: Option<Closing>,
+    unread: UnreadBodyFlag,
+    closing: Option<LingerState>,
 }
 
 #[derive(Debug)]
-struct Closing {
-    began: Instant,
+struct LingerState {
+    start_time: Instant,
     idle: Pin<Box<Sleep>>,
     discarded: usize,
 }
 
 impl<S> LingeringSocket<S> {
-    pub fn new(socket: S, unread: Unread) -> Self {
+    pub fn new(socket: S, unread: UnreadBodyFlag) -> Self {
         Self {
             socket,
             unread,
@@ -115,7 +115,7 @@ impl<S: AsyncRead + Unpin> LingeringSocket<S> {
         loop {
             let mut buffer = ReadBuf::new(&mut discarded);
             let read = Pin::new(&mut self.socket).poll_read(cx, &mut buffer);
-            let is_over = match read {
+            let at_end = match read {
                 Poll::Ready(Ok(())) => buffer.filled().is_empty(),
                 Poll::Ready(Err(_)) => true,
                 // No data is left, and the client sends no more.
@@ -123,16 +123,16 @@ impl<S: AsyncRead + Unpin> LingeringSocket<S> {
                 Poll::Pending => return closing.idle.as_mut().poll(cx),
             };
             closing.discarded += buffer.filled().len();
-            let late = Duration::from_secs(limits::UNREAD_BODY_SECONDS_MAX);
-            if is_over
+            let time_limit = Duration::from_secs(limits::UNREAD_BODY_SECONDS_MAX);
+            if at_end
                 || closing.discarded >= limits::UNREAD_BODY_BYTES_MAX
-                || closing.began.elapsed() >= late
+                || closing.start_time.elapsed() >= time_limit
             {
                 return Poll::Ready(());
             }
             // The client is still sending.
             self.unread.0.store(true, Ordering::Relaxed);
-            closing.idle.as_mut().reset(Instant::now() + IDLE);
+            closing.idle.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
         }
     }
 }
@@ -175,9 +175,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringSocket<S> {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.closing.is_none() {
             ready!(Pin::new(&mut self.socket).poll_shutdown(cx))?;
-            self.closing = Some(Closing {
-                began: Instant::now(),
-                idle: Box::pin(sleep(IDLE)),
+            self.closing = Some(LingerState {
+                start_time: Instant::now(),
+                idle: Box::pin(sleep(IDLE_TIMEOUT)),
                 discarded: 0,
             });
         }
@@ -197,7 +197,7 @@ mod tests {
     #[tokio::test]
     async fn an_idle_connection_is_closed_at_once() {
         let (near, _far) = duplex(64);
-        let mut socket = LingeringSocket::new(near, Unread::default());
+        let mut socket = LingeringSocket::new(near, UnreadBodyFlag::default());
         timeout(Duration::from_secs(1), socket.shutdown())
             .await
             .expect("nobody is waited for")
@@ -207,7 +207,7 @@ mod tests {
     #[tokio::test]
     async fn the_rest_of_a_body_is_read_until_its_client_is_done() {
         let (near, far) = duplex(64);
-        let unread = Unread::default();
+        let unread = UnreadBodyFlag::default();
         unread.0.store(true, Ordering::Relaxed);
         let mut socket = LingeringSocket::new(near, unread);
         let client = tokio::spawn(async move {

@@ -5,7 +5,6 @@
 //! one response or is cancelled. The items of a stream are sent in order, and their bytes are
 //! credited back to the core when they are sent.
 
-mod attended;
 pub(crate) mod audit;
 pub mod behind;
 mod client;
@@ -20,15 +19,16 @@ pub(crate) mod large;
 mod lingering;
 pub mod login;
 pub mod metrics;
-mod pace;
-mod peeked;
+mod pacer;
+mod prefixed_socket;
+mod read_ahead;
+mod response_permits;
 pub mod serve;
 pub(crate) mod slow;
 pub mod status;
 mod stream_queue;
 pub(crate) mod streams;
 pub(crate) mod trace;
-mod unsent;
 
 pub use handle::{ApiLimits, Handle};
 

@@ -25,19 +25,19 @@ const PIECES_MAX: usize = 16;
 
 /// Queue of responses that have pieces to send. Clones share the queue.
 #[derive(Clone, Debug)]
-pub struct Pace {
-    queue: Arc<Mutex<Queue>>,
+pub struct Pacer {
+    queue: Arc<Mutex<PacerQueue>>,
     clock: fn() -> Instant,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct PacerQueue {
     waiting: VecDeque<oneshot::Sender<usize>>,
     /// Whether a task that grants pieces is running.
-    giving: bool,
+    task_running: bool,
 }
 
-impl Default for Pace {
+impl Default for Pacer {
     fn default() -> Self {
         let queue = Arc::default();
         let clock = Instant::now;
@@ -45,26 +45,26 @@ impl Default for Pace {
     }
 }
 
-impl Pace {
+impl Pacer {
     /// Joins the queue. The receiver yields the number of pieces that may be sent. Dropping it
     /// leaves the queue.
-    pub fn place(&self) -> oneshot::Receiver<usize> {
-        let (sender, place) = oneshot::channel();
+    pub fn enqueue(&self) -> oneshot::Receiver<usize> {
+        let (sender, grant) = oneshot::channel();
         let mut queue = self.queue();
         queue.waiting.push_back(sender);
-        if !std::mem::replace(&mut queue.giving, true) {
-            tokio::spawn(self.clone().give());
+        if !std::mem::replace(&mut queue.task_running, true) {
+            tokio::spawn(self.clone().run_rounds());
         }
-        place
+        grant
     }
 
-    async fn give(self) {
+    async fn run_rounds(self) {
         let mut pieces = 1;
-        while let Some(given) = self.round(pieces) {
-            let begun = (self.clock)();
+        while let Some(granted) = self.round(pieces) {
+            let started = (self.clock)();
             tokio::task::yield_now().await;
-            let round = (self.clock)().saturating_duration_since(begun);
-            pieces = pieces_for_duration(round.saturating_sub(PIECE_TIME * given as u32));
+            let round = (self.clock)().saturating_duration_since(started);
+            pieces = pieces_for_duration(round.saturating_sub(PIECE_TIME * granted as u32));
         }
     }
 
@@ -73,25 +73,25 @@ impl Pace {
     fn round(&self, pieces: usize) -> Option<usize> {
         let mut queue = self.queue();
         let share = pieces.div_ceil(queue.waiting.len().max(1));
-        let mut given = 0;
-        while given < pieces {
-            let some = share.min(pieces - given);
+        let mut granted = 0;
+        while granted < pieces {
+            let count = share.min(pieces - granted);
             match queue.waiting.pop_front() {
                 // A response that has left the queue takes no pieces, and the next one takes its
                 // place.
-                Some(next) => given += next.send(some).map_or(0, |()| some),
-                None if given == 0 => {
-                    queue.giving = false;
+                Some(next) => granted += next.send(count).map_or(0, |()| count),
+                None if granted == 0 => {
+                    queue.task_running = false;
                     return None;
                 }
                 // Responses that still have pieces to send join the queue again.
                 None => break,
             }
         }
-        Some(given)
+        Some(granted)
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, PacerQueue> {
         self.queue.lock().expect("no holder of the lock panics")
     }
 }
@@ -116,22 +116,22 @@ mod tests {
     async fn one_piece_at_a_time() {
         // The clock does not advance, so the other tasks appear to take no time.
         static NOW: OnceLock<Instant> = OnceLock::new();
-        let pace = Pace {
+        let pacer = Pacer {
             clock: || *NOW.get_or_init(Instant::now),
-            ..Pace::default()
+            ..Pacer::default()
         };
         let pieces = Arc::new(AtomicUsize::new(0));
         let mut workers = tokio::task::JoinSet::new();
         for _ in 0..10 {
-            let (pace, pieces) = (pace.clone(), Arc::clone(&pieces));
+            let (pacer, pieces) = (pacer.clone(), Arc::clone(&pieces));
             workers.spawn(async move {
                 for _ in 0..20 {
-                    let given = pace.place().await.expect("a turn comes");
-                    pieces.fetch_add(given, Ordering::Relaxed);
+                    let granted = pacer.enqueue().await.expect("a turn comes");
+                    pieces.fetch_add(granted, Ordering::Relaxed);
                 }
             });
         }
-        drop(pace.place());
+        drop(pacer.enqueue());
         let (mut before, mut looks) = (0, 0);
         while before < 200 {
             tokio::task::yield_now().await;
@@ -145,23 +145,23 @@ mod tests {
             done.expect("no worker fails");
         }
         // The granting task ends when the queue is empty. A later response starts a new one.
-        while pace.queue().giving {
+        while pacer.queue().task_running {
             tokio::task::yield_now().await;
         }
-        pace.place().await.expect("a turn comes");
+        pacer.enqueue().await.expect("a turn comes");
     }
 
     // Goal: pieces are shared among the waiting responses, and their number follows the time that
     // other tasks take.
     #[tokio::test]
     async fn a_round_is_shared() {
-        let pace = Pace::default();
-        let mut places: Vec<_> = (0..3).map(|_| pace.place()).collect();
+        let pacer = Pacer::default();
+        let mut places: Vec<_> = (0..3).map(|_| pacer.enqueue()).collect();
         drop(places.remove(1));
-        assert_eq!(pace.round(7), Some(6));
+        assert_eq!(pacer.round(7), Some(6));
         assert_eq!(places[0].try_recv(), Ok(3));
         assert_eq!(places[1].try_recv(), Ok(3));
-        assert_eq!(pace.round(7), None);
+        assert_eq!(pacer.round(7), None);
         let micros = Duration::from_micros;
         assert_eq!(pieces_for_duration(micros(3)), 1);
         assert_eq!(pieces_for_duration(micros(600)), 10);

@@ -14,14 +14,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 #[derive(Debug)]
 pub(super) struct PrefixedSocket<S> {
     socket: S,
-    began: Bytes,
+    prefix: Bytes,
 }
 
 impl<S> PrefixedSocket<S> {
-    /// Wraps a socket from which `began` was read.
-    pub(super) fn new(socket: S, began: Vec<u8>) -> Self {
-        let began = Bytes::from(began);
-        Self { socket, began }
+    /// Wraps a socket from which `prefix` was read.
+    pub(super) fn new(socket: S, prefix: Vec<u8>) -> Self {
+        let prefix = Bytes::from(prefix);
+        Self { socket, prefix }
     }
 }
 
@@ -31,12 +31,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for PrefixedSocket<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.began.is_empty() {
+        if self.prefix.is_empty() {
             return Pin::new(&mut self.socket).poll_read(cx, buf);
         }
-        let count = self.began.len().min(buf.remaining());
-        buf.put_slice(&self.began[..count]);
-        self.began.advance(count);
+        let count = self.prefix.len().min(buf.remaining());
+        buf.put_slice(&self.prefix[..count]);
+        self.prefix.advance(count);
         Poll::Ready(Ok(()))
     }
 }
@@ -87,8 +87,8 @@ mod tests {
         let mut all = String::new();
         resumed.read_to_string(&mut all).await.unwrap();
         assert_eq!(all, "some and more");
-        let mut answer = [0; 6];
-        far.read_exact(&mut answer).await.unwrap();
-        assert_eq!(&answer, b"answer");
+        let mut response = [0; 6];
+        far.read_exact(&mut response).await.unwrap();
+        assert_eq!(&response, b"answer");
     }
 }

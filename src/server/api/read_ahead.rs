@@ -6,7 +6,7 @@
 //! connection once the client is gone.
 //!
 //! Invariants: the bytes read ahead are bounded and reach hyper in order. A client that has only
-//! shut down its sending side still has `AFTER_END` to receive its responses.
+//! shut down its sending side still has `HALF_CLOSE_GRACE` to receive its responses.
 
 use std::{
     future::{Future, poll_fn},
@@ -26,37 +26,37 @@ use tokio::{
 /// Maximum number of bytes that are read ahead.
 const AHEAD_BYTES_MAX: usize = 16 * 1024;
 /// Time that a client may still wait for responses after it has closed its sending side.
-const AFTER_END: Duration = match cfg!(any(test, feature = "fuzz")) {
+const HALF_CLOSE_GRACE: Duration = match cfg!(any(test, feature = "fuzz")) {
     true => Duration::from_millis(100),
     false => Duration::from_secs(30),
 };
 /// Time after which a connection with a full read-ahead buffer is dropped if hyper has read
 /// nothing. While the buffer is full, a disconnect cannot be detected.
-const UNREAD: Duration = Duration::from_secs(300);
+const FULL_BUFFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Socket handed to hyper. Returns the bytes read ahead first.
 #[derive(Debug)]
-pub(super) struct ReadAheadSocket<S>(Arc<Mutex<State<S>>>);
+pub(super) struct ReadAheadSocket<S>(Arc<Mutex<ReadAheadState<S>>>);
 
 #[derive(Debug)]
-struct State<S> {
+struct ReadAheadState<S> {
     socket: S,
     ahead: BytesMut,
     /// Number of reads that took bytes from `ahead`.
-    taken: u64,
+    read_count: u64,
     ended: bool,
 }
 
 /// The same socket for the task that serves the connection.
 #[derive(Debug)]
-pub(super) struct DisconnectDetector<S>(Arc<Mutex<State<S>>>);
+pub(super) struct DisconnectDetector<S>(Arc<Mutex<ReadAheadState<S>>>);
 
 /// Splits a socket into the half for hyper and the half that detects a disconnect.
 pub(super) fn split_socket<S>(socket: S) -> (ReadAheadSocket<S>, DisconnectDetector<S>) {
-    let state = Arc::new(Mutex::new(State {
+    let state = Arc::new(Mutex::new(ReadAheadState {
         socket,
         ahead: BytesMut::new(),
-        taken: 0,
+        read_count: 0,
         ended: false,
     }));
     (
@@ -65,11 +65,11 @@ pub(super) fn split_socket<S>(socket: S) -> (ReadAheadSocket<S>, DisconnectDetec
     )
 }
 
-fn locked<S>(state: &Mutex<State<S>>) -> MutexGuard<'_, State<S>> {
+fn lock<S>(state: &Mutex<ReadAheadState<S>>) -> MutexGuard<'_, ReadAheadState<S>> {
     state.lock().expect("no holder of the lock panics")
 }
 
-impl<S: AsyncRead + Unpin> State<S> {
+impl<S: AsyncRead + Unpin> ReadAheadState<S> {
     /// Reads ahead until no bytes are available or the buffer is full. Ready once the client has
     /// closed its sending side.
     fn poll_ahead(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -90,18 +90,19 @@ impl<S: AsyncRead + Unpin> State<S> {
 }
 
 impl<S: AsyncRead + Unpin> DisconnectDetector<S> {
-    /// Completes when the connection is to be dropped: `AFTER_END` after the client has closed its
-    /// sending side, or when the buffer has been full and unread for `UNREAD`.
-    pub async fn gone(self) {
+    /// Completes when the connection is to be dropped: `HALF_CLOSE_GRACE` after the client has
+    /// closed its sending side, or when the buffer has been full and unread for
+    /// `FULL_BUFFER_TIMEOUT`.
+    pub async fn disconnected(self) {
         loop {
-            let taken = locked(&self.0).taken;
-            let ended = poll_fn(|cx| locked(&self.0).poll_ahead(cx));
+            let read_count = lock(&self.0).read_count;
+            let ended = poll_fn(|cx| lock(&self.0).poll_ahead(cx));
             tokio::select! {
-                () = ended => return sleep(AFTER_END).await,
-                () = sleep(UNREAD) => {}
+                () = ended => return sleep(HALF_CLOSE_GRACE).await,
+                () = sleep(FULL_BUFFER_TIMEOUT) => {}
             }
-            let state = locked(&self.0);
-            if state.taken == taken && state.ahead.len() >= AHEAD_BYTES_MAX {
+            let state = lock(&self.0);
+            if state.read_count == read_count && state.ahead.len() >= AHEAD_BYTES_MAX {
                 return;
             }
         }
@@ -114,14 +115,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAheadSocket<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut state = locked(&self.0);
+        let mut state = lock(&self.0);
         if state.ahead.is_empty() && !state.ended {
             return Pin::new(&mut state.socket).poll_read(cx, buf);
         }
         let count = state.ahead.len().min(buf.remaining());
         buf.put_slice(&state.ahead[..count]);
         state.ahead.advance(count);
-        state.taken += 1;
+        state.read_count += 1;
         Poll::Ready(Ok(()))
     }
 }
@@ -132,7 +133,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAheadSocket<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut locked(&self.0).socket).poll_write(cx, bytes)
+        Pin::new(&mut lock(&self.0).socket).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -140,19 +141,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAheadSocket<S> {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut locked(&self.0).socket).poll_write_vectored(cx, parts)
+        Pin::new(&mut lock(&self.0).socket).poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        locked(&self.0).socket.is_write_vectored()
+        lock(&self.0).socket.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut locked(&self.0).socket).poll_flush(cx)
+        Pin::new(&mut lock(&self.0).socket).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut locked(&self.0).socket).poll_shutdown(cx)
+        Pin::new(&mut lock(&self.0).socket).poll_shutdown(cx)
     }
 }
 
@@ -161,10 +162,10 @@ pub(super) async fn run_while_connected<S: AsyncRead + Unpin>(
     disconnect_detector: DisconnectDetector<S>,
     connection: impl Future<Output = ()>,
 ) {
-    let (connection, gone) = (pin!(connection), pin!(disconnect_detector.gone()));
+    let (connection, disconnected) = (pin!(connection), pin!(disconnect_detector.disconnected()));
     tokio::select! {
         () = connection => {}
-        () = gone => {}
+        () = disconnected => {}
     }
 }
 

@@ -20,31 +20,32 @@ use fated_proto::etcdserverpb::{
 use http::Uri;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{descriptors, http::paths, large::Turns};
+use super::{descriptors, http::paths, large::LargeReadPermits};
 
 /// Permits that a response takes while the unsent responses of all clients exceed
 /// `LARGE_READS_BYTES_MAX`.
-const CROWDED: u32 = (limits::CLIENT_ANSWERS_MAX / limits::CLIENT_ANSWERS_MIN) as u32;
+const PERMITS_UNDER_PRESSURE: u32 =
+    (limits::CLIENT_ANSWERS_MAX / limits::CLIENT_ANSWERS_MIN) as u32;
 
 /// Dependency of a call with a potentially large response. Each kind has its own permits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Needs {
+pub enum PermitClass {
     /// Only this member.
     Member,
     /// A quorum.
     Quorum,
     /// Unknown, because the call takes the slow path.
-    Either,
+    Unknown,
 }
 
 /// Permit for one response, held until it is sent.
-pub type Place = OwnedSemaphorePermit;
+pub type ResponsePermit = OwnedSemaphorePermit;
 
 /// Permits of one connection. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Unsent([Arc<Semaphore>; 3]);
+pub struct ResponsePermits([Arc<Semaphore>; 3]);
 
-impl Default for Unsent {
+impl Default for ResponsePermits {
     fn default() -> Self {
         Self(std::array::from_fn(|_| {
             Arc::new(Semaphore::new(limits::CLIENT_ANSWERS_MAX))
@@ -52,61 +53,65 @@ impl Default for Unsent {
     }
 }
 
-impl Unsent {
+impl ResponsePermits {
     /// Waits for a permit. Returns `None` if the call needs none.
-    pub async fn wait(&self, needs: Option<Needs>, turns: &Turns) -> Option<Place> {
-        let places = Arc::clone(&self.0[needs? as usize]);
-        let taken = if turns.is_over_byte_limit() {
-            CROWDED
+    pub async fn wait(
+        &self,
+        class: Option<PermitClass>,
+        large_reads: &LargeReadPermits,
+    ) -> Option<ResponsePermit> {
+        let semaphore = Arc::clone(&self.0[class? as usize]);
+        let taken = if large_reads.is_over_byte_limit() {
+            PERMITS_UNDER_PRESSURE
         } else {
             1
         };
-        let place = places.acquire_many_owned(taken).await;
-        Some(place.expect("nobody closes it"))
+        let permit = semaphore.acquire_many_owned(taken).await;
+        Some(permit.expect("nobody closes it"))
     }
 }
 
 /// Returns the kind of permit for a range. Returns `None` if the response has no values.
-pub fn of_range(request: &RangeRequest) -> Option<Needs> {
-    let needs = match request.serializable {
-        true => Needs::Member,
-        false => Needs::Quorum,
+pub fn range_class(request: &RangeRequest) -> Option<PermitClass> {
+    let class = match request.serializable {
+        true => PermitClass::Member,
+        false => PermitClass::Quorum,
     };
-    (!request.count_only).then_some(needs)
+    (!request.count_only).then_some(class)
 }
 
 /// Returns the kind of permit for a put. Returns `None` if the response has no values.
-pub fn of_put(request: &PutRequest) -> Option<Needs> {
-    request.prev_kv.then_some(Needs::Quorum)
+pub fn put_class(request: &PutRequest) -> Option<PermitClass> {
+    request.prev_kv.then_some(PermitClass::Quorum)
 }
 
 /// Returns the kind of permit for a deletion. Returns `None` if the response has no values.
-pub fn of_delete_range(request: &DeleteRangeRequest) -> Option<Needs> {
-    request.prev_kv.then_some(Needs::Quorum)
+pub fn delete_range_class(request: &DeleteRangeRequest) -> Option<PermitClass> {
+    request.prev_kv.then_some(PermitClass::Quorum)
 }
 
 /// Returns the kind of permit for a transaction. Returns `None` if the response has no values.
-pub fn of_txn(request: &TxnRequest) -> Option<Needs> {
+pub fn txn_class(request: &TxnRequest) -> Option<PermitClass> {
     let has_values = |op: &RequestOp| match &op.request {
-        Some(request_op::Request::RequestRange(range)) => of_range(range).is_some(),
+        Some(request_op::Request::RequestRange(range)) => range_class(range).is_some(),
         Some(request_op::Request::RequestPut(put)) => put.prev_kv,
         Some(request_op::Request::RequestDeleteRange(delete)) => delete.prev_kv,
         Some(request_op::Request::RequestTxn(_)) => true,
         None => false,
     };
     let mut operations = request.success.iter().chain(&request.failure);
-    operations.any(has_values).then_some(Needs::Quorum)
+    operations.any(has_values).then_some(PermitClass::Quorum)
 }
 
 /// Returns the kind of permit for a request on the slow path. Returns `None` for streams and for
 /// calls that wait for other clients.
-pub fn of_uri(uri: &Uri) -> Option<Needs> {
+pub fn uri_class(uri: &Uri) -> Option<PermitClass> {
     /// Methods that may wait until another client releases a key.
-    const WAITING: [&str; 2] = ["Lock", "Campaign"];
+    const BLOCKING_METHODS: [&str; 2] = ["Lock", "Campaign"];
     static PATHS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         let single = descriptors::methods().filter(|method| {
             let streams = method.is_client_streaming() || method.is_server_streaming();
-            !streams && !WAITING.contains(&method.name())
+            !streams && !BLOCKING_METHODS.contains(&method.name())
         });
         let paths = single.flat_map(|method| {
             let service = method.parent_service().full_name().to_owned();
@@ -120,7 +125,7 @@ pub fn of_uri(uri: &Uri) -> Option<Needs> {
     let path = uri.path();
     let waits = || uri.query().is_some_and(|query| query.contains("wait="));
     let single = PATHS.contains(path) || path == "/metrics" || path.starts_with("/v2/") && !waits();
-    single.then_some(Needs::Either)
+    single.then_some(PermitClass::Unknown)
 }
 
 #[cfg(test)]
@@ -146,23 +151,28 @@ mod tests {
             ("/grpc.health.v1.Health/Watch", false),
         ] {
             let uri: Uri = uri.parse().unwrap();
-            assert_eq!(of_uri(&uri).is_some(), counts, "{uri}");
+            assert_eq!(uri_class(&uri).is_some(), counts, "{uri}");
         }
     }
 
     /// Goal: calls wait only for calls of the same kind, and a sent response admits the next call.
     #[tokio::test]
     async fn each_kind_has_its_places() {
-        let (unsent, turns) = (Unsent::default(), Turns::default());
+        let (permits, large_reads) = (ResponsePermits::default(), LargeReadPermits::default());
         let mut held = Vec::new();
         for _ in 0..limits::CLIENT_ANSWERS_MAX {
-            held.push(unsent.wait(Some(Needs::Quorum), &turns).await);
+            held.push(permits.wait(Some(PermitClass::Quorum), &large_reads).await);
         }
-        let mut next = std::pin::pin!(unsent.wait(Some(Needs::Quorum), &turns));
+        let mut next = std::pin::pin!(permits.wait(Some(PermitClass::Quorum), &large_reads));
         let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(next.as_mut().poll(&mut cx).is_pending());
-        assert!(unsent.wait(Some(Needs::Member), &turns).await.is_some());
-        assert!(unsent.wait(None, &turns).await.is_none());
+        assert!(
+            permits
+                .wait(Some(PermitClass::Member), &large_reads)
+                .await
+                .is_some()
+        );
+        assert!(permits.wait(None, &large_reads).await.is_none());
         held.pop();
         assert!(next.await.is_some());
     }

@@ -26,17 +26,17 @@ use tonic::{Status, body::Body};
 
 use super::{
     ClientCertificate, Handle,
-    attended::{run_while_connected, split_socket},
     client::Client,
     compression, grpc,
     http::router,
-    lingering::{LingeringSocket, Unread},
-    peeked::PrefixedSocket,
-    unsent::{self, Unsent},
+    lingering::{LingeringSocket, UnreadBodyFlag},
+    prefixed_socket::PrefixedSocket,
+    read_ahead::{run_while_connected, split_socket},
+    response_permits::{self, ResponsePermits},
 };
 
 /// Buffer size in bytes for the first read of a connection.
-const BEGINNING_BYTES: usize = 1024;
+const FIRST_READ_BYTES: usize = 1024;
 /// Time that a client may take to send the headers of an HTTP/1 request.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(300);
 /// File descriptors reserved for the log, the store and connections to other members.
@@ -71,24 +71,24 @@ pub enum Traffic {
 /// The service on the client port. Must be created inside the runtime.
 #[derive(Clone)]
 pub struct Service {
-    services: grpc::Services,
+    services: grpc::GrpcServices,
     traffic: Traffic,
     /// Whether clients use TLS.
     is_secure: bool,
     deferred: http2::DeferredBytes,
     /// Permits for further connections. Without one, connections wait in the backlog of the socket.
-    places: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
 }
 
 impl Service {
     /// Creates the service for all APIs of the core behind the handle.
     pub fn new(handle: Handle) -> Self {
         Self {
-            services: grpc::Services::new(handle),
+            services: grpc::GrpcServices::new(handle),
             traffic: Traffic::Both,
             is_secure: false,
             deferred: http2::DeferredBytes::default(),
-            places: Arc::new(Semaphore::new(connections_max())),
+            connection_permits: Arc::new(Semaphore::new(connections_max())),
         }
     }
 
@@ -109,17 +109,17 @@ impl Service {
         };
         loop {
             let stopped = stop.wait_for(|stop| *stop);
-            let (place, accepted) = tokio::select! {
+            let (permit, accepted) = tokio::select! {
                 accepted = self.accept(&listener) => accepted,
                 _ = stopped => break,
             };
             let stop = stop.clone();
             match accepted {
                 Ok(Socket::Tcp(socket, client)) => {
-                    place.spawn(self.clone().connection(socket, Some(client), None, stop));
+                    permit.spawn(self.clone().connection(socket, Some(client), None, stop));
                 }
                 Ok(Socket::Unix(socket)) => {
-                    place.spawn(self.clone().connection(socket, None, None, stop));
+                    permit.spawn(self.clone().connection(socket, None, None, stop));
                 }
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
@@ -133,7 +133,7 @@ impl Service {
     /// Serves a TLS listener, which performs the handshakes and acquires the connection permits.
     async fn serve_tls(self, mut listener: tls::Listener, mut stop: watch::Receiver<bool>) {
         if self.traffic != Traffic::Metrics {
-            listener = listener.within(Arc::clone(&self.places));
+            listener = listener.within(Arc::clone(&self.connection_permits));
         }
         loop {
             let accepted = tokio::select! {
@@ -148,17 +148,20 @@ impl Service {
                 transport,
                 from,
                 certificate,
-                place,
+                place: permit,
             } = accepted;
-            let (place, mut service, stop) = (Place(place), self.clone(), stop.clone());
+            let (permit, mut service, stop) =
+                (ConnectionPermit(permit), self.clone(), stop.clone());
             match transport {
                 Transport::Tls(stream) => {
                     service.is_secure = true;
-                    place.spawn(service.connection(stream, from, certificate, stop));
+                    permit.spawn(service.connection(stream, from, certificate, stop));
                 }
-                Transport::Tcp(socket) => place.spawn(service.connection(socket, from, None, stop)),
+                Transport::Tcp(socket) => {
+                    permit.spawn(service.connection(socket, from, None, stop))
+                }
                 Transport::Unix(socket) => {
-                    place.spawn(service.connection(socket, None, None, stop))
+                    permit.spawn(service.connection(socket, None, None, stop))
                 }
             }
         }
@@ -169,15 +172,15 @@ impl Service {
     }
 
     /// Accepts a connection once a permit is free. Connections for metrics need no permit.
-    async fn accept(&self, listener: &Listener) -> (Place, io::Result<Socket>) {
-        let place = match self.traffic {
+    async fn accept(&self, listener: &Listener) -> (ConnectionPermit, io::Result<Socket>) {
+        let permit = match self.traffic {
             Traffic::Both | Traffic::Grpc | Traffic::Http => {
-                let place = Arc::clone(&self.places).acquire_owned().await;
-                Some(place.expect("nobody closes it"))
+                let permit = Arc::clone(&self.connection_permits).acquire_owned().await;
+                Some(permit.expect("nobody closes it"))
             }
             Traffic::Metrics => None,
         };
-        (Place(place), accept(listener).await)
+        (ConnectionPermit(permit), accept(listener).await)
     }
 
     /// Serves one connection until it is closed.
@@ -190,39 +193,39 @@ impl Service {
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let began = tokio::select! {
-            began = tokio::time::timeout(HEADERS_TIMEOUT, beginning(&mut socket)) => began,
+        let initial_bytes = tokio::select! {
+            initial_bytes = tokio::time::timeout(HEADERS_TIMEOUT, read_preface(&mut socket)) => initial_bytes,
             _ = stop.wait_for(|stop| *stop) => return,
         };
-        let Ok(Ok(began)) = began else {
+        let Ok(Ok(initial_bytes)) = initial_bytes else {
             return; // The client has disconnected or has sent nothing in time.
         };
-        if began.starts_with(http2::PREFACE) {
+        if initial_bytes.starts_with(http2::PREFACE) {
             let limits = self.services.handle().limits();
-            let rules = http2::Rules {
+            let config = http2::ConnectionConfig {
                 streams_max: limits.streams_max,
-                ping_apart_min: limits.keepalive_min_time,
-                ping_after: limits.keepalive_interval,
+                ping_interval_min: limits.keepalive_min_time,
+                keepalive_interval: limits.keepalive_interval,
                 ping_timeout: limits.keepalive_timeout,
                 deferred: self.deferred.clone(),
             };
-            let connection = Connection(Arc::new(Served {
+            let connection = Connection(Arc::new(ConnectionContext {
                 client: Arc::new(Client::new(self.services.handle(), client, certificate)),
                 address: client,
-                unsent: Unsent::default(),
+                permits: ResponsePermits::default(),
                 service: self,
                 stop: stop.clone(),
             }));
-            http2::serve(socket, began, connection, rules, stop).await;
+            http2::serve(socket, initial_bytes, connection, config, stop).await;
             return;
         }
-        let socket = PrefixedSocket::new(socket, began);
+        let socket = PrefixedSocket::new(socket, initial_bytes);
         let client = Arc::new(Client::new(self.services.handle(), client, certificate));
-        self.plain(socket, client, stop).await;
+        self.serve_http1(socket, client, stop).await;
     }
 
     /// Serves an HTTP/1 connection until it is closed.
-    async fn plain<S>(self, socket: S, client: Arc<Client>, mut stop: watch::Receiver<bool>)
+    async fn serve_http1<S>(self, socket: S, client: Arc<Client>, mut stop: watch::Receiver<bool>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -232,14 +235,14 @@ impl Service {
             .header_read_timeout(HEADERS_TIMEOUT)
             .title_case_headers(true);
         let stopping = stop.clone();
-        let unread = Unread::default();
+        let unread = UnreadBodyFlag::default();
         let complete = unread.clone();
         let socket = LingeringSocket::new(socket, unread.clone());
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (service, stop) = (self.clone(), stopping.clone());
             let request = request.map(|body| Body::new(unread.observe(body)));
             let request = with_client_extension(&client, request);
-            async move { Ok::<_, Infallible>(service.answer(request, stop).await) }
+            async move { Ok::<_, Infallible>(service.respond(request, stop).await) }
         });
         let (socket, disconnect_detector) = split_socket(socket);
         let connection = builder.serve_connection(TokioIo::new(socket), service);
@@ -259,7 +262,7 @@ impl Service {
     }
 
     /// Handles one request.
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         self,
         request: Request<Body>,
         stop: watch::Receiver<bool>,
@@ -267,12 +270,12 @@ impl Service {
         match (self.traffic, is_grpc(request.headers())) {
             (Traffic::Both | Traffic::Grpc, true) => {
                 let bytes_max = self.services.bytes_max();
-                let answer = |request| self.services.call(request);
-                compression::answer(request, bytes_max, answer).await
+                let handler = |request| self.services.call(request);
+                compression::respond(request, bytes_max, handler).await
             }
             (Traffic::Metrics, _) => router::metrics(self.services.handle(), request).await,
             (Traffic::Both | Traffic::Http, _) => {
-                router::answer(self.services, request, self.is_secure, stop).await
+                router::respond(self.services, request, self.is_secure, stop).await
             }
             (Traffic::Grpc, false) => unsupported(),
         }
@@ -280,12 +283,12 @@ impl Service {
 }
 
 /// Permit for one connection, held while it is open.
-struct Place(Option<OwnedSemaphorePermit>);
+struct ConnectionPermit(Option<OwnedSemaphorePermit>);
 
-impl Place {
+impl ConnectionPermit {
     fn spawn(self, connection: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(async move {
-            let _place = self.0;
+            let _permit = self.0;
             connection.await;
         });
     }
@@ -296,30 +299,30 @@ impl Place {
 fn connections_max() -> usize {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let files = files.current.unwrap_or(u64::MAX);
-    let most = files - FILES_RESERVED.min(files / 2);
-    usize::try_from(most).map_or(Semaphore::MAX_PERMITS, |most| {
-        most.clamp(1, Semaphore::MAX_PERMITS)
+    let limit = files - FILES_RESERVED.min(files / 2);
+    usize::try_from(limit).map_or(Semaphore::MAX_PERMITS, |limit| {
+        limit.clamp(1, Semaphore::MAX_PERMITS)
     })
 }
 
 /// The service and the state of one HTTP/2 connection.
 #[derive(Clone)]
-struct Connection(Arc<Served>);
+struct Connection(Arc<ConnectionContext>);
 
-struct Served {
+struct ConnectionContext {
     service: Service,
     /// `None` for a unix socket.
     address: Option<SocketAddr>,
     client: Arc<Client>,
-    unsent: Unsent,
+    permits: ResponsePermits,
     stop: watch::Receiver<bool>,
 }
 
-impl http2::Serve for Connection {
-    type Plan = grpc::Plan;
-    type Held = Option<unsent::Place>;
+impl http2::CallService for Connection {
+    type Plan = grpc::FastPathPlan;
+    type Permit = Option<response_permits::ResponsePermit>;
 
-    fn plan(&self, header: &http2::RequestHeader) -> Option<grpc::Plan> {
+    fn plan(&self, header: &http2::RequestHeader) -> Option<grpc::FastPathPlan> {
         let service = &self.0.service;
         let takes_grpc = matches!(service.traffic, Traffic::Both | Traffic::Grpc);
         match takes_grpc && is_grpc(&header.headers) {
@@ -330,60 +333,62 @@ impl http2::Serve for Connection {
 
     fn begin(
         &self,
-        plan: &grpc::Plan,
+        plan: &grpc::FastPathPlan,
         message: Bytes,
-    ) -> Result<impl Future<Output = (http2::Reply, Self::Held)> + Send + 'static, Bytes> {
-        let Served {
-            service, unsent, ..
+    ) -> Result<impl Future<Output = (http2::Reply, Self::Permit)> + Send + 'static, Bytes> {
+        let ConnectionContext {
+            service, permits, ..
         } = &*self.0;
-        service.services.begin(plan, message, unsent)
+        service.services.begin(plan, message, permits)
     }
 
     fn stream_handler(
         &self,
-        plan: &grpc::Plan,
-    ) -> Option<Box<dyn http2::StreamHandler<grpc::Plan>>> {
+        plan: &grpc::FastPathPlan,
+    ) -> Option<Box<dyn http2::StreamHandler<grpc::FastPathPlan>>> {
         self.0.service.services.stream_handler(plan)
     }
 
-    fn answer(
+    fn respond(
         &self,
         request: Request<Body>,
-    ) -> impl Future<Output = (Response<Body>, Self::Held)> + Send + 'static {
-        let served = Arc::clone(&self.0);
+    ) -> impl Future<Output = (Response<Body>, Self::Permit)> + Send + 'static {
+        let context = Arc::clone(&self.0);
         async move {
-            let Served {
+            let ConnectionContext {
                 service,
                 client,
-                unsent,
+                permits,
                 stop,
                 ..
-            } = &*served;
+            } = &*context;
             let turns = service.services.handle().turns();
-            let place = unsent.wait(unsent::of_uri(request.uri()), turns).await;
+            let permit = permits
+                .wait(response_permits::uri_class(request.uri()), turns)
+                .await;
             let request = with_client_extension(client, request);
-            let answer = service.clone().answer(request, stop.clone());
-            (answer.await, place)
+            let future = service.clone().respond(request, stop.clone());
+            (future.await, permit)
         }
     }
 
-    fn on_sent_away(&self, reason: &str) {
+    fn on_disconnect(&self, reason: &str) {
         let client = self.0.address.map(|client| client.to_string());
         let instruments = self.0.service.services.handle().instruments();
-        instruments.on_sent_away(client.as_deref().unwrap_or("unix socket"), reason);
+        instruments.on_disconnect(client.as_deref().unwrap_or("unix socket"), reason);
     }
 }
 
 /// Reads until the bytes match the HTTP/2 preface or differ from it.
-async fn beginning(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let mut began = Vec::with_capacity(BEGINNING_BYTES);
+async fn read_preface(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut initial_bytes = Vec::with_capacity(FIRST_READ_BYTES);
     loop {
-        let seen = began.len().min(http2::PREFACE.len());
-        if seen == http2::PREFACE.len() || began[..seen] != http2::PREFACE[..seen] {
-            return Ok(began);
+        let seen = initial_bytes.len().min(http2::PREFACE.len());
+        if seen == http2::PREFACE.len() || initial_bytes[..seen] != http2::PREFACE[..seen] {
+            return Ok(initial_bytes);
         }
-        if socket.read_buf(&mut began).await? == 0 {
-            return Ok(began); // Incomplete preface: hyper reports the error for HTTP/1.
+        if socket.read_buf(&mut initial_bytes).await? == 0 {
+            return Ok(initial_bytes); // Incomplete preface: hyper reports the error for HTTP/1.
         }
     }
 }

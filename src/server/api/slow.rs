@@ -56,40 +56,40 @@ impl SlowLog {
     }
 
     /// Starts to measure a request. Returns `None` for requests that are not client calls.
-    pub(super) fn begin(&self, request: &Request) -> Option<Begun> {
+    pub(super) fn begin(&self, request: &Request) -> Option<RequestTimer> {
         // Requests without an RPC are internal or belong to streams, whose duration the client
         // determines.
         let method = request.kind().rpc?;
-        let kept = match request {
+        let kv_request = match request {
             Request::Range(_) | Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => {
                 Some(request.clone()) // Increments reference counts, copies no value.
             }
             _ => None,
         };
-        Some(Begun {
+        Some(RequestTimer {
             at: Instant::now(),
             method,
-            kept,
+            kv_request,
         })
     }
 
     /// Ends the measurement and reports the request if it was slow.
-    pub(super) fn end(&self, begun: Begun, answer: &Result<Response, ApiError>) {
-        let took = begun.at.elapsed();
+    pub(super) fn end(&self, timer: RequestTimer, response: &Result<Response, ApiError>) {
+        let took = timer.at.elapsed();
         if took <= self.0.limit() {
             return;
         }
         let mut slow = SlowRequest {
             took,
-            method: begun.method,
+            method: timer.method,
             request_count: -1,
             request_size: -1,
             response_count: -1,
             response_size: -1,
             content: String::new(),
         };
-        if let Some(request) = &begun.kept {
-            describe(&mut slow, request, answer.as_ref().ok());
+        if let Some(request) = &timer.kv_request {
+            describe(&mut slow, request, response.as_ref().ok());
         }
         self.0.tell(slow);
     }
@@ -97,17 +97,17 @@ impl SlowLog {
 
 /// A request that is being measured.
 #[derive(Debug)]
-pub(super) struct Begun {
+pub(super) struct RequestTimer {
     at: Instant,
     method: &'static str,
-    kept: Option<Request>,
+    kv_request: Option<Request>,
 }
 
 fn size(length: usize) -> i64 {
     i64::try_from(length).unwrap_or(i64::MAX)
 }
 
-fn describe(slow: &mut SlowRequest, request: &Request, answer: Option<&Response>) {
+fn describe(slow: &mut SlowRequest, request: &Request, response: Option<&Response>) {
     (slow.request_count, slow.response_count) = (0, 0);
     match request {
         Request::Range(range) => {
@@ -124,7 +124,7 @@ fn describe(slow: &mut SlowRequest, request: &Request, answer: Option<&Response>
             put_keys(&mut slow.content, &delete.key, &delete.range_end);
         }
         Request::Txn(txn) => {
-            let succeeded = match answer {
+            let succeeded = match response {
                 Some(Response::Txn(txn)) => txn.succeeded,
                 Some(Response::EncodedTxn(txn)) => txn.rest.succeeded,
                 _ => false,
@@ -140,7 +140,7 @@ fn describe(slow: &mut SlowRequest, request: &Request, answer: Option<&Response>
         }
         _ => {}
     }
-    slow.response_size = match answer {
+    slow.response_size = match response {
         Some(Response::Range(range)) => {
             slow.response_count = range.count;
             size(range.encoded_len())
@@ -266,12 +266,12 @@ mod tests {
         }
     }
 
-    fn told(limit: Duration, request: &Request, answer: Response) -> Option<SlowRequest> {
-        let (sender, told) = channel();
+    fn report(limit: Duration, request: &Request, response: Response) -> Option<SlowRequest> {
+        let (sender, reported) = channel();
         let log = SlowLog::new(Ear(limit, sender));
-        let begun = log.begin(request)?;
-        log.end(begun, &Ok(answer));
-        told.try_recv().ok()
+        let timer = log.begin(request)?;
+        log.end(timer, &Ok(response));
+        reported.try_recv().ok()
     }
 
     fn put() -> PutRequest {
@@ -285,15 +285,15 @@ mod tests {
 
     #[test]
     fn slow_requests_are_told_without_their_values() {
-        let answer = || Response::Put(PutResponse::default());
+        let response = || Response::Put(PutResponse::default());
         let request = Request::Put(put());
-        let slow = told(Duration::ZERO, &request, answer()).unwrap();
+        let slow = report(Duration::ZERO, &request, respond()).unwrap();
         assert_eq!(slow.method, "/etcdserverpb.KV/Put");
         assert_eq!(slow.content, "key:\"a\\\"b\" value_size:6 lease:7");
         assert_eq!((slow.request_count, slow.response_count), (1, 0));
         assert_eq!(slow.request_size, size(put().encoded_len()));
-        assert_eq!(told(Duration::from_secs(60), &request, answer()), None);
-        assert_eq!(told(Duration::ZERO, &Request::Health, answer()), None);
+        assert_eq!(report(Duration::from_secs(60), &request, respond()), None);
+        assert_eq!(report(Duration::ZERO, &Request::Health, respond()), None);
     }
 
     #[test]
@@ -316,11 +316,11 @@ mod tests {
             ],
             failure: Vec::new(),
         };
-        let answer = Response::Txn(TxnResponse {
+        let response = Response::Txn(TxnResponse {
             succeeded: true,
             ..Default::default()
         });
-        let slow = told(Duration::ZERO, &Request::Txn(txn), answer).unwrap();
+        let slow = report(Duration::ZERO, &Request::Txn(txn), response).unwrap();
         assert_eq!(slow.request_count, 2);
         assert_eq!(
             slow.content,

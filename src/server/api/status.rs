@@ -14,7 +14,7 @@ pub fn of(error: ApiError) -> Status {
 
 /// Returns the status for a response of the core that does not match the type of its request. This
 /// is a bug in fated, but no reason to stop the process.
-pub(crate) fn mismatch() -> Status {
+pub(crate) fn unexpected_response() -> Status {
     Status::internal("etcdserver: the answer does not belong to the request")
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn unknown_method() -> Status {
 }
 
 /// Returns the status for an error on a client's request stream.
-pub(crate) fn of_inbound(status: &Status) -> Status {
+pub(crate) fn from_request_error(status: &Status) -> Status {
     reworded(status.code(), status.message()).unwrap_or_else(|| status.clone())
 }
 

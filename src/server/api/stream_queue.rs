@@ -37,11 +37,11 @@ const WATCH_ID_TAG: u32 = 2;
 
 /// Queue of one watch stream.
 #[derive(Debug)]
-pub(super) struct StreamQueue(Mutex<Waiting>);
+pub(super) struct StreamQueue(Mutex<StreamBacklog>);
 
 #[derive(Debug)]
-pub(super) struct Waiting {
-    pub sent: VecDeque<Sent>,
+pub(super) struct StreamBacklog {
+    pub items: VecDeque<QueuedItem>,
     /// Time at which the queue last became non-empty.
     pub since: Instant,
     pub reader: Option<Waker>,
@@ -50,7 +50,7 @@ pub(super) struct Waiting {
 /// Item of a watch stream, sent by the core, or by the API layer if the client's request stream
 /// failed.
 #[derive(Debug)]
-pub(super) enum Sent {
+pub(super) enum QueuedItem {
     Response(Box<rpc::WatchResponse>, u64),
     Shared(WatchId, Arc<SharedResponse>, u64),
     End(Status),
@@ -65,7 +65,7 @@ pub(super) struct SharedResponse {
     rest: Vec<u8>,
 }
 
-impl Sent {
+impl QueuedItem {
     /// Returns the response and its size in the core's flow control.
     pub fn response(&self) -> Option<(&rpc::WatchResponse, u64)> {
         match self {
@@ -87,28 +87,28 @@ impl Sent {
         }
     }
 
-    /// Appends the item as a gRPC message. `behind` is the number of items that follow in the queue
-    /// and may be as large.
-    pub fn put(&self, behind: usize, out: &mut BytesMut) {
+    /// Appends the item as a gRPC message. `following` is the number of items that follow in the
+    /// queue and may be as large.
+    pub fn put(&self, following: usize, out: &mut BytesMut) {
         match self {
             Self::Response(response, _) => {
                 let bytes = response.encoded_len();
-                make_room(out, bytes, behind);
+                reserve(out, bytes, following);
                 framing::put_prefix(out, bytes);
                 response.encode(out).expect("a growing buffer has space");
             }
-            Self::Shared(watch, shared, _) => shared.put(*watch, behind, out),
+            Self::Shared(watch, shared, _) => shared.put(*watch, following, out),
             Self::End(_) => {}
         }
     }
 }
 
-/// Reserves space for a message of `bytes` bytes and for the `behind` messages after it.
-fn make_room(out: &mut BytesMut, bytes: usize, behind: usize) {
+/// Reserves space for a message of `bytes` bytes and for the `following` messages after it.
+fn reserve(out: &mut BytesMut, bytes: usize, following: usize) {
     let need = framing::PREFIX_BYTES + bytes;
     if out.capacity() - out.len() < need {
         let ahead = PIECE_BYTES.saturating_sub(out.len());
-        out.reserve(need + ahead.min(need * behind));
+        out.reserve(need + ahead.min(need * following));
     }
 }
 
@@ -128,14 +128,14 @@ impl SharedResponse {
     }
 
     /// Appends the response as a gRPC message for this watch.
-    fn put(&self, watch: WatchId, behind: usize, out: &mut BytesMut) {
+    fn put(&self, watch: WatchId, following: usize, out: &mut BytesMut) {
         let id = watch.get();
         let id_bytes = match id {
             0 => 0, // protobuf omits zero values
             id => int64::encoded_len(WATCH_ID_TAG, &id),
         };
         let bytes = self.header.len() + id_bytes + self.rest.len();
-        make_room(out, bytes, behind);
+        reserve(out, bytes, following);
         framing::put_prefix(out, bytes);
         out.put_slice(&self.header);
         if id != 0 {
@@ -147,25 +147,25 @@ impl SharedResponse {
 
 impl StreamQueue {
     pub fn new() -> Self {
-        Self(Mutex::new(Waiting {
-            sent: VecDeque::new(),
+        Self(Mutex::new(StreamBacklog {
+            items: VecDeque::new(),
             since: Instant::now(),
             reader: None,
         }))
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, Waiting> {
+    pub fn lock(&self) -> MutexGuard<'_, StreamBacklog> {
         self.0.lock().expect("no holder of the lock panics")
     }
 
     /// Appends an item from the core. `shared` caches the response that was last sent to several
     /// watches.
     pub fn send(&self, item: StreamItem, shared: &mut Option<Arc<SharedResponse>>) {
-        let sent = match item {
+        let queued = match item {
             StreamItem::Shared { bytes, .. } if bytes > SHARED_BYTES_MAX => {
                 return self.send(item.single(), shared);
             }
-            StreamItem::Watch { response, bytes } => Sent::Response(response, bytes),
+            StreamItem::Watch { response, bytes } => QueuedItem::Response(response, bytes),
             StreamItem::Shared {
                 watch,
                 response,
@@ -178,26 +178,26 @@ impl StreamQueue {
                     Some(known) => Arc::clone(known),
                     None => Arc::clone(shared.insert(Arc::new(SharedResponse::new(&response)))),
                 };
-                Sent::Shared(watch, known, bytes)
+                QueuedItem::Shared(watch, known, bytes)
             }
-            StreamItem::End(error) => Sent::End(status::of(error)),
+            StreamItem::End(error) => QueuedItem::End(status::of(error)),
         };
-        self.push(sent);
+        self.push(queued);
     }
 
-    fn push(&self, sent: Sent) {
-        let mut waiting = self.lock();
-        if waiting.sent.is_empty() {
-            waiting.since = Instant::now();
+    fn push(&self, queued: QueuedItem) {
+        let mut backlog = self.lock();
+        if backlog.items.is_empty() {
+            backlog.since = Instant::now();
         }
-        waiting.sent.push_back(sent);
-        if let Some(reader) = waiting.reader.take() {
+        backlog.items.push_back(queued);
+        if let Some(reader) = backlog.reader.take() {
             reader.wake();
         }
     }
 
     /// Ends the stream with a status from the API layer.
     pub fn fail(&self, status: Status) {
-        self.push(Sent::End(status));
+        self.push(QueuedItem::End(status));
     }
 }

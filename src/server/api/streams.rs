@@ -19,8 +19,8 @@ use tonic::Status;
 
 use super::{
     Handle,
-    handle::Shared,
-    stream_queue::{PIECE_BYTES, Sent, StreamQueue},
+    handle::HandleInner,
+    stream_queue::{PIECE_BYTES, QueuedItem, StreamQueue},
 };
 
 impl Handle {
@@ -48,7 +48,7 @@ impl Handle {
 /// Sends the requests of one watch stream.
 #[derive(Debug)]
 pub struct StreamRequests {
-    shared: Arc<Shared>,
+    shared: Arc<HandleInner>,
     stream: StreamId,
     queue: Arc<StreamQueue>,
 }
@@ -57,7 +57,7 @@ impl StreamRequests {
     /// Sends a request to the core.
     pub fn send(&self, request: rpc::WatchRequest) {
         self.shared.on_stream_request(self.stream, &request);
-        self.shared.tell(Event::StreamItem {
+        self.shared.send_event(Event::StreamItem {
             stream: self.stream,
             item: StreamRequest::Watch(request),
         });
@@ -72,7 +72,7 @@ impl StreamRequests {
 /// Receives the responses of one watch stream. Dropping it closes the stream.
 #[derive(Debug)]
 pub struct StreamItems {
-    shared: Arc<Shared>,
+    shared: Arc<HandleInner>,
     stream: StreamId,
     queue: Arc<StreamQueue>,
     ended: bool,
@@ -84,41 +84,41 @@ impl StreamItems {
     fn poll_take(
         &mut self,
         cx: &mut Context<'_>,
-        mut each: impl FnMut(&Sent, usize) -> bool,
+        mut each: impl FnMut(&QueuedItem, usize) -> bool,
     ) -> Poll<Option<Result<(), Status>>> {
         if self.ended {
             return Poll::Ready(None);
         }
-        let mut waiting = self.queue.lock();
-        if waiting.sent.is_empty() {
-            waiting.reader = Some(cx.waker().clone());
+        let mut backlog = self.queue.lock();
+        if backlog.items.is_empty() {
+            backlog.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        if matches!(waiting.sent.front(), Some(Sent::End(_))) {
+        if matches!(backlog.items.front(), Some(QueuedItem::End(_))) {
             self.ended = true;
-            return match waiting.sent.pop_front() {
-                Some(Sent::End(status)) => Poll::Ready(Some(Err(status))),
-                Some(Sent::Response(..) | Sent::Shared(..)) | None => {
+            return match backlog.items.pop_front() {
+                Some(QueuedItem::End(status)) => Poll::Ready(Some(Err(status))),
+                Some(QueuedItem::Response(..) | QueuedItem::Shared(..)) | None => {
                     unreachable!("it was just looked at")
                 }
             };
         }
         let metrics = self.shared.instruments().watch();
-        let mut taken = metrics.taking(waiting.since.elapsed());
+        let mut taken = metrics.start_batch(backlog.since.elapsed());
         let mut credit = 0;
-        let mut wants_more = true;
-        while wants_more && let Some(sent) = waiting.sent.pop_front() {
-            let Some((response, bytes)) = sent.response() else {
-                waiting.sent.push_front(sent);
+        let mut has_capacity = true;
+        while has_capacity && let Some(queued) = backlog.items.pop_front() {
+            let Some((response, bytes)) = queued.response() else {
+                backlog.items.push_front(queued);
                 break;
             };
             taken.add(response);
             credit += bytes;
-            wants_more = each(&sent, waiting.sent.len());
+            has_capacity = each(&queued, backlog.items.len());
         }
-        drop(waiting);
+        drop(backlog);
         taken.end();
-        self.shared.tell(Event::StreamCredit {
+        self.shared.send_event(Event::StreamCredit {
             stream: self.stream,
             bytes: credit,
         });
@@ -132,8 +132,8 @@ impl StreamItems {
         out: &mut BytesMut,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<(), Status>>> {
-        self.poll_take(cx, |sent, behind| {
-            sent.put(behind, out);
+        self.poll_take(cx, |queued, following| {
+            queued.put(following, out);
             out.len() < PIECE_BYTES
         })
     }
@@ -144,8 +144,8 @@ impl Stream for StreamItems {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut next = None;
-        let taken = self.poll_take(cx, |sent, _| {
-            next = sent.to_response();
+        let taken = self.poll_take(cx, |queued, _| {
+            next = queued.to_response();
             false
         });
         Poll::Ready(match ready!(taken) {
@@ -159,9 +159,9 @@ impl Stream for StreamItems {
 impl Drop for StreamItems {
     fn drop(&mut self) {
         self.shared.close_stream(self.stream);
-        let waiting = std::mem::take(&mut self.queue.lock().sent);
-        for (response, _) in waiting.iter().filter_map(Sent::response) {
-            self.shared.instruments().watch().lost(response);
+        let backlog = std::mem::take(&mut self.queue.lock().items);
+        for (response, _) in backlog.iter().filter_map(QueuedItem::response) {
+            self.shared.instruments().watch().on_dropped(response);
         }
     }
 }
@@ -197,8 +197,8 @@ impl HttpBody for StreamBody {
         let mut piece = BytesMut::new();
         let trailers = match ready!(self.items.poll_piece(&mut piece, cx)) {
             Some(Ok(())) => return Poll::Ready(Some(Ok(Frame::data(piece.freeze())))),
-            Some(Err(status)) => framing::ended(&status),
-            None => framing::well(),
+            Some(Err(status)) => framing::status_trailers(&status),
+            None => framing::ok_trailers(),
         };
         self.ended = true;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))

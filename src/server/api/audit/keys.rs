@@ -8,7 +8,7 @@ use fated_proto::etcdserverpb::{
 };
 
 /// Returns the request without its values.
-pub fn of(request: &Request) -> Request {
+pub fn without_values(request: &Request) -> Request {
     match request {
         Request::Range(range) => Request::Range(range_keys(range)),
         Request::Put(put) => Request::Put(put_key(put)),
@@ -19,37 +19,37 @@ pub fn of(request: &Request) -> Request {
     }
 }
 
-fn own(bytes: &Bytes) -> Bytes {
+fn copy(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
 fn range_keys(range: &RangeRequest) -> RangeRequest {
     RangeRequest {
-        key: own(&range.key),
-        range_end: own(&range.range_end),
+        key: copy(&range.key),
+        range_end: copy(&range.range_end),
         ..Default::default()
     }
 }
 
 fn put_key(put: &PutRequest) -> PutRequest {
     PutRequest {
-        key: own(&put.key),
+        key: copy(&put.key),
         ..Default::default()
     }
 }
 
 fn delete_keys(delete: &DeleteRangeRequest) -> DeleteRangeRequest {
     DeleteRangeRequest {
-        key: own(&delete.key),
-        range_end: own(&delete.range_end),
+        key: copy(&delete.key),
+        range_end: copy(&delete.range_end),
         ..Default::default()
     }
 }
 
 fn txn_keys(txn: &TxnRequest) -> TxnRequest {
     let compare = txn.compare.iter().map(|compare| Compare {
-        key: own(&compare.key),
-        range_end: own(&compare.range_end),
+        key: copy(&compare.key),
+        range_end: copy(&compare.range_end),
         ..Default::default()
     });
     let branch = |operations: &[RequestOp]| {

@@ -7,27 +7,27 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut, buf::Reader};
 use fated_core::kernel::limits::COMPRESSION_SLICE_BYTES;
-use fated_http2::framing::{COMPRESSED, PLAIN, PREFIX_BYTES, prefix_of};
+use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED, encode_prefix};
 use flate2::{Compress, Compression, Crc, FlushCompress, Status as Progress, bufread::GzDecoder};
 use tonic::Status;
 
 /// Number of gzip members that one slice of a message may begin. Messages usually have a single
 /// one.
-const MEMBERS_AT_A_TIME: usize = 16;
+const MEMBERS_PER_SLICE: usize = 16;
 /// Number of idle compressors kept per thread. Each takes 300 KiB, which is expensive to allocate
 /// for a short message.
-const KEPT_MAX: usize = 2;
+const POOL_SIZE_MAX: usize = 2;
 /// Header for deflate without file name, time and operating system.
 const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 /// Minimum buffer space in bytes for the output of a compressor.
-const ROOM_BYTES_MIN: usize = 256;
+const OUTPUT_BYTES_MIN: usize = 256;
 
 thread_local! {
-    static KEPT: RefCell<Vec<Compress>> = const { RefCell::new(Vec::new()) };
+    static COMPRESSOR_POOL: RefCell<Vec<Compress>> = const { RefCell::new(Vec::new()) };
 }
 
 /// A message that is being decompressed.
-pub(super) struct Decompression {
+pub(super) struct Decompressor {
     /// `None` only while switching to the next member.
     member: Option<GzDecoder<Reader<Bytes>>>,
     is_first: bool,
@@ -36,7 +36,7 @@ pub(super) struct Decompression {
     bytes_max: usize,
 }
 
-impl Decompression {
+impl Decompressor {
     pub fn new(compressed: Bytes, bytes_max: usize) -> Self {
         let mut out = BytesMut::new();
         out.resize(PREFIX_BYTES, 0);
@@ -49,23 +49,23 @@ impl Decompression {
     }
 
     /// Decompresses the next slice. Returns the message with its prefix once it is complete.
-    pub fn go_on(&mut self) -> Result<Option<Bytes>, Status> {
+    pub fn process_slice(&mut self) -> Result<Option<Bytes>, Status> {
         let mut filled = self.out.len();
         // One byte more than allowed shows that the message is too long.
         let end = (filled + COMPRESSION_SLICE_BYTES).min(PREFIX_BYTES + self.bytes_max + 1);
         self.out.resize(end, 0);
         let mut members = 0;
-        while filled < end && members < MEMBERS_AT_A_TIME {
+        while filled < end && members < MEMBERS_PER_SLICE {
             let member = self.member.as_mut().expect("one is always there");
-            let headless = self.is_first && member.header().is_none();
+            let in_header = self.is_first && member.header().is_none();
             match member.read(&mut self.out[filled..]) {
                 Ok(0) => {
                     let mut rest = self.member.take().expect("it was read").into_inner();
-                    let over = rest.fill_buf().is_ok_and(<[u8]>::is_empty);
+                    let at_end = rest.fill_buf().is_ok_and(<[u8]>::is_empty);
                     self.member = Some(GzDecoder::new(rest));
-                    if over {
+                    if at_end {
                         self.out.truncate(filled);
-                        let prefix = prefix_of(PLAIN, filled - PREFIX_BYTES);
+                        let prefix = encode_prefix(UNCOMPRESSED, filled - PREFIX_BYTES);
                         self.out[..PREFIX_BYTES].copy_from_slice(&prefix);
                         return Ok(Some(self.out.split().freeze()));
                     }
@@ -73,7 +73,7 @@ impl Decompression {
                     members += 1;
                 }
                 Ok(count) => filled += count,
-                Err(error) => return Err(damaged(&error, headless)),
+                Err(error) => return Err(corruption_status(&error, in_header)),
             }
         }
         self.out.truncate(filled);
@@ -88,7 +88,7 @@ impl Decompression {
 }
 
 /// Returns the status for damaged data, with the text of Go's gzip library.
-fn damaged(error: &io::Error, headless: bool) -> Status {
+fn corruption_status(error: &io::Error, in_header: bool) -> Status {
     let text = error.to_string();
     let reason = if error.kind() == io::ErrorKind::UnexpectedEof {
         "unexpected EOF"
@@ -99,14 +99,14 @@ fn damaged(error: &io::Error, headless: bool) -> Status {
     } else {
         "flate: corrupt input"
     };
-    Status::internal(match headless {
+    Status::internal(match in_header {
         true => format!("grpc: failed to decompress the message: {reason}"),
         false => format!("grpc: failed to read decompressed data: {reason}"),
     })
 }
 
 /// A message that is being compressed.
-pub(super) struct Compressed {
+pub(super) struct Compressor {
     /// `None` only during drop.
     compress: Option<Compress>,
     crc: Crc,
@@ -114,13 +114,13 @@ pub(super) struct Compressed {
     out: Vec<u8>,
 }
 
-impl Compressed {
+impl Compressor {
     pub fn new() -> Self {
-        let kept = KEPT.with_borrow_mut(Vec::pop);
+        let pool = COMPRESSOR_POOL.with_borrow_mut(Vec::pop);
         let mut out = vec![0; PREFIX_BYTES];
         out.extend_from_slice(&GZIP_HEAD);
         Self {
-            compress: Some(kept.unwrap_or_else(|| Compress::new(Compression::fast(), false))),
+            compress: Some(pool.unwrap_or_else(|| Compress::new(Compression::fast(), false))),
             crc: Crc::new(),
             out,
         }
@@ -138,14 +138,14 @@ impl Compressed {
         self.out.extend_from_slice(&self.crc.sum().to_le_bytes());
         self.out.extend_from_slice(&self.crc.amount().to_le_bytes());
         let length = self.out.len() - PREFIX_BYTES;
-        self.out[..PREFIX_BYTES].copy_from_slice(&prefix_of(COMPRESSED, length));
+        self.out[..PREFIX_BYTES].copy_from_slice(&encode_prefix(COMPRESSED, length));
         std::mem::take(&mut self.out)
     }
 
     fn deflate(&mut self, mut bytes: &[u8], flush: FlushCompress) {
         let compress = self.compress.as_mut().expect("it is there to the end");
         loop {
-            self.out.reserve(ROOM_BYTES_MIN.max(bytes.len() / 2));
+            self.out.reserve(OUTPUT_BYTES_MIN.max(bytes.len() / 2));
             let before = compress.total_in();
             let progress = compress.compress_vec(bytes, &mut self.out, flush);
             let progress = progress.expect("memory to memory cannot fail");
@@ -162,15 +162,15 @@ impl Compressed {
     }
 }
 
-impl Drop for Compressed {
+impl Drop for Compressor {
     fn drop(&mut self) {
         let Some(mut compress) = self.compress.take() else {
             return;
         };
-        KEPT.with_borrow_mut(|kept| {
-            if kept.len() < KEPT_MAX {
+        COMPRESSOR_POOL.with_borrow_mut(|pool| {
+            if pool.len() < POOL_SIZE_MAX {
                 compress.reset();
-                kept.push(compress);
+                pool.push(compress);
             }
         });
     }

@@ -6,29 +6,29 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use fated_http2::framing::{COMPRESSED, PLAIN, PREFIX_BYTES, read_prefix};
+use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED, read_prefix};
 use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Status, body::Body};
 
-use super::gzip::Decompression;
+use super::gzip::Decompressor;
 
 /// Request body that returns each message uncompressed.
-pub(super) struct Decompressing {
+pub(super) struct DecompressingBody {
     body: Body,
     bytes_max: usize,
     /// Received bytes that do not yet form a complete message.
-    held: BytesMut,
-    running: Option<Decompression>,
+    buffer: BytesMut,
+    running: Option<Decompressor>,
     ended: bool,
 }
 
-impl Decompressing {
+impl DecompressingBody {
     /// Limits each message to `bytes_max` bytes, both compressed and decompressed.
     pub fn new(body: Body, bytes_max: usize) -> Self {
         Self {
             body,
             bytes_max,
-            held: BytesMut::new(),
+            buffer: BytesMut::new(),
             running: None,
             ended: false,
         }
@@ -37,11 +37,11 @@ impl Decompressing {
     /// Processes the next complete message. Returns it with its prefix if it is uncompressed, or
     /// else starts its decompression.
     fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(prefix) = self.held.first_chunk() else {
+        let Some(prefix) = self.buffer.first_chunk() else {
             return Ok(None);
         };
         let (flag, length) = read_prefix(prefix);
-        if flag != PLAIN && flag != COMPRESSED {
+        if flag != UNCOMPRESSED && flag != COMPRESSED {
             let text = format!("grpc: received unexpected payload format {flag}");
             return Err(Status::internal(text));
         }
@@ -50,11 +50,11 @@ impl Decompressing {
             let text = format!("grpc: received message larger than max ({length} vs. {limit})");
             return Err(Status::resource_exhausted(text));
         }
-        if self.held.len() < PREFIX_BYTES + length {
+        if self.buffer.len() < PREFIX_BYTES + length {
             return Ok(None);
         }
-        let mut message = self.held.split_to(PREFIX_BYTES + length).freeze();
-        if flag == PLAIN {
+        let mut message = self.buffer.split_to(PREFIX_BYTES + length).freeze();
+        if flag == UNCOMPRESSED {
             return Ok(Some(message));
         }
         message.advance(PREFIX_BYTES);
@@ -62,12 +62,12 @@ impl Decompressing {
             let text = "grpc: failed to decompress the message: EOF";
             return Err(Status::internal(text));
         }
-        self.running = Some(Decompression::new(message, self.bytes_max));
+        self.running = Some(Decompressor::new(message, self.bytes_max));
         Ok(None)
     }
 }
 
-impl HttpBody for Decompressing {
+impl HttpBody for DecompressingBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -77,7 +77,7 @@ impl HttpBody for Decompressing {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             if let Some(running) = &mut self.running {
-                let Some(message) = running.go_on()? else {
+                let Some(message) = running.process_slice()? else {
                     // Yield to other tasks between two slices.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
@@ -93,14 +93,14 @@ impl HttpBody for Decompressing {
             }
             if self.ended {
                 // The decoder of the messages reports the incomplete one.
-                let rest = self.held.split().freeze();
+                let rest = self.buffer.split().freeze();
                 return Poll::Ready((!rest.is_empty()).then(|| Ok(Frame::data(rest))));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 // gRPC ignores the trailers of requests.
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
-                        self.held.extend_from_slice(&data);
+                        self.buffer.extend_from_slice(&data);
                     }
                 }
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),

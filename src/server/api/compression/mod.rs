@@ -13,10 +13,10 @@ mod outbound;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use tonic::{Code, Status, body::Body};
 
-use self::{inbound::Decompressing, outbound::Compressing};
+use self::{inbound::DecompressingBody, outbound::CompressingBody};
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
-const ACCEPTED: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 const GZIP: &str = "gzip";
 const IDENTITY: &str = "identity";
 
@@ -24,46 +24,46 @@ const IDENTITY: &str = "identity";
 const MISSING_ENCODING_TEXT: &str =
     "protocol error: received message with compressed-flag but no grpc-encoding";
 
-/// Decompresses the messages of a request, serves it with `answer`, and compresses the response.
-pub(super) async fn answer<F>(
+/// Decompresses the messages of a request, serves it with `respond`, and compresses the response.
+pub(super) async fn respond<F>(
     mut request: Request<Body>,
     message_bytes_max: usize,
-    answer: impl FnOnce(Request<Body>) -> F,
+    respond: impl FnOnce(Request<Body>) -> F,
 ) -> Response<Body>
 where
     F: Future<Output = Response<Body>>,
 {
     let Some(encoding) = request.headers_mut().remove(ENCODING) else {
-        return named(answer(request).await);
+        return reword_missing_encoding(respond(request).await);
     };
     if encoding.is_empty() || encoding == IDENTITY {
-        return named(answer(request).await);
+        return reword_missing_encoding(respond(request).await);
     }
     if encoding != GZIP {
-        return unknown(&encoding);
+        return unsupported_encoding(&encoding);
     }
-    let request = request.map(|body| Body::new(Decompressing::new(body, message_bytes_max)));
-    let mut response = answer(request).await;
+    let request = request.map(|body| Body::new(DecompressingBody::new(body, message_bytes_max)));
+    let mut response = respond(request).await;
     if response.headers().contains_key("grpc-status") {
         return response; // The response has only headers and no message.
     }
     let encoding = HeaderValue::from_static(GZIP);
     response.headers_mut().insert(ENCODING, encoding);
-    response.map(|body| Body::new(Compressing::new(body)))
+    response.map(|body| Body::new(CompressingBody::new(body)))
 }
 
 /// Returns the error for an unsupported encoding, with a list of the supported ones.
-fn unknown(encoding: &HeaderValue) -> Response<Body> {
+fn unsupported_encoding(encoding: &HeaderValue) -> Response<Body> {
     let name = String::from_utf8_lossy(encoding.as_bytes());
     let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
     let mut response = Status::unimplemented(text).into_http();
     let known = HeaderValue::from_static("identity,gzip");
-    response.headers_mut().insert(ACCEPTED, known);
+    response.headers_mut().insert(ACCEPT_ENCODING, known);
     response
 }
 
 /// Replaces tonic's error text for a missing `grpc-encoding` header with that of grpc-go.
-fn named(mut response: Response<Body>) -> Response<Body> {
+fn reword_missing_encoding(mut response: Response<Body>) -> Response<Body> {
     if lacks_encoding_header(response.headers()) {
         let text = "grpc: compressed flag set with identity or empty encoding";
         // The text is plain ASCII, so this cannot fail.

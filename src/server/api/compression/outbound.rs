@@ -11,95 +11,97 @@ use fated_http2::framing::{PREFIX_BYTES, read_prefix};
 use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Status, body::Body};
 
-use super::gzip::Compressed;
+use super::gzip::Compressor;
 
 /// Response body that compresses each message unless it is empty or longer than
 /// `COMPRESSED_ANSWER_BYTES_MAX`.
-pub(super) struct Compressing {
+pub(super) struct CompressingBody {
     body: Body,
     /// Data received from the inner body and not yet processed.
-    came: Bytes,
-    place: Place,
+    input: Bytes,
+    position: MessagePosition,
     /// Data ready to be sent.
     out: BytesMut,
 }
 
 /// Position of the next byte in the stream of messages.
-enum Place {
+enum MessagePosition {
     /// In a prefix, of which this many bytes are known.
     Prefix([u8; PREFIX_BYTES], usize),
     /// In a message that is sent uncompressed, with this many bytes left.
     Plain(usize),
     /// In a message that is compressed, with this many bytes left.
-    Compressed(Compressed, usize),
+    Gzip(Compressor, usize),
 }
 
-const BETWEEN: Place = Place::Prefix([0; PREFIX_BYTES], 0);
+const MESSAGE_START: MessagePosition = MessagePosition::Prefix([0; PREFIX_BYTES], 0);
 
-impl Compressing {
+impl CompressingBody {
     pub fn new(body: Body) -> Self {
         Self {
             body,
-            came: Bytes::new(),
-            place: BETWEEN,
+            input: Bytes::new(),
+            position: MESSAGE_START,
             out: BytesMut::new(),
         }
     }
 
     /// Processes received data until the slice is used up. Returns the number of bytes that were
     /// compressed.
-    fn go_on(&mut self) -> usize {
-        let mut worked = 0;
-        while !self.came.is_empty() && worked < COMPRESSION_SLICE_BYTES {
-            self.place = match std::mem::replace(&mut self.place, BETWEEN) {
-                Place::Prefix(mut prefix, have) => {
-                    let some = self.came.split_to(self.came.len().min(PREFIX_BYTES - have));
-                    prefix[have..have + some.len()].copy_from_slice(&some);
-                    match have + some.len() {
+    fn process_slice(&mut self) -> usize {
+        let mut compressed_bytes = 0;
+        while !self.input.is_empty() && compressed_bytes < COMPRESSION_SLICE_BYTES {
+            self.position = match std::mem::replace(&mut self.position, MESSAGE_START) {
+                MessagePosition::Prefix(mut prefix, filled) => {
+                    let chunk = self
+                        .input
+                        .split_to(self.input.len().min(PREFIX_BYTES - filled));
+                    prefix[filled..filled + chunk.len()].copy_from_slice(&chunk);
+                    match filled + chunk.len() {
                         PREFIX_BYTES => self.begin(prefix),
-                        have => Place::Prefix(prefix, have),
+                        filled => MessagePosition::Prefix(prefix, filled),
                     }
                 }
-                Place::Plain(left) => {
-                    let some = self.came.split_to(self.came.len().min(left));
-                    self.out.extend_from_slice(&some);
-                    match left - some.len() {
-                        0 => BETWEEN,
-                        left => Place::Plain(left),
+                MessagePosition::Plain(left) => {
+                    let chunk = self.input.split_to(self.input.len().min(left));
+                    self.out.extend_from_slice(&chunk);
+                    match left - chunk.len() {
+                        0 => MESSAGE_START,
+                        left => MessagePosition::Plain(left),
                     }
                 }
-                Place::Compressed(mut message, left) => {
-                    let most = left.min(COMPRESSION_SLICE_BYTES - worked);
-                    let some = self.came.split_to(self.came.len().min(most));
-                    message.put(&some);
-                    worked += some.len();
-                    match left - some.len() {
+                MessagePosition::Gzip(mut message, left) => {
+                    let limit = left.min(COMPRESSION_SLICE_BYTES - compressed_bytes);
+                    let chunk = self.input.split_to(self.input.len().min(limit));
+                    message.put(&chunk);
+                    compressed_bytes += chunk.len();
+                    match left - chunk.len() {
                         0 => {
                             self.out.extend_from_slice(&message.finish());
-                            BETWEEN
+                            MESSAGE_START
                         }
-                        left => Place::Compressed(message, left),
+                        left => MessagePosition::Gzip(message, left),
                     }
                 }
             };
         }
-        worked
+        compressed_bytes
     }
 
-    fn begin(&mut self, prefix: [u8; PREFIX_BYTES]) -> Place {
+    fn begin(&mut self, prefix: [u8; PREFIX_BYTES]) -> MessagePosition {
         let (_, length) = read_prefix(&prefix);
         if (1..=COMPRESSED_ANSWER_BYTES_MAX).contains(&length) {
-            return Place::Compressed(Compressed::new(), length);
+            return MessagePosition::Gzip(Compressor::new(), length);
         }
         self.out.extend_from_slice(&prefix);
         match length {
-            0 => BETWEEN,
-            length => Place::Plain(length),
+            0 => MESSAGE_START,
+            length => MessagePosition::Plain(length),
         }
     }
 }
 
-impl HttpBody for Compressing {
+impl HttpBody for CompressingBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -108,19 +110,19 @@ impl HttpBody for Compressing {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
-            let worked = self.go_on();
+            let compressed_bytes = self.process_slice();
             if !self.out.is_empty() {
                 let data = self.out.split().freeze();
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
-            if worked >= COMPRESSION_SLICE_BYTES {
+            if compressed_bytes >= COMPRESSION_SLICE_BYTES {
                 // Yield to other tasks between two slices.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.came = data,
+                    Ok(data) => self.input = data,
                     Err(frame) => return Poll::Ready(Some(Ok(frame))),
                 },
                 end => return Poll::Ready(end),
@@ -129,6 +131,6 @@ impl HttpBody for Compressing {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.came.is_empty() && self.out.is_empty() && self.body.is_end_stream()
+        self.input.is_empty() && self.out.is_empty() && self.body.is_end_stream()
     }
 }

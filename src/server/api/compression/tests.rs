@@ -8,7 +8,7 @@ use std::{
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fated_core::kernel::limits::{COMPRESSED_ANSWER_BYTES_MAX, COMPRESSION_SLICE_BYTES};
-use fated_http2::framing::{COMPRESSED, PLAIN, PREFIX_BYTES};
+use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use http::StatusCode;
 use http_body_util::{BodyExt, StreamBody};
@@ -56,7 +56,7 @@ async fn echoed(encoding: &str, body: Body) -> Result<(Bytes, Response<Body>), S
         .headers_mut()
         .insert(ENCODING, encoding.parse().unwrap());
     let (mut got, mut failure) = (Bytes::new(), None);
-    let response = answer(request, BYTES_MAX, async |request: Request<Body>| {
+    let response = respond(request, BYTES_MAX, async |request: Request<Body>| {
         assert!(!request.headers().contains_key(ENCODING));
         match all(request.into_body()).await {
             Ok(bytes) => got = bytes,
@@ -80,17 +80,17 @@ async fn messages_pass_both_ways() {
     let mut sent = BytesMut::new();
     let mut plain = BytesMut::new();
     for message in &messages {
-        plain.put_slice(&framed(PLAIN, message));
-        plain.put_slice(&framed(PLAIN, message));
+        plain.put_slice(&framed(UNCOMPRESSED, message));
+        plain.put_slice(&framed(UNCOMPRESSED, message));
         sent.put_slice(&framed(COMPRESSED, &gzip(message)));
-        sent.put_slice(&framed(PLAIN, message));
+        sent.put_slice(&framed(UNCOMPRESSED, message));
     }
     for piece in [1, 7, 5000, 1 << 20] {
         let (got, response) = echoed("gzip", body(&sent, piece)).await.unwrap();
         assert!(got == plain, "pieces of {piece}");
         assert_eq!(response.headers()[ENCODING], "gzip");
-        let answer = all(response.into_body()).await.unwrap();
-        let mut rest = &answer[..];
+        let reply = all(response.into_body()).await.unwrap();
+        let mut rest = &reply[..];
         for message in messages.iter().flat_map(|message| [message, message]) {
             let (prefix, behind) = rest.split_at(PREFIX_BYTES);
             let length = u32::from_be_bytes(prefix[1..].try_into().unwrap()) as usize;
@@ -110,9 +110,9 @@ async fn messages_pass_both_ways() {
 /// Goal: a very long response is not buffered for compression.
 #[tokio::test]
 async fn very_long_responses_are_not_compressed() {
-    let long = framed(PLAIN, &vec![7; COMPRESSED_ANSWER_BYTES_MAX + 1]);
-    let answer = [&long[..], &framed(PLAIN, b"short")].concat();
-    let mut sent = Compressing::new(body(&answer, 16_000));
+    let long = framed(UNCOMPRESSED, &vec![7; COMPRESSED_ANSWER_BYTES_MAX + 1]);
+    let response = [&long[..], &framed(UNCOMPRESSED, b"short")].concat();
+    let mut sent = CompressingBody::new(body(&response, 16_000));
     let mut bytes = Vec::new();
     while let Some(frame) = sent.frame().await {
         let piece = frame.unwrap().into_data().unwrap();
@@ -134,7 +134,7 @@ async fn damaged_gzip_data_is_rejected() {
     bad_block[10] = 0xff;
     let begin = "grpc: failed to decompress the message:";
     let middle = "grpc: failed to read decompressed data:";
-    for (message, told) in [
+    for (message, reported) in [
         (vec![], format!("{begin} EOF")),
         (
             b"plain text, not gzip".to_vec(),
@@ -149,11 +149,14 @@ async fn damaged_gzip_data_is_rejected() {
             format!("{middle} gzip: invalid header"),
         ),
     ] {
-        let refused = echoed("gzip", body(&framed(COMPRESSED, &message), 100)).await;
-        let status = refused
+        let rejection = echoed("gzip", body(&framed(COMPRESSED, &message), 100)).await;
+        let status = rejection
             .err()
-            .unwrap_or_else(|| panic!("it is damaged: {told}"));
-        assert_eq!((status.code(), status.message()), (Code::Internal, &*told));
+            .unwrap_or_else(|| panic!("it is damaged: {reported}"));
+        assert_eq!(
+            (status.code(), status.message()),
+            (Code::Internal, &*reported)
+        );
     }
     for at in 0..whole.len() {
         let mut changed = whole.clone();
@@ -178,12 +181,12 @@ async fn damaged_gzip_data_is_rejected() {
 async fn oversized_messages_are_rejected_early() {
     let bomb = gzip(&vec![0; 50 << 20]);
     assert!(bomb.len() < 100_000);
-    let mut running = gzip::Decompression::new(bomb.clone().into(), BYTES_MAX);
+    let mut running = gzip::Decompressor::new(bomb.clone().into(), BYTES_MAX);
     let steps = (0..)
-        .take_while(|_| matches!(running.go_on(), Ok(None)))
+        .take_while(|_| matches!(running.process_slice(), Ok(None)))
         .count();
     assert_eq!(steps, BYTES_MAX / COMPRESSION_SLICE_BYTES);
-    for (sent, told) in [
+    for (sent, reported) in [
         (
             framed(COMPRESSED, &bomb),
             "grpc: received message after decompression larger than max 300000",
@@ -200,14 +203,14 @@ async fn oversized_messages_are_rejected_early() {
         let status = echoed("gzip", body(&sent, 10_000)).await.unwrap_err();
         assert_eq!(
             (status.code(), status.message()),
-            (Code::ResourceExhausted, told)
+            (Code::ResourceExhausted, reported)
         );
     }
     let nothing = gzip(b"").repeat(1000);
     let (got, _) = echoed("gzip", body(&framed(COMPRESSED, &nothing), 10_000))
         .await
         .unwrap();
-    assert_eq!(&got[..], framed(PLAIN, b""));
+    assert_eq!(&got[..], framed(UNCOMPRESSED, b""));
 }
 
 #[tokio::test]
@@ -216,16 +219,16 @@ async fn encodings_are_known_or_refused_by_name() {
     request
         .headers_mut()
         .insert(ENCODING, "zstd".parse().unwrap());
-    let refused = answer(request, 1, async |_| panic!("it is refused")).await;
-    assert_eq!(refused.status(), StatusCode::OK);
-    assert_eq!(refused.headers()[ACCEPTED], "identity,gzip");
-    let status = Status::from_header_map(refused.headers()).unwrap();
+    let rejection = respond(request, 1, async |_| panic!("it is refused")).await;
+    assert_eq!(rejection.status(), StatusCode::OK);
+    assert_eq!(rejection.headers()[ACCEPTED], "identity,gzip");
+    let status = Status::from_header_map(rejection.headers()).unwrap();
     let text = "grpc: Decompressor is not installed for grpc-encoding \"zstd\"";
     assert_eq!(
         (status.code(), status.message()),
         (Code::Unimplemented, text)
     );
-    let message = framed(PLAIN, b"as it is");
+    let message = framed(UNCOMPRESSED, b"as it is");
     let (got, response) = echoed("identity", body(&message, 100)).await.unwrap();
     assert_eq!(&got[..], message);
     assert!(!response.headers().contains_key(ENCODING));

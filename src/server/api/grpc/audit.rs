@@ -4,11 +4,11 @@ use fated_core::kernel::Request;
 use fated_proto::fated::audit::{RevisionRequest, RevisionResponse, audit_server::Audit};
 use tonic::Request as Incoming;
 
-use super::{Answer, Api, answered};
+use super::{CoreService, GrpcResult, grpc_response};
 
 #[tonic::async_trait]
-impl Audit for Api {
-    async fn revision(&self, incoming: Incoming<RevisionRequest>) -> Answer<RevisionResponse> {
-        answered!(self.call(incoming, Request::Revision).await, Revision)
+impl Audit for CoreService {
+    async fn revision(&self, incoming: Incoming<RevisionRequest>) -> GrpcResult<RevisionResponse> {
+        grpc_response!(self.call(incoming, Request::Revision).await, Revision)
     }
 }

@@ -19,57 +19,57 @@ use fated_proto::etcdserverpb::{
 };
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 
-use super::{Answer, Api, Services};
+use super::{CoreService, GrpcResult, GrpcServices};
 use crate::api::status;
 
 /// Maximum number of attempts to log in while users or roles change concurrently.
-const LOOKS_MAX: usize = 20;
+const LOGIN_ATTEMPTS_MAX: usize = 20;
 
 /// Implements the service. Each row describes a method whose request is forwarded to the core
 /// unchanged.
 macro_rules! service {
     ($($method:ident $kind:ident $request:ident $response:ident;)*) => {
         #[tonic::async_trait]
-        impl Auth for Api {
-            $(async fn $method(&self, incoming: Incoming<$request>) -> Answer<$response> {
+        impl Auth for CoreService {
+            $(async fn $method(&self, incoming: Incoming<$request>) -> GrpcResult<$response> {
                 let credentials = self.credentials(&incoming)?;
                 let request = AuthRequest::$kind(incoming.into_inner());
-                match self.about_users(credentials, request).await? {
+                match self.call_auth(credentials, request).await? {
                     AuthResponse::$kind(response) => Ok(Outgoing::new(response)),
-                    _ => Err(status::mismatch()),
+                    _ => Err(status::unexpected_response()),
                 }
             })*
 
             async fn user_add(
                 &self,
                 incoming: Incoming<AuthUserAddRequest>,
-            ) -> Answer<AuthUserAddResponse> {
+            ) -> GrpcResult<AuthUserAddResponse> {
                 let credentials = self.credentials(&incoming)?;
-                let request = self.with_hash(incoming.into_inner()).await?;
-                match self.about_users(credentials, AuthRequest::UserAdd(request)).await? {
+                let request = self.hash_password(incoming.into_inner()).await?;
+                match self.call_auth(credentials, AuthRequest::UserAdd(request)).await? {
                     AuthResponse::UserAdd(response) => Ok(Outgoing::new(response)),
-                    _ => Err(status::mismatch()),
+                    _ => Err(status::unexpected_response()),
                 }
             }
 
             async fn user_change_password(
                 &self,
                 incoming: Incoming<AuthUserChangePasswordRequest>,
-            ) -> Answer<AuthUserChangePasswordResponse> {
+            ) -> GrpcResult<AuthUserChangePasswordResponse> {
                 let credentials = self.credentials(&incoming)?;
-                let changed = self.changed_password(incoming.into_inner()).await?;
-                match self.ask(credentials, changed).await? {
+                let changed = self.change_password_request(incoming.into_inner()).await?;
+                match self.execute(credentials, changed).await? {
                     Response::Auth(AuthResponse::UserChangePassword(response)) => {
                         Ok(Outgoing::new(response))
                     }
-                    _ => Err(status::mismatch()),
+                    _ => Err(status::unexpected_response()),
                 }
             }
 
             async fn authenticate(
                 &self,
                 incoming: Incoming<AuthenticateRequest>,
-            ) -> Answer<AuthenticateResponse> {
+            ) -> GrpcResult<AuthenticateResponse> {
                 let credentials = self.credentials(&incoming)?;
                 let request = incoming.into_inner();
                 let user = request.name.clone();
@@ -103,20 +103,23 @@ service! {
         AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse;
 }
 
-impl Api {
-    async fn about_users(
+impl CoreService {
+    async fn call_auth(
         &self,
         credentials: Credentials,
         request: AuthRequest,
     ) -> Result<AuthResponse, Status> {
-        match self.ask(credentials, Request::Auth(request)).await? {
+        match self.execute(credentials, Request::Auth(request)).await? {
             Response::Auth(response) => Ok(response),
-            _ => Err(status::mismatch()),
+            _ => Err(status::unexpected_response()),
         }
     }
 
     /// Replaces the password of a new user by its hash.
-    async fn with_hash(&self, request: AuthUserAddRequest) -> Result<AuthUserAddRequest, Status> {
+    async fn hash_password(
+        &self,
+        request: AuthUserAddRequest,
+    ) -> Result<AuthUserAddRequest, Status> {
         let has_none = request.options.is_some_and(|options| options.no_password);
         let hashed_password = match has_none {
             true => String::new(),
@@ -137,7 +140,7 @@ impl Api {
     }
 
     /// Replaces the new password of a user by its hash. A client may also send the hash itself.
-    async fn changed_password(
+    async fn change_password_request(
         &self,
         request: AuthUserChangePasswordRequest,
     ) -> Result<Request, Status> {
@@ -173,16 +176,16 @@ impl Api {
     ) -> Result<AuthenticateResponse, Status> {
         let logins = self.handle.logins();
         let AuthenticateRequest { name, password } = request;
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..LOGIN_ATTEMPTS_MAX {
             let user = name.clone();
-            let asked = AuthRequest::Password { user };
-            let stored = match self.about_users(credentials.clone(), asked).await? {
+            let requested = AuthRequest::Password { user };
+            let stored = match self.call_auth(credentials.clone(), requested).await? {
                 AuthResponse::Password(stored) => stored,
-                _ => return Err(status::mismatch()),
+                _ => return Err(status::unexpected_response()),
             };
             let passwords = logins.passwords();
             if !passwords
-                .is_right(password.clone(), stored.hash.as_deref())
+                .verify(password.clone(), stored.hash.as_deref())
                 .await?
             {
                 return Err(status::of(ApiError::AuthFailed));
@@ -218,7 +221,7 @@ impl Api {
                         ..response
                     });
                 }
-                Ok(_) => return Err(status::mismatch()),
+                Ok(_) => return Err(status::unexpected_response()),
                 Err(ApiError::AuthOldRevision) => {}
                 Err(error) => return Err(status::of(error)),
             }
@@ -227,7 +230,7 @@ impl Api {
     }
 }
 
-impl Services {
+impl GrpcServices {
     /// Authenticates a request that has a user name and password instead of a token. Only failed
     /// attempts are written to the audit log, because the request itself is logged anyway.
     pub async fn log_in(
@@ -240,13 +243,13 @@ impl Services {
             name: name.clone(),
             password,
         };
-        let answer = self.api.log_in(credentials.clone(), request).await;
-        if let (Err(status), Some(audit)) = (&answer, self.handle().audit())
+        let response = self.api.log_in(credentials.clone(), request).await;
+        if let (Err(status), Some(audit)) = (&response, self.handle().audit())
             && status.message() != ApiError::AuthNotEnabled.text()
         {
             audit.on_login(&credentials, name, Some(status.message()));
         }
-        Ok(self.handle().logins().holder(&answer?.token))
+        Ok(self.handle().logins().token_identity(&response?.token))
     }
 }
 

@@ -8,17 +8,17 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use super::{SERVED, Services, unary::Instead};
+use super::{GrpcServices, SERVICE_NAMES, unary::BodyOverride};
 use crate::api::{behind, status};
 
-impl Services {
+impl GrpcServices {
     /// Serves one call and updates its metrics.
     pub async fn call(self, request: Request<Body>) -> Response<Body> {
         let rpcs = self.rpcs().clone();
-        rpcs.count(request, |request| self.answer(request)).await
+        rpcs.count(request, |request| self.respond(request)).await
     }
 
-    async fn answer(self, request: Request<Body>) -> Response<Body> {
+    async fn respond(self, request: Request<Body>) -> Response<Body> {
         let timeout = grpc_timeout(request.headers());
         let uri = request.uri().clone();
         if let Some(members) = self.api.handle.behind()
@@ -26,22 +26,22 @@ impl Services {
         {
             return members.pass(request).await;
         }
-        let answering = self.routes.oneshot(request);
-        let Some(response) = within(timeout, answering).await else {
+        let future = self.routes.oneshot(request);
+        let Some(response) = with_timeout(timeout, future).await else {
             return status::of(ApiError::DeadlineExceeded).into_http();
         };
         let Ok(mut response) = response;
         status::reword_headers(response.headers_mut());
-        status::add_unimplemented_text(response.headers_mut(), uri.path(), SERVED);
-        let instead = response.extensions_mut().remove::<Instead>();
-        if let Some(body) = instead.and_then(Instead::into_body) {
+        status::add_unimplemented_text(response.headers_mut(), uri.path(), SERVICE_NAMES);
+        let body_override = response.extensions_mut().remove::<BodyOverride>();
+        if let Some(body) = body_override.and_then(BodyOverride::into_body) {
             *response.body_mut() = body;
         }
         response
     }
 }
 
-async fn within<F: Future>(timeout: Option<Duration>, future: F) -> Option<F::Output> {
+async fn with_timeout<F: Future>(timeout: Option<Duration>, future: F) -> Option<F::Output> {
     match timeout {
         None => Some(future.await),
         Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),

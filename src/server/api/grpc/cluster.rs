@@ -8,19 +8,22 @@ use fated_proto::etcdserverpb::{
 };
 use tonic::Request as Incoming;
 
-use super::{Answer, Api, answered};
+use super::{CoreService, GrpcResult, grpc_response};
 
 #[tonic::async_trait]
-impl Cluster for Api {
-    async fn member_add(&self, incoming: Incoming<MemberAddRequest>) -> Answer<MemberAddResponse> {
-        answered!(self.call(incoming, Request::MemberAdd).await, MemberAdd)
+impl Cluster for CoreService {
+    async fn member_add(
+        &self,
+        incoming: Incoming<MemberAddRequest>,
+    ) -> GrpcResult<MemberAddResponse> {
+        grpc_response!(self.call(incoming, Request::MemberAdd).await, MemberAdd)
     }
 
     async fn member_remove(
         &self,
         incoming: Incoming<MemberRemoveRequest>,
-    ) -> Answer<MemberRemoveResponse> {
-        answered!(
+    ) -> GrpcResult<MemberRemoveResponse> {
+        grpc_response!(
             self.call(incoming, Request::MemberRemove).await,
             MemberRemove
         )
@@ -29,8 +32,8 @@ impl Cluster for Api {
     async fn member_update(
         &self,
         incoming: Incoming<MemberUpdateRequest>,
-    ) -> Answer<MemberUpdateResponse> {
-        answered!(
+    ) -> GrpcResult<MemberUpdateResponse> {
+        grpc_response!(
             self.call(incoming, Request::MemberUpdate).await,
             MemberUpdate
         )
@@ -39,15 +42,15 @@ impl Cluster for Api {
     async fn member_list(
         &self,
         incoming: Incoming<MemberListRequest>,
-    ) -> Answer<MemberListResponse> {
-        answered!(self.call(incoming, Request::MemberList).await, MemberList)
+    ) -> GrpcResult<MemberListResponse> {
+        grpc_response!(self.call(incoming, Request::MemberList).await, MemberList)
     }
 
     async fn member_promote(
         &self,
         incoming: Incoming<MemberPromoteRequest>,
-    ) -> Answer<MemberPromoteResponse> {
-        answered!(
+    ) -> GrpcResult<MemberPromoteResponse> {
+        grpc_response!(
             self.call(incoming, Request::MemberPromote).await,
             MemberPromote
         )

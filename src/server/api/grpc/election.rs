@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tonic::{Code, Request as Incoming, Response as Outgoing, Status};
 
 use super::{
-    Answer, Api, Stream,
+    CoreService, GrpcResult, Stream,
     leader_loss::LeaderLoss,
-    recipe::{self, Client},
+    recipe::{self, RecipeClient},
     stream,
 };
 use crate::api::status;
@@ -26,33 +26,33 @@ const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_GIVEN: &str = "\"leader\" field must be provided";
 
-type Leaders = mpsc::Sender<Result<LeaderResponse, Status>>;
+type LeaderSender = mpsc::Sender<Result<LeaderResponse, Status>>;
 
 #[tonic::async_trait]
-impl Election for Api {
+impl Election for CoreService {
     type ObserveStream = Stream<LeaderResponse>;
 
-    async fn campaign(&self, incoming: Incoming<CampaignRequest>) -> Answer<CampaignResponse> {
-        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+    async fn campaign(&self, incoming: Incoming<CampaignRequest>) -> GrpcResult<CampaignResponse> {
+        let client = RecipeClient::new(self.handle.clone(), self.credentials(&incoming)?);
         campaign(&client, incoming.into_inner())
             .await
             .map(Outgoing::new)
     }
 
-    async fn proclaim(&self, incoming: Incoming<ProclaimRequest>) -> Answer<ProclaimResponse> {
-        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+    async fn proclaim(&self, incoming: Incoming<ProclaimRequest>) -> GrpcResult<ProclaimResponse> {
+        let client = RecipeClient::new(self.handle.clone(), self.credentials(&incoming)?);
         let ProclaimRequest { leader, value } = incoming.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_GIVEN))?;
         let session = client.session(leader.lease).await?;
-        let answer = proclaim(&client, &leader.key, leader.rev, &value, session.lease).await?;
+        let response = proclaim(&client, &leader.key, leader.rev, &value, session.lease).await?;
         session.keep();
         Ok(Outgoing::new(ProclaimResponse {
-            header: answer.header,
+            header: response.header,
         }))
     }
 
-    async fn leader(&self, incoming: Incoming<LeaderRequest>) -> Answer<LeaderResponse> {
-        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+    async fn leader(&self, incoming: Incoming<LeaderRequest>) -> GrpcResult<LeaderResponse> {
+        let client = RecipeClient::new(self.handle.clone(), self.credentials(&incoming)?);
         let (header, leader) = leader(&client, &incoming.into_inner().name).await?;
         let kv = leader.ok_or_else(|| Status::unknown(NO_LEADER))?;
         Ok(Outgoing::new(LeaderResponse {
@@ -61,10 +61,10 @@ impl Election for Api {
         }))
     }
 
-    async fn observe(&self, incoming: Incoming<LeaderRequest>) -> Answer<Self::ObserveStream> {
+    async fn observe(&self, incoming: Incoming<LeaderRequest>) -> GrpcResult<Self::ObserveStream> {
         let credentials = self.credentials(&incoming)?;
         let mut leader_loss = LeaderLoss::new(&self.handle, &credentials);
-        let client = Client::new(self.handle.clone(), credentials);
+        let client = RecipeClient::new(self.handle.clone(), credentials);
         let name = incoming.into_inner().name;
         Ok(stream(move |leaders| async move {
             let observed = tokio::select! {
@@ -80,44 +80,47 @@ impl Election for Api {
         }))
     }
 
-    async fn resign(&self, incoming: Incoming<ResignRequest>) -> Answer<ResignResponse> {
-        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+    async fn resign(&self, incoming: Incoming<ResignRequest>) -> GrpcResult<ResignResponse> {
+        let client = RecipeClient::new(self.handle.clone(), self.credentials(&incoming)?);
         let leader = incoming.into_inner().leader;
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_GIVEN))?;
         // etcd grants a lease here if the request has none. The lease would never be used.
-        let removal = recipe::removal(&leader.key, leader.rev);
-        let answer = client.txn(removal).await?;
+        let delete_txn = recipe::delete_txn(&leader.key, leader.rev);
+        let response = client.txn(delete_txn).await?;
         Ok(Outgoing::new(ResignResponse {
-            header: answer.header,
+            header: response.header,
         }))
     }
 }
 
 /// Waits until the key of the caller's lease is the oldest.
-async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+async fn campaign(
+    client: &RecipeClient,
+    request: CampaignRequest,
+) -> Result<CampaignResponse, Status> {
     let CampaignRequest { name, lease, value } = request;
     let session = client.session(lease).await?;
     let lease = session.lease;
     let prefix = recipe::prefix(&name);
-    let key = recipe::own_key(&prefix, lease);
-    let answer = client
+    let key = recipe::lease_key(&prefix, lease);
+    let response = client
         .txn(TxnRequest {
             compare: vec![recipe::created_at(&key, 0)],
             success: vec![recipe::put(&key, &value, lease)],
             failure: vec![recipe::read(recipe::get(&key))],
         })
         .await?;
-    let rev = recipe::creation(&answer)?;
-    let leave = client.delete_on_drop(&key, rev);
-    let before = recipe::first_read(&answer.responses, 0);
+    let rev = recipe::create_revision(&response)?;
+    let cleanup = client.delete_on_drop(&key, rev);
+    let before = recipe::first_read(&response.responses, 0);
     if before.is_some_and(|before| before.value != value) {
         proclaim(client, &key, rev, &value, lease).await?;
     }
-    client.turn(&prefix, rev - 1).await?;
-    leave.disarm();
+    client.wait_for_predecessors(&prefix, rev - 1).await?;
+    cleanup.disarm();
     session.keep();
     Ok(CampaignResponse {
-        header: answer.header,
+        header: response.header,
         leader: Some(LeaderKey {
             name,
             key,
@@ -129,39 +132,39 @@ async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignR
 
 /// Sets a new value for the leader's key. Fails if the key no longer belongs to the leader.
 async fn proclaim(
-    client: &Client,
+    client: &RecipeClient,
     key: &Bytes,
     rev: i64,
     value: &Bytes,
     lease: i64,
 ) -> Result<TxnResponse, Status> {
-    let answer = client
+    let response = client
         .txn(TxnRequest {
             compare: vec![recipe::created_at(key, rev)],
             success: vec![recipe::put(key, value, lease)],
             failure: Vec::new(),
         })
         .await?;
-    match answer.succeeded {
-        true => Ok(answer),
+    match response.succeeded {
+        true => Ok(response),
         false => Err(Status::unknown(NOT_LEADER)),
     }
 }
 
 /// Returns the oldest key, if there is one, and the header of the response.
 async fn leader(
-    client: &Client,
+    client: &RecipeClient,
     name: &Bytes,
 ) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Status> {
     let prefix = recipe::prefix(name);
     let request = recipe::by_creation(&prefix, SortOrder::Ascend);
-    let answer = client.range(request).await?;
-    Ok((answer.header, answer.kvs.into_iter().next()))
+    let response = client.range(request).await?;
+    Ok((response.header, response.kvs.into_iter().next()))
 }
 
 /// Sends the current leader and all later proclamations. Intermediate values may be skipped when
 /// the leader changes, but never the latest one.
-async fn observe(client: &Client, name: &Bytes, leaders: Leaders) -> Result<(), Status> {
+async fn observe(client: &RecipeClient, name: &Bytes, leaders: LeaderSender) -> Result<(), Status> {
     loop {
         let (mut header, kv) = leader(client, name).await?;
         let read_at = header.as_ref().map_or(0, |header| header.revision);
@@ -176,7 +179,7 @@ async fn observe(client: &Client, name: &Bytes, leaders: Leaders) -> Result<(), 
             },
         };
         let key = kv.key.clone();
-        let told_at = header.as_ref().map_or(0, |header| header.revision);
+        let sent_revision = header.as_ref().map_or(0, |header| header.revision);
         let leader = LeaderResponse {
             header,
             kv: Some(kv),
@@ -184,7 +187,7 @@ async fn observe(client: &Client, name: &Bytes, leaders: Leaders) -> Result<(), 
         if leaders.send(Ok(leader)).await.is_err() {
             return Ok(());
         }
-        let mut watch = client.watch(key, Bytes::new(), told_at + 1)?;
+        let mut watch = client.watch(key, Bytes::new(), sent_revision + 1)?;
         'led: while let Some(response) = watch.next().await? {
             for event in response.events {
                 if event.r#type() == EventType::Delete {
@@ -205,12 +208,12 @@ async fn observe(client: &Client, name: &Bytes, leaders: Leaders) -> Result<(), 
 /// Waits for the first candidate. Returns `None` if the history was compacted and the state must be
 /// read again.
 async fn first_put(
-    client: &Client,
+    client: &RecipeClient,
     name: &Bytes,
     from: i64,
 ) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Status> {
     let prefix = recipe::prefix(name);
-    let mut watch = client.watch(prefix.clone(), recipe::behind(&prefix), from)?;
+    let mut watch = client.watch(prefix.clone(), recipe::prefix_end(&prefix), from)?;
     while let Some(response) = watch.next().await? {
         let is_put = |event: &fated_proto::mvccpb::Event| event.r#type() == EventType::Put;
         let put = response.events.into_iter().find(is_put);

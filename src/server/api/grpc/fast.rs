@@ -17,31 +17,33 @@ use http::Method;
 use prost::Message;
 use tonic::Status;
 
-use super::{Api, Services, keep_alive::KeepAlives, kv::Sent, message, unary};
+use super::{
+    CoreService, GrpcServices, keep_alive::KeepAliveHandler, kv::ReadResponse, message, unary,
+};
 use crate::api::{
     client::Client,
-    large::Encoded,
-    metrics::{Counted, Short},
+    large::EncodedMessage,
+    metrics::{CallMetrics, FastPathMetrics},
+    response_permits::{self, PermitClass, ResponsePermit, ResponsePermits},
     status,
-    unsent::{self, Needs, Place, Unsent},
 };
 
 /// Properties of a call on the fast path, read from its headers.
 #[derive(Debug)]
-pub struct Plan {
-    action: Action,
+pub struct FastPathPlan {
+    action: FastPathMethod,
     credentials: Credentials,
     timeout: Option<Duration>,
-    counts: Short,
+    metrics: FastPathMetrics,
 }
 
-impl fated_http2::CallPlan for Plan {
+impl fated_http2::CallPlan for FastPathPlan {
     type Response = fated_core::kernel::Response;
     type Error = fated_core::kernel::ApiError;
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Action {
+enum FastPathMethod {
     Range,
     Put,
     Txn,
@@ -51,47 +53,50 @@ enum Action {
     KeepAlive,
 }
 
-impl Services {
+impl GrpcServices {
     /// Returns a plan if a call with these headers may take the fast path.
-    pub fn plan(&self, header: &RequestHeader, client: &Client) -> Option<Plan> {
+    pub fn plan(&self, header: &RequestHeader, client: &Client) -> Option<FastPathPlan> {
         let path = header.uri.path();
         let action = match path {
-            "/etcdserverpb.KV/Range" => Action::Range,
-            "/etcdserverpb.KV/Put" => Action::Put,
-            "/etcdserverpb.KV/Txn" => Action::Txn,
-            "/etcdserverpb.KV/DeleteRange" => Action::DeleteRange,
-            "/etcdserverpb.Lease/LeaseGrant" => Action::LeaseGrant,
-            "/etcdserverpb.Lease/LeaseRevoke" => Action::LeaseRevoke,
-            "/etcdserverpb.Lease/LeaseKeepAlive" => Action::KeepAlive,
+            "/etcdserverpb.KV/Range" => FastPathMethod::Range,
+            "/etcdserverpb.KV/Put" => FastPathMethod::Put,
+            "/etcdserverpb.KV/Txn" => FastPathMethod::Txn,
+            "/etcdserverpb.KV/DeleteRange" => FastPathMethod::DeleteRange,
+            "/etcdserverpb.Lease/LeaseGrant" => FastPathMethod::LeaseGrant,
+            "/etcdserverpb.Lease/LeaseRevoke" => FastPathMethod::LeaseRevoke,
+            "/etcdserverpb.Lease/LeaseKeepAlive" => FastPathMethod::KeepAlive,
             _ => return None,
         };
         if header.method != Method::POST || header.headers.contains_key("grpc-encoding") {
             return None;
         }
         let logins = self.api.handle.logins();
-        Some(Plan {
+        Some(FastPathPlan {
             action,
             credentials: logins.credentials(&header.headers, client).ok()?,
             timeout: grpc_timeout(&header.headers),
-            counts: self.rpcs().short(path, &header.headers)?,
+            metrics: self.rpcs().fast_path(path, &header.headers)?,
         })
     }
 
     /// Returns the handler for a keep-alive stream, or `None` for other calls. The timeout of the
     /// call is ignored, as on the slow path, where it applies only to the response headers, which
     /// are sent at once.
-    pub fn stream_handler(&self, plan: &Plan) -> Option<Box<dyn StreamHandler<Plan>>> {
+    pub fn stream_handler(
+        &self,
+        plan: &FastPathPlan,
+    ) -> Option<Box<dyn StreamHandler<FastPathPlan>>> {
         match plan.action {
-            Action::Range
-            | Action::Put
-            | Action::Txn
-            | Action::DeleteRange
-            | Action::LeaseGrant
-            | Action::LeaseRevoke => None,
-            Action::KeepAlive => Some(Box::new(KeepAlives::new(
+            FastPathMethod::Range
+            | FastPathMethod::Put
+            | FastPathMethod::Txn
+            | FastPathMethod::DeleteRange
+            | FastPathMethod::LeaseGrant
+            | FastPathMethod::LeaseRevoke => None,
+            FastPathMethod::KeepAlive => Some(Box::new(KeepAliveHandler::new(
                 self.api.handle.clone(),
                 plan.credentials.clone(),
-                plan.counts.open(),
+                plan.metrics.open(),
                 self.bytes_max,
             ))),
         }
@@ -101,48 +106,51 @@ impl Services {
     /// takes the slow path.
     pub fn begin(
         &self,
-        plan: &Plan,
+        plan: &FastPathPlan,
         message: Bytes,
-        unsent: &Unsent,
-    ) -> Result<impl Future<Output = (Reply, Option<Place>)> + Send + 'static + use<>, Bytes> {
+        permits: &ResponsePermits,
+    ) -> Result<impl Future<Output = (Reply, Option<ResponsePermit>)> + Send + 'static + use<>, Bytes>
+    {
         if message.len() > self.bytes_max {
             return Err(message);
         }
         let call = match plan.action {
-            Action::Range => RangeRequest::decode(message.clone()).map(Call::Range),
-            Action::Put => PutRequest::decode(message.clone()).map(Call::Put),
-            Action::Txn => TxnRequest::decode(message.clone()).map(Call::Txn),
-            Action::DeleteRange => {
-                DeleteRangeRequest::decode(message.clone()).map(Call::DeleteRange)
+            FastPathMethod::Range => RangeRequest::decode(message.clone()).map(UnaryRequest::Range),
+            FastPathMethod::Put => PutRequest::decode(message.clone()).map(UnaryRequest::Put),
+            FastPathMethod::Txn => TxnRequest::decode(message.clone()).map(UnaryRequest::Txn),
+            FastPathMethod::DeleteRange => {
+                DeleteRangeRequest::decode(message.clone()).map(UnaryRequest::DeleteRange)
             }
-            Action::LeaseGrant => LeaseGrantRequest::decode(message.clone()).map(Call::LeaseGrant),
-            Action::LeaseRevoke => {
-                LeaseRevokeRequest::decode(message.clone()).map(Call::LeaseRevoke)
+            FastPathMethod::LeaseGrant => {
+                LeaseGrantRequest::decode(message.clone()).map(UnaryRequest::LeaseGrant)
             }
-            Action::KeepAlive => return Err(message), // Served by `stream_handler`.
+            FastPathMethod::LeaseRevoke => {
+                LeaseRevokeRequest::decode(message.clone()).map(UnaryRequest::LeaseRevoke)
+            }
+            FastPathMethod::KeepAlive => return Err(message), // Served by `stream_handler`.
         };
         let Ok(call) = call else { return Err(message) };
-        let counted = plan.counts.begin(message.len());
+        let call_metrics = plan.metrics.begin(message.len());
         let (api, credentials, timeout) =
             (self.api.clone(), plan.credentials.clone(), plan.timeout);
-        let unsent = unsent.clone();
+        let permits = permits.clone();
         Ok(async move {
-            let answering = async {
-                let place = unsent.wait(call.needs(), api.handle.turns()).await;
-                (api.answer(credentials, call).await, place)
+            let future = async {
+                let permit = permits.wait(call.permit_class(), api.handle.turns()).await;
+                (api.respond(credentials, call).await, permit)
             };
-            let (answer, place) = match timeout {
-                None => answering.await,
-                Some(timeout) => tokio::time::timeout(timeout, answering)
+            let (response, permit) = match timeout {
+                None => future.await,
+                Some(timeout) => tokio::time::timeout(timeout, future)
                     .await
                     .unwrap_or_else(|_| (Err(status::of(ApiError::DeadlineExceeded)), None)),
             };
-            (reply(counted, answer), place)
+            (reply(call_metrics, response), permit)
         })
     }
 }
 
-enum Call {
+enum UnaryRequest {
     Range(RangeRequest),
     Put(PutRequest),
     Txn(TxnRequest),
@@ -151,56 +159,66 @@ enum Call {
     LeaseRevoke(LeaseRevokeRequest),
 }
 
-impl Call {
-    fn needs(&self) -> Option<Needs> {
+impl UnaryRequest {
+    fn permit_class(&self) -> Option<PermitClass> {
         match self {
-            Self::Range(request) => unsent::of_range(request),
-            Self::Put(request) => unsent::of_put(request),
-            Self::Txn(request) => unsent::of_txn(request),
-            Self::DeleteRange(request) => unsent::of_delete_range(request),
+            Self::Range(request) => response_permits::range_class(request),
+            Self::Put(request) => response_permits::put_class(request),
+            Self::Txn(request) => response_permits::txn_class(request),
+            Self::DeleteRange(request) => response_permits::delete_range_class(request),
             Self::LeaseGrant(_) | Self::LeaseRevoke(_) => None,
         }
     }
 }
 
-impl Api {
-    async fn answer(&self, credentials: Credentials, call: Call) -> Result<Reply, Status> {
+impl CoreService {
+    async fn respond(&self, credentials: Credentials, call: UnaryRequest) -> Result<Reply, Status> {
         match call {
-            Call::Range(request) => sent(self.range_of(credentials, request).await?),
-            Call::Put(request) => unary::reply(&self.put_of(credentials, request).await?),
-            Call::Txn(request) => sent(self.txn_of(credentials, request).await?),
-            Call::DeleteRange(request) => {
-                unary::reply(&self.delete_range_of(credentials, request).await?)
+            UnaryRequest::Range(request) => {
+                read_reply(self.execute_range(credentials, request).await?)
             }
-            Call::LeaseGrant(request) => {
-                let answer = self.ask(credentials, Request::LeaseGrant(request)).await;
-                unary::reply(&message!(answer, LeaseGrant)?)
+            UnaryRequest::Put(request) => {
+                unary::reply(&self.execute_put(credentials, request).await?)
             }
-            Call::LeaseRevoke(request) => {
-                let answer = self.ask(credentials, Request::LeaseRevoke(request)).await;
-                unary::reply(&message!(answer, LeaseRevoke)?)
+            UnaryRequest::Txn(request) => read_reply(self.execute_txn(credentials, request).await?),
+            UnaryRequest::DeleteRange(request) => {
+                unary::reply(&self.execute_delete_range(credentials, request).await?)
+            }
+            UnaryRequest::LeaseGrant(request) => {
+                let response = self
+                    .execute(credentials, Request::LeaseGrant(request))
+                    .await;
+                unary::reply(&message!(response, LeaseGrant)?)
+            }
+            UnaryRequest::LeaseRevoke(request) => {
+                let response = self
+                    .execute(credentials, Request::LeaseRevoke(request))
+                    .await;
+                unary::reply(&message!(response, LeaseRevoke)?)
             }
         }
     }
 }
 
-fn sent<T: Message + Default>(answer: Sent<T>) -> Result<Reply, Status> {
-    match answer {
-        Sent::Message(message) => unary::reply(&message),
-        Sent::Encoded(Encoded::Whole(framed)) => Ok(Reply::Message(framed)),
-        Sent::Encoded(Encoded::Pieces(body)) => {
+fn read_reply<T: Message + Default>(response: ReadResponse<T>) -> Result<Reply, Status> {
+    match response {
+        ReadResponse::Message(message) => unary::reply(&message),
+        ReadResponse::Encoded(EncodedMessage::Whole(framed)) => Ok(Reply::Message(framed)),
+        ReadResponse::Encoded(EncodedMessage::Pieces(body)) => {
             Ok(Reply::Response(Box::new(unary::response(body))))
         }
     }
 }
 
-fn reply(counted: Counted, answer: Result<Reply, Status>) -> Reply {
-    match answer {
+fn reply(call_metrics: CallMetrics, reply: Result<Reply, Status>) -> Reply {
+    match reply {
         Ok(Reply::Message(message)) => {
-            counted.complete_ok(message.len() - PREFIX_BYTES);
+            call_metrics.complete_ok(message.len() - PREFIX_BYTES);
             Reply::Message(message)
         }
-        Ok(Reply::Response(response)) => Reply::Response(Box::new(counted.end_with(*response))),
-        Err(status) => Reply::Response(Box::new(counted.end_with(status.into_http()))),
+        Ok(Reply::Response(response)) => {
+            Reply::Response(Box::new(call_metrics.end_with(*response)))
+        }
+        Err(status) => Reply::Response(Box::new(call_metrics.end_with(status.into_http()))),
     }
 }

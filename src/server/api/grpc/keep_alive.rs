@@ -20,16 +20,16 @@ use tonic_prost::ProstCodec;
 use crate::api::{
     Handle,
     handle::{Answer, LeaderRequirement},
-    metrics::Counted,
+    metrics::CallMetrics,
     status,
 };
 
 /// State of one stream. Dropping it cancels the running call.
 #[derive(Debug)]
-pub(super) struct KeepAlives {
+pub(super) struct KeepAliveHandler {
     handle: Handle,
     credentials: Credentials,
-    counted: Counted,
+    call_metrics: CallMetrics,
     bytes_max: usize,
     /// Running call, and the lease that it renews.
     call: Option<CallId>,
@@ -39,10 +39,10 @@ pub(super) struct KeepAlives {
 }
 
 /// Converts the core's response. An expired lease gives a response with a TTL of 0, not an error.
-pub(super) fn answer_of(answer: Answer, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-    match answer {
-        Ok(Response::LeaseKeepAlive(answer)) => Ok(answer),
-        Ok(_) => Err(status::mismatch()),
+pub(super) fn to_response(response: Answer, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    match response {
+        Ok(Response::LeaseKeepAlive(response)) => Ok(response),
+        Ok(_) => Err(status::unexpected_response()),
         Err(ApiError::LeaseNotFound) => Ok(LeaseKeepAliveResponse {
             id,
             ..Default::default()
@@ -53,26 +53,26 @@ pub(super) fn answer_of(answer: Answer, id: i64) -> Result<LeaseKeepAliveRespons
 
 /// Returns the status for an error on the client's request stream, and counts the failure unless
 /// the client has cancelled the stream.
-pub(super) fn broken(handle: &Handle, error: &Status) -> Status {
+pub(super) fn stream_failure(handle: &Handle, error: &Status) -> Status {
     if error.code() != Code::Cancelled {
         let rpcs = handle.instruments().rpcs();
-        rpcs.on_broken_stream("lease-keepalive");
+        rpcs.on_stream_failure("lease-keepalive");
     }
-    status::of_inbound(error)
+    status::from_request_error(error)
 }
 
-impl KeepAlives {
+impl KeepAliveHandler {
     /// Creates a stream that uses these credentials.
     pub fn new(
         handle: Handle,
         credentials: Credentials,
-        counted: Counted,
+        call_metrics: CallMetrics,
         bytes_max: usize,
     ) -> Self {
         Self {
             handle,
             credentials,
-            counted,
+            call_metrics,
             bytes_max,
             call: None,
             lease: 0,
@@ -81,14 +81,14 @@ impl KeepAlives {
     }
 
     fn end_with(&mut self, status: &Status) -> HeaderMap {
-        let trailers = framing::ended(status);
-        self.counted.end(&trailers);
+        let trailers = framing::status_trailers(status);
+        self.call_metrics.end(&trailers);
         trailers
     }
 
     /// Returns tonic's error for bytes that are not a message, so that both paths return the same
     /// status.
-    fn fault(&self, bytes: &[u8]) -> Option<Status> {
+    fn decode_error(&self, bytes: &[u8]) -> Option<Status> {
         let body = Full::new(Bytes::copy_from_slice(bytes));
         let decoder = ProstCodec::<LeaseKeepAliveResponse, LeaseKeepAliveRequest>::raw_decoder(
             Default::default(),
@@ -97,14 +97,15 @@ impl KeepAlives {
         messages.message().now_or_never()?.err()
     }
 
-    fn odd(&mut self, bytes: &[u8]) -> HeaderMap {
-        let fault = self.fault(bytes);
-        let fault = fault.unwrap_or_else(|| Status::internal("a message that cannot be read"));
-        self.end_with(&broken(&self.handle, &fault))
+    fn reject_message(&mut self, bytes: &[u8]) -> HeaderMap {
+        let decode_error = self.decode_error(bytes);
+        let decode_error =
+            decode_error.unwrap_or_else(|| Status::internal("a message that cannot be read"));
+        self.end_with(&stream_failure(&self.handle, &decode_error))
     }
 }
 
-impl StreamHandler<super::Plan> for KeepAlives {
+impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
     fn bytes_max(&self) -> usize {
         self.bytes_max
     }
@@ -119,51 +120,52 @@ impl StreamHandler<super::Plan> for KeepAlives {
         self.end_with(&status::of(error))
     }
 
-    fn ask(
+    fn on_message(
         &mut self,
         message: &[u8],
         listener: &Arc<dyn ResponseSink<Response, ApiError>>,
     ) -> Result<(), HeaderMap> {
-        self.counted.received(message.len());
+        self.call_metrics.received(message.len());
         let Ok(request) = LeaseKeepAliveRequest::decode(message) else {
             let mut framed = BytesMut::new();
             put_prefix(&mut framed, message.len());
             framed.extend_from_slice(message);
-            return Err(self.odd(&framed));
+            return Err(self.reject_message(&framed));
         };
         self.lease = request.id;
         let request = Request::LeaseKeepAlive(request);
         let listener = Arc::clone(listener);
-        let asked = self.handle.ask(self.credentials.clone(), request, listener);
-        self.call = Some(asked.map_err(|error| self.end_with(&status::of(error)))?);
+        let result = self.handle.ask(self.credentials.clone(), request, listener);
+        self.call = Some(result.map_err(|error| self.end_with(&status::of(error)))?);
         Ok(())
     }
 
-    fn tell(&mut self, answer: Answer, out: &mut BytesMut) -> Result<(), HeaderMap> {
+    fn encode_response(&mut self, response: Answer, out: &mut BytesMut) -> Result<(), HeaderMap> {
         self.call = None;
-        let answer = answer_of(answer, self.lease).map_err(|status| self.end_with(&status))?;
-        let length = answer.encoded_len();
+        let response =
+            to_response(response, self.lease).map_err(|status| self.end_with(&status))?;
+        let length = response.encoded_len();
         put_prefix(out, length);
         // Encoding into a slice is faster than into a buffer that may grow.
         let start = out.len();
         out.resize(start + length, 0);
         let mut free = &mut out[start..];
-        answer.encode(&mut free).expect("there is as much free");
-        self.counted.sent(length);
+        response.encode(&mut free).expect("there is as much free");
+        self.call_metrics.sent(length);
         Ok(())
     }
 
     fn end(&mut self, rest: &[u8]) -> HeaderMap {
         if !rest.is_empty() {
-            return self.odd(rest);
+            return self.reject_message(rest);
         }
-        let trailers = framing::well();
-        self.counted.end(&trailers);
+        let trailers = framing::ok_trailers();
+        self.call_metrics.end(&trailers);
         trailers
     }
 }
 
-impl Drop for KeepAlives {
+impl Drop for KeepAliveHandler {
     fn drop(&mut self) {
         if let Some(call) = self.call {
             self.handle.cancel(call);

@@ -17,31 +17,34 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 
-use super::{Answer, Api, Stream, answered, found, message, stream, unary::Instead};
+use super::{
+    CoreService, GrpcResult, Stream, grpc_response, message, stream, unary::BodyOverride,
+    wrap_if_invalid,
+};
 use crate::api::{
-    large::{self, Encoded},
+    large::{self, EncodedMessage},
     status,
 };
 
 #[tonic::async_trait]
-impl Kv for Api {
+impl Kv for CoreService {
     type RangeStreamStream = Stream<RangeStreamResponse>;
 
-    async fn range(&self, incoming: Incoming<RangeRequest>) -> Answer<RangeResponse> {
+    async fn range(&self, incoming: Incoming<RangeRequest>) -> GrpcResult<RangeResponse> {
         let credentials = self.credentials(&incoming)?;
-        let answer = self.range_of(credentials, incoming.into_inner()).await;
-        answer.map(Sent::into_outgoing)
+        let response = self.execute_range(credentials, incoming.into_inner()).await;
+        response.map(ReadResponse::into_outgoing)
     }
 
     async fn range_stream(
         &self,
         incoming: Incoming<RangeRequest>,
-    ) -> Answer<Self::RangeStreamStream> {
+    ) -> GrpcResult<Self::RangeStreamStream> {
         let credentials = self.credentials(&incoming)?;
         if let Err(error) = check::range(incoming.get_ref()) {
-            let request = found(Err(error), Request::Range(incoming.into_inner()));
-            let refused = self.ask(credentials, request).await;
-            return Err(refused.err().unwrap_or_else(status::mismatch));
+            let request = wrap_if_invalid(Err(error), Request::Range(incoming.into_inner()));
+            let rejection = self.execute(credentials, request).await;
+            return Err(rejection.err().unwrap_or_else(status::unexpected_response));
         }
         if let Some(text) = check::range_stream_unsupported(incoming.get_ref()) {
             return Err(Status::unimplemented(text));
@@ -53,105 +56,121 @@ impl Kv for Api {
         }))
     }
 
-    async fn put(&self, incoming: Incoming<PutRequest>) -> Answer<PutResponse> {
+    async fn put(&self, incoming: Incoming<PutRequest>) -> GrpcResult<PutResponse> {
         let credentials = self.credentials(&incoming)?;
-        let answer = self.put_of(credentials, incoming.into_inner()).await;
-        answer.map(Outgoing::new)
+        let response = self.execute_put(credentials, incoming.into_inner()).await;
+        response.map(Outgoing::new)
     }
 
     async fn delete_range(
         &self,
         incoming: Incoming<DeleteRangeRequest>,
-    ) -> Answer<DeleteRangeResponse> {
+    ) -> GrpcResult<DeleteRangeResponse> {
         let credentials = self.credentials(&incoming)?;
-        let answer = self
-            .delete_range_of(credentials, incoming.into_inner())
+        let response = self
+            .execute_delete_range(credentials, incoming.into_inner())
             .await;
-        answer.map(Outgoing::new)
+        response.map(Outgoing::new)
     }
 
-    async fn txn(&self, incoming: Incoming<TxnRequest>) -> Answer<TxnResponse> {
+    async fn txn(&self, incoming: Incoming<TxnRequest>) -> GrpcResult<TxnResponse> {
         let credentials = self.credentials(&incoming)?;
-        let answer = self.txn_of(credentials, incoming.into_inner()).await;
-        answer.map(Sent::into_outgoing)
+        let response = self.execute_txn(credentials, incoming.into_inner()).await;
+        response.map(ReadResponse::into_outgoing)
     }
 
-    async fn compact(&self, incoming: Incoming<CompactionRequest>) -> Answer<CompactionResponse> {
-        answered!(self.call(incoming, Request::Compact).await, Compact)
+    async fn compact(
+        &self,
+        incoming: Incoming<CompactionRequest>,
+    ) -> GrpcResult<CompactionResponse> {
+        grpc_response!(self.call(incoming, Request::Compact).await, Compact)
     }
 }
 
 /// Response to a read.
-pub(super) enum Sent<T> {
+pub(super) enum ReadResponse<T> {
     /// A message that is not yet encoded.
     Message(T),
     /// An encoded message.
-    Encoded(Encoded),
+    Encoded(EncodedMessage),
 }
 
-impl<T: Message + Default> Sent<T> {
+impl<T: Message + Default> ReadResponse<T> {
     fn into_outgoing(self) -> Outgoing<T> {
         match self {
             Self::Message(message) => Outgoing::new(message),
-            Self::Encoded(Encoded::Whole(framed)) => {
+            Self::Encoded(EncodedMessage::Whole(framed)) => {
                 let message = T::decode(framed.slice(PREFIX_BYTES..));
                 Outgoing::new(message.expect("it was just encoded"))
             }
-            Self::Encoded(Encoded::Pieces(body)) => Instead::of(T::default(), body),
+            Self::Encoded(EncodedMessage::Pieces(body)) => BodyOverride::attach(T::default(), body),
         }
     }
 }
 
-impl Api {
-    pub(super) async fn range_of(
+impl CoreService {
+    pub(super) async fn execute_range(
         &self,
         credentials: Credentials,
         request: RangeRequest,
-    ) -> Result<Sent<RangeResponse>, Status> {
-        let turn = self.handle.turns().wait(&request).await;
-        let turn = turn.map_err(status::of)?;
+    ) -> Result<ReadResponse<RangeResponse>, Status> {
+        let permit = self.handle.turns().wait(&request).await;
+        let permit = permit.map_err(status::of)?;
         let checked = check::range(&request);
-        let answer = self.ask(credentials, found(checked, Request::Range(request)));
-        let answer = match answer.await? {
-            Response::Range(whole) if large::is_small(&whole) => return Ok(Sent::Message(whole)),
-            Response::Range(whole) => large::encoded(whole).await,
+        let response = self.execute(
+            credentials,
+            wrap_if_invalid(checked, Request::Range(request)),
+        );
+        let response = match response.await? {
+            Response::Range(whole) if large::is_small(&whole) => {
+                return Ok(ReadResponse::Message(whole));
+            }
+            Response::Range(whole) => large::encode_in_parts(whole).await,
             Response::EncodedRange(encoded) => encoded,
-            _ => return Err(status::mismatch()),
+            _ => return Err(status::unexpected_response()),
         };
-        self.handle.turns().range(answer, turn).map(Sent::Encoded)
+        self.handle
+            .turns()
+            .range(response, permit)
+            .map(ReadResponse::Encoded)
     }
 
-    pub(super) async fn put_of(
+    pub(super) async fn execute_put(
         &self,
         credentials: Credentials,
         request: PutRequest,
     ) -> Result<PutResponse, Status> {
         let checked = check::put(&request);
-        let answer = self.ask(credentials, found(checked, Request::Put(request)));
-        message!(answer.await, Put)
+        let response = self.execute(credentials, wrap_if_invalid(checked, Request::Put(request)));
+        message!(response.await, Put)
     }
 
-    pub(super) async fn delete_range_of(
+    pub(super) async fn execute_delete_range(
         &self,
         credentials: Credentials,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         let checked = check::delete_range(&request);
-        let answer = self.ask(credentials, found(checked, Request::DeleteRange(request)));
-        message!(answer.await, DeleteRange)
+        let response = self.execute(
+            credentials,
+            wrap_if_invalid(checked, Request::DeleteRange(request)),
+        );
+        message!(response.await, DeleteRange)
     }
 
-    pub(super) async fn txn_of(
+    pub(super) async fn execute_txn(
         &self,
         credentials: Credentials,
         request: TxnRequest,
-    ) -> Result<Sent<TxnResponse>, Status> {
+    ) -> Result<ReadResponse<TxnResponse>, Status> {
         let checked = check::txn(&request, self.handle.limits().txn_ops_max);
-        let answer = self.ask(credentials, found(checked, Request::Txn(request)));
-        match answer.await? {
-            Response::Txn(whole) => Ok(Sent::Message(whole)),
-            Response::EncodedTxn(encoded) => self.handle.turns().txn(encoded).map(Sent::Encoded),
-            _ => Err(status::mismatch()),
+        let response = self.execute(credentials, wrap_if_invalid(checked, Request::Txn(request)));
+        match response.await? {
+            Response::Txn(whole) => Ok(ReadResponse::Message(whole)),
+            Response::EncodedTxn(encoded) => {
+                self.handle.turns().txn(encoded).map(ReadResponse::Encoded)
+            }
+            _ => Err(status::unexpected_response()),
         }
     }
 
@@ -163,22 +182,28 @@ impl Api {
         request: RangeRequest,
         sender: Sender,
     ) -> Result<(), Status> {
-        let bytes_aim = self.handle.limits().request_bytes_max;
-        let bytes_aim = bytes_aim.min(limits::RANGE_PART_BYTES);
+        let target_bytes = self.handle.limits().request_bytes_max;
+        let target_bytes = target_bytes.min(limits::RANGE_PART_BYTES);
         if check::is_sorted_without_order(&request) {
             return self
-                .send_sorted(credentials, request, bytes_aim, sender)
+                .send_sorted(credentials, request, target_bytes, sender)
                 .await;
         }
-        let mut chunks = Chunks::new(request, bytes_aim);
+        let mut chunks = Chunks::new(request, target_bytes);
         loop {
-            let question = Request::RangeChunk(chunks.question());
-            let answer = message!(self.ask(credentials.clone(), question).await, RangeChunk)?;
-            let (chunk, last) = match chunks.take(answer).ok_or_else(status::mismatch)? {
+            let chunk_request = Request::RangeChunk(chunks.question());
+            let response = message!(
+                self.execute(credentials.clone(), chunk_request).await,
+                RangeChunk
+            )?;
+            let (chunk, last) = match chunks
+                .take(response)
+                .ok_or_else(status::unexpected_response)?
+            {
                 chunks::Sent::More(chunk) => (chunk, false),
                 chunks::Sent::Last(chunk) => (chunk, true),
             };
-            if sender.send(Ok(streamed(chunk))).await.is_err() || last {
+            if sender.send(Ok(stream_message(chunk))).await.is_err() || last {
                 return Ok(());
             }
         }
@@ -190,17 +215,17 @@ impl Api {
         &self,
         credentials: Credentials,
         request: RangeRequest,
-        bytes_aim: usize,
+        target_bytes: usize,
         sender: Sender,
     ) -> Result<(), Status> {
-        let turn = self.handle.turns().wait(&request).await;
-        let _turn = turn.map_err(status::of)?;
-        let answer = self.ask(credentials, Request::Range(request)).await?;
-        let Response::Range(whole) = answer.joined() else {
-            return Err(status::mismatch());
+        let permit = self.handle.turns().wait(&request).await;
+        let _permit = permit.map_err(status::of)?;
+        let response = self.execute(credentials, Request::Range(request)).await?;
+        let Response::Range(whole) = response.joined() else {
+            return Err(status::unexpected_response());
         };
-        for chunk in Cut::new(whole, bytes_aim) {
-            if sender.send(Ok(streamed(chunk))).await.is_err() {
+        for chunk in Cut::new(whole, target_bytes) {
+            if sender.send(Ok(stream_message(chunk))).await.is_err() {
                 break;
             }
         }
@@ -211,7 +236,7 @@ impl Api {
 /// Receives the chunks of a RangeStream.
 type Sender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
 
-fn streamed(chunk: RangeResponse) -> RangeStreamResponse {
+fn stream_message(chunk: RangeResponse) -> RangeStreamResponse {
     RangeStreamResponse {
         range_response: Some(chunk),
     }

@@ -15,36 +15,36 @@ use tokio_stream::Empty;
 use tonic::{Request as Incoming, Status, Streaming};
 
 use super::{
-    Answer, Api, answered, keep_alive,
+    CoreService, GrpcResult, grpc_response, keep_alive,
     leader_loss::LeaderLoss,
-    unary::{self, Instead},
+    unary::{self, BodyOverride},
 };
 use crate::api::status;
 
 #[tonic::async_trait]
-impl Lease for Api {
+impl Lease for CoreService {
     type LeaseKeepAliveStream = Empty<Result<LeaseKeepAliveResponse, Status>>;
 
     async fn lease_grant(
         &self,
         incoming: Incoming<LeaseGrantRequest>,
-    ) -> Answer<LeaseGrantResponse> {
-        answered!(self.call(incoming, Request::LeaseGrant).await, LeaseGrant)
+    ) -> GrpcResult<LeaseGrantResponse> {
+        grpc_response!(self.call(incoming, Request::LeaseGrant).await, LeaseGrant)
     }
 
     async fn lease_revoke(
         &self,
         incoming: Incoming<LeaseRevokeRequest>,
-    ) -> Answer<LeaseRevokeResponse> {
-        answered!(self.call(incoming, Request::LeaseRevoke).await, LeaseRevoke)
+    ) -> GrpcResult<LeaseRevokeResponse> {
+        grpc_response!(self.call(incoming, Request::LeaseRevoke).await, LeaseRevoke)
     }
 
     async fn lease_keep_alive(
         &self,
         incoming: Incoming<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Answer<Self::LeaseKeepAliveStream> {
+    ) -> GrpcResult<Self::LeaseKeepAliveStream> {
         let credentials = self.credentials(&incoming)?;
-        let keep_alives = KeepAlives {
+        let keep_alives = KeepAliveStream {
             leader_loss: LeaderLoss::new(&self.handle, &credentials),
             credentials,
             api: self.clone(),
@@ -53,56 +53,56 @@ impl Lease for Api {
         };
         // The body requests the next message when it is polled, so no response is computed before
         // the client can take it.
-        let frames = unfold(keep_alives, KeepAlives::next);
-        Ok(Instead::answer(StreamBody::new(frames)))
+        let frames = unfold(keep_alives, KeepAliveStream::next);
+        Ok(BodyOverride::streaming(StreamBody::new(frames)))
     }
 
     async fn lease_time_to_live(
         &self,
         incoming: Incoming<LeaseTimeToLiveRequest>,
-    ) -> Answer<LeaseTimeToLiveResponse> {
-        let answer = self.call(incoming, Request::LeaseTimeToLive).await;
-        answered!(answer, LeaseTimeToLive)
+    ) -> GrpcResult<LeaseTimeToLiveResponse> {
+        let response = self.call(incoming, Request::LeaseTimeToLive).await;
+        grpc_response!(response, LeaseTimeToLive)
     }
 
     async fn lease_leases(
         &self,
         incoming: Incoming<LeaseLeasesRequest>,
-    ) -> Answer<LeaseLeasesResponse> {
-        answered!(self.call(incoming, Request::LeaseLeases).await, LeaseLeases)
+    ) -> GrpcResult<LeaseLeasesResponse> {
+        grpc_response!(self.call(incoming, Request::LeaseLeases).await, LeaseLeases)
     }
 }
 
 /// State of a keep-alive stream on the slow path, from the JSON gateway or with tracing.
-struct KeepAlives {
-    api: Api,
+struct KeepAliveStream {
+    api: CoreService,
     credentials: Credentials,
     inbound: Streaming<LeaseKeepAliveRequest>,
     leader_loss: LeaderLoss,
     ended: bool,
 }
 
-impl KeepAlives {
+impl KeepAliveStream {
     /// Returns the next response or the trailers. Messages are handled one at a time, in order.
     async fn next(mut self) -> Option<(Result<Frame<Bytes>, Status>, Self)> {
         if self.ended {
             return None;
         }
-        let next = answer_next(&self.api, &self.credentials, &mut self.inbound);
-        let answer = tokio::select! {
+        let next = renew_next(&self.api, &self.credentials, &mut self.inbound);
+        let response = tokio::select! {
             biased;
             error = self.leader_loss.error() => Err(status::of(error)),
-            answer = next => answer,
+            response = next => response,
         };
-        let frame = match answer {
-            Ok(Some(answer)) => Frame::data(unary::framed(&answer)),
+        let frame = match response {
+            Ok(Some(response)) => Frame::data(unary::framed(&response)),
             Ok(None) => {
                 self.ended = true;
-                Frame::trailers(framing::well())
+                Frame::trailers(framing::ok_trailers())
             }
             Err(status) => {
                 self.ended = true;
-                Frame::trailers(framing::ended(&status))
+                Frame::trailers(framing::status_trailers(&status))
             }
         };
         Some((Ok(frame), self))
@@ -110,18 +110,18 @@ impl KeepAlives {
 }
 
 /// Receives and answers the next message. Returns `None` if the client has sent its last one.
-async fn answer_next(
-    api: &Api,
+async fn renew_next(
+    api: &CoreService,
     credentials: &Credentials,
     inbound: &mut Streaming<LeaseKeepAliveRequest>,
 ) -> Result<Option<LeaseKeepAliveResponse>, Status> {
     let received = inbound.message().await;
-    let received = received.map_err(|error| keep_alive::broken(&api.handle, &error));
+    let received = received.map_err(|error| keep_alive::stream_failure(&api.handle, &error));
     let Some(request) = received? else {
         return Ok(None);
     };
     let id = request.id;
     let call = Request::LeaseKeepAlive(request);
-    let answer = api.handle.call(credentials.clone(), call).await;
-    keep_alive::answer_of(answer, id).map(Some)
+    let response = api.handle.call(credentials.clone(), call).await;
+    keep_alive::to_response(response, id).map(Some)
 }

@@ -11,63 +11,63 @@ use fated_proto::{
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 
 use super::{
-    Answer, Api,
-    recipe::{self, Client},
+    CoreService, GrpcResult,
+    recipe::{self, RecipeClient},
 };
 use crate::api::status;
 
 #[tonic::async_trait]
-impl Lock for Api {
-    async fn lock(&self, incoming: Incoming<LockRequest>) -> Answer<LockResponse> {
-        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+impl Lock for CoreService {
+    async fn lock(&self, incoming: Incoming<LockRequest>) -> GrpcResult<LockResponse> {
+        let client = RecipeClient::new(self.handle.clone(), self.credentials(&incoming)?);
         acquire(&client, incoming.into_inner())
             .await
             .map(Outgoing::new)
     }
 
-    async fn unlock(&self, incoming: Incoming<UnlockRequest>) -> Answer<UnlockResponse> {
-        let client = Client::new(self.handle.clone(), self.credentials(&incoming)?);
+    async fn unlock(&self, incoming: Incoming<UnlockRequest>) -> GrpcResult<UnlockResponse> {
+        let client = RecipeClient::new(self.handle.clone(), self.credentials(&incoming)?);
         let request = DeleteRangeRequest {
             key: incoming.into_inner().key,
             ..Default::default()
         };
-        check::delete_range(&request).map_err(recipe::told)?;
-        match client.ask(Request::DeleteRange(request)).await? {
-            Response::DeleteRange(answer) => Ok(Outgoing::new(UnlockResponse {
-                header: answer.header,
+        check::delete_range(&request).map_err(recipe::to_status)?;
+        match client.execute(Request::DeleteRange(request)).await? {
+            Response::DeleteRange(response) => Ok(Outgoing::new(UnlockResponse {
+                header: response.header,
             })),
-            _ => Err(status::mismatch()),
+            _ => Err(status::unexpected_response()),
         }
     }
 }
 
 /// Waits until the key of the caller's lease is the oldest.
-async fn acquire(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
+async fn acquire(client: &RecipeClient, request: LockRequest) -> Result<LockResponse, Status> {
     let session = client.session(request.lease).await?;
     let lease = session.lease;
     let prefix = recipe::prefix(&request.name);
-    let key = recipe::own_key(&prefix, lease);
+    let key = recipe::lease_key(&prefix, lease);
     let owner = || recipe::read(recipe::by_creation(&prefix, SortOrder::Ascend));
     let put = recipe::put(&key, &bytes::Bytes::new(), lease);
-    let answer = client
+    let response = client
         .txn(TxnRequest {
             compare: vec![recipe::created_at(&key, 0)],
             success: vec![put, owner()],
             failure: vec![recipe::read(recipe::get(&key)), owner()],
         })
         .await?;
-    let created = recipe::creation(&answer)?;
-    let holder = recipe::first_read(&answer.responses, 1);
+    let created = recipe::create_revision(&response)?;
+    let holder = recipe::first_read(&response.responses, 1);
     if holder.is_none_or(|holder| holder.create_revision == created) {
         session.keep();
-        let header = answer.header;
+        let header = response.header;
         return Ok(LockResponse { header, key });
     }
-    let leave = client.delete_on_drop(&key, created);
-    client.turn(&prefix, created - 1).await?;
+    let cleanup = client.delete_on_drop(&key, created);
+    client.wait_for_predecessors(&prefix, created - 1).await?;
     // The lease may have expired while waiting, which has deleted the key.
     let own = client.range(recipe::get(&key)).await?;
-    leave.disarm();
+    cleanup.disarm();
     if own.kvs.is_empty() {
         return Err(Status::unknown("mutex: session is expired"));
     }

@@ -16,43 +16,46 @@ use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Status};
 
-use super::{Answer, Api, Stream, answered, found, stream};
+use super::{CoreService, GrpcResult, Stream, grpc_response, stream, wrap_if_invalid};
 use crate::api::{Handle, status};
 
 /// Size in bytes of one message of a snapshot download.
 const MESSAGE_BYTES: usize = 32 * 1024;
 
 #[tonic::async_trait]
-impl Maintenance for Api {
+impl Maintenance for CoreService {
     type SnapshotStream = Stream<SnapshotResponse>;
 
-    async fn alarm(&self, incoming: Incoming<AlarmRequest>) -> Answer<AlarmResponse> {
+    async fn alarm(&self, incoming: Incoming<AlarmRequest>) -> GrpcResult<AlarmResponse> {
         if AlarmAction::try_from(incoming.get_ref().action).is_err() {
             return Err(status::unknown_method());
         }
-        answered!(self.call(incoming, Request::Alarm).await, Alarm)
+        grpc_response!(self.call(incoming, Request::Alarm).await, Alarm)
     }
 
-    async fn status(&self, incoming: Incoming<StatusRequest>) -> Answer<StatusResponse> {
-        answered!(self.call(incoming, Request::Status).await, Status)
+    async fn status(&self, incoming: Incoming<StatusRequest>) -> GrpcResult<StatusResponse> {
+        grpc_response!(self.call(incoming, Request::Status).await, Status)
     }
 
     async fn defragment(
         &self,
         incoming: Incoming<DefragmentRequest>,
-    ) -> Answer<DefragmentResponse> {
-        answered!(self.call(incoming, Request::Defragment).await, Defragment)
+    ) -> GrpcResult<DefragmentResponse> {
+        grpc_response!(self.call(incoming, Request::Defragment).await, Defragment)
     }
 
-    async fn hash(&self, incoming: Incoming<HashRequest>) -> Answer<HashResponse> {
-        answered!(self.call(incoming, Request::Hash).await, Hash)
+    async fn hash(&self, incoming: Incoming<HashRequest>) -> GrpcResult<HashResponse> {
+        grpc_response!(self.call(incoming, Request::Hash).await, Hash)
     }
 
-    async fn hash_kv(&self, incoming: Incoming<HashKvRequest>) -> Answer<HashKvResponse> {
-        answered!(self.call(incoming, Request::HashKv).await, HashKv)
+    async fn hash_kv(&self, incoming: Incoming<HashKvRequest>) -> GrpcResult<HashKvResponse> {
+        grpc_response!(self.call(incoming, Request::HashKv).await, HashKv)
     }
 
-    async fn snapshot(&self, incoming: Incoming<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
+    async fn snapshot(
+        &self,
+        incoming: Incoming<SnapshotRequest>,
+    ) -> GrpcResult<Self::SnapshotStream> {
         let credentials = self.credentials(&incoming)?;
         let api = self.clone();
         Ok(stream(move |messages| async move {
@@ -63,44 +66,49 @@ impl Maintenance for Api {
     async fn move_leader(
         &self,
         incoming: Incoming<MoveLeaderRequest>,
-    ) -> Answer<MoveLeaderResponse> {
-        answered!(self.call(incoming, Request::MoveLeader).await, MoveLeader)
+    ) -> GrpcResult<MoveLeaderResponse> {
+        grpc_response!(self.call(incoming, Request::MoveLeader).await, MoveLeader)
     }
 
-    async fn downgrade(&self, incoming: Incoming<DowngradeRequest>) -> Answer<DowngradeResponse> {
+    async fn downgrade(
+        &self,
+        incoming: Incoming<DowngradeRequest>,
+    ) -> GrpcResult<DowngradeResponse> {
         let known = DowngradeAction::try_from(incoming.get_ref().action);
         let checked = known.map(drop).map_err(|_| ApiError::UnknownMethod);
         let credentials = self.credentials(&incoming)?;
-        let request = found(checked, Request::Downgrade(incoming.into_inner()));
-        answered!(self.ask(credentials, request).await, Downgrade)
+        let request = wrap_if_invalid(checked, Request::Downgrade(incoming.into_inner()));
+        grpc_response!(self.execute(credentials, request).await, Downgrade)
     }
 }
 
 /// A pinned snapshot. Dropping it releases the snapshot, also if the download fails.
-struct Pinned {
+struct PinnedSnapshot {
     handle: Handle,
     credentials: Credentials,
     id: SnapshotId,
 }
 
-impl Drop for Pinned {
+impl Drop for PinnedSnapshot {
     fn drop(&mut self) {
         let close = Request::SnapshotClose { id: self.id };
         self.handle.tell(self.credentials.clone(), close);
     }
 }
 
-impl Api {
+impl CoreService {
     async fn send_snapshot(
         &self,
         credentials: Credentials,
         messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
     ) -> Result<(), Status> {
-        let opened = self.ask(credentials.clone(), Request::SnapshotOpen).await?;
+        let opened = self
+            .execute(credentials.clone(), Request::SnapshotOpen)
+            .await?;
         let Response::SnapshotOpened { id, .. } = opened else {
-            return Err(status::mismatch());
+            return Err(status::unexpected_response());
         };
-        let pinned = Pinned {
+        let pinned = PinnedSnapshot {
             handle: self.handle.clone(),
             credentials,
             id,
@@ -109,15 +117,19 @@ impl Api {
         let raised = raised_revision(&marks);
         let raised = raised.map_err(|error| Status::data_loss(error.to_string()))?;
         // The file begins with the position of its last page, so the snapshot is read twice.
-        let mut nothing = Download::new(0, String::new());
+        let mut dry_run = Download::new(0, String::new());
         let measure = Export::measuring(raised);
-        let (layout, _) = self.pass(&pinned, measure, &mut nothing, &messages).await?;
+        let (layout, _) = self
+            .export_pass(&pinned, measure, &mut dry_run, &messages)
+            .await?;
         let version = self.handle.limits().storage_version();
         let mut download = Download::new(layout.bytes(), version);
         let export = Export::writing(layout, raised);
-        let (_, rest) = self.pass(&pinned, export, &mut download, &messages).await?;
+        let (_, rest) = self
+            .export_pass(&pinned, export, &mut download, &messages)
+            .await?;
         download.digest.update(&rest);
-        let last = download.cut(rest, true);
+        let last = download.split(rest, true);
         download.send(last, &messages).await;
         // Fails only if the client has disconnected.
         let _ = messages.send(Ok(download.checksum())).await;
@@ -126,15 +138,15 @@ impl Api {
 
     /// Passes the whole pinned snapshot to an export and sends the parts of the file as they are
     /// ready.
-    async fn pass(
+    async fn export_pass(
         &self,
-        pinned: &Pinned,
+        pinned: &PinnedSnapshot,
         mut export: Export,
         download: &mut Download,
         messages: &mpsc::Sender<Result<SnapshotResponse, Status>>,
     ) -> Result<(Layout, Vec<u8>), Status> {
         let mut read = self.snapshot_chunk(pinned, None).await?;
-        let mut cut = Vec::new();
+        let mut batch = Vec::new();
         loop {
             let (chunk, next) = read;
             let mut digest = std::mem::take(&mut download.digest);
@@ -145,26 +157,26 @@ impl Api {
                 ready.iter().for_each(|ready| digest.update(ready));
                 (export, digest, ready)
             });
-            let ahead = async {
+            let prefetch = async {
                 match next {
                     Some(next) => self.snapshot_chunk(pinned, Some(next)).await.map(Some),
                     None => Ok(None),
                 }
             };
-            let send = download.send(cut, messages);
-            let (worked, ahead, sent) = tokio::join!(work, ahead, send);
+            let send = download.send(batch, messages);
+            let (exported, prefetch, sent) = tokio::join!(work, prefetch, send);
             // Fails only if the runtime shuts down.
-            let (back, digest, ready) = worked.map_err(|_| status::of(ApiError::Stopped))?;
+            let (back, digest, ready) = exported.map_err(|_| status::of(ApiError::Stopped))?;
             (export, download.digest) = (back, digest);
             let ready = ready.map_err(|error| Status::data_loss(error.to_string()))?;
-            cut = download.cut(ready, false);
+            batch = download.split(ready, false);
             if !sent {
                 return Err(status::of(ApiError::Stopped));
             }
-            match ahead? {
+            match prefetch? {
                 Some(chunk) => read = chunk,
                 None => {
-                    download.send(cut, messages).await;
+                    download.send(batch, messages).await;
                     return Ok(export.finish());
                 }
             }
@@ -173,14 +185,14 @@ impl Api {
 
     async fn snapshot_chunk(
         &self,
-        pinned: &Pinned,
+        pinned: &PinnedSnapshot,
         cursor: Option<StoreCursor>,
     ) -> Result<(Bytes, Option<StoreCursor>), Status> {
         let id = pinned.id;
         let read = Request::SnapshotRead { id, cursor };
-        match self.ask(pinned.credentials.clone(), read).await? {
+        match self.execute(pinned.credentials.clone(), read).await? {
             Response::SnapshotChunk { data, next } => Ok((data, next)),
-            _ => Err(status::mismatch()),
+            _ => Err(status::unexpected_response()),
         }
     }
 }
@@ -190,7 +202,7 @@ struct Download {
     /// Bytes that do not yet fill a message.
     rest: BytesMut,
     /// Number of bytes that are not yet in a message.
-    left: u64,
+    remaining: u64,
     version: String,
     digest: Sha256,
 }
@@ -199,7 +211,7 @@ impl Download {
     fn new(bytes: u64, version: String) -> Self {
         Self {
             rest: BytesMut::new(),
-            left: bytes,
+            remaining: bytes,
             version,
             digest: Sha256::new(),
         }
@@ -207,7 +219,7 @@ impl Download {
 
     /// Splits the next part of the file into messages. Only the last message of the file may be
     /// short. Whole messages share the given buffer. Only messages that span two parts are copied.
-    fn cut(&mut self, data: Vec<u8>, last: bool) -> Vec<SnapshotResponse> {
+    fn split(&mut self, data: Vec<u8>, last: bool) -> Vec<SnapshotResponse> {
         let mut data = Bytes::from(data);
         let mut blobs = Vec::new();
         if !self.rest.is_empty() {
@@ -225,7 +237,7 @@ impl Download {
             blobs.push(self.rest.split().freeze());
         }
         let message = |blob: Bytes| {
-            self.left -= blob.len() as u64;
+            self.remaining -= blob.len() as u64;
             self.message(blob)
         };
         blobs.into_iter().map(message).collect()
@@ -234,10 +246,10 @@ impl Download {
     /// Sends the messages. Returns false if the client has disconnected.
     async fn send(
         &self,
-        cut: Vec<SnapshotResponse>,
+        batch: Vec<SnapshotResponse>,
         messages: &mpsc::Sender<Result<SnapshotResponse, Status>>,
     ) -> bool {
-        for message in cut {
+        for message in batch {
             if messages.send(Ok(message)).await.is_err() {
                 return false;
             }
@@ -246,7 +258,7 @@ impl Download {
     }
 
     fn checksum(self) -> SnapshotResponse {
-        assert_eq!(self.left, 0, "the checksum covers every byte");
+        assert_eq!(self.remaining, 0, "the checksum covers every byte");
         let digest = self.digest.clone().finalize();
         self.message(Bytes::copy_from_slice(&digest))
     }
@@ -255,7 +267,7 @@ impl Download {
         SnapshotResponse {
             // As in etcd, snapshot responses have no header.
             header: None,
-            remaining_bytes: self.left,
+            remaining_bytes: self.remaining,
             blob,
             version: self.version.clone(),
         }
@@ -275,18 +287,18 @@ mod tests {
             download.digest.update(&file);
             let mut messages = Vec::new();
             for _ in 0..pieces {
-                messages.extend(download.cut(vec![7; size], false));
+                messages.extend(download.split(vec![7; size], false));
             }
-            messages.extend(download.cut(Vec::new(), true));
+            messages.extend(download.split(Vec::new(), true));
             let sum = download.checksum();
             assert_eq!(&sum.blob[..], &Sha256::digest(&file)[..]);
-            let mut left = file.len();
+            let mut remaining = file.len();
             for message in &messages {
-                assert!(message.blob.len() == MESSAGE_BYTES || message.blob.len() == left);
-                left -= message.blob.len();
-                assert_eq!(message.remaining_bytes, left as u64);
+                assert!(message.blob.len() == MESSAGE_BYTES || message.blob.len() == remaining);
+                remaining -= message.blob.len();
+                assert_eq!(message.remaining_bytes, remaining as u64);
             }
-            assert_eq!(left, 0);
+            assert_eq!(remaining, 0);
         }
     }
 }

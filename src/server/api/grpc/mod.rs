@@ -37,10 +37,10 @@ use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use super::{Handle, client::Client, metrics::Rpcs, status};
+use super::{Handle, client::Client, metrics::RpcMetrics, status};
 
 /// Names of all services, used to distinguish an unknown method from an unknown service.
-const SERVED: &[&str] = &[
+const SERVICE_NAMES: &[&str] = &[
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -59,31 +59,31 @@ const SERVED: &[&str] = &[
 /// Number of messages of a streamed response that may wait for the client.
 const STREAM_QUEUE_MAX: usize = 1;
 
-type Answer<T> = Result<Outgoing<T>, Status>;
+type GrpcResult<T> = Result<Outgoing<T>, Status>;
 /// Response of a server-streaming call.
 type Stream<T> = tokio_stream::wrappers::ReceiverStream<Result<T, Status>>;
 
 /// Implements all services by calls to the core.
 #[derive(Clone, Debug)]
-struct Api {
+struct CoreService {
     handle: Handle,
 }
 
 /// All services of the client port.
 #[derive(Clone)]
-pub struct Services {
+pub struct GrpcServices {
     routes: tonic::service::Routes,
-    api: Api,
+    api: CoreService,
     bytes_max: usize,
 }
 
-impl Services {
+impl GrpcServices {
     /// Creates the services for the core behind the handle. Must be called inside the runtime.
     pub fn new(handle: Handle) -> Self {
         let bytes_max = handle.limits().request_bytes_max + limits::REQUEST_OVERHEAD_BYTES;
         Self {
             routes: routes(&handle, bytes_max),
-            api: Api { handle },
+            api: CoreService { handle },
             bytes_max,
         }
     }
@@ -99,13 +99,13 @@ impl Services {
     }
 
     /// Returns the metrics of RPCs.
-    fn rpcs(&self) -> &Rpcs {
+    fn rpcs(&self) -> &RpcMetrics {
         self.api.handle.instruments().rpcs()
     }
 }
 
 fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
-    let api = || Api {
+    let api = || CoreService {
         handle: handle.clone(),
     };
     // As in etcd, the size of responses is not limited here. The core limits how much a range
@@ -166,14 +166,14 @@ async fn follow_readiness(handle: Handle, health: HealthReporter) {
     }
 }
 
-impl Api {
+impl CoreService {
     async fn call<T>(
         &self,
         incoming: Incoming<T>,
         wrap: fn(T) -> Request,
     ) -> Result<Response, Status> {
         let credentials = self.credentials(&incoming)?;
-        self.ask(credentials, wrap(incoming.into_inner())).await
+        self.execute(credentials, wrap(incoming.into_inner())).await
     }
 
     /// Returns the credentials of a request.
@@ -186,20 +186,24 @@ impl Api {
         }
     }
 
-    async fn ask(&self, credentials: Credentials, request: Request) -> Result<Response, Status> {
+    async fn execute(
+        &self,
+        credentials: Credentials,
+        request: Request,
+    ) -> Result<Response, Status> {
         // Defragmentation without enough disk space for the new copy raises no alarm.
         let raises = !matches!(request, Request::Defragment(_)) && self.handle.behind().is_none();
-        let answer = self.handle.call(credentials, request).await;
-        if raises && matches!(answer, Err(ApiError::NoSpace)) {
+        let response = self.handle.call(credentials, request).await;
+        if raises && matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }
-        answer.map_err(status::of)
+        response.map_err(status::of)
     }
 }
 
 /// Wraps an invalid request with its error. The core returns that error, unless it currently
 /// rejects all requests, for example as a learner.
-fn found(checked: Result<(), ApiError>, request: Request) -> Request {
+fn wrap_if_invalid(checked: Result<(), ApiError>, request: Request) -> Request {
     match checked {
         Ok(()) => request,
         Err(error) => Request::Invalid(error, Box::new(request)),
@@ -215,10 +219,10 @@ where
     W: FnOnce(mpsc::Sender<Result<T, Status>>) -> F + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
-    let within = Context::current();
+    let trace_context = Context::current();
     tokio::spawn(async move {
         tokio::select! {
-            result = work(sender.clone()).with_context(within) => {
+            result = work(sender.clone()).with_context(trace_context) => {
                 if let Err(error) = result {
                     // The client may have disconnected.
                     let _ = sender.send(Err(error)).await;
@@ -230,26 +234,26 @@ where
     Outgoing::new(Stream::new(receiver))
 }
 
-pub use self::fast::Plan;
+pub use self::fast::FastPathPlan;
 
 /// Extracts the expected kind of response from an answer of the core.
 macro_rules! message {
-    ($answer:expr, $kind:ident) => {
-        match $answer? {
+    ($reply:expr, $kind:ident) => {
+        match $reply? {
             fated_core::kernel::Response::$kind(response) => Ok(response),
-            _ => Err($crate::api::status::mismatch()),
+            _ => Err($crate::api::status::unexpected_response()),
         }
     };
 }
 use message;
 
 /// Extracts the expected kind of response and wraps it in a `tonic::Response`.
-macro_rules! answered {
-    ($answer:expr, $kind:ident) => {
-        $crate::api::grpc::message!($answer, $kind).map(tonic::Response::new)
+macro_rules! grpc_response {
+    ($reply:expr, $kind:ident) => {
+        $crate::api::grpc::message!($reply, $kind).map(tonic::Response::new)
     };
 }
-use answered;
+use grpc_response;
 
 #[cfg(test)]
 mod tests;

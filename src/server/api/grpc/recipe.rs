@@ -38,12 +38,12 @@ const SESSION_SECONDS: i64 = 60;
 
 /// Sends requests to the core on behalf of one caller.
 #[derive(Clone, Debug)]
-pub(super) struct Client {
+pub(super) struct RecipeClient {
     handle: Handle,
     credentials: Credentials,
 }
 
-impl Client {
+impl RecipeClient {
     /// Creates a client with the credentials of the caller.
     pub fn new(handle: Handle, credentials: Credentials) -> Self {
         Self {
@@ -57,69 +57,73 @@ impl Client {
         if lease != 0 {
             return Ok(Session {
                 lease,
-                leave: self.cleanup_guard(None),
+                cleanup: self.cleanup_guard(None),
             });
         }
         let request = LeaseGrantRequest {
             ttl: SESSION_SECONDS,
             id: 0,
         };
-        match self.ask(Request::LeaseGrant(request)).await? {
+        match self.execute(Request::LeaseGrant(request)).await? {
             Response::LeaseGrant(granted) => {
                 let revoke = LeaseRevokeRequest { id: granted.id };
                 Ok(Session {
                     lease: granted.id,
-                    leave: self.cleanup_guard(Some(Request::LeaseRevoke(revoke))),
+                    cleanup: self.cleanup_guard(Some(Request::LeaseRevoke(revoke))),
                 })
             }
-            _ => Err(status::mismatch()),
+            _ => Err(status::unexpected_response()),
         }
     }
 
     /// Executes a transaction.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        check::txn(&request, self.handle.limits().txn_ops_max).map_err(told)?;
-        match self.ask(Request::Txn(request)).await?.joined() {
-            Response::Txn(answer) => Ok(answer),
-            _ => Err(status::mismatch()),
+        check::txn(&request, self.handle.limits().txn_ops_max).map_err(to_status)?;
+        match self.execute(Request::Txn(request)).await?.joined() {
+            Response::Txn(response) => Ok(response),
+            _ => Err(status::unexpected_response()),
         }
     }
 
     /// Executes a linearizable read.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        match self.ask(Request::Range(request)).await?.joined() {
-            Response::Range(answer) => Ok(answer),
-            _ => Err(status::mismatch()),
+        match self.execute(Request::Range(request)).await?.joined() {
+            Response::Range(response) => Ok(response),
+            _ => Err(status::unexpected_response()),
         }
     }
 
     /// Sends any other request.
-    pub async fn ask(&self, request: Request) -> Result<Response, Status> {
-        let answer = self.handle.call(self.credentials.clone(), request).await;
-        if matches!(answer, Err(ApiError::NoSpace)) {
+    pub async fn execute(&self, request: Request) -> Result<Response, Status> {
+        let response = self.handle.call(self.credentials.clone(), request).await;
+        if matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }
-        answer.map_err(told)
+        response.map_err(to_status)
     }
 
     /// Waits until no key with the prefix has a creation revision up to `created_max`.
-    pub async fn turn(&self, prefix: &Bytes, created_max: i64) -> Result<(), Status> {
+    pub async fn wait_for_predecessors(
+        &self,
+        prefix: &Bytes,
+        created_max: i64,
+    ) -> Result<(), Status> {
         loop {
             let request = RangeRequest {
                 max_create_revision: created_max,
                 ..by_creation(prefix, SortOrder::Descend)
             };
-            let answer = self.range(request).await?;
-            let Some(before) = answer.kvs.into_iter().next() else {
+            let response = self.range(request).await?;
+            let Some(before) = response.kvs.into_iter().next() else {
                 return Ok(());
             };
-            let revision = answer.header.map_or(0, |header| header.revision);
-            self.deletion(before.key, revision).await?;
+            let revision = response.header.map_or(0, |header| header.revision);
+            self.wait_for_deletion(before.key, revision).await?;
         }
     }
 
     /// Waits for the deletion of a key. May return early if the history was compacted.
-    async fn deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
+    async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
         let mut watch = self.watch(key, Bytes::new(), revision)?;
         while let Some(response) = watch.next().await? {
             let mut events = response.events.iter();
@@ -138,7 +142,7 @@ impl Client {
             require_leader: false,
             ..self.credentials.clone()
         };
-        let (requests, items) = self.handle.open_stream(credentials).map_err(told)?;
+        let (requests, items) = self.handle.open_stream(credentials).map_err(to_status)?;
         let create = WatchCreateRequest {
             key,
             range_end,
@@ -155,12 +159,12 @@ impl Client {
     }
 
     /// Returns a guard that deletes the key with this creation revision unless it is disarmed.
-    pub fn delete_on_drop(&self, key: &Bytes, created: i64) -> Leave {
-        self.cleanup_guard(Some(Request::Txn(removal(key, created))))
+    pub fn delete_on_drop(&self, key: &Bytes, created: i64) -> CleanupGuard {
+        self.cleanup_guard(Some(Request::Txn(delete_txn(key, created))))
     }
 
-    fn cleanup_guard(&self, request: Option<Request>) -> Leave {
-        Leave {
+    fn cleanup_guard(&self, request: Option<Request>) -> CleanupGuard {
+        CleanupGuard {
             client: self.clone(),
             request,
         }
@@ -193,30 +197,30 @@ impl Watch {
 pub(super) struct Session {
     /// ID of the lease.
     pub lease: i64,
-    leave: Leave,
+    cleanup: CleanupGuard,
 }
 
 impl Session {
     /// Keeps the lease after a successful call.
     pub fn keep(self) {
-        self.leave.disarm();
+        self.cleanup.disarm();
     }
 }
 
 /// Sends a cleanup request when it is dropped, unless it is disarmed.
-pub(super) struct Leave {
-    client: Client,
+pub(super) struct CleanupGuard {
+    client: RecipeClient,
     request: Option<Request>,
 }
 
-impl Leave {
+impl CleanupGuard {
     /// Cancels the cleanup request.
     pub fn disarm(mut self) {
         self.request = None;
     }
 }
 
-impl Drop for Leave {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if let Some(request) = self.request.take() {
             let credentials = self.client.credentials.clone();
@@ -228,7 +232,7 @@ impl Drop for Leave {
 /// Converts an error to the status that these services return. etcd runs them on a client of its
 /// own, so most errors keep their text but lose their code. Only errors raised before the service
 /// is reached keep their code.
-pub(super) fn told(error: ApiError) -> Status {
+pub(super) fn to_status(error: ApiError) -> Status {
     match error {
         ApiError::NoLeader
         | ApiError::NotSupportedForLearner
@@ -247,7 +251,7 @@ pub(super) fn prefix(name: &Bytes) -> Bytes {
 }
 
 /// Returns the key for a lease. Negative lease IDs are formatted with a sign, as in Go.
-pub(super) fn own_key(prefix: &Bytes, lease: i64) -> Bytes {
+pub(super) fn lease_key(prefix: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let hex = format!("{sign}{:x}", lease.unsigned_abs());
     let mut key = BytesMut::with_capacity(prefix.len() + hex.len());
@@ -257,7 +261,7 @@ pub(super) fn own_key(prefix: &Bytes, lease: i64) -> Bytes {
 }
 
 /// Returns the end of the range of keys with a prefix. The prefix must end with a slash.
-pub(super) fn behind(prefix: &Bytes) -> Bytes {
+pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
     let mut end = BytesMut::from(&prefix[..]);
     if let Some(last) = end.last_mut() {
         *last = b'/' + 1;
@@ -269,7 +273,7 @@ pub(super) fn behind(prefix: &Bytes) -> Bytes {
 pub(super) fn by_creation(prefix: &Bytes, order: SortOrder) -> RangeRequest {
     RangeRequest {
         key: prefix.clone(),
-        range_end: behind(prefix),
+        range_end: prefix_end(prefix),
         limit: 1,
         sort_order: order as i32,
         sort_target: SortTarget::Create as i32,
@@ -296,7 +300,7 @@ pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
 }
 
 /// Returns a transaction that deletes a key if it still has this creation revision.
-pub(super) fn removal(key: &Bytes, created: i64) -> TxnRequest {
+pub(super) fn delete_txn(key: &Bytes, created: i64) -> TxnRequest {
     let delete = DeleteRangeRequest {
         key: key.clone(),
         ..Default::default()
@@ -329,9 +333,9 @@ fn op(request: request_op::Request) -> RequestOp {
     }
 }
 
-/// Returns the first key read by the operation with index `place`.
-pub(super) fn first_read(responses: &[ResponseOp], place: usize) -> Option<&KeyValue> {
-    match responses.get(place)?.response.as_ref()? {
+/// Returns the first key read by the operation with index `index`.
+pub(super) fn first_read(responses: &[ResponseOp], index: usize) -> Option<&KeyValue> {
+    match responses.get(index)?.response.as_ref()? {
         response_op::Response::ResponseRange(range) => range.kvs.first(),
         response_op::Response::ResponsePut(_)
         | response_op::Response::ResponseDeleteRange(_)
@@ -340,13 +344,13 @@ pub(super) fn first_read(responses: &[ResponseOp], place: usize) -> Option<&KeyV
 }
 
 /// Returns the creation revision of the caller's key, which this transaction has created or read.
-pub(super) fn creation(answer: &TxnResponse) -> Result<i64, Status> {
-    let created = if answer.succeeded {
-        answer.header.as_ref().map(|header| header.revision)
+pub(super) fn create_revision(response: &TxnResponse) -> Result<i64, Status> {
+    let created = if response.succeeded {
+        response.header.as_ref().map(|header| header.revision)
     } else {
-        first_read(&answer.responses, 0).map(|kv| kv.create_revision)
+        first_read(&response.responses, 0).map(|kv| kv.create_revision)
     };
-    created.ok_or_else(status::mismatch)
+    created.ok_or_else(status::unexpected_response)
 }
 
 #[cfg(test)]
@@ -362,19 +366,19 @@ mod tests {
     fn keys_are_named_as_etcds_clients_name_them() {
         let prefix = prefix(&Bytes::from_static(b"m"));
         assert_eq!(prefix, "m/");
-        assert_eq!(behind(&prefix), "m0");
+        assert_eq!(prefix_end(&prefix), "m0");
         assert_eq!(
-            own_key(&prefix, 0x2040_a1fd_35b3_9408),
+            lease_key(&prefix, 0x2040_a1fd_35b3_9408),
             "m/2040a1fd35b39408"
         );
-        assert_eq!(own_key(&prefix, -5), "m/-5");
-        assert_eq!(own_key(&prefix, i64::MIN), "m/-8000000000000000");
+        assert_eq!(lease_key(&prefix, -5), "m/-5");
+        assert_eq!(lease_key(&prefix, i64::MIN), "m/-8000000000000000");
     }
 
     #[test]
     fn only_interceptor_errors_keep_their_code() {
         for error in ApiError::ALL {
-            let status = told(*error);
+            let status = to_status(*error);
             assert_eq!(status.message(), error.text());
             let kept = matches!(
                 error,
@@ -414,12 +418,12 @@ mod tests {
             require_leader: true,
             ..Default::default()
         };
-        let client = Client::new(handle.clone(), credentials);
+        let client = RecipeClient::new(handle.clone(), credentials);
         let waiting = tokio::spawn(async move {
             let prefix = prefix(&Bytes::from_static(b"m"));
-            client.turn(&prefix, 5).await
+            client.wait_for_predecessors(&prefix, 5).await
         });
-        let answer = |keys: &[&'static str]| {
+        let reply = |keys: &[&'static str]| {
             Response::Range(RangeResponse {
                 header: Some(ResponseHeader {
                     revision: 9,
@@ -437,7 +441,7 @@ mod tests {
         };
         let (call, range) = look(&mut events).await;
         assert_eq!((range.max_create_revision, range.limit), (5, 1));
-        handle.reply(call, Ok(answer(&["m/1"])));
+        handle.reply(call, Ok(respond(&["m/1"])));
         let Some(Event::StreamOpened {
             stream,
             credentials,
@@ -470,7 +474,7 @@ mod tests {
             handle.stream_item(stream, StreamItem::Watch { response, bytes: 1 });
         }
         let (call, _) = look(&mut events).await;
-        handle.reply(call, Ok(answer(&[])));
+        handle.reply(call, Ok(respond(&[])));
         waiting.await.unwrap().unwrap();
     }
 }

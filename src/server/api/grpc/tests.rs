@@ -36,14 +36,14 @@ mod keep_alive;
 
 type Events = mpsc::UnboundedReceiver<Event>;
 
-struct Bench {
+struct Fixture {
     address: String,
     handle: Handle,
     events: Events,
     stop: watch::Sender<bool>,
 }
 
-async fn bench(limits: ApiLimits) -> Bench {
+async fn fixture(limits: ApiLimits) -> Fixture {
     let (sender, events) = mpsc::unbounded_channel();
     let handle = Handle::new(sender, limits);
     let listener = TcpListener::bind("127.0.0.1:0", ListenOptions::default())
@@ -53,7 +53,7 @@ async fn bench(limits: ApiLimits) -> Bench {
     let (stop, stopped) = watch::channel(false);
     let service = Service::new(handle.clone());
     tokio::spawn(service.serve(Listener::Tcp(listener), stopped));
-    Bench {
+    Fixture {
         address,
         handle,
         events,
@@ -61,14 +61,14 @@ async fn bench(limits: ApiLimits) -> Bench {
     }
 }
 
-impl Bench {
+impl Fixture {
     async fn channel(&self) -> Channel {
         let endpoint = Channel::from_shared(format!("http://{}", self.address)).unwrap();
         endpoint.connect().await.unwrap()
     }
 
     /// Answers all calls with this function in place of the core.
-    fn answer_with(
+    fn respond_with(
         self,
         mut core: impl FnMut(Request) -> Result<Response, ApiError> + Send + 'static,
     ) -> (Handle, watch::Sender<bool>) {
@@ -104,8 +104,8 @@ async fn next_call(events: &mut Events) -> (CallId, fated_core::kernel::Credenti
 
 #[tokio::test]
 async fn a_put_returns_the_response_or_the_error() {
-    let mut bench = bench(ApiLimits::default()).await;
-    let mut client = KvClient::new(bench.channel().await);
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut client = KvClient::new(fixture.channel().await);
     let put = rpc::PutRequest {
         key: Bytes::from_static(b"k"),
         ..Default::default()
@@ -118,52 +118,55 @@ async fn a_put_returns_the_response_or_the_error() {
         let first = client.put(request).await;
         (first, client.put(put).await)
     });
-    let (call, credentials, request) = next_call(&mut bench.events).await;
-    assert_eq!(credentials.identity, crate::api::login::holder_of("abc"));
+    let (call, credentials, request) = next_call(&mut fixture.events).await;
+    assert_eq!(
+        credentials.identity,
+        crate::api::login::simple_token_identity("abc")
+    );
     assert!(credentials.require_leader);
     assert!(matches!(request, Request::Put(put) if put.key == "k"));
     let response = rpc::PutResponse {
         header: header(7),
         prev_kv: None,
     };
-    bench.handle.reply(call, Ok(Response::Put(response)));
-    let (call, credentials, _) = next_call(&mut bench.events).await;
+    fixture.handle.reply(call, Ok(Response::Put(response)));
+    let (call, credentials, _) = next_call(&mut fixture.events).await;
     assert_eq!(credentials, Default::default());
-    bench.handle.reply(call, Err(ApiError::NoSpace));
+    fixture.handle.reply(call, Err(ApiError::NoSpace));
     // The put fails only once the alarm is set.
     for errors in [vec![], vec!["memberID:1 alarm:NOSPACE".to_owned()]] {
         assert!(!asking.is_finished());
-        let (call, _, request) = next_call(&mut bench.events).await;
+        let (call, _, request) = next_call(&mut fixture.events).await;
         assert!(matches!(request, Request::Status(_)), "{request:?}");
         let status = rpc::StatusResponse {
             errors,
             ..Default::default()
         };
-        bench.handle.reply(call, Ok(Response::Status(status)));
+        fixture.handle.reply(call, Ok(Response::Status(status)));
     }
     let (first, second) = asking.await.unwrap();
     assert_eq!(first.unwrap().into_inner().header, header(7));
-    let refused = second.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(refused.message(), ApiError::NoSpace.text());
+    let rejection = second.unwrap_err();
+    assert_eq!(rejection.code(), Code::ResourceExhausted);
+    assert_eq!(rejection.message(), ApiError::NoSpace.text());
 }
 
 #[tokio::test]
 async fn bad_requests_do_not_reach_the_core() {
-    let mut bench = bench(ApiLimits {
+    let mut fixture = fixture(ApiLimits {
         request_bytes_max: 1000,
         ..Default::default()
     })
     .await;
-    let mut client = KvClient::new(bench.channel().await);
+    let mut client = KvClient::new(fixture.channel().await);
     let large = rpc::PutRequest {
         key: Bytes::from_static(b"k"),
         value: Bytes::from(vec![0; 600 * 1024]),
         ..Default::default()
     };
-    let refused = client.put(large).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    let text = refused.message();
+    let rejection = client.put(large).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::ResourceExhausted);
+    let text = rejection.message();
     assert!(
         text.starts_with("grpc: received message larger than max ("),
         "{text}"
@@ -177,29 +180,29 @@ async fn bad_requests_do_not_reach_the_core() {
         sort_order: 2,
         ..Default::default()
     };
-    let refused = client.range_stream(sorted).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unimplemented);
-    assert!(bench.events.try_recv().is_err());
+    let rejection = client.range_stream(sorted).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::Unimplemented);
+    assert!(fixture.events.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn core_errors_precede_validation_errors() {
-    let bench = bench(ApiLimits::default()).await;
-    let mut client = KvClient::new(bench.channel().await);
-    let mut maintenance = MaintenanceClient::new(bench.channel().await);
-    let (asked, mut seen) = mpsc::unbounded_channel();
-    let _core = bench.answer_with(move |request| {
-        asked.send(request).unwrap();
+    let fixture = fixture(ApiLimits::default()).await;
+    let mut client = KvClient::new(fixture.channel().await);
+    let mut maintenance = MaintenanceClient::new(fixture.channel().await);
+    let (requested, mut seen) = mpsc::unbounded_channel();
+    let _core = fixture.respond_with(move |request| {
+        requested.send(request).unwrap();
         Err(ApiError::NoLeader)
     });
     let empty = rpc::RangeRequest::default();
     let inner = Box::new(Request::Range(empty.clone()));
     let expected = Request::Invalid(ApiError::EmptyKey, inner);
-    let refused = client.range(empty.clone()).await.unwrap_err();
-    assert_eq!(refused.message(), ApiError::NoLeader.text());
+    let rejection = client.range(empty.clone()).await.unwrap_err();
+    assert_eq!(rejection.message(), ApiError::NoLeader.text());
     assert_eq!(seen.recv().await, Some(expected.clone()));
-    let refused = client.range_stream(empty).await.unwrap_err();
-    assert_eq!(refused.message(), ApiError::NoLeader.text());
+    let rejection = client.range_stream(empty).await.unwrap_err();
+    assert_eq!(rejection.message(), ApiError::NoLeader.text());
     assert_eq!(seen.recv().await, Some(expected));
     let nonsense = rpc::DowngradeRequest {
         action: 99,
@@ -213,16 +216,16 @@ async fn core_errors_precede_validation_errors() {
 
 #[tokio::test]
 async fn a_deadline_cancels_the_call() {
-    let mut bench = bench(ApiLimits::default()).await;
-    let mut client = KvClient::new(bench.channel().await);
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut client = KvClient::new(fixture.channel().await);
     let mut request = tonic::Request::new(rpc::RangeRequest {
         key: Bytes::from_static(b"k"),
         ..Default::default()
     });
     request.set_timeout(Duration::from_millis(100));
     let asking = tokio::spawn(async move { client.range(request).await });
-    let (waiting, _, _) = next_call(&mut bench.events).await;
-    let cancelled = bench.events.recv().await;
+    let (waiting, _, _) = next_call(&mut fixture.events).await;
+    let cancelled = fixture.events.recv().await;
     assert!(matches!(cancelled, Some(Event::Cancel { call }) if call == waiting));
     assert!(asking.await.unwrap().is_err());
 }
@@ -263,10 +266,10 @@ fn chunk(chunk: &fated_core::kernel::RangeChunk, chunks: &mut Vec<u64>) -> Respo
 #[tokio::test]
 async fn a_range_stream_is_the_range_in_growing_chunks() {
     for (limit, expected, more) in [(0, 100, false), (10, 10, true), (37, 37, true)] {
-        let bench = bench(ApiLimits::default()).await;
-        let mut client = KvClient::new(bench.channel().await);
+        let fixture = fixture(ApiLimits::default()).await;
+        let mut client = KvClient::new(fixture.channel().await);
         let (sizes, mut seen) = mpsc::unbounded_channel();
-        let _core = bench.answer_with(move |request| match request {
+        let _core = fixture.respond_with(move |request| match request {
             Request::RangeChunk(request) => {
                 let mut chunks = Vec::new();
                 let response = chunk(&request, &mut chunks);
@@ -301,9 +304,9 @@ async fn a_range_stream_is_the_range_in_growing_chunks() {
 
 #[tokio::test]
 async fn keep_alives_of_missing_leases_return_ttl_0() {
-    let bench = bench(ApiLimits::default()).await;
-    let mut client = LeaseClient::new(bench.channel().await);
-    let _core = bench.answer_with(|request| match request {
+    let fixture = fixture(ApiLimits::default()).await;
+    let mut client = LeaseClient::new(fixture.channel().await);
+    let _core = fixture.respond_with(|request| match request {
         Request::LeaseKeepAlive(request) if request.id == 2 => Err(ApiError::LeaseNotFound),
         Request::LeaseKeepAlive(request) if request.id == 4 => Err(ApiError::NoLeader),
         Request::LeaseKeepAlive(request) => {
@@ -323,8 +326,8 @@ async fn keep_alives_of_missing_leases_return_ttl_0() {
         .unwrap()
         .into_inner();
     for (id, ttl) in [(1, 9), (2, 0), (3, 9)] {
-        let answer = answers.message().await.unwrap().unwrap();
-        assert_eq!((answer.id, answer.ttl), (id, ttl));
+        let response = answers.message().await.unwrap().unwrap();
+        assert_eq!((response.id, response.ttl), (id, ttl));
     }
     let end = answers.message().await.unwrap_err();
     assert_eq!(end.message(), ApiError::NoLeader.text());
@@ -332,16 +335,16 @@ async fn keep_alives_of_missing_leases_return_ttl_0() {
 
 #[tokio::test]
 async fn a_watch_stream_goes_both_ways_and_closes_with_its_client() {
-    let mut bench = bench(ApiLimits::default()).await;
-    let mut client = WatchClient::new(bench.channel().await);
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut client = WatchClient::new(fixture.channel().await);
     let (requests, inbound) = mpsc::channel(4);
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
     requests.send(rpc::WatchRequest::default()).await.unwrap();
     let mut responses = client.watch(inbound).await.unwrap().into_inner();
-    let Some(Event::StreamOpened { stream, .. }) = bench.events.recv().await else {
+    let Some(Event::StreamOpened { stream, .. }) = fixture.events.recv().await else {
         panic!("a watch begins with its stream");
     };
-    let Some(Event::StreamItem { item, .. }) = bench.events.recv().await else {
+    let Some(Event::StreamItem { item, .. }) = fixture.events.recv().await else {
         panic!("the request follows");
     };
     assert_eq!(item, StreamRequest::Watch(rpc::WatchRequest::default()));
@@ -354,7 +357,7 @@ async fn a_watch_stream_goes_both_ways_and_closes_with_its_client() {
             response,
             bytes: 10,
         };
-        bench.handle.stream_item(stream, item);
+        fixture.handle.stream_item(stream, item);
     }
     for watch_id in 0..3 {
         let response = responses.message().await.unwrap().unwrap();
@@ -362,22 +365,22 @@ async fn a_watch_stream_goes_both_ways_and_closes_with_its_client() {
     }
     let mut credit = 0;
     while credit < 30 {
-        let Some(Event::StreamCredit { bytes, .. }) = bench.events.recv().await else {
+        let Some(Event::StreamCredit { bytes, .. }) = fixture.events.recv().await else {
             panic!("what is taken is credited");
         };
         credit += bytes;
     }
     assert_eq!(credit, 30);
     drop((responses, requests, client));
-    let closed = bench.events.recv().await;
+    let closed = fixture.events.recv().await;
     assert!(matches!(closed, Some(Event::StreamClosed { stream: id }) if id == stream));
 }
 
 #[tokio::test]
 async fn a_snapshot_is_closed_after_its_download() {
     use sha2::{Digest, Sha256};
-    let bench = bench(ApiLimits::default()).await;
-    let mut client = MaintenanceClient::new(bench.channel().await);
+    let fixture = fixture(ApiLimits::default()).await;
+    let mut client = MaintenanceClient::new(fixture.channel().await);
     let (closed, mut was_closed) = mpsc::unbounded_channel();
     let mut batch = WriteBatch::default();
     for number in 0..1000_u32 {
@@ -386,7 +389,7 @@ async fn a_snapshot_is_closed_after_its_download() {
     }
     let memory = Memory::default();
     memory.commit(&batch).unwrap();
-    let _core = bench.answer_with(move |request| match request {
+    let _core = fixture.respond_with(move |request| match request {
         Request::SnapshotOpen => Ok(Response::SnapshotOpened {
             id: SnapshotId::new(3),
             bytes_estimate: 1000,
@@ -429,16 +432,16 @@ async fn get(address: &str, target: &str) -> String {
     let mut socket = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
 async fn plain_http_and_health_checks_share_the_port() {
-    let bench = bench(ApiLimits::default()).await;
-    let (address, channel) = (bench.address.clone(), bench.channel().await);
-    let (handle, stop) = bench.answer_with(|request| match request {
+    let fixture = fixture(ApiLimits::default()).await;
+    let (address, channel) = (fixture.address.clone(), fixture.channel().await);
+    let (handle, stop) = fixture.respond_with(|request| match request {
         Request::Status(_) => Ok(Response::Status(rpc::StatusResponse {
             storage_version: "3.7.0".to_owned(),
             ..Default::default()
@@ -461,8 +464,8 @@ async fn plain_http_and_health_checks_share_the_port() {
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel.clone());
     let check = tonic_health::pb::HealthCheckRequest::default();
     let serving = async |health: &mut tonic_health::pb::health_client::HealthClient<Channel>| {
-        let answer = health.check(check.clone()).await.unwrap();
-        answer.into_inner().status == 1
+        let response = health.check(check.clone()).await.unwrap();
+        response.into_inner().status == 1
     };
     assert!(!serving(&mut health).await);
     handle.set_ready();
@@ -489,8 +492,8 @@ async fn plain_http_and_health_checks_share_the_port() {
 
 #[tokio::test]
 async fn invalid_protobuf_returns_an_internal_error() {
-    let bench = bench(ApiLimits::default()).await;
-    let services = super::Services::new(bench.handle.clone());
+    let fixture = fixture(ApiLimits::default()).await;
+    let services = super::GrpcServices::new(fixture.handle.clone());
     let garbage = Bytes::from_static(&[0, 0, 0, 0, 4, 0x0a, 0xff, 0xff, 0xff]);
     let request = http::Request::post("/etcdserverpb.KV/Put")
         .header("content-type", "application/grpc")

@@ -16,15 +16,15 @@ use tonic::{Status, body::Body};
 pub(super) fn reply(message: &impl Message) -> Result<Reply, Status> {
     let length = message.encoded_len();
     check_length(length)?;
-    Ok(Reply::Message(framed_at(message, length)))
+    Ok(Reply::Message(frame_with_length(message, length)))
 }
 
 /// Encodes a small message with its gRPC prefix.
 pub(super) fn framed(message: &impl Message) -> Bytes {
-    framed_at(message, message.encoded_len())
+    frame_with_length(message, message.encoded_len())
 }
 
-fn framed_at(message: &impl Message, length: usize) -> Bytes {
+fn frame_with_length(message: &impl Message, length: usize) -> Bytes {
     let mut out = BytesMut::with_capacity(PREFIX_BYTES + length);
     put_prefix(&mut out, length);
     message
@@ -44,22 +44,22 @@ pub(super) fn response(body: Body) -> http::Response<Body> {
 
 /// Response extension with a body that replaces the one built by tonic.
 #[derive(Clone)]
-pub(super) struct Instead(Arc<Mutex<Option<Body>>>);
+pub(super) struct BodyOverride(Arc<Mutex<Option<Body>>>);
 
-impl Instead {
+impl BodyOverride {
     /// Returns a streaming response with this body.
-    pub fn answer<T>(
+    pub fn streaming<T>(
         body: impl hyper::body::Body<Data = Bytes, Error = Status> + Send + 'static,
     ) -> tonic::Response<tokio_stream::Empty<T>> {
-        Self::of(tokio_stream::empty(), Body::new(body))
+        Self::attach(tokio_stream::empty(), Body::new(body))
     }
 
     /// Returns a response that has this body instead of the encoded `empty`.
-    pub fn of<T>(empty: T, body: Body) -> tonic::Response<T> {
-        let mut answer = tonic::Response::new(empty);
-        let instead = Self(Arc::new(Mutex::new(Some(body))));
-        answer.extensions_mut().insert(instead);
-        answer
+    pub fn attach<T>(empty: T, body: Body) -> tonic::Response<T> {
+        let mut response = tonic::Response::new(empty);
+        let body_override = Self(Arc::new(Mutex::new(Some(body))));
+        response.extensions_mut().insert(body_override);
+        response
     }
 
     /// Returns the body, or `None` if it was already taken.

@@ -8,29 +8,34 @@ use opentelemetry::Context;
 use tokio_stream::Empty;
 use tonic::{Code, Request as Incoming, Status, Streaming};
 
-use super::{Answer, Api, unary::Instead};
+use super::{CoreService, GrpcResult, unary::BodyOverride};
 use crate::api::{
-    metrics::Rpcs,
+    metrics::RpcMetrics,
     status,
     streams::{StreamBody, StreamRequests},
     trace,
 };
 
 #[tonic::async_trait]
-impl Watch for Api {
+impl Watch for CoreService {
     type WatchStream = Empty<Result<WatchResponse, Status>>;
 
     async fn watch(
         &self,
         incoming: Incoming<Streaming<WatchRequest>>,
-    ) -> Answer<Self::WatchStream> {
+    ) -> GrpcResult<Self::WatchStream> {
         let credentials = self.credentials(&incoming)?;
         let opened = self.handle.open_stream(credentials);
         let (requests, items) = opened.map_err(status::of)?;
         let rpcs = self.handle.instruments().rpcs().clone();
-        let within = Context::current();
-        tokio::spawn(forward(incoming.into_inner(), requests, rpcs, within));
-        Ok(Instead::answer(StreamBody::new(items)))
+        let trace_context = Context::current();
+        tokio::spawn(forward(
+            incoming.into_inner(),
+            requests,
+            rpcs,
+            trace_context,
+        ));
+        Ok(BodyOverride::streaming(StreamBody::new(items)))
     }
 }
 
@@ -40,14 +45,14 @@ impl Watch for Api {
 async fn forward(
     mut inbound: Streaming<WatchRequest>,
     requests: StreamRequests,
-    rpcs: Rpcs,
-    within: Context,
+    rpcs: RpcMetrics,
+    trace_context: Context,
 ) {
     loop {
         match inbound.message().await {
             Ok(Some(request)) => {
                 if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-                    trace::watch(&within, create);
+                    trace::watch(&trace_context, create);
                 }
                 requests.send(request);
             }
@@ -56,8 +61,8 @@ async fn forward(
                 return requests.fail(status::of(ApiError::WatchCanceled));
             }
             Err(error) => {
-                rpcs.on_broken_stream("watch");
-                return requests.fail(status::of_inbound(&error));
+                rpcs.on_stream_failure("watch");
+                return requests.fail(status::from_request_error(&error));
             }
         }
         // Yield after each request, so that a fast client cannot fill the event queue.

@@ -14,14 +14,14 @@ const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, 
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 
 /// Returns the error page for a request whose host is not on the list.
-pub fn refusal<B>(limits: &ApiLimits, request: &Request<B>) -> Option<Page> {
-    let given = request.headers().get(header::HOST);
-    let given = match (request.uri().authority(), given) {
+pub fn reject_host<B>(limits: &ApiLimits, request: &Request<B>) -> Option<Page> {
+    let provided = request.headers().get(header::HOST);
+    let provided = match (request.uri().authority(), provided) {
         (Some(authority), _) => authority.as_str(),
         (None, Some(host)) => host.to_str().unwrap_or_default(),
         (None, None) => "",
     };
-    let host = host_of(given);
+    let host = strip_port(provided);
     if allows(&limits.host_whitelist, host) {
         return None;
     }
@@ -40,7 +40,7 @@ pub fn refusal<B>(limits: &ApiLimits, request: &Request<B>) -> Option<Page> {
 }
 
 /// Returns the value of `Access-Control-Allow-Origin` if the origin of the request is allowed.
-pub fn welcome(limits: &ApiLimits, headers: &HeaderMap) -> Option<HeaderValue> {
+pub fn allowed_origin(limits: &ApiLimits, headers: &HeaderMap) -> Option<HeaderValue> {
     if allows(&limits.cors, ANY_HOST_OR_ORIGIN) {
         return Some(HeaderValue::from_static(ANY_HOST_OR_ORIGIN));
     }
@@ -49,7 +49,7 @@ pub fn welcome(limits: &ApiLimits, headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Adds the CORS headers for an allowed origin.
-pub fn tell(origin: HeaderValue, headers: &mut HeaderMap) {
+pub fn add_cors_headers(origin: HeaderValue, headers: &mut HeaderMap) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HEADERS);
@@ -63,9 +63,9 @@ fn allows(list: &[String], name: &str) -> bool {
 }
 
 /// Returns the host without its port.
-fn host_of(given: &str) -> &str {
-    let end = given.rfind(':').unwrap_or(given.len());
-    let host = &given[..end];
+fn strip_port(provided: &str) -> &str {
+    let end = provided.rfind(':').unwrap_or(provided.len());
+    let host = &provided[..end];
     if let Some(inner) = host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
@@ -73,7 +73,7 @@ fn host_of(given: &str) -> &str {
         return inner;
     }
     // Several colons without brackets mean an IPv6 address without a port.
-    if host.contains(':') { given } else { host }
+    if host.contains(':') { provided } else { host }
 }
 
 #[cfg(test)]
@@ -92,31 +92,31 @@ mod tests {
     #[test]
     fn hosts_are_compared_without_their_port() {
         let limits = limits(&["a.example", "::1"], &["*"]);
-        let refused = |host: &str| {
+        let rejection = |host: &str| {
             let request = Request::builder().header("host", host).body(()).unwrap();
-            refusal(&limits, &request).is_some()
+            reject_host(&limits, &request).is_some()
         };
         for known in ["a.example", "a.example:2379", "[::1]:2379"] {
-            assert!(!refused(known), "{known}");
+            assert!(!rejection(known), "{known}");
         }
         for unknown in ["b.example", "a.example.b", "[::2]:2379", "", "*"] {
-            assert!(refused(unknown), "{unknown}");
+            assert!(rejection(unknown), "{unknown}");
         }
         let by_authority = Request::get("http://b.example/").body(()).unwrap();
-        assert!(refusal(&limits, &by_authority).is_some());
+        assert!(reject_host(&limits, &by_authority).is_some());
     }
 
     #[test]
     fn allowed_origins_are_returned_unchanged() {
         let mut headers = HeaderMap::new();
         assert_eq!(
-            welcome(&limits(&[], &["*", "http://a"]), &headers).unwrap(),
+            allowed_origin(&limits(&[], &["*", "http://a"]), &headers).unwrap(),
             "*"
         );
-        assert_eq!(welcome(&limits(&[], &["http://a"]), &headers), None);
+        assert_eq!(allowed_origin(&limits(&[], &["http://a"]), &headers), None);
         headers.insert("origin", HeaderValue::from_static("http://a"));
-        let found = welcome(&limits(&[], &["http://b", "http://a"]), &headers);
+        let found = allowed_origin(&limits(&[], &["http://b", "http://a"]), &headers);
         assert_eq!(found.unwrap(), "http://a");
-        assert_eq!(welcome(&limits(&[], &["http://b"]), &headers), None);
+        assert_eq!(allowed_origin(&limits(&[], &["http://b"]), &headers), None);
     }
 }

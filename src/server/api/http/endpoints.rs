@@ -6,24 +6,24 @@ use fated_core::kernel::{
     Credentials, Request, Response,
     redact::{REDACTED, redact, redact_url},
 };
-use http::{HeaderMap, HeaderValue, Method, Request as Incoming, StatusCode, header};
+use http::{HeaderMap, Method, Request as Incoming, StatusCode};
 use serde_json::json;
 
-use super::{Page, TEXT, health, packed, page, reject_method};
+use super::{Page, TEXT, gzip, health, page, reject_method};
 use crate::api::{Handle, metrics};
 
 /// Maximum time to wait for the core. After that, the page is sent without the core's data.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns an error page unless the method is GET.
-pub fn only_get<B>(incoming: &Incoming<B>) -> Option<Page> {
+pub fn reject_unless_get<B>(incoming: &Incoming<B>) -> Option<Page> {
     reject_method(&[Method::GET], incoming.method())
 }
 
 /// Serves `/version`: the versions of the server, the cluster and the storage.
 pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
-    if let Some(refused) = only_get(incoming) {
-        return refused;
+    if let Some(rejection) = reject_unless_get(incoming) {
+        return rejection;
     }
     let status = tokio::time::timeout(TIMEOUT, health::status(handle)).await;
     let decided = match status {
@@ -45,17 +45,17 @@ pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
 
 /// Serves `/metrics` for any method. If the core does not respond, only its own metrics are
 /// missing.
-pub async fn metrics(handle: &Handle, asked: &HeaderMap) -> Page {
+pub async fn metrics(handle: &Handle, request_headers: &HeaderMap) -> Page {
     let call = handle.call(Credentials::MEMBER, Request::Metrics);
     let core = match tokio::time::timeout(TIMEOUT, call).await {
         Ok(Ok(Response::Metrics(core))) => core,
         Ok(Ok(_)) | Ok(Err(_)) | Err(_) => Vec::new(),
     };
     let text = handle.instruments().text(&core);
-    match packed::accepts_gzip(asked) {
+    match gzip::accepts_gzip(request_headers) {
         true => {
             let page = page(StatusCode::OK, metrics::CONTENT_TYPE, String::new());
-            packed::fill(page, text).await
+            gzip::with_compressed_body(page, text).await
         }
         false => page(StatusCode::OK, metrics::CONTENT_TYPE, text),
     }
@@ -63,8 +63,8 @@ pub async fn metrics(handle: &Handle, asked: &HeaderMap) -> Page {
 
 /// Serves `/debug/vars`: the command line and the state of Raft.
 pub async fn variables<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
-    if let Some(refused) = only_get(incoming) {
-        return refused;
+    if let Some(rejection) = reject_unless_get(incoming) {
+        return rejection;
     }
     let arguments = std::env::args_os();
     let arguments = arguments.map(|argument| argument.to_string_lossy().into_owned());

@@ -34,10 +34,10 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Code, Extensions, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap};
 
 use super::{
-    json::{self, AnyCodec, Messages},
+    json::{self, DynamicCodec, MessageReader},
     paths,
 };
-use crate::api::{client::Client, grpc::Services, status};
+use crate::api::{client::Client, grpc::GrpcServices, status};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Prefix of headers that carry gRPC metadata, in requests and in responses.
@@ -46,48 +46,51 @@ const METADATA: &str = "grpc-metadata-";
 const JSON_FACTOR: usize = 2;
 
 /// Serves a request whose path begins with `/v3/`.
-pub async fn answer(services: Services, request: Request<Body>) -> Response<Body> {
-    let answer = call(services, request).await;
-    answer.unwrap_or_else(|status| refused(&status))
+pub async fn respond(services: GrpcServices, request: Request<Body>) -> Response<Body> {
+    let response = call(services, request).await;
+    response.unwrap_or_else(|status| error_response(&status))
 }
 
 /// Serves such a request, but returns an error that occurs before the response as a status.
-pub async fn call(services: Services, request: Request<Body>) -> Result<Response<Body>, Status> {
+pub async fn call(
+    services: GrpcServices,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
     let Some(method) = paths::find(request.uri().path()) else {
         return Err(Status::not_found("Not Found"));
     };
     if request.method() != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
-    let timeout = timeout_of(request.headers())?;
+    let timeout = parse_timeout(request.headers())?;
     let client = request.extensions().get::<Arc<Client>>();
     let client = client.map(|client| client.without_certificate());
-    let call = Call::new(services, method, timeout, (client, request.headers()));
+    let call = GatewayCall::new(services, method, timeout, (client, request.headers()));
     let limits = call.services.handle().limits();
     let bytes_max = JSON_FACTOR * (limits.request_bytes_max + limits::REQUEST_OVERHEAD_BYTES);
-    let messages = Messages::new(request.into_body(), call.method.input(), bytes_max);
+    let messages = MessageReader::new(request.into_body(), call.method.input(), bytes_max);
     match (
         call.method.is_client_streaming(),
         call.method.is_server_streaming(),
     ) {
         (true, _) => call.duplex(messages).await,
-        (false, true) => call.download(messages).await,
+        (false, true) => call.server_streaming(messages).await,
         (false, false) => call.unary(messages).await,
     }
 }
 
 /// One gRPC call made by the gateway.
-struct Call {
-    services: Services,
+struct GatewayCall {
+    services: GrpcServices,
     method: MethodDescriptor,
     timeout: Option<Duration>,
     metadata: MetadataMap,
     client: Arc<Client>,
 }
 
-impl Call {
+impl GatewayCall {
     fn new(
-        services: Services,
+        services: GrpcServices,
         method: MethodDescriptor,
         timeout: Option<Duration>,
         (client, headers): (Option<Client>, &HeaderMap),
@@ -101,13 +104,13 @@ impl Call {
         }
     }
 
-    async fn unary(self, mut messages: Messages) -> Result<Response<Body>, Status> {
-        let message = self.only(&mut messages).await?;
+    async fn unary(self, mut messages: MessageReader) -> Result<Response<Body>, Status> {
+        let message = self.single_message(&mut messages).await?;
         // As in etcd, bytes after the message are ignored.
         drop(messages);
         let (mut grpc, path, codec) = self.parts();
-        let answer = grpc.unary(self.request(message), path, codec).await?;
-        let (metadata, message, _) = answer.into_parts();
+        let reply = grpc.unary(self.request(message), path, codec).await?;
+        let (metadata, message, _) = reply.into_parts();
         let mut body = Vec::new();
         json::encode(&message, &mut body);
         let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
@@ -117,21 +120,21 @@ impl Call {
     }
 
     /// Makes a server-streaming call.
-    async fn download(self, mut messages: Messages) -> Result<Response<Body>, Status> {
-        let message = self.only(&mut messages).await?;
-        Ok(self.streamed(tokio_stream::once(message)).await)
+    async fn server_streaming(self, mut messages: MessageReader) -> Result<Response<Body>, Status> {
+        let message = self.single_message(&mut messages).await?;
+        Ok(self.stream_response(tokio_stream::once(message)).await)
     }
 
     /// Makes a bidirectional call. The client still receives responses after it has closed its
     /// sending side, or after it has sent an invalid message.
-    async fn duplex(self, mut messages: Messages) -> Result<Response<Body>, Status> {
+    async fn duplex(self, mut messages: MessageReader) -> Result<Response<Body>, Status> {
         // Wait for the first message before the response starts, so that an error in it can be
         // returned as a status.
         let first = match self.timeout {
             Some(limit) => timeout(limit, messages.next()).await,
             None => Ok(messages.next().await),
         };
-        let mut first = Some(first.unwrap_or_else(|_| Err(late()))?);
+        let mut first = Some(first.unwrap_or_else(|_| Err(deadline_exceeded()))?);
         let (sender, requests) = mpsc::channel(1);
         tokio::spawn(async move {
             loop {
@@ -148,33 +151,33 @@ impl Call {
                 }
             }
         });
-        Ok(self.streamed(ReceiverStream::new(requests)).await)
+        Ok(self.stream_response(ReceiverStream::new(requests)).await)
     }
 
-    async fn streamed(
+    async fn stream_response(
         self,
         requests: impl Stream<Item = DynamicMessage> + Send + 'static,
     ) -> Response<Body> {
         let (mut grpc, path, codec) = self.parts();
         let mut deadline = self.timeout.map(|timeout| Box::pin(sleep(timeout)));
-        let answer = grpc.streaming(self.request(requests), path, codec).await;
-        let (metadata, mut messages) = match answer {
-            Ok(answer) => {
-                let (metadata, messages, _) = answer.into_parts();
+        let reply = grpc.streaming(self.request(requests), path, codec).await;
+        let (metadata, mut messages) = match reply {
+            Ok(reply) => {
+                let (metadata, messages, _) = reply.into_parts();
                 (metadata, messages)
             }
-            Err(status) => return failed(&status),
+            Err(status) => return stream_error_response(&status),
         };
         // The status code of the response depends on whether the stream begins with an error.
         let first = tokio::select! {
             first = messages.message() => first,
-            () = passed(&mut deadline) => Err(late()),
+            () = wait_for_deadline(&mut deadline) => Err(deadline_exceeded()),
         };
         let first = match first {
             Ok(first) => first.map(|message| line(&message)),
-            Err(status) => return failed(&status),
+            Err(status) => return stream_error_response(&status),
         };
-        let lines = StreamBody::new(Lines {
+        let lines = StreamBody::new(JsonLines {
             first,
             messages: Some(messages),
             deadline,
@@ -186,7 +189,7 @@ impl Call {
     }
 
     /// Returns the only message of a request. An empty body is an empty message.
-    async fn only(&self, messages: &mut Messages) -> Result<DynamicMessage, Status> {
+    async fn single_message(&self, messages: &mut MessageReader) -> Result<DynamicMessage, Status> {
         let message = messages.next().await?;
         Ok(message.unwrap_or_else(|| DynamicMessage::new(self.method.input())))
     }
@@ -197,7 +200,7 @@ impl Call {
         tonic::Request::from_parts(self.metadata.clone(), extensions, message)
     }
 
-    fn parts(&self) -> (Grpc<LocalTransport>, PathAndQuery, AnyCodec) {
+    fn parts(&self) -> (Grpc<LocalTransport>, PathAndQuery, DynamicCodec) {
         let path = format!(
             "/{}/{}",
             self.method.parent_service().full_name(),
@@ -207,13 +210,13 @@ impl Call {
         let grpc = Grpc::new(LocalTransport(self.services.clone()))
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);
-        (grpc, path, AnyCodec(self.method.output()))
+        (grpc, path, DynamicCodec(self.method.output()))
     }
 }
 
 /// Transport that calls the gRPC services of this process directly.
 #[derive(Clone)]
-struct LocalTransport(Services);
+struct LocalTransport(GrpcServices);
 
 impl tower::Service<Request<Body>> for LocalTransport {
     type Response = Response<Body>;
@@ -231,14 +234,14 @@ impl tower::Service<Request<Body>> for LocalTransport {
 }
 
 /// Response body with one line of JSON for each message, and a last line for an error.
-struct Lines {
+struct JsonLines {
     first: Option<Bytes>,
     /// `None` after the end of the stream.
     messages: Option<Streaming<DynamicMessage>>,
     deadline: Deadline,
 }
 
-impl Stream for Lines {
+impl Stream for JsonLines {
     type Item = Result<Frame<Bytes>, Infallible>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -262,7 +265,7 @@ impl Stream for Lines {
                 }
                 // Dropping the stream cancels its call.
                 self.messages = None;
-                error_line(&late())
+                error_line(&deadline_exceeded())
             }
         };
         Poll::Ready(Some(Ok(Frame::data(line))))
@@ -272,25 +275,27 @@ impl Stream for Lines {
 /// Time at which a stream must end. `None` without a timeout.
 type Deadline = Option<Pin<Box<Sleep>>>;
 
-async fn passed(deadline: &mut Deadline) {
+async fn wait_for_deadline(deadline: &mut Deadline) {
     match deadline {
         Some(at) => at.as_mut().await,
         None => std::future::pending().await,
     }
 }
 
-fn late() -> Status {
+fn deadline_exceeded() -> Status {
     status::of(ApiError::DeadlineExceeded)
 }
 
 /// Returns the timeout set by the client.
-fn timeout_of(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
-    let Some(given) = headers.get("grpc-timeout") else {
+fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+    let Some(provided) = headers.get("grpc-timeout") else {
         return Ok(None);
     };
-    let text = String::from_utf8_lossy(given.as_bytes());
-    let refused = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
-    framing::grpc_timeout(headers).map(Some).ok_or_else(refused)
+    let text = String::from_utf8_lossy(provided.as_bytes());
+    let error_response = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
+    framing::grpc_timeout(headers)
+        .map(Some)
+        .ok_or_else(error_response)
 }
 
 fn line(message: &DynamicMessage) -> Bytes {
@@ -301,28 +306,28 @@ fn line(message: &DynamicMessage) -> Bytes {
 }
 
 fn error_line(status: &Status) -> Bytes {
-    let error = json!({ "error": told(status) });
+    let error = json!({ "error": status_json(status) });
     format!("{error}\n").into()
 }
 
 /// Converts a status to JSON. Empty fields are omitted, as in every message.
-pub fn told(status: &Status) -> serde_json::Value {
-    let mut told = json!({ "code": status.code() as i32 });
+pub fn status_json(status: &Status) -> serde_json::Value {
+    let mut status_json = json!({ "code": status.code() as i32 });
     if !status.message().is_empty() {
-        told["message"] = json!(status.message());
+        status_json["message"] = json!(status.message());
     }
-    told
+    status_json
 }
 
 /// Returns the response for a failed call.
-fn refused(status: &Status) -> Response<Body> {
-    let mut told = told(status);
+fn error_response(status: &Status) -> Response<Body> {
+    let mut status_json = status_json(status);
     // The gateways of etcd up to 3.5 return the text in this field, and their clients read it from
     // there.
-    if let Some(message) = told.get("message").cloned() {
-        told["error"] = message;
+    if let Some(message) = status_json.get("message").cloned() {
+        status_json["error"] = message;
     }
-    let mut response = whole(status, told.to_string().into());
+    let mut response = json_response(status, status_json.to_string().into());
     if status.code() == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(status.message())
     {
@@ -334,11 +339,11 @@ fn refused(status: &Status) -> Response<Body> {
 }
 
 /// Returns the response for a stream that failed before its first message.
-fn failed(status: &Status) -> Response<Body> {
-    whole(status, error_line(status))
+fn stream_error_response(status: &Status) -> Response<Body> {
+    json_response(status, error_line(status))
 }
 
-fn whole(status: &Status, body: Bytes) -> Response<Body> {
+fn json_response(status: &Status, body: Bytes) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(body)));
     *response.status_mut() = http_code(status.code());
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
@@ -370,7 +375,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA) {
-            Some(name) => HeaderName::try_from(name).ok().filter(is_free),
+            Some(name) => HeaderName::try_from(name).ok().filter(is_unreserved),
             None if *name == header::AUTHORIZATION || *name == "grpc-timeout" => Some(name.clone()),
             None => None,
         };
@@ -384,10 +389,10 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
 }
 
 /// Returns true if neither gRPC nor HTTP reserves the header name.
-fn is_free(name: &HeaderName) -> bool {
-    let taken = ["content-type", "te", "user-agent", "host", "connection"];
+fn is_unreserved(name: &HeaderName) -> bool {
+    let reserved = ["content-type", "te", "user-agent", "host", "connection"];
     let name = name.as_str();
-    !taken.contains(&name) && !name.starts_with("grpc-") && !name.ends_with("-bin")
+    !reserved.contains(&name) && !name.starts_with("grpc-") && !name.ends_with("-bin")
 }
 
 fn add_metadata_headers(metadata: MetadataMap, headers: &mut HeaderMap) {

@@ -12,8 +12,8 @@ use super::Page;
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
 /// Returns true if the client accepts gzip.
-pub fn accepts_gzip(asked: &HeaderMap) -> bool {
-    let values = asked.get_all(header::ACCEPT_ENCODING).iter();
+pub fn accepts_gzip(request_headers: &HeaderMap) -> bool {
+    let values = request_headers.get_all(header::ACCEPT_ENCODING).iter();
     let mut encodings = values
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','));
@@ -26,15 +26,15 @@ pub fn accepts_gzip(asked: &HeaderMap) -> bool {
 }
 
 /// Sets the compressed text as the body of a page. Compression runs on a blocking thread.
-pub async fn fill(mut page: Page, text: String) -> Page {
+pub async fn with_compressed_body(mut page: Page, text: String) -> Page {
     let packing = tokio::task::spawn_blocking(move || {
-        let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-        packed.write_all(text.as_bytes()).expect("memory takes all");
-        packed.finish().expect("memory takes all")
+        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+        gzip.write_all(text.as_bytes()).expect("memory takes all");
+        gzip.finish().expect("memory takes all")
     });
-    let packed = packing.await.expect("packing text never panics");
+    let gzip = packing.await.expect("packing text never panics");
     page.headers_mut().insert(header::CONTENT_ENCODING, GZIP);
-    *page.body_mut() = Full::new(Bytes::from(packed));
+    *page.body_mut() = Full::new(Bytes::from(gzip));
     page
 }
 
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn accept_encoding_determines_gzip() {
-        for (given, takes) in [
+        for (provided, takes) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.5, br", true),
             ("gzip;q=1.0", true),
@@ -60,9 +60,9 @@ mod tests {
             ("identity, x-gzip", false),
             ("", false),
         ] {
-            let value = HeaderValue::from_static(given);
+            let value = HeaderValue::from_static(provided);
             let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, value)]);
-            assert_eq!(accepts_gzip(&headers), takes, "{given}");
+            assert_eq!(accepts_gzip(&headers), takes, "{provided}");
         }
         assert!(!accepts_gzip(&HeaderMap::new()));
     }
@@ -71,12 +71,12 @@ mod tests {
     async fn compressed_pages_contain_the_same_text() {
         let text = "etcd_server_has_leader 1\n".repeat(1000);
         let page = page(StatusCode::OK, TEXT, String::new());
-        let page = fill(page, text.clone()).await;
+        let page = with_compressed_body(page, text.clone()).await;
         assert_eq!(page.headers()["content-encoding"], "gzip");
-        let packed = page.into_body().collect().await.unwrap().to_bytes();
-        assert!(packed.len() < text.len() / 20);
+        let gzip = page.into_body().collect().await.unwrap().to_bytes();
+        assert!(gzip.len() < text.len() / 20);
         let mut found = String::new();
-        GzDecoder::new(&packed[..])
+        GzDecoder::new(&gzip[..])
             .read_to_string(&mut found)
             .unwrap();
         assert_eq!(found, text);

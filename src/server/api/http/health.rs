@@ -11,10 +11,10 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, Request, Response};
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest, StatusRequest, StatusResponse};
-use http::{HeaderValue, Request as Incoming, StatusCode, header};
+use http::{Request as Incoming, StatusCode};
 use serde_json::json;
 
-use super::{Page, TEXT, endpoints::only_get, page, with_nosniff};
+use super::{Page, TEXT, endpoints::reject_unless_get, page, with_nosniff};
 use crate::api::Handle;
 
 /// Duration of a disk write after which `/livez` fails. Far above the latency of a slow disk, so
@@ -23,7 +23,7 @@ pub const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
 /// A health check that can be requested by name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Check {
+enum HealthCheck {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
@@ -31,15 +31,15 @@ enum Check {
     WritePath,
 }
 
-const LIVEZ: &[Check] = &[Check::SerializableRead, Check::WritePath];
-const READYZ: &[Check] = &[
-    Check::DataCorruption,
-    Check::SerializableRead,
-    Check::LinearizableRead,
-    Check::NonLearner,
+const LIVEZ: &[HealthCheck] = &[HealthCheck::SerializableRead, HealthCheck::WritePath];
+const READYZ: &[HealthCheck] = &[
+    HealthCheck::DataCorruption,
+    HealthCheck::SerializableRead,
+    HealthCheck::LinearizableRead,
+    HealthCheck::NonLearner,
 ];
 
-impl Check {
+impl HealthCheck {
     fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
@@ -76,12 +76,12 @@ impl Check {
 }
 
 /// Serves a health check. Returns `None` for any other path.
-pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Option<Page> {
+pub async fn respond<B>(handle: &Handle, incoming: &Incoming<B>) -> Option<Page> {
     let path = incoming.uri().path();
     let query = Query(incoming.uri().query().unwrap_or_default());
     if path == "/health" {
-        return Some(match only_get(incoming) {
-            Some(refused) => refused,
+        return Some(match reject_unless_get(incoming) {
+            Some(rejection) => rejection,
             None => health(handle, query).await,
         });
     }
@@ -92,7 +92,7 @@ pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Option<Page> 
     } else {
         return None;
     };
-    let chosen: Vec<Check> = match rest.strip_prefix('/') {
+    let selected: Vec<HealthCheck> = match rest.strip_prefix('/') {
         None if rest.is_empty() => {
             let excluded = query.all("exclude");
             let kept = checks
@@ -106,36 +106,41 @@ pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Option<Page> 
             vec![*named?]
         }
     };
-    Some(match only_get(incoming) {
-        Some(refused) => refused,
-        None => run(handle, kind, &chosen, query).await,
+    Some(match reject_unless_get(incoming) {
+        Some(rejection) => rejection,
+        None => run(handle, kind, &selected, query).await,
     })
 }
 
 /// Runs the checks one after the other and reports the result of each.
-async fn run(handle: &Handle, kind: &'static str, checks: &[Check], query: Query<'_>) -> Page {
+async fn run(
+    handle: &Handle,
+    kind: &'static str,
+    checks: &[HealthCheck],
+    query: Query<'_>,
+) -> Page {
     let mut message = String::new();
-    let mut well = true;
+    let mut healthy = true;
     for check in checks {
-        let result = within(handle, check.run(handle)).await;
+        let result = with_timeout(handle, check.run(handle)).await;
         handle
             .instruments()
             .health()
-            .checked(kind, check.name(), result.is_ok());
+            .record_check(kind, check.name(), result.is_ok());
         match result {
             Ok(()) => message.push_str(&format!("[+]{} ok\n", check.name())),
             Err(reason) => {
-                well = false;
+                healthy = false;
                 message.push_str(&format!("[-]{} failed: {reason}\n", check.name()));
             }
         }
     }
-    let body = match (well, query.has("verbose")) {
+    let body = match (healthy, query.has("verbose")) {
         (false, _) => format!("{message}\n"),
         (true, true) => format!("{message}ok\n"),
         (true, false) => "ok\n".to_owned(),
     };
-    let code = match well {
+    let code = match healthy {
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
@@ -143,7 +148,7 @@ async fn run(handle: &Handle, kind: &'static str, checks: &[Check], query: Query
 }
 
 async fn health(handle: &Handle, query: Query<'_>) -> Page {
-    let probe = within(handle, probe(handle, query)).await;
+    let probe = with_timeout(handle, probe(handle, query)).await;
     let metrics = handle.instruments().health();
     match probe {
         Ok(()) => {
@@ -180,7 +185,7 @@ async fn probe(handle: &Handle, query: Query<'_>) -> Result<(), String> {
 }
 
 /// Runs a check with a timeout.
-async fn within<F>(handle: &Handle, check: F) -> Result<(), String>
+async fn with_timeout<F>(handle: &Handle, check: F) -> Result<(), String>
 where
     F: Future<Output = Result<(), String>>,
 {

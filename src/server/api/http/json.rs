@@ -1,12 +1,12 @@
 //! Converts messages from and to JSON by their descriptors, with the rules of etcd's gateway.
 //!
-//! `charset` converts the input to UTF-8, `text` parses JSON, and `message` converts it to a
+//! `charset` converts the input to UTF-8, `parser` parses JSON, and `message` converts it to a
 //! message. Invariants: the number of unparsed bytes is bounded. Every input results in a message
 //! or in an error status.
 
 mod charset;
 mod message;
-mod text;
+mod parser;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -18,10 +18,10 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use self::{charset::Charset, text::Fault};
+use self::{charset::Transcoder, parser::ParseError};
 
 /// Error text for an incomplete message.
-const CUT: &str = "unexpected EOF";
+const UNEXPECTED_EOF: &str = "unexpected EOF";
 
 /// Appends a message as JSON, with the field names of the `.proto` files and without empty fields.
 pub fn encode(message: &DynamicMessage, into: &mut Vec<u8>) {
@@ -36,24 +36,24 @@ pub fn encode(message: &DynamicMessage, into: &mut Vec<u8>) {
 fn decode(
     text: &[u8],
     descriptor: &MessageDescriptor,
-    place: Place,
+    position: TextPosition,
 ) -> Result<DynamicMessage, Status> {
     let read = match std::str::from_utf8(text) {
         Ok(text) => message::read(text, descriptor),
-        Err(error) => Err(Fault {
-            at: error.valid_up_to(),
+        Err(error) => Err(ParseError {
+            offset: error.valid_up_to(),
             cause: "invalid UTF-8".to_owned(),
             is_syntax: true,
         }),
     };
-    read.map_err(|fault| told(&fault, place.behind(&text[..fault.at])))
+    read.map_err(|error| to_status(&error, position.advance(&text[..error.offset])))
 }
 
 /// Returns the status for a parse error, with its line and column.
-fn told(fault: &Fault, Place { line, column }: Place) -> Status {
-    let cause = &fault.cause;
-    Status::invalid_argument(match fault.is_syntax {
-        _ if cause == CUT => CUT.to_owned(),
+fn to_status(error: &ParseError, TextPosition { line, column }: TextPosition) -> Status {
+    let cause = &error.cause;
+    Status::invalid_argument(match error.is_syntax {
+        _ if cause == UNEXPECTED_EOF => UNEXPECTED_EOF.to_owned(),
         true => format!("proto: syntax error (line {line}:{column}): {cause}"),
         false => format!("proto: (line {line}:{column}): {cause}"),
     })
@@ -61,16 +61,16 @@ fn told(fault: &Fault, Place { line, column }: Place) -> Status {
 
 /// Position in a text. Lines and columns start at 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Place {
+struct TextPosition {
     line: usize,
     column: usize,
 }
 
-impl Place {
+impl TextPosition {
     const START: Self = Self { line: 1, column: 1 };
 
     /// Returns the position after `text`, which begins at this position.
-    fn behind(self, text: &[u8]) -> Self {
+    fn advance(self, text: &[u8]) -> Self {
         match text.iter().rposition(|byte| *byte == b'\n') {
             None => Self {
                 column: self.column + text.len(),
@@ -85,22 +85,22 @@ impl Place {
 }
 
 /// Reads consecutive JSON messages from a request body.
-pub struct Messages {
+pub struct MessageReader {
     body: Body,
-    charset: Charset,
-    cut: Cut,
+    charset: Transcoder,
+    splitter: ObjectSplitter,
     descriptor: MessageDescriptor,
     bytes_max: usize,
     ended: bool,
 }
 
-impl Messages {
+impl MessageReader {
     /// Creates a reader for messages of this type with at most `bytes_max` bytes each.
     pub fn new(body: Body, descriptor: MessageDescriptor, bytes_max: usize) -> Self {
         Self {
             body,
-            charset: Charset::default(),
-            cut: Cut::default(),
+            charset: Transcoder::default(),
+            splitter: ObjectSplitter::default(),
             descriptor,
             bytes_max,
             ended: false,
@@ -110,35 +110,39 @@ impl Messages {
     /// Returns the next message, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<DynamicMessage>, Status> {
         loop {
-            if let Some((text, place)) = self.cut.object()? {
-                return decode(&text, &self.descriptor, place).map(Some);
+            if let Some((text, position)) = self.splitter.object()? {
+                return decode(&text, &self.descriptor, position).map(Some);
             }
-            let waiting = self.cut.held.len();
-            if waiting > self.bytes_max {
+            let buffered = self.splitter.buffer.len();
+            if buffered > self.bytes_max {
                 let limit = self.bytes_max;
                 let text =
-                    format!("grpc: received message larger than max ({waiting} vs. {limit})");
+                    format!("grpc: received message larger than max ({buffered} vs. {limit})");
                 return Err(Status::resource_exhausted(text));
             }
             if self.ended {
-                return match waiting {
+                return match buffered {
                     0 => Ok(None),
                     // `decode` finds the specific error, for example an unterminated string.
-                    _ => Err(decode(&self.cut.held, &self.descriptor, self.cut.place)
-                        .err()
-                        .unwrap_or_else(|| Status::invalid_argument(CUT))),
+                    _ => Err(decode(
+                        &self.splitter.buffer,
+                        &self.descriptor,
+                        self.splitter.position,
+                    )
+                    .err()
+                    .unwrap_or_else(|| Status::invalid_argument(UNEXPECTED_EOF))),
                 };
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
-                        self.charset.take(&data, &mut self.cut.held);
+                        self.charset.push(&data, &mut self.splitter.buffer);
                     }
                 }
                 Some(Err(error)) => return Err(Status::invalid_argument(error.to_string())),
                 None => {
                     self.ended = true;
-                    self.charset.end(&mut self.cut.held);
+                    self.charset.end(&mut self.splitter.buffer);
                 }
             }
         }
@@ -147,24 +151,24 @@ impl Messages {
 
 /// Splits a text that arrives in pieces into JSON objects. Scans each byte once.
 #[derive(Debug)]
-struct Cut {
-    held: BytesMut,
-    /// Position of the first byte in `held`.
-    place: Place,
-    /// Number of bytes in `held` that are already scanned.
-    seen: usize,
+struct ObjectSplitter {
+    buffer: BytesMut,
+    /// Position of the first byte in `buffer`.
+    position: TextPosition,
+    /// Number of bytes in `buffer` that are already scanned.
+    scanned: usize,
     /// Number of open braces and brackets.
     depth: usize,
     in_string: bool,
     escaped: bool,
 }
 
-impl Default for Cut {
+impl Default for ObjectSplitter {
     fn default() -> Self {
         Self {
-            held: BytesMut::new(),
-            place: Place::START,
-            seen: 0,
+            buffer: BytesMut::new(),
+            position: TextPosition::START,
+            scanned: 0,
             depth: 0,
             in_string: false,
             escaped: false,
@@ -172,49 +176,49 @@ impl Default for Cut {
     }
 }
 
-impl Cut {
+impl ObjectSplitter {
     /// Returns the next complete object and its position.
-    fn object(&mut self) -> Result<Option<(Bytes, Place)>, Status> {
+    fn object(&mut self) -> Result<Option<(Bytes, TextPosition)>, Status> {
         if self.depth == 0 {
             let blank = |byte: &&u8| b" \t\r\n".contains(byte);
-            let blanks = self.held.iter().take_while(blank).count();
+            let blanks = self.buffer.iter().take_while(blank).count();
             self.take(blanks);
-            if !matches!(self.held.first(), None | Some(b'{')) {
+            if !matches!(self.buffer.first(), None | Some(b'{')) {
                 return Err(self.invalid_object_start());
             }
         }
-        while let Some(byte) = self.held.get(self.seen) {
-            self.seen += 1;
-            self.look(*byte);
+        while let Some(byte) = self.buffer.get(self.scanned) {
+            self.scanned += 1;
+            self.scan_byte(*byte);
             if self.depth == 0 {
-                let place = self.place;
-                let text = self.take(self.seen);
-                self.seen = 0;
-                return Ok(Some((text, place)));
+                let position = self.position;
+                let text = self.take(self.scanned);
+                self.scanned = 0;
+                return Ok(Some((text, position)));
             }
         }
         Ok(None)
     }
 
     fn take(&mut self, bytes: usize) -> Bytes {
-        let text = self.held.split_to(bytes).freeze();
-        self.place = self.place.behind(&text);
+        let text = self.buffer.split_to(bytes).freeze();
+        self.position = self.position.advance(&text);
         text
     }
 
     /// Returns the error for bytes that do not begin an object.
     fn invalid_object_start(&self) -> Status {
-        let begun = &self.held[..self.held.len().min(4)];
-        let found = String::from_utf8_lossy(begun).chars().next();
+        let head = &self.buffer[..self.buffer.len().min(4)];
+        let found = String::from_utf8_lossy(head).chars().next();
         let found = found.expect("something stands here");
         let text = format!("invalid character {found:?} looking for beginning of value");
-        Status::invalid_argument(match self.place {
-            Place::START => text,
-            Place { line, column } => format!("{text} (line {line}:{column})"),
+        Status::invalid_argument(match self.position {
+            TextPosition::START => text,
+            TextPosition { line, column } => format!("{text} (line {line}:{column})"),
         })
     }
 
-    fn look(&mut self, byte: u8) {
+    fn scan_byte(&mut self, byte: u8) {
         if self.in_string {
             match byte {
                 _ if self.escaped => self.escaped = false,
@@ -236,9 +240,9 @@ impl Cut {
 
 /// gRPC codec for messages of any type.
 #[derive(Clone, Debug)]
-pub struct AnyCodec(pub MessageDescriptor);
+pub struct DynamicCodec(pub MessageDescriptor);
 
-impl Codec for AnyCodec {
+impl Codec for DynamicCodec {
     type Encode = DynamicMessage;
     type Decode = DynamicMessage;
     type Encoder = Self;
@@ -253,7 +257,7 @@ impl Codec for AnyCodec {
     }
 }
 
-impl Encoder for AnyCodec {
+impl Encoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -263,7 +267,7 @@ impl Encoder for AnyCodec {
     }
 }
 
-impl Decoder for AnyCodec {
+impl Decoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -290,7 +294,7 @@ mod tests {
     }
 
     fn round_trip(name: &str, text: &str) -> Result<String, Status> {
-        let message = decode(text.as_bytes(), &input(name), Place::START)?;
+        let message = decode(text.as_bytes(), &input(name), TextPosition::START)?;
         let mut out = Vec::new();
         encode(&message, &mut out);
         Ok(String::from_utf8(out).unwrap())
@@ -329,16 +333,16 @@ mod tests {
             r#"{"name":"a","password":{"hunter2":1}}"#,
         ] {
             for name in ["Authenticate", "UserAdd", "UserChangePassword"] {
-                let refused = round_trip(name, body).unwrap_err();
-                let text = refused.message();
+                let rejection = round_trip(name, body).unwrap_err();
+                let text = rejection.message();
                 let shows = ["hunter", "unter", "'h'", "777"]
                     .iter()
                     .any(|part| text.contains(part));
                 assert!(!shows, "{body}: {text}");
             }
         }
-        let refused = round_trip("UserAdd", r#"{"options":"hunter2"}"#).unwrap_err();
-        assert!(refused.message().ends_with("unexpected token ***"));
+        let rejection = round_trip("UserAdd", r#"{"options":"hunter2"}"#).unwrap_err();
+        assert!(rejection.message().ends_with("unexpected token ***"));
     }
 
     #[test]
@@ -372,8 +376,8 @@ mod tests {
             "[]",
             "{}{}",
         ] {
-            let refused = round_trip("Range", text).unwrap_err();
-            assert_eq!(refused.code(), Code::InvalidArgument, "{text}");
+            let rejection = round_trip("Range", text).unwrap_err();
+            assert_eq!(rejection.code(), Code::InvalidArgument, "{text}");
         }
         let two = r#"{"create_request":{},"cancel_request":{}}"#;
         assert!(round_trip("Watch", two).is_err());
@@ -387,7 +391,7 @@ mod tests {
     fn duplicate_or_invalid_fields_are_rejected() {
         let union = "oneof etcdserverpb.WatchRequest.request_union is already set";
         let targets = "VERSION, CREATE, MOD, VALUE, LEASE";
-        for (name, text, told) in [
+        for (name, text, expected) in [
             (
                 "Range",
                 "{\"key\":\"YQ==\",\n \"key\":\"Yg==\"}",
@@ -429,10 +433,10 @@ mod tests {
                     .to_owned(),
             ),
         ] {
-            let refused = round_trip(name, text).unwrap_err();
+            let rejection = round_trip(name, text).unwrap_err();
             assert_eq!(
-                (refused.code(), refused.message()),
-                (Code::InvalidArgument, &*told)
+                (rejection.code(), rejection.message()),
+                (Code::InvalidArgument, &*expected)
             );
         }
         // Unknown fields may be repeated, and members of a oneof may be null.
@@ -452,7 +456,7 @@ mod tests {
     async fn all(text: &'static [u8], bytes_max: usize) -> (Vec<String>, Result<(), Status>) {
         let body = Body::new(Full::new(Bytes::from_static(text)));
         let descriptor = input("LeaseKeepAlive");
-        let mut messages = Messages::new(body, descriptor, bytes_max);
+        let mut messages = MessageReader::new(body, descriptor, bytes_max);
         let mut read = Vec::new();
         loop {
             match messages.next().await {
@@ -532,8 +536,8 @@ mod tests {
         if own.is_empty() {
             return value;
         }
-        let given = std::mem::take(fields).into_iter().enumerate();
-        for (at, (_, inner)) in given {
+        let provided = std::mem::take(fields).into_iter().enumerate();
+        for (at, (_, inner)) in provided {
             let field = &own[at % own.len()];
             let inner = match field.kind() {
                 Kind::Message(message) => shaped(&message, inner),
@@ -565,12 +569,12 @@ mod tests {
                 let input = method.input();
                 for value in [value.clone(), shaped(&input, value.clone())] {
                     let text = value.to_string();
-                    let Ok(message) = decode(text.as_bytes(), &input, Place::START) else {
+                    let Ok(message) = decode(text.as_bytes(), &input, TextPosition::START) else {
                         continue;
                     };
                     let mut text = Vec::new();
                     encode(&message, &mut text);
-                    let again = decode(&text, &input, Place::START).unwrap();
+                    let again = decode(&text, &input, TextPosition::START).unwrap();
                     prop_assert_eq!(again.encode_to_vec(), message.encode_to_vec());
                 }
             }
@@ -581,21 +585,21 @@ mod tests {
     fn pieces_of_any_size_give_the_same_objects() {
         let text = br#"{"a":"\\","b":[1,{"c":"}"}]} {"d":"\"{"}"#;
         for size in 1..text.len() {
-            let mut cut = Cut::default();
+            let mut splitter = ObjectSplitter::default();
             let mut found = Vec::new();
             for piece in text.chunks(size) {
-                cut.held.extend_from_slice(piece);
-                while let Some(object) = cut.object().unwrap() {
+                splitter.buffer.extend_from_slice(piece);
+                while let Some(object) = splitter.object().unwrap() {
                     found.push(object);
                 }
             }
             assert_eq!(found.len(), 2, "pieces of {size}");
             assert_eq!(found[1].0, &br#"{"d":"\"{"}"#[..]);
-            let place = Place {
+            let position = TextPosition {
                 line: 1,
                 column: 30,
             };
-            assert_eq!(found[1].1, place, "pieces of {size}");
+            assert_eq!(found[1].1, position, "pieces of {size}");
         }
     }
 }

@@ -16,23 +16,23 @@ use crate::api::Handle;
 const BODY_BYTES_MAX: usize = 4096;
 
 /// Sets the level given by a `PUT` of `{"Level":"DEBUG"}`.
-pub async fn answer<B>(handle: &Handle, incoming: Request<B>) -> Page
+pub async fn respond<B>(handle: &Handle, incoming: Request<B>) -> Page
 where
     B: hyper::body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    if let Some(refused) = reject_method(&[Method::PUT], incoming.method()) {
-        return refused;
+    if let Some(rejection) = reject_method(&[Method::PUT], incoming.method()) {
+        return rejection;
     }
     let body = Limited::new(incoming.into_body(), BODY_BYTES_MAX);
     let Ok(body) = body.collect().await else {
-        return refusal("Invalid json body");
+        return bad_request("Invalid json body");
     };
-    let Some(word) = word(&body.to_bytes()) else {
-        return refusal("Invalid json body");
+    let Some(level_name) = level_name(&body.to_bytes()) else {
+        return bad_request("Invalid json body");
     };
-    let Some(level) = level(&word) else {
-        return refusal(&format!("Invalid log level {word}"));
+    let Some(level) = level(&level_name) else {
+        return bad_request(&format!("Invalid log level {level_name}"));
     };
     handle.set_log_level(level);
     let mut done = Response::new(Full::new(Bytes::new()));
@@ -42,25 +42,25 @@ where
 
 /// Returns the level named in the first JSON value. As in Go, the case of the field name is
 /// ignored, a missing field is empty, and bytes after the value are ignored.
-fn word(body: &[u8]) -> Option<String> {
+fn level_name(body: &[u8]) -> Option<String> {
     let mut values = serde_json::Deserializer::from_slice(body).into_iter::<Value>();
     let fields = match values.next()?.ok()? {
         Value::Object(fields) => fields,
         Value::Null => return Some(String::new()),
         Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => return None,
     };
-    let mut word = String::new();
+    let mut level_name = String::new();
     for (name, value) in fields {
         if name.eq_ignore_ascii_case("level") && !value.is_null() {
-            value.as_str()?.clone_into(&mut word);
+            value.as_str()?.clone_into(&mut level_name);
         }
     }
-    Some(word)
+    Some(level_name)
 }
 
 /// Parses the level names of etcd 3.4 and of `--log-level`.
-fn level(word: &str) -> Option<LogLevel> {
-    Some(match word.to_uppercase().as_str() {
+fn level(level_name: &str) -> Option<LogLevel> {
+    Some(match level_name.to_uppercase().as_str() {
         "CRITICAL" | "C" | "ERROR" | "0" | "E" | "DPANIC" | "PANIC" | "FATAL" => LogLevel::Error,
         "WARNING" | "1" | "W" | "WARN" => LogLevel::Warn,
         "NOTICE" | "2" | "N" | "INFO" | "3" | "I" => LogLevel::Info,
@@ -69,7 +69,7 @@ fn level(word: &str) -> Option<LogLevel> {
     })
 }
 
-fn refusal(reason: &str) -> Page {
+fn bad_request(reason: &str) -> Page {
     let body = json!({ "message": reason }).to_string();
     page(StatusCode::BAD_REQUEST, "application/json", body)
 }
@@ -93,7 +93,7 @@ mod tests {
             ("DEBUG", None),
         ];
         for (body, expected) in cases {
-            assert_eq!(word(body.as_bytes()).as_deref(), expected, "{body}");
+            assert_eq!(level_name(body.as_bytes()).as_deref(), expected, "{body}");
         }
         assert_eq!(level("debug"), Some(LogLevel::Debug));
         assert_eq!(level("Warning"), Some(LogLevel::Warn));

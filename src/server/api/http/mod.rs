@@ -5,12 +5,12 @@
 pub(crate) mod access;
 pub(crate) mod endpoints;
 pub(crate) mod gateway;
+mod gzip;
 pub(crate) mod health;
 pub(crate) mod json;
 pub(crate) mod level;
-mod packed;
 pub(crate) mod paths;
-mod proxied;
+mod proxy;
 pub(crate) mod redirect;
 pub(crate) mod router;
 mod ui;

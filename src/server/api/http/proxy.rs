@@ -8,7 +8,7 @@ use super::{Page, TEXT, endpoints, page};
 use crate::api::{Handle, behind::Behind, metrics};
 
 /// Serves a request to a proxy. Returns `None` for paths that members and proxies serve alike.
-pub(super) async fn answer(
+pub(super) async fn respond(
     handle: &Handle,
     behind: &dyn Behind,
     request: Request<()>,
@@ -22,8 +22,8 @@ pub(super) async fn answer(
             }
         }),
         "/proxy/metrics" => Some(endpoints::metrics(handle, request.headers()).await),
-        "/health" | "/proxy/health" => Some(match endpoints::only_get(&request) {
-            Some(refused) => refused,
+        "/health" | "/proxy/health" => Some(match endpoints::reject_unless_get(&request) {
+            Some(rejection) => rejection,
             None => health(handle).await,
         }),
         _ => None,

@@ -7,7 +7,7 @@ use super::{Page, page};
 
 /// Returns a redirect if the path of the request is not in canonical form. `trees` are paths that
 /// must end with a slash.
-pub fn of<B>(request: &Request<B>, trees: &[&str]) -> Option<Page> {
+pub fn to_canonical<B>(request: &Request<B>, trees: &[&str]) -> Option<Page> {
     let (method, uri) = (request.method(), request.uri());
     let mut path = clean(uri.path());
     if trees.contains(&path.as_str()) {
@@ -24,15 +24,18 @@ pub fn of<B>(request: &Request<B>, trees: &[&str]) -> Option<Page> {
     // This status preserves the method and the body.
     let status = StatusCode::TEMPORARY_REDIRECT;
     let body = match *method {
-        Method::GET => format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escaped(&path)),
+        Method::GET => format!(
+            "<a href=\"{}\">Temporary Redirect</a>.\n\n",
+            escape_html(&path)
+        ),
         _ => String::new(),
     };
-    let mut answer = page(status, "text/html; charset=utf-8", body);
+    let mut response = page(status, "text/html; charset=utf-8", body);
     if *method != Method::GET && *method != Method::HEAD {
-        answer.headers_mut().remove(header::CONTENT_TYPE);
+        response.headers_mut().remove(header::CONTENT_TYPE);
     }
-    answer.headers_mut().insert(header::LOCATION, location);
-    Some(answer)
+    response.headers_mut().insert(header::LOCATION, location);
+    Some(response)
 }
 
 /// Removes empty, `.` and `..` segments from a path. Keeps a trailing slash.
@@ -52,7 +55,7 @@ fn clean(path: &str) -> String {
     clean
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     let text = text.replace('>', "&gt;").replace('"', "&#34;");
     text.replace('\'', "&#39;")
@@ -66,11 +69,11 @@ mod tests {
     fn odd_paths_are_redirected_and_others_are_not() {
         let location = |method: Method, uri: &str| {
             let request = Request::builder().method(method).uri(uri).body(()).unwrap();
-            let answer = of(&request, &["/v3"])?;
-            assert_eq!(answer.status(), StatusCode::TEMPORARY_REDIRECT);
-            Some(answer.headers()["location"].to_str().unwrap().to_owned())
+            let response = to_canonical(&request, &["/v3"])?;
+            assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT);
+            Some(response.headers()["location"].to_str().unwrap().to_owned())
         };
-        for (given, meant) in [
+        for (provided, meant) in [
             ("//health", Some("/health")),
             (
                 "/health//?serializable=true&a=//b",
@@ -88,7 +91,11 @@ mod tests {
             ("/v3/kv/put?a=//b", None),
             ("/a..b/.c", None),
         ] {
-            assert_eq!(location(Method::POST, given).as_deref(), meant, "{given}");
+            assert_eq!(
+                location(Method::POST, provided).as_deref(),
+                meant,
+                "{provided}"
+            );
         }
         assert_eq!(location(Method::CONNECT, "//health"), None);
     }

@@ -5,101 +5,109 @@ use tokio::sync::watch;
 use tonic::body::Body;
 
 use super::{
-    Page, TEXT, access, endpoints, gateway, health, level, page, proxied, redirect, ui, v2,
-    websocket,
+    Page, TEXT, access, endpoints, gateway, health, level, page, proxy, redirect, ui, v2, websocket,
 };
-use crate::api::{Handle, grpc::Services};
+use crate::api::{Handle, grpc::GrpcServices};
 
 /// Path prefix of the gateway in etcd 3.3.
 const BETA: &str = "/v3beta/";
 
 /// Serves a request that is not gRPC. The host is checked only without TLS, because an attacker's
 /// host name has no valid certificate for this server.
-pub async fn answer(
-    services: Services,
+pub async fn respond(
+    services: GrpcServices,
     mut request: Request<Body>,
     is_secure: bool,
     stop: watch::Receiver<bool>,
 ) -> Response<Body> {
-    if !is_secure && let Some(refusal) = access::refusal(services.handle().limits(), &request) {
-        return whole(refusal);
+    if !is_secure && let Some(refusal) = access::reject_host(services.handle().limits(), &request) {
+        return into_response(refusal);
     }
-    let welcome = access::welcome(services.handle().limits(), request.headers());
-    if let Some(below) = request.uri().path().strip_prefix(BETA) {
-        *request.uri_mut() = v3_uri(below, request.uri());
+    let allowed_origin = access::allowed_origin(services.handle().limits(), request.headers());
+    if let Some(suffix) = request.uri().path().strip_prefix(BETA) {
+        *request.uri_mut() = v3_uri(suffix, request.uri());
     }
     let mut response = match *request.method() {
         Method::OPTIONS => Response::new(Body::empty()),
-        _ => mounted(services, request, stop).await,
+        _ => route(services, request, stop).await,
     };
-    if let Some(origin) = welcome {
-        access::tell(origin, response.headers_mut());
+    if let Some(origin) = allowed_origin {
+        access::add_cors_headers(origin, response.headers_mut());
     }
     response
 }
 
-async fn mounted(
-    services: Services,
+async fn route(
+    services: GrpcServices,
     request: Request<Body>,
     stop: watch::Receiver<bool>,
 ) -> Response<Body> {
     if let Some(members) = services.handle().behind()
-        && let Some(page) = proxied::answer(services.handle(), &**members, outline(&request)).await
+        && let Some(page) =
+            proxy::respond(services.handle(), &**members, clone_head(&request)).await
     {
-        return whole(page);
+        return into_response(page);
     }
     let path = request.uri().path();
     let gateway = services.handle().limits().gateway;
-    if let Some(elsewhere) = redirect::of(&request, if gateway { &["/v3"] } else { &[] }) {
-        return whole(elsewhere);
+    if let Some(redirection) =
+        redirect::to_canonical(&request, if gateway { &["/v3"] } else { &[] })
+    {
+        return into_response(redirection);
     }
     match path {
-        "/version" => whole(endpoints::version(services.handle(), &bare(request)).await),
-        "/debug/vars" => whole(endpoints::variables(services.handle(), &bare(request)).await),
-        "/config/local/log" => whole(level::answer(services.handle(), request).await),
-        _ if services.handle().limits().ui && ui::is_asked(path) => {
-            whole(ui::answer(services.handle(), &bare(request)).await)
+        "/version" => {
+            into_response(endpoints::version(services.handle(), &without_body(request)).await)
         }
-        _ if gateway && path.starts_with("/v3/") => match websocket::is_asked(request.headers()) {
-            true => websocket::upgrade(services, request, stop),
-            false => gateway::answer(services, request).await,
-        },
+        "/debug/vars" => {
+            into_response(endpoints::variables(services.handle(), &without_body(request)).await)
+        }
+        "/config/local/log" => into_response(level::respond(services.handle(), request).await),
+        _ if services.handle().limits().ui && ui::is_ui_path(path) => {
+            into_response(ui::respond(services.handle(), &without_body(request)).await)
+        }
+        _ if gateway && path.starts_with("/v3/") => {
+            match websocket::is_upgrade(request.headers()) {
+                true => websocket::upgrade(services, request, stop),
+                false => gateway::respond(services, request).await,
+            }
+        }
         _ if services.handle().limits().v2 && path.starts_with("/v2/") => {
-            v2::answer(services, request).await
+            v2::respond(services, request).await
         }
         _ => metrics(services.handle(), request).await,
     }
 }
 
 /// Drops the body of a request.
-fn bare(request: Request<Body>) -> Request<()> {
+fn without_body(request: Request<Body>) -> Request<()> {
     request.map(drop)
 }
 
 /// Copies the method, the URI and the headers of a request.
-fn outline<B>(request: &Request<B>) -> Request<()> {
-    let mut outline = Request::new(());
-    *outline.method_mut() = request.method().clone();
-    *outline.uri_mut() = request.uri().clone();
-    *outline.headers_mut() = request.headers().clone();
-    outline
+fn clone_head<B>(request: &Request<B>) -> Request<()> {
+    let mut clone_head = Request::new(());
+    *clone_head.method_mut() = request.method().clone();
+    *clone_head.uri_mut() = request.uri().clone();
+    *clone_head.headers_mut() = request.headers().clone();
+    clone_head
 }
 
 /// Serves the paths that are also available on the metrics URLs.
 pub async fn metrics(handle: &Handle, request: Request<Body>) -> Response<Body> {
-    let request = bare(request);
+    let request = without_body(request);
     if let Some(members) = handle.behind()
-        && let Some(page) = proxied::answer(handle, &**members, outline(&request)).await
+        && let Some(page) = proxy::respond(handle, &**members, clone_head(&request)).await
     {
-        return whole(page);
+        return into_response(page);
     }
-    if let Some(elsewhere) = redirect::of(&request, &[]) {
-        return whole(elsewhere);
+    if let Some(redirection) = redirect::to_canonical(&request, &[]) {
+        return into_response(redirection);
     }
-    whole(match request.uri().path() {
+    into_response(match request.uri().path() {
         "/metrics" => endpoints::metrics(handle, request.headers()).await,
         _ => {
-            let health = health::answer(handle, &request).await;
+            let health = health::respond(handle, &request).await;
             health.unwrap_or_else(not_found)
         }
     })
@@ -114,8 +122,8 @@ pub fn not_found() -> Page {
     )
 }
 
-fn v3_uri(below: &str, uri: &Uri) -> Uri {
-    let mut path = format!("/v3/{below}");
+fn v3_uri(suffix: &str, uri: &Uri) -> Uri {
+    let mut path = format!("/v3/{suffix}");
     if let Some(query) = uri.query() {
         path.push('?');
         path.push_str(query);
@@ -124,6 +132,6 @@ fn v3_uri(below: &str, uri: &Uri) -> Uri {
     Uri::try_from(path).unwrap_or_default()
 }
 
-fn whole(page: Page) -> Response<Body> {
+fn into_response(page: Page) -> Response<Body> {
     page.map(Body::new)
 }

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue, Request as Incoming, StatusCode, Uri, header}
 use http_body_util::Full;
 use sha2::{Digest, Sha256};
 
-use super::{Page, TEXT, endpoints::only_get, page, router::not_found};
+use super::{Page, TEXT, endpoints::reject_unless_get, page, router::not_found};
 use crate::api::Handle;
 
 const INDEX: &str = "/ui";
@@ -53,15 +53,15 @@ const FILES: &[File] = &[
 ];
 
 /// Returns true if the path belongs to the page.
-pub fn is_asked(path: &str) -> bool {
+pub fn is_ui_path(path: &str) -> bool {
     path.strip_prefix(INDEX)
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Serves a path for which `is_asked` returns true.
-pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
-    if let Some(refused) = only_get(incoming) {
-        return refused;
+/// Serves a path for which `is_ui_path` returns true.
+pub async fn respond<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
+    if let Some(rejection) = reject_unless_get(incoming) {
+        return rejection;
     }
     if !handle.limits().gateway {
         let text = "The page shows what the JSON gateway answers, and that is switched off by \
@@ -71,7 +71,7 @@ pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
     match incoming.uri().path() {
         INDEX => {
             let policy = policy(&sources(&members(handle).await));
-            served(
+            file_response(
                 incoming.headers(),
                 ("text/html; charset=utf-8", HTML),
                 &policy,
@@ -79,14 +79,14 @@ pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
         }
         // The redirect is relative because a proxy may have removed a path prefix.
         "/ui/" => {
-            let mut elsewhere = page(StatusCode::TEMPORARY_REDIRECT, TEXT, String::new());
+            let mut redirect = page(StatusCode::TEMPORARY_REDIRECT, TEXT, String::new());
             let location = HeaderValue::from_static("../ui");
-            elsewhere.headers_mut().insert(header::LOCATION, location);
-            elsewhere
+            redirect.headers_mut().insert(header::LOCATION, location);
+            redirect
         }
         path => match FILES.iter().find(|(name, _, _)| *name == path) {
             Some((_, kind, text)) => {
-                served(incoming.headers(), (*kind, *text), "default-src 'none'")
+                file_response(incoming.headers(), (*kind, *text), "default-src 'none'")
             }
             None => not_found(),
         },
@@ -94,15 +94,19 @@ pub async fn answer<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
 }
 
 /// Returns a file, or status 304 if the browser has the current version.
-fn served(asked: &HeaderMap, (kind, text): (&'static str, &'static str), policy: &str) -> Page {
+fn file_response(
+    request_headers: &HeaderMap,
+    (kind, text): (&'static str, &'static str),
+    policy: &str,
+) -> Page {
     let tag = tag(text, policy);
     let mut page = page(StatusCode::OK, kind, String::new());
-    if knows(asked, &tag) {
+    if matches_etag(request_headers, &tag) {
         *page.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
         *page.body_mut() = Full::new(Bytes::from_static(text.as_bytes()));
     }
-    let told = [
+    let response_headers = [
         (header::CONTENT_SECURITY_POLICY, policy),
         (header::ETAG, tag.as_str()),
         // The files may change when the member is upgraded.
@@ -111,7 +115,7 @@ fn served(asked: &HeaderMap, (kind, text): (&'static str, &'static str), policy:
         (header::X_FRAME_OPTIONS, "DENY"),
         (header::REFERRER_POLICY, "no-referrer"),
     ];
-    for (name, value) in told {
+    for (name, value) in response_headers {
         let value = HeaderValue::from_str(value).expect("it is made of plain text");
         page.headers_mut().insert(name, value);
     }
@@ -128,8 +132,8 @@ fn tag(text: &str, policy: &str) -> String {
     tag + "\""
 }
 
-fn knows(asked: &HeaderMap, tag: &str) -> bool {
-    let known = asked.get_all(header::IF_NONE_MATCH).iter();
+fn matches_etag(request_headers: &HeaderMap, tag: &str) -> bool {
+    let known = request_headers.get_all(header::IF_NONE_MATCH).iter();
     let mut known = known
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','));
@@ -162,12 +166,12 @@ fn sources(members: &[Member]) -> String {
     let ports: BTreeSet<String> = urls
         .filter_map(|url| {
             let url: Uri = url.parse().ok()?;
-            let (scheme, usual) = match url.scheme_str()? {
+            let (scheme, default_port) = match url.scheme_str()? {
                 "https" => ("https", 443),
                 "http" => ("http", 80),
                 _ => return None,
             };
-            let port = url.port_u16().unwrap_or(usual);
+            let port = url.port_u16().unwrap_or(default_port);
             Some(format!(" {scheme}://*:{port}"))
         })
         .collect();

@@ -25,7 +25,7 @@ use tokio_tungstenite::{
 use tonic::body::Body;
 
 use super::{TEXT, gateway, page};
-use crate::api::grpc::Services;
+use crate::api::grpc::GrpcServices;
 
 const BEARER: &str = "Bearer";
 const VERSION: &str = "13";
@@ -35,7 +35,7 @@ const JSON_FACTOR: usize = 2;
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// Returns true if the client requests an upgrade to WebSocket.
-pub fn is_asked(headers: &HeaderMap) -> bool {
+pub fn is_upgrade(headers: &HeaderMap) -> bool {
     has_token(headers, &header::CONNECTION, "upgrade")
         && has_token(headers, &header::UPGRADE, "websocket")
 }
@@ -50,7 +50,7 @@ fn has_token(headers: &HeaderMap, name: &header::HeaderName, token: &str) -> boo
 
 /// Accepts an upgrade to WebSocket and serves the connection after the response is sent.
 pub fn upgrade<B>(
-    services: Services,
+    services: GrpcServices,
     mut request: Request<B>,
     stop: watch::Receiver<bool>,
 ) -> Response<Body>
@@ -58,12 +58,12 @@ where
     B: Send + 'static,
 {
     let Some(accept) = accept_key(&request) else {
-        let refused = page(StatusCode::BAD_REQUEST, TEXT, "Bad Request\n".to_owned());
-        let mut refused = refused.map(Body::new);
+        let rejection = page(StatusCode::BAD_REQUEST, TEXT, "Bad Request\n".to_owned());
+        let mut rejection = rejection.map(Body::new);
         let version = HeaderValue::from_static(VERSION);
-        let headers = refused.headers_mut();
+        let headers = rejection.headers_mut();
         headers.insert(header::SEC_WEBSOCKET_VERSION, version);
-        return refused;
+        return rejection;
     };
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -85,7 +85,7 @@ where
         let config = WebSocketConfig::default().max_message_size(Some(JSON_FACTOR * bytes_max));
         let socket = TokioIo::new(upgraded);
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-        converse(services, socket, uri, token, stop).await;
+        serve_socket(services, socket, uri, token, stop).await;
     });
     response
 }
@@ -121,15 +121,15 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Serves one call of the gateway over a WebSocket connection.
-async fn converse(
-    services: Services,
+async fn serve_socket(
+    services: GrpcServices,
     mut socket: Socket,
     uri: Uri,
     token: Option<HeaderValue>,
     mut stop: watch::Receiver<bool>,
 ) {
     let (sender, pieces) = mpsc::channel(1);
-    let (lines, mut answers) = mpsc::channel(1);
+    let (lines, mut responses) = mpsc::channel(1);
     let mut calling = pin!(call(services, uri, token, pieces, lines));
     let mut running = true;
     let mut piece: Option<Bytes> = None;
@@ -149,7 +149,7 @@ async fn converse(
                 Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return,
             },
-            line = answers.recv() => match line {
+            line = responses.recv() => match line {
                 Some(line) => {
                     if socket.send(Message::Text(line)).await.is_err() {
                         return;
@@ -171,7 +171,7 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 
 /// Makes the call and forwards the lines of the response.
 async fn call(
-    services: Services,
+    services: GrpcServices,
     uri: Uri,
     token: Option<HeaderValue>,
     pieces: mpsc::Receiver<Bytes>,
@@ -186,26 +186,26 @@ async fn call(
         request.headers_mut().insert(header::AUTHORIZATION, token);
     }
     let mut body = match gateway::call(services, request).await {
-        Ok(answer) => answer.into_body(),
+        Ok(response) => response.into_body(),
         Err(status) => {
-            send(&lines, gateway::told(&status).to_string().into()).await;
+            send(&lines, gateway::status_json(&status).to_string().into()).await;
             return;
         }
     };
-    let mut held = BytesMut::new();
+    let mut buffer = BytesMut::new();
     while let Some(Ok(frame)) = body.frame().await {
         if let Ok(data) = frame.into_data() {
-            held.extend_from_slice(&data);
+            buffer.extend_from_slice(&data);
         }
-        while let Some(end) = held.iter().position(|byte| *byte == b'\n') {
-            let line = held.split_to(end + 1).freeze();
+        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            let line = buffer.split_to(end + 1).freeze();
             if !send(&lines, line.slice(..end)).await {
                 return;
             }
         }
     }
-    if !held.is_empty() {
-        send(&lines, held.freeze()).await;
+    if !buffer.is_empty() {
+        send(&lines, buffer.freeze()).await;
     }
 }
 

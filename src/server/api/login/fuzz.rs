@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
 
-use super::{Logins, Signer};
+use super::{Authenticator, Signer};
 use crate::api::client::Client;
 
 /// Verifies a signed token whose header and claims are the two lines of the input, and uses the
@@ -12,14 +12,14 @@ use crate::api::client::Client;
 pub fn token(bytes: &[u8]) {
     thread_local! {
         static SIGNER: Signer = signer();
-        static LOGINS: Logins =
-            Logins::new(4, Duration::from_secs(300)).signed_by(Some(signer().into()));
+        static LOGINS: Authenticator =
+            Authenticator::new(4, Duration::from_secs(300)).with_signer(Some(signer().into()));
     }
     let parts = bytes.splitn(2, |byte| *byte == b'\n');
     if let [header, claims] = parts.collect::<Vec<_>>()[..] {
         SIGNER.with(|signer| {
             signer
-                .seal(header, claims)
+                .encode_signed(header, claims)
                 .map(|token| signer.identity(&token))
                 .ok()
         });

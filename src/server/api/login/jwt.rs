@@ -19,17 +19,17 @@ use fated_core::kernel::Identity;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use self::keys::{Keys, Method};
+use self::keys::{SigningKeys, SigningMethod};
 
 /// Maximum number of verified tokens in the cache.
-const REMEMBERED_MAX: usize = 10_000;
+const CACHE_ENTRIES_MAX: usize = 10_000;
 
 /// Creates and verifies signed tokens.
 #[derive(Debug)]
 pub struct Signer {
     /// Signing method as named in token headers.
     name: String,
-    keys: Keys,
+    keys: SigningKeys,
     time_to_live: Duration,
     verified: Mutex<BTreeMap<[u8; 32], Claims>>,
 }
@@ -67,7 +67,7 @@ impl Signer {
         public: Option<&[u8]>,
         time_to_live: Duration,
     ) -> Result<Self, String> {
-        let known = Method::of(method).ok_or_else(|| {
+        let known = SigningMethod::from_name(method).ok_or_else(|| {
             format!(
                 "there is no signing method {method:?}; there are RS256, PS256, ES256 and HS256, \
                  each with 384 and 512 too, and EdDSA"
@@ -75,7 +75,7 @@ impl Signer {
         })?;
         Ok(Self {
             name: method.to_owned(),
-            keys: Keys::read(known, private, public)?,
+            keys: SigningKeys::read(known, private, public)?,
             time_to_live,
             verified: Mutex::default(),
         })
@@ -87,11 +87,15 @@ impl Signer {
         let header = json!({ "alg": self.name, "typ": "JWT" });
         // Some JWT libraries accept only whole seconds.
         let claims = json!({ "username": user, "revision": revision, "exp": until as u64 });
-        self.seal(header.to_string().as_bytes(), claims.to_string().as_bytes())
+        self.encode_signed(header.to_string().as_bytes(), claims.to_string().as_bytes())
     }
 
     /// Returns a token with this header and these claims and a valid signature.
-    pub(super) fn seal(&self, header: &[u8], claims: &[u8]) -> Result<String, MissingPrivateKey> {
+    pub(super) fn encode_signed(
+        &self,
+        header: &[u8],
+        claims: &[u8],
+    ) -> Result<String, MissingPrivateKey> {
         let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = self.keys.sign(signed.as_bytes()).ok_or(MissingPrivateKey)?;
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
@@ -104,7 +108,7 @@ impl Signer {
         let claims = match known {
             Some(claims) => claims,
             None => match self.verify(token) {
-                Some(claims) => self.remember(digest, claims),
+                Some(claims) => self.cache_claims(digest, claims),
                 None => return Identity::Forged,
             },
         };
@@ -122,7 +126,7 @@ impl Signer {
             return None;
         }
         let signature = BASE64.decode(signature).ok()?;
-        if !self.keys.is_signed(signed.as_bytes(), &signature) {
+        if !self.keys.verify(signed.as_bytes(), &signature) {
             return None;
         }
         let claims: Value = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
@@ -146,9 +150,9 @@ impl Signer {
         })
     }
 
-    fn remember(&self, digest: [u8; 32], claims: Claims) -> Claims {
+    fn cache_claims(&self, digest: [u8; 32], claims: Claims) -> Claims {
         let mut verified = self.verified();
-        if verified.len() >= REMEMBERED_MAX {
+        if verified.len() >= CACHE_ENTRIES_MAX {
             verified.clear();
         }
         verified.insert(digest, claims.clone());

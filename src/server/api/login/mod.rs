@@ -5,9 +5,9 @@
 
 #[cfg(any(test, feature = "fuzz"))]
 pub(super) mod fuzz;
+mod jwt;
 mod passwords;
-mod shown;
-mod signed;
+mod token_store;
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,8 @@ use http::HeaderMap;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use self::passwords::Passwords;
-pub use self::{shown::Shown, signed::Signer};
+use self::passwords::PasswordHasher;
+pub use self::{jwt::Signer, token_store::Shown};
 use fated_core::kernel::{ApiError, Credentials, Identity, TokenDigest};
 
 use super::{client::Client, status};
@@ -31,26 +31,27 @@ const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// Maximum number of users whose last token is remembered.
 const ISSUED_MAX: usize = 10_000;
 /// Time during which a user who authenticates again receives the same token.
-const REUSE: Duration = Duration::from_secs(10);
+const TOKEN_REUSE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Authenticates clients.
 #[derive(Debug)]
-pub struct Logins {
-    passwords: Passwords,
-    /// Time during which a token is reused: `REUSE`, but at most an eighth of the token TTL.
+pub struct Authenticator {
+    passwords: PasswordHasher,
+    /// Time during which a token is reused: `TOKEN_REUSE_PERIOD`, but at most an eighth of the
+    /// token TTL.
     reuse: Duration,
-    issued: Mutex<BTreeMap<String, Issued>>,
+    issued: Mutex<BTreeMap<String, IssuedToken>>,
     /// Creates and verifies signed tokens. `None` if the cluster stores the tokens.
     signer: Option<Arc<Signer>>,
     /// Whether client certificates authenticate users.
     by_certificate: bool,
     /// Store for the tokens of clients, used by a proxy.
-    kept: OnceLock<Arc<Shown>>,
+    token_store: OnceLock<Arc<Shown>>,
 }
 
 /// Last token issued to a user.
 #[derive(Clone, Debug)]
-struct Issued {
+struct IssuedToken {
     token: Token,
     /// Auth revision at which the token was issued. The token is not reused after any change.
     revision: u64,
@@ -68,15 +69,16 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    fn draw() -> Result<Self, Status> {
+    fn generate() -> Result<Self, Status> {
         let mut letters = String::with_capacity(TOKEN_LETTERS);
         let mut bytes = [0; 2 * TOKEN_LETTERS];
         while letters.len() < TOKEN_LETTERS {
             getrandom::fill(&mut bytes)
                 .map_err(|error| Status::internal(format!("cannot draw a token: {error}")))?;
             // Skip larger values, which would make some letters more frequent.
-            let fair = bytes.iter().filter(|byte| **byte < 4 * LETTERS.len() as u8);
-            let drawn = fair.map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()]));
+            let unbiased = bytes.iter().filter(|byte| **byte < 4 * LETTERS.len() as u8);
+            let drawn =
+                unbiased.map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()]));
             letters.extend(drawn.take(TOKEN_LETTERS - letters.len()));
         }
         Ok(Self(letters))
@@ -98,27 +100,27 @@ fn digest(token: &str) -> TokenDigest {
     TokenDigest::from_slice(&whole[..TokenDigest::BYTES]).expect("a part of this length")
 }
 
-impl Logins {
+impl Authenticator {
     /// Creates the component with a bcrypt cost and the TTL of tokens.
     pub(crate) fn new(bcrypt_cost: u32, token_time_to_live: Duration) -> Self {
         Self {
-            passwords: Passwords::new(bcrypt_cost),
-            reuse: REUSE.min(token_time_to_live / 8),
+            passwords: PasswordHasher::new(bcrypt_cost),
+            reuse: TOKEN_REUSE_PERIOD.min(token_time_to_live / 8),
             issued: Mutex::default(),
             signer: None,
             by_certificate: false,
-            kept: OnceLock::new(),
+            token_store: OnceLock::new(),
         }
     }
 
     /// Stores the tokens of clients from now on, so that a proxy can forward them.
-    pub fn keep(&self, shown: Arc<Shown>) {
-        let _ = self.kept.set(shown);
+    pub fn keep(&self, store: Arc<Shown>) {
+        let _ = self.token_store.set(store);
     }
 
     /// Uses signed tokens instead of tokens stored by the cluster, if there is a signer.
     #[must_use]
-    pub(crate) fn signed_by(self, signer: Option<Arc<Signer>>) -> Self {
+    pub(crate) fn with_signer(self, signer: Option<Arc<Signer>>) -> Self {
         Self { signer, ..self }
     }
 
@@ -137,7 +139,7 @@ impl Logins {
     }
 
     /// Returns the component that hashes and verifies passwords.
-    pub(crate) fn passwords(&self) -> &Passwords {
+    pub(crate) fn passwords(&self) -> &PasswordHasher {
         &self.passwords
     }
 
@@ -150,7 +152,7 @@ impl Logins {
         {
             return Ok((issued.token.clone(), true));
         }
-        Ok((Token::draw()?, false))
+        Ok((Token::generate()?, false))
     }
 
     /// Remembers a token after the cluster has stored it.
@@ -159,7 +161,7 @@ impl Logins {
         if issued.len() >= ISSUED_MAX && !issued.contains_key(user) {
             issued.clear();
         }
-        let latest = Issued {
+        let latest = IssuedToken {
             token: token.clone(),
             revision,
             at: Instant::now(),
@@ -175,7 +177,7 @@ impl Logins {
         found.map(|(user, _)| user.clone())
     }
 
-    fn issued(&self) -> MutexGuard<'_, BTreeMap<String, Issued>> {
+    fn issued(&self) -> MutexGuard<'_, BTreeMap<String, IssuedToken>> {
         self.issued.lock().expect("no holder of the lock panics")
     }
 
@@ -194,9 +196,9 @@ impl Logins {
             .get("token")
             .or_else(|| headers.get("authorization"));
         let identity = match token.map(|value| std::str::from_utf8(value.as_bytes())) {
-            None => self.named(client),
+            None => self.certificate_identity(client),
             Some(Err(_)) => Identity::Forged,
-            Some(Ok(text)) => self.holder(text.strip_prefix("Bearer ").unwrap_or(text)),
+            Some(Ok(text)) => self.token_identity(text.strip_prefix("Bearer ").unwrap_or(text)),
         };
         let require_leader = headers
             .get("hasleader")
@@ -209,20 +211,20 @@ impl Logins {
     }
 
     /// Returns the identity for a token.
-    pub(crate) fn holder(&self, token: &str) -> Identity {
+    pub(crate) fn token_identity(&self, token: &str) -> Identity {
         match &self.signer {
             Some(signer) => signer.identity(token),
             None => {
                 let digest = digest(token);
-                if let Some(kept) = self.kept.get() {
-                    kept.add(digest, token);
+                if let Some(token_store) = self.token_store.get() {
+                    token_store.add(digest, token);
                 }
                 Identity::Token(digest)
             }
         }
     }
 
-    fn named(&self, client: &Client) -> Identity {
+    fn certificate_identity(&self, client: &Client) -> Identity {
         match &client.certificate {
             Some(certificate) if self.by_certificate && !certificate.common_name.is_empty() => {
                 Identity::Certificate(certificate.common_name.as_str().into())
@@ -234,7 +236,7 @@ impl Logins {
 
 /// Returns the identity for a simple token.
 #[cfg(test)]
-pub(crate) fn holder_of(token: &str) -> Identity {
+pub(crate) fn simple_token_identity(token: &str) -> Identity {
     Identity::Token(digest(token))
 }
 
@@ -246,7 +248,7 @@ mod tests {
     #[test]
     fn tokens_are_letters_and_no_two_are_the_same() {
         let tokens: Vec<String> = (0..100)
-            .map(|_| Token::draw().unwrap().into_text())
+            .map(|_| Token::generate().unwrap().into_text())
             .collect();
         for token in &tokens {
             assert_eq!(token.len(), TOKEN_LETTERS);
@@ -258,21 +260,21 @@ mod tests {
 
     #[test]
     fn repeated_logins_reuse_the_recent_token() {
-        let logins = Logins::new(4, Duration::from_secs(300));
+        let logins = Authenticator::new(4, Duration::from_secs(300));
         let (token, known) = logins.token_for("a", 5).unwrap();
         assert!(!known);
         logins.on_issued("a", 5, &token);
         assert_eq!(logins.token_for("a", 5).unwrap(), (token.clone(), true));
         assert!(!logins.token_for("a", 6).unwrap().1);
         assert!(!logins.token_for("b", 5).unwrap().1);
-        let brief = Logins::new(4, Duration::ZERO);
+        let brief = Authenticator::new(4, Duration::ZERO);
         brief.on_issued("a", 5, &token);
         assert!(!brief.token_for("a", 5).unwrap().1);
     }
 
     #[test]
     fn a_bearer_prefix_does_not_change_the_token() {
-        let logins = Logins::new(4, Duration::from_secs(300));
+        let logins = Authenticator::new(4, Duration::from_secs(300));
         let read = |name, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
@@ -291,8 +293,8 @@ mod tests {
 
     #[test]
     fn a_certificate_names_a_user_who_shows_no_token() {
-        let logins = Logins::new(4, Duration::from_secs(300));
-        let named = |name: &str| Client {
+        let logins = Authenticator::new(4, Duration::from_secs(300));
+        let certificate_identity = |name: &str| Client {
             certificate: Some(Arc::new(ClientCertificate {
                 common_name: name.to_owned(),
                 ..ClientCertificate::default()
@@ -300,8 +302,8 @@ mod tests {
             origin: None,
         };
         let mut headers = HeaderMap::new();
-        let who = |logins: &Logins, headers: &HeaderMap, name| {
-            let credentials = logins.credentials(headers, &named(name));
+        let who = |logins: &Authenticator, headers: &HeaderMap, name| {
+            let credentials = logins.credentials(headers, &certificate_identity(name));
             credentials.unwrap().identity
         };
         assert_eq!(who(&logins, &headers, "ann"), Identity::Nobody);
@@ -312,6 +314,6 @@ mod tests {
         );
         assert_eq!(who(&logins, &headers, ""), Identity::Nobody);
         headers.insert("token", "abc".parse().unwrap());
-        assert_eq!(who(&logins, &headers, "ann"), holder_of("abc"));
+        assert_eq!(who(&logins, &headers, "ann"), simple_token_identity("abc"));
     }
 }

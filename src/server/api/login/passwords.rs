@@ -2,7 +2,7 @@
 //! passwords are cached, so that clients that authenticate for every call cause little load.
 //!
 //! Invariants: the cache holds only salted digests of a password and its stored hash, with a salt
-//! that is random for each process. At most `WAITING_MAX` operations wait. Further ones are
+//! that is random for each process. At most `QUEUE_LENGTH_MAX` operations wait. Further ones are
 //! rejected.
 
 use std::{
@@ -22,32 +22,32 @@ use tonic::Status;
 use crate::api::status;
 
 /// Maximum number of waiting operations.
-const WAITING_MAX: usize = 1000;
+const QUEUE_LENGTH_MAX: usize = 1000;
 /// Maximum number of cached passwords.
-const REMEMBERED_MAX: usize = 10_000;
+const CACHE_ENTRIES_MAX: usize = 10_000;
 /// Maximum length of a password in bytes. bcrypt ignores the rest.
 const PASSWORD_BYTES_MAX: usize = 72;
 /// Hash that is compared if the user does not exist, so that the response time does not reveal it.
 const UNKNOWN_USER_HASH: &str = "$2a$10$7EqJtq98hPqEX7fNZaFWoOhi5pYbQRsD0wZ6vJkk1oXfA8w9mJQ0a";
 
-type Work = Box<dyn FnOnce() + Send>;
+type HashJob = Box<dyn FnOnce() + Send>;
 
 /// Hashes and verifies passwords.
-pub(crate) struct Passwords {
+pub(crate) struct PasswordHasher {
     cost: u32,
     /// Random salt of this process.
     salt: [u8; 32],
-    right: Mutex<BTreeSet<[u8; 32]>>,
-    work: OnceLock<SyncSender<Work>>,
+    verified: Mutex<BTreeSet<[u8; 32]>>,
+    work: OnceLock<SyncSender<HashJob>>,
 }
 
-impl std::fmt::Debug for Passwords {
+impl std::fmt::Debug for PasswordHasher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Passwords({})", self.cost)
     }
 }
 
-impl Passwords {
+impl PasswordHasher {
     /// Creates the component. `cost` is the bcrypt cost of new hashes.
     pub fn new(cost: u32) -> Self {
         let mut salt = [0; 32];
@@ -57,7 +57,7 @@ impl Passwords {
         Self {
             cost,
             salt,
-            right: Mutex::default(),
+            verified: Mutex::default(),
             work: OnceLock::new(),
         }
     }
@@ -69,7 +69,7 @@ impl Passwords {
         }
         let cost = self.cost;
         let hashed = self
-            .aside(move || bcrypt::hash_with_result(password, cost))
+            .run_on_worker(move || bcrypt::hash_with_result(password, cost))
             .await?;
         let parts = hashed.map_err(|error| Status::unknown(error.to_string()))?;
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
@@ -77,30 +77,32 @@ impl Passwords {
 
     /// Returns true if the password matches the stored hash. `stored` is `None` if the user does
     /// not exist.
-    pub async fn is_right(&self, password: String, stored: Option<&[u8]>) -> Result<bool, Status> {
-        let mark = stored.map(|stored| self.mark(&password, stored));
-        if mark.is_some_and(|mark| self.remembered().contains(&mark)) {
+    pub async fn verify(&self, password: String, stored: Option<&[u8]>) -> Result<bool, Status> {
+        let cache_key = stored.map(|stored| self.cache_key(&password, stored));
+        if cache_key.is_some_and(|cache_key| self.cache().contains(&cache_key)) {
             return Ok(true);
         }
         let hash = stored.map_or(UNKNOWN_USER_HASH.as_bytes(), |stored| stored);
         let hash = String::from_utf8_lossy(hash).into_owned();
-        let compared = self.aside(move || bcrypt::verify(password, &hash)).await?;
+        let compared = self
+            .run_on_worker(move || bcrypt::verify(password, &hash))
+            .await?;
         // An invalid hash matches no password.
-        let right = compared.unwrap_or(false);
-        match mark {
-            Some(mark) if right => {
-                let mut remembered = self.remembered();
-                if remembered.len() >= REMEMBERED_MAX {
-                    remembered.clear();
+        let verified = compared.unwrap_or(false);
+        match cache_key {
+            Some(cache_key) if verified => {
+                let mut cache = self.cache();
+                if cache.len() >= CACHE_ENTRIES_MAX {
+                    cache.clear();
                 }
-                remembered.insert(mark);
+                cache.insert(cache_key);
                 Ok(true)
             }
             Some(_) | None => Ok(false),
         }
     }
 
-    fn mark(&self, password: &str, stored: &[u8]) -> [u8; 32] {
+    fn cache_key(&self, password: &str, stored: &[u8]) -> [u8; 32] {
         let mut digest = Sha256::new_with_prefix(self.salt);
         digest.update((stored.len() as u64).to_le_bytes());
         digest.update(stored);
@@ -108,22 +110,22 @@ impl Passwords {
         digest.finalize().into()
     }
 
-    fn remembered(&self) -> std::sync::MutexGuard<'_, BTreeSet<[u8; 32]>> {
-        self.right.lock().expect("no holder of the lock panics")
+    fn cache(&self) -> std::sync::MutexGuard<'_, BTreeSet<[u8; 32]>> {
+        self.verified.lock().expect("no holder of the lock panics")
     }
 
-    async fn aside<T: Send + 'static>(
+    async fn run_on_worker<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, done) = oneshot::channel();
-        let work: Work = Box::new(move || {
+        let work: HashJob = Box::new(move || {
             // Skip the work if the request was dropped.
             if !sender.is_closed() {
                 let _ = sender.send(work());
             }
         });
-        let waits = self.work.get_or_init(begin).try_send(work);
+        let waits = self.work.get_or_init(spawn_worker).try_send(work);
         waits.map_err(|_| status::of(ApiError::TooManyRequests))?;
         done.await.map_err(|_| status::of(ApiError::Stopped))
     }
@@ -131,8 +133,8 @@ impl Passwords {
 
 /// Starts the thread, which ends when the sender is dropped. If it cannot be started, all requests
 /// are rejected.
-fn begin() -> SyncSender<Work> {
-    let (sender, waiting) = sync_channel::<Work>(WAITING_MAX);
+fn spawn_worker() -> SyncSender<HashJob> {
+    let (sender, waiting) = sync_channel::<HashJob>(QUEUE_LENGTH_MAX);
     let thread = thread::Builder::new().name("passwords".to_owned());
     let _ = thread.spawn(move || waiting.into_iter().for_each(|work| work()));
     sender
@@ -146,54 +148,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_right_password_is_compared_once_and_a_wrong_one_each_time() {
-        let passwords = Passwords::new(11);
+        let passwords = PasswordHasher::new(11);
         let hash = passwords.hash("secret".to_owned()).await.unwrap();
         assert!(hash.starts_with("$2a$11$"), "{hash}");
         let stored = Some(hash.as_bytes());
-        assert!(
-            passwords
-                .is_right("secret".to_owned(), stored)
-                .await
-                .unwrap()
-        );
+        assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
         let began = Instant::now();
         for _ in 0..1000 {
-            assert!(
-                passwords
-                    .is_right("secret".to_owned(), stored)
-                    .await
-                    .unwrap()
-            );
+            assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
         }
         // A thousand bcrypt operations at this cost would take a minute.
         assert!(began.elapsed().as_secs() < 10);
-        assert!(
-            !passwords
-                .is_right("Secret".to_owned(), stored)
-                .await
-                .unwrap()
-        );
-        assert!(!passwords.is_right("secret".to_owned(), None).await.unwrap());
+        assert!(!passwords.verify("Secret".to_owned(), stored).await.unwrap());
+        assert!(!passwords.verify("secret".to_owned(), None).await.unwrap());
         let other = passwords.hash("other".to_owned()).await.unwrap();
         let stored = Some(other.as_bytes());
-        assert!(
-            !passwords
-                .is_right("secret".to_owned(), stored)
-                .await
-                .unwrap()
-        );
+        assert!(!passwords.verify("secret".to_owned(), stored).await.unwrap());
     }
 
     #[tokio::test]
     async fn a_password_has_72_bytes_at_most() {
-        let passwords = Passwords::new(4);
+        let passwords = PasswordHasher::new(4);
         let longest = "x".repeat(72);
         let hash = passwords.hash(longest.clone()).await.unwrap();
-        let right = passwords.is_right(longest, Some(hash.as_bytes())).await;
-        assert!(right.unwrap());
-        let refused = passwords.hash("x".repeat(73)).await.unwrap_err();
+        let verified = passwords.verify(longest, Some(hash.as_bytes())).await;
+        assert!(verified.unwrap());
+        let rejection = passwords.hash("x".repeat(73)).await.unwrap_err();
         assert_eq!(
-            refused.message(),
+            rejection.message(),
             "bcrypt: password length exceeds 72 bytes"
         );
     }
@@ -202,9 +184,9 @@ mod tests {
     /// bcrypt.
     #[tokio::test]
     async fn hashes_of_etcd_are_read() {
-        let passwords = Passwords::new(4);
+        let passwords = PasswordHasher::new(4);
         let gos = b"$2a$04$9Q0hd5aWBTXncFetYn2Zt.C0CFtinroilJLTF..NSUp9qxH614txi";
-        let compare = |password: &str, hash| passwords.is_right(password.to_owned(), Some(hash));
+        let compare = |password: &str, hash| passwords.verify(password.to_owned(), Some(hash));
         assert!(compare("secret", gos).await.unwrap());
         assert!(!compare("Secret", gos).await.unwrap());
         assert!(!compare("secret", b"").await.unwrap());

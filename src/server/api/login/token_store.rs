@@ -53,22 +53,22 @@ mod tests {
 
     #[test]
     fn recent_tokens_are_cached() {
-        let shown = Shown::default();
+        let store = Shown::default();
         let digest = |number: usize| {
             let mut bytes = [0; TokenDigest::BYTES];
             bytes[..8].copy_from_slice(&number.to_le_bytes());
             TokenDigest::new(bytes)
         };
         for number in 0..3 * GENERATION_MAX {
-            shown.add(digest(number), &number.to_string());
+            store.add(digest(number), &number.to_string());
         }
         let last = 3 * GENERATION_MAX - 1;
         assert_eq!(
-            shown.token(&digest(last)).as_deref(),
+            store.token(&digest(last)).as_deref(),
             Some(&*last.to_string())
         );
-        assert!(shown.token(&digest(last - GENERATION_MAX)).is_some());
-        assert_eq!(shown.token(&digest(0)), None);
-        assert!(!format!("{shown:?}").contains(&last.to_string()));
+        assert!(store.token(&digest(last - GENERATION_MAX)).is_some());
+        assert_eq!(store.token(&digest(0)), None);
+        assert!(!format!("{store:?}").contains(&last.to_string()));
     }
 }

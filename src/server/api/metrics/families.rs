@@ -18,15 +18,15 @@ pub(super) fn add_core(families: &mut Vec<MetricFamily>, core: &[Metric]) {
         .collect();
     for metric in core {
         match all.entry(metric.name.to_owned()) {
-            Entry::Vacant(place) => {
+            Entry::Vacant(slot) => {
                 let mut family = MetricFamily::default();
                 family.set_name(metric.name.to_owned());
                 family.set_help(metric.help.to_owned());
                 family.set_field_type(kind(&metric.value));
                 family.set_metric(vec![row(metric)]);
-                place.insert(family);
+                slot.insert(family);
             }
-            Entry::Occupied(mut place) => merge(place.get_mut(), row(metric)),
+            Entry::Occupied(mut slot) => merge(slot.get_mut(), row(metric)),
         }
     }
     families.extend(all.into_values());
@@ -97,7 +97,7 @@ fn row(metric: &Metric) -> Row {
 
 fn buckets(histogram: &metric::Histogram) -> Histogram {
     let scale = histogram.scale();
-    let shown = |value: u64| match scale.unit {
+    let to_unit = |value: u64| match scale.unit {
         Unit::Seconds => float(value) / 1e9,
         Unit::Milliseconds => float(value) / 1e6,
         Unit::Whole => float(value),
@@ -108,14 +108,14 @@ fn buckets(histogram: &metric::Histogram) -> Histogram {
         count += values;
         if at < scale.bounds {
             let mut bucket = Bucket::default();
-            bucket.set_upper_bound(shown(scale.bound(at)));
+            bucket.set_upper_bound(to_unit(scale.bound(at)));
             bucket.set_cumulative_count(count);
             buckets.push(bucket);
         }
     }
     let mut out = Histogram::default();
     out.set_sample_count(count);
-    out.set_sample_sum(shown(histogram.sum()));
+    out.set_sample_sum(to_unit(histogram.sum()));
     out.set_bucket(buckets);
     out
 }

@@ -19,7 +19,7 @@ use prometheus::{
 };
 
 pub(crate) use self::{
-    rpc::{Counted, Rpcs, Short},
+    rpc::{CallMetrics, FastPathMetrics, RpcMetrics},
     watch::WatchMetrics,
 };
 use fated_core::kernel::metric::Metric;
@@ -47,17 +47,17 @@ pub(crate) type DisconnectCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
 /// metrics.
 #[derive(Clone)]
 pub struct Instruments {
-    shared: Arc<Shared>,
+    shared: Arc<MetricsInner>,
 }
 
-struct Shared {
+struct MetricsInner {
     registry: Registry,
     stalled: WriteStallProbe,
-    rpcs: Rpcs,
+    rpcs: RpcMetrics,
     watch: WatchMetrics,
     health: HealthMetrics,
     build: IntGaugeVec,
-    sent_away: OnceLock<DisconnectCallback>,
+    disconnect_callback: OnceLock<DisconnectCallback>,
 }
 
 /// Results of health checks.
@@ -91,14 +91,14 @@ impl Instruments {
             Opts::new("etcd_server_version", "1 for the version of this server."),
             &["server_version"],
         );
-        let shared = Shared {
-            rpcs: Rpcs::new(&registry, detail),
+        let shared = MetricsInner {
+            rpcs: RpcMetrics::new(&registry, detail),
             watch: WatchMetrics::new(&registry),
             health: HealthMetrics::new(&registry),
             build: register(&registry, build.expect("the names are plain")),
             registry,
             stalled,
-            sent_away: OnceLock::new(),
+            disconnect_callback: OnceLock::new(),
         };
         Self {
             shared: Arc::new(shared),
@@ -106,7 +106,7 @@ impl Instruments {
     }
 
     /// Returns the metrics of RPCs on the client port.
-    pub(crate) fn rpcs(&self) -> &Rpcs {
+    pub(crate) fn rpcs(&self) -> &RpcMetrics {
         &self.shared.rpcs
     }
 
@@ -127,12 +127,12 @@ impl Instruments {
 
     /// Sets the callback for disconnected clients. Only the first call has an effect.
     pub(crate) fn tell_sent_away(&self, listener: DisconnectCallback) {
-        let _ = self.shared.sent_away.set(listener);
+        let _ = self.shared.disconnect_callback.set(listener);
     }
 
     /// Reports that a client was disconnected.
-    pub(crate) fn on_sent_away(&self, client: &str, reason: &str) {
-        if let Some(listener) = self.shared.sent_away.get() {
+    pub(crate) fn on_disconnect(&self, client: &str, reason: &str) {
+        if let Some(listener) = self.shared.disconnect_callback.get() {
             listener(client, reason);
         }
     }
@@ -198,8 +198,8 @@ pub(crate) const FEATURES: [Feature; 9] = {
 impl HealthMetrics {
     fn new(registry: &Registry) -> Self {
         let counter = |name, help| {
-            let made = IntCounter::new(name, help);
-            register(registry, made.expect("the name is plain"))
+            let metric = IntCounter::new(name, help);
+            register(registry, metric.expect("the name is plain"))
         };
         let last = IntGaugeVec::new(
             Opts::new(
@@ -224,11 +224,11 @@ impl HealthMetrics {
     }
 
     /// Records the result of a named check.
-    pub(crate) fn checked(&self, page: &str, check: &str, well: bool) {
+    pub(crate) fn record_check(&self, page: &str, check: &str, passed: bool) {
         self.last
             .with_label_values(&[page, check])
-            .set(i64::from(well));
-        let status = if well { "success" } else { "error" };
+            .set(i64::from(passed));
+        let status = if passed { "success" } else { "error" };
         self.checks.with_label_values(&[page, check, status]).inc();
     }
 }

@@ -23,7 +23,7 @@ use prometheus::{
 use tonic::body::Body;
 
 use self::{
-    body::Measured,
+    body::CountingBody,
     methods::{CODES, UNARY},
 };
 use super::{Detail, register};
@@ -39,13 +39,13 @@ const UNKNOWN: usize = 2;
 
 /// Metrics of the RPCs on the client port.
 #[derive(Clone, Debug)]
-pub(crate) struct Rpcs {
-    shared: Arc<Shared>,
+pub(crate) struct RpcMetrics {
+    shared: Arc<RpcCounters>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    methods: BTreeMap<String, Arc<Method>>,
+struct RpcCounters {
+    methods: BTreeMap<String, Arc<MethodMetrics>>,
     received_bytes: IntCounter,
     sent_bytes: IntCounter,
     clients: IntCounterVec,
@@ -56,7 +56,7 @@ struct Shared {
 
 /// Metrics of one method.
 #[derive(Debug)]
-struct Method {
+struct MethodMetrics {
     unary: bool,
     started: IntCounter,
     received: IntCounter,
@@ -68,23 +68,23 @@ struct Method {
 
 /// A running call.
 #[derive(Debug)]
-struct Running {
-    method: Arc<Method>,
-    began: Instant,
+struct ActiveCall {
+    method: Arc<MethodMetrics>,
+    start_time: Instant,
     ended: bool,
     span: Option<Span>,
 }
 
-impl Rpcs {
+impl RpcMetrics {
     pub(super) fn new(registry: &Registry, detail: Detail) -> Self {
         let labels = ["grpc_type", "grpc_service", "grpc_method"];
         let vector = |name: &str, help: &str, labels: &[&str]| {
-            let made = IntCounterVec::new(Opts::new(name, help), labels);
-            register(registry, made.expect("the names are plain"))
+            let metric = IntCounterVec::new(Opts::new(name, help), labels);
+            register(registry, metric.expect("the names are plain"))
         };
         let counter = |name, help| {
-            let made = IntCounter::new(name, help);
-            register(registry, made.expect("the name is plain"))
+            let metric = IntCounter::new(name, help);
+            register(registry, metric.expect("the name is plain"))
         };
         let started = vector("grpc_server_started_total", "RPCs that began.", &labels);
         let help = "Messages of RPCs that clients sent.";
@@ -97,17 +97,17 @@ impl Rpcs {
         let handling = (detail == Detail::Extensive).then(|| {
             let help = "How long RPCs took.";
             let options = HistogramOpts::new("grpc_server_handling_seconds", help);
-            let made = HistogramVec::new(options, &labels).expect("the names are plain");
-            register(registry, made)
+            let metric = HistogramVec::new(options, &labels).expect("the names are plain");
+            register(registry, metric)
         });
         let methods = methods::all().into_iter().map(|method| {
             let (service, name) = (method.service.as_str(), method.name.as_str());
-            let labels = [method.shape, service, name];
+            let labels = [method.rpc_type, service, name];
             let ends = CODES
                 .iter()
-                .map(|code| handled.with_label_values(&[method.shape, service, name, *code]));
-            let metrics = Method {
-                unary: method.shape == UNARY,
+                .map(|code| handled.with_label_values(&[method.rpc_type, service, name, *code]));
+            let metrics = MethodMetrics {
+                unary: method.rpc_type == UNARY,
                 started: started.with_label_values(&labels),
                 received: received.with_label_values(&labels),
                 sent: sent.with_label_values(&labels),
@@ -127,7 +127,7 @@ impl Rpcs {
         ] {
             failures.with_label_values(&[side, api]);
         }
-        let shared = Shared {
+        let shared = RpcCounters {
             methods: methods.collect(),
             received_bytes: counter(
                 "etcd_network_client_grpc_received_bytes_total",
@@ -161,12 +161,12 @@ impl Rpcs {
         self.shared.tracer.get()
     }
 
-    /// Updates the metrics for a call that `answer` serves. The call is completed when its last
+    /// Updates the metrics for a call that `respond` serves. The call is completed when its last
     /// message has been sent.
     pub async fn count<B, F>(
         &self,
         request: Request<B>,
-        answer: impl FnOnce(Request<Body>) -> F,
+        respond: impl FnOnce(Request<Body>) -> F,
     ) -> Response<Body>
     where
         B: hyper::body::Body<Data = bytes::Bytes> + Send + Unpin + 'static,
@@ -175,36 +175,36 @@ impl Rpcs {
     {
         let path = request.uri().path();
         let Some(method) = self.shared.methods.get(path) else {
-            return answer(request.map(Body::new)).await;
+            return respond(request.map(Body::new)).await;
         };
         method.started.inc();
         self.shared.on_client(request.headers(), method.unary);
         let tracer = self.tracer();
         let span = tracer.and_then(|tracer| tracer.on_call(path, request.headers()));
-        let within = span.as_ref().map(Span::context);
-        let running = Running {
+        let trace_context = span.as_ref().map(Span::context);
+        let active_call = ActiveCall {
             method: Arc::clone(method),
-            began: Instant::now(),
+            start_time: Instant::now(),
             ended: false,
             span,
         };
         let shared = &self.shared;
         let (messages, bytes) = (method.received.clone(), shared.received_bytes.clone());
-        let request = request.map(|body| Body::new(Measured::inbound(body, messages, bytes)));
-        let response = match within {
-            Some(within) => answer(request).with_context(within).await,
-            None => answer(request).await,
+        let request = request.map(|body| Body::new(CountingBody::inbound(body, messages, bytes)));
+        let response = match trace_context {
+            Some(trace_context) => respond(request).with_context(trace_context).await,
+            None => respond(request).await,
         };
-        shared.answered(running, response)
+        shared.on_response(active_call, response)
     }
 
     /// Returns the metrics for calls on the fast path, or `None` if calls are traced.
-    pub fn short(&self, path: &str, headers: &HeaderMap) -> Option<Short> {
+    pub fn fast_path(&self, path: &str, headers: &HeaderMap) -> Option<FastPathMetrics> {
         if self.tracer().is_some() {
             return None;
         }
         let method = Arc::clone(self.shared.methods.get(path)?);
-        Some(Short {
+        Some(FastPathMetrics {
             client: self
                 .shared
                 .client(headers)
@@ -215,13 +215,13 @@ impl Rpcs {
     }
 
     /// Counts a failed request stream. Streams that the client cancels do not count.
-    pub fn on_broken_stream(&self, api: &'static str) {
+    pub fn on_stream_failure(&self, api: &'static str) {
         let failures = &self.shared.failures;
         failures.with_label_values(&["receive", api]).inc();
     }
 }
 
-impl Shared {
+impl RpcCounters {
     fn on_client(&self, headers: &HeaderMap, unary: bool) {
         if let Some(counters) = self.client(headers) {
             counters[usize::from(unary)].inc();
@@ -230,15 +230,15 @@ impl Shared {
 
     /// Returns the request counters for the client's version: first streams, then unary calls.
     fn client(&self, headers: &HeaderMap) -> Option<[IntCounter; 2]> {
-        let said = headers.get("client-api-version");
+        let declared = headers.get("client-api-version");
         // A version that is not valid text is rejected elsewhere and not counted.
-        let said = said.map_or(Ok(CLIENT_UNKNOWN), |value| {
+        let declared = declared.map_or(Ok(CLIENT_UNKNOWN), |value| {
             std::str::from_utf8(value.as_bytes())
         });
-        let said = said.ok()?;
+        let declared = declared.ok()?;
         let mut versions = self.versions.lock().expect("no holder of the lock panics");
-        let known = versions.contains_key(said) || versions.len() < CLIENT_VERSIONS_MAX;
-        let version = if known { said } else { "other" };
+        let known = versions.contains_key(declared) || versions.len() < CLIENT_VERSIONS_MAX;
+        let version = if known { declared } else { "other" };
         if let Some(counters) = versions.get(version) {
             return Some(counters.clone());
         }
@@ -251,31 +251,31 @@ impl Shared {
 
 /// Metrics for calls of one method on the fast path.
 #[derive(Debug)]
-pub(crate) struct Short {
-    shared: Arc<Shared>,
-    method: Arc<Method>,
+pub(crate) struct FastPathMetrics {
+    shared: Arc<RpcCounters>,
+    method: Arc<MethodMetrics>,
     client: Option<IntCounter>,
 }
 
-impl Short {
+impl FastPathMetrics {
     /// Counts the start of a call with a message of this many bytes.
-    pub fn begin(&self, bytes: usize) -> Counted {
-        let counted = self.open();
-        counted.received(bytes);
-        counted
+    pub fn begin(&self, bytes: usize) -> CallMetrics {
+        let call_metrics = self.open();
+        call_metrics.received(bytes);
+        call_metrics
     }
 
     /// Counts the start of a stream.
-    pub fn open(&self) -> Counted {
+    pub fn open(&self) -> CallMetrics {
         self.method.started.inc();
         if let Some(client) = &self.client {
             client.inc();
         }
-        Counted {
+        CallMetrics {
             shared: Arc::clone(&self.shared),
-            running: Running {
+            active_call: ActiveCall {
                 method: Arc::clone(&self.method),
-                began: Instant::now(),
+                start_time: Instant::now(),
                 ended: false,
                 span: None,
             },
@@ -285,55 +285,56 @@ impl Short {
 
 /// Metrics of one running call. Dropping it before its end counts the call as cancelled.
 #[derive(Debug)]
-pub(crate) struct Counted {
-    shared: Arc<Shared>,
-    running: Running,
+pub(crate) struct CallMetrics {
+    shared: Arc<RpcCounters>,
+    active_call: ActiveCall,
 }
 
-impl Counted {
+impl CallMetrics {
     /// Counts a received message.
     pub fn received(&self, bytes: usize) {
-        self.running.method.received.inc();
+        self.active_call.method.received.inc();
         self.shared.received_bytes.inc_by(bytes as u64);
     }
 
     /// Counts a sent message.
     pub fn sent(&self, bytes: usize) {
-        self.running.method.sent.inc();
+        self.active_call.method.sent.inc();
         self.shared.sent_bytes.inc_by(bytes as u64);
     }
 
     /// Completes the call with the status in its trailers.
     pub fn end(&mut self, trailers: &HeaderMap) {
-        self.running.end(code_of(trailers).unwrap_or(UNKNOWN));
+        self.active_call
+            .end(status_code(trailers).unwrap_or(UNKNOWN));
     }
 
     /// Completes the call successfully with a message of this many bytes.
     pub fn complete_ok(mut self, bytes: usize) {
         self.sent(bytes);
-        self.running.end(OK);
+        self.active_call.end(OK);
     }
 
     /// Completes the call with a response.
     pub fn end_with(self, response: Response<Body>) -> Response<Body> {
-        self.shared.answered(self.running, response)
+        self.shared.on_response(self.active_call, response)
     }
 }
 
-impl Shared {
+impl RpcCounters {
     /// Completes the call with the status in the headers of the response, or else when its body has
     /// been sent.
-    fn answered(&self, mut running: Running, response: Response<Body>) -> Response<Body> {
-        if let Some(code) = code_of(response.headers()) {
-            running.end(code);
+    fn on_response(&self, mut active_call: ActiveCall, response: Response<Body>) -> Response<Body> {
+        if let Some(code) = status_code(response.headers()) {
+            active_call.end(code);
             return response;
         }
-        let (messages, bytes) = (running.method.sent.clone(), self.sent_bytes.clone());
-        response.map(|body| Body::new(Measured::outbound(body, messages, bytes, running)))
+        let (messages, bytes) = (active_call.method.sent.clone(), self.sent_bytes.clone());
+        response.map(|body| Body::new(CountingBody::outbound(body, messages, bytes, active_call)))
     }
 }
 
-impl Running {
+impl ActiveCall {
     fn end(&mut self, code: usize) {
         if std::mem::replace(&mut self.ended, true) {
             return;
@@ -344,19 +345,19 @@ impl Running {
         let method = &self.method;
         method.handled[code.min(CODES.len() - 1)].inc();
         if let Some(handling) = &method.handling {
-            handling.observe(self.began.elapsed().as_secs_f64());
+            handling.observe(self.start_time.elapsed().as_secs_f64());
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for ActiveCall {
     fn drop(&mut self) {
         self.end(CANCELLED);
     }
 }
 
 /// Returns the status code in headers or trailers.
-fn code_of(headers: &HeaderMap) -> Option<usize> {
+fn status_code(headers: &HeaderMap) -> Option<usize> {
     let code = headers.get("grpc-status")?.to_str().ok();
     let code = code.and_then(|text| text.parse::<usize>().ok());
     Some(code.filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN))

@@ -31,8 +31,8 @@ impl WatchMetrics {
         let histogram = |kind: &str, help| {
             let name = format!("etcd_debugging_server_watch_send_loop_{kind}_seconds");
             let buckets = exponential_buckets(0.001, 2.0, 14).expect("bounds that rise");
-            let made = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets));
-            register(registry, made.expect("the name is plain"))
+            let metric = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets));
+            register(registry, metric.expect("the name is plain"))
         };
         Self {
             events: register(registry, events.expect("the name is plain")),
@@ -57,19 +57,19 @@ impl WatchMetrics {
     }
 
     /// Counts a response that the core has sent.
-    pub fn arrived(&self, response: &WatchResponse) {
+    pub fn on_queued(&self, response: &WatchResponse) {
         self.pending.add(events(response));
     }
 
     /// Counts a response that was dropped because its client disconnected.
-    pub fn lost(&self, response: &WatchResponse) {
+    pub fn on_dropped(&self, response: &WatchResponse) {
         self.pending.sub(events(response));
     }
 
     /// Starts to count responses taken by a connection. `waited` is the time that the first one has
     /// waited.
-    pub fn taking(&self, waited: Duration) -> Taking<'_> {
-        Taking {
+    pub fn start_batch(&self, waited: Duration) -> WatchBatch<'_> {
+        WatchBatch {
             metrics: self,
             waited: waited.as_secs_f64(),
             events: 0,
@@ -80,7 +80,7 @@ impl WatchMetrics {
 
 /// Responses taken together. All are recorded with the waiting time of the first one.
 #[derive(Debug)]
-pub(crate) struct Taking<'a> {
+pub(crate) struct WatchBatch<'a> {
     metrics: &'a WatchMetrics,
     waited: f64,
     events: u64,
@@ -88,7 +88,7 @@ pub(crate) struct Taking<'a> {
     single: u32,
 }
 
-impl Taking<'_> {
+impl WatchBatch<'_> {
     /// Counts one response.
     pub fn add(&mut self, response: &WatchResponse) {
         let count = response.events.len();

@@ -200,7 +200,7 @@ async fn new_items_wake_a_waiting_body() {
     let (handle, mut events) = handle();
     let (stream, items) = opened(&handle, &mut events);
     let mut body = StreamBody::new(items);
-    let waiting = tokio::spawn(async move {
+    let backlog = tokio::spawn(async move {
         let mut frames = Vec::new();
         while let Some(frame) = http_body_util::BodyExt::frame(&mut body).await {
             frames.push(frame.unwrap());
@@ -215,7 +215,7 @@ async fn new_items_wake_a_waiting_body() {
     handle.stream_item(stream, item);
     tokio::task::yield_now().await;
     handle.stream_item(stream, StreamItem::End(ApiError::Compacted));
-    let frames = waiting.await.unwrap();
+    let frames = backlog.await.unwrap();
     let data = frames[0].data_ref().expect("a piece comes first");
     assert_eq!(messages(data), [response(b"late")]);
     let trailers = frames[1].trailers_ref().expect("then the end");

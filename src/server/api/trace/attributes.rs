@@ -7,7 +7,7 @@ use fated_proto::etcdserverpb::{
 use opentelemetry::KeyValue;
 
 /// Returns the span name and the attributes of a request, or `None` if etcd creates no span for it.
-pub(super) fn of(request: &Request) -> Option<(&'static str, Vec<KeyValue>)> {
+pub(super) fn for_request(request: &Request) -> Option<(&'static str, Vec<KeyValue>)> {
     Some(match request {
         Request::Range(range) => (
             "range",

@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 
 const PER_MILLION: f64 = 1_000_000.0;
 /// Time that the process waits at exit for the last spans to be sent.
-const GOODBYE: Duration = Duration::from_millis(500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Names of the status codes in spans, indexed by code.
 const CODES: [&str; 17] = [
     "OK",
@@ -74,12 +74,12 @@ pub struct Tracer {
     tracer: SdkTracer,
     propagator: TraceContextPropagator,
     /// Dropping it ends the runtime of the exporter.
-    _running: oneshot::Sender<()>,
+    _shutdown: oneshot::Sender<()>,
 }
 
 /// Tracer in the context of a call, used to create spans within it.
 #[derive(Debug)]
-struct Within(SdkTracer);
+struct ContextTracer(SdkTracer);
 
 /// A span. It ends with `finish`, or when it is dropped.
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl Tracer {
             tracer: provider.tracer("fated"),
             provider,
             propagator: TraceContextPropagator::new(),
-            _running: running,
+            _shutdown: running,
         })
     }
 
@@ -117,7 +117,7 @@ impl Tracer {
     pub fn on_call(&self, path: &str, headers: &HeaderMap) -> Option<Span> {
         let parent = self
             .propagator
-            .extract_with_context(&Context::new(), &Headers(headers));
+            .extract_with_context(&Context::new(), &HeaderExtractor(headers));
         let method = path.trim_start_matches('/').to_owned();
         let attributes = [
             KeyValue::new("rpc.system.name", "grpc"),
@@ -129,17 +129,17 @@ impl Tracer {
             .with_kind(SpanKind::Server)
             .with_attributes(attributes)
             .start_with_context(&self.tracer, &parent);
-        let within = parent
-            .with_value(Within(self.tracer.clone()))
+        let trace_context = parent
+            .with_value(ContextTracer(self.tracer.clone()))
             .with_span(span);
-        let sampled = within.span().is_recording();
-        sampled.then_some(Span(within))
+        let sampled = trace_context.span().is_recording();
+        sampled.then_some(Span(trace_context))
     }
 
-    /// Sends the remaining spans, for at most `GOODBYE`. Blocks.
+    /// Sends the remaining spans, for at most `SHUTDOWN_TIMEOUT`. Blocks.
     pub fn stop(&self) {
         // Fails if the collector is unreachable. The spans are then lost.
-        let _ = self.provider.shutdown_with_timeout(GOODBYE);
+        let _ = self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 
@@ -191,21 +191,21 @@ impl Span {
 
 /// Creates a span for a request to the core within the current span. Returns `None` if the call is
 /// not sampled.
-pub fn ask(request: &Request) -> Option<Span> {
+pub fn request_span(request: &Request) -> Option<Span> {
     let parent = Context::current();
-    let Within(tracer) = parent.get::<Within>()?;
-    let (name, attributes) = attributes::of(request)?;
-    Some(begin(tracer, &parent, name, attributes))
+    let ContextTracer(tracer) = parent.get::<ContextTracer>()?;
+    let (name, attributes) = attributes::for_request(request)?;
+    Some(start_span(tracer, &parent, name, attributes))
 }
 
 /// Creates a span for a new watch within that of its stream. The span ends at once.
 pub fn watch(stream: &Context, create: &WatchCreateRequest) {
-    if let Some(Within(tracer)) = stream.get::<Within>() {
-        begin(tracer, stream, "watch", attributes::watch(create));
+    if let Some(ContextTracer(tracer)) = stream.get::<ContextTracer>() {
+        start_span(tracer, stream, "watch", attributes::watch(create));
     }
 }
 
-fn begin(
+fn start_span(
     tracer: &SdkTracer,
     parent: &Context,
     name: &'static str,
@@ -216,9 +216,9 @@ fn begin(
     Span(parent.with_span(span))
 }
 
-struct Headers<'a>(&'a HeaderMap);
+struct HeaderExtractor<'a>(&'a HeaderMap);
 
-impl Extractor for Headers<'_> {
+impl Extractor for HeaderExtractor<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         self.0.get(key)?.to_str().ok()
     }

@@ -11,7 +11,7 @@ use super::{super::unary, *};
 
 /// Response received by a client, and the metrics afterwards.
 #[derive(PartialEq, Debug)]
-struct Heard {
+struct StreamOutcome {
     answers: Bytes,
     status: Option<String>,
     message: Option<String>,
@@ -35,13 +35,13 @@ fn core(request: Request) -> Result<Response, ApiError> {
 }
 
 /// Sends these bytes on a new stream.
-async fn say(said: &[u8], more: Option<(&'static str, &'static str)>) -> Heard {
-    let bench = bench(ApiLimits::default()).await;
-    let socket = TcpStream::connect(&bench.address).await.unwrap();
-    let (handle, _stop) = bench.answer_with(core);
-    let begun =
+async fn send_message(sent: &[u8], more: Option<(&'static str, &'static str)>) -> StreamOutcome {
+    let fixture = fixture(ApiLimits::default()).await;
+    let socket = TcpStream::connect(&fixture.address).await.unwrap();
+    let (handle, _stop) = fixture.respond_with(core);
+    let started =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(socket)).await;
-    let (mut sender, connection) = begun.unwrap();
+    let (mut sender, connection) = started.unwrap();
     tokio::spawn(connection);
     let mut request = http::Request::post("http://x/etcdserverpb.Lease/LeaseKeepAlive")
         .header("content-type", "application/grpc")
@@ -49,7 +49,7 @@ async fn say(said: &[u8], more: Option<(&'static str, &'static str)>) -> Heard {
     if let Some((name, value)) = more {
         request = request.header(name, value);
     }
-    let request = request.body(Full::new(Bytes::copy_from_slice(said)));
+    let request = request.body(Full::new(Bytes::copy_from_slice(sent)));
     let response = sender.send_request(request.unwrap()).await.unwrap();
     assert_eq!(response.headers()["content-type"], "application/grpc");
     let body = response.into_body().collect().await.unwrap();
@@ -62,7 +62,7 @@ async fn say(said: &[u8], more: Option<(&'static str, &'static str)>) -> Heard {
     let metrics = handle.instruments().text(&[]);
     let status = text("grpc-status");
     let ended_well = status.as_deref() == Some("0");
-    Heard {
+    StreamOutcome {
         status,
         message: text("grpc-message"),
         answers: body.to_bytes(),
@@ -76,13 +76,13 @@ async fn say(said: &[u8], more: Option<(&'static str, &'static str)>) -> Heard {
     }
 }
 
-fn asked(ids: &[i64]) -> Vec<u8> {
+fn encode_requests(ids: &[i64]) -> Vec<u8> {
     let framed = |id: &i64| unary::framed(&rpc::LeaseKeepAliveRequest { id: *id });
     ids.iter().flat_map(framed).collect()
 }
 
 /// Byte sequences that are not valid messages.
-const UNSOUND: [&[u8]; 4] = [
+const INVALID: [&[u8]; 4] = [
     &[1, 0, 0, 0, 2, 8, 1],
     &[0, 255, 0, 0, 0, 1],
     &[0, 0, 0, 0, 2, 8],
@@ -94,31 +94,31 @@ const UNSOUND: [&[u8]; 4] = [
 #[tokio::test]
 async fn both_paths_return_equal_results() {
     let sound = [
-        asked(&[]),
-        asked(&[1]),
-        asked(&[1, 2, 3]),
-        asked(&[1, 4, 3]),
-        asked(&[1, 5, 3]),
-        [&asked(&[1])[..], &[0, 0, 0, 0, 0]].concat(),
-        [&asked(&[1])[..], &[0, 0, 0, 0, 2, 0xff, 0xff]].concat(),
+        encode_requests(&[]),
+        encode_requests(&[1]),
+        encode_requests(&[1, 2, 3]),
+        encode_requests(&[1, 4, 3]),
+        encode_requests(&[1, 5, 3]),
+        [&encode_requests(&[1])[..], &[0, 0, 0, 0, 0]].concat(),
+        [&encode_requests(&[1])[..], &[0, 0, 0, 0, 2, 0xff, 0xff]].concat(),
         // A message with an unknown field.
         vec![0, 0, 0, 0, 4, 8, 3, 16, 1],
     ];
-    let odd = UNSOUND.map(|odd| [&asked(&[1]), odd].concat());
-    for said in sound.iter().chain(&odd) {
-        let short = say(said, None).await;
-        let general = say(said, Some(("grpc-encoding", "identity"))).await;
-        assert_eq!(short, general, "{said:?}");
+    let odd = INVALID.map(|odd| [&encode_requests(&[1]), odd].concat());
+    for text in sound.iter().chain(&odd) {
+        let short = send_message(text, None).await;
+        let general = send_message(text, Some(("grpc-encoding", "identity"))).await;
+        assert_eq!(short, general, "{text:?}");
         assert!(short.status.is_some());
     }
-    let three = say(&sound[2], None).await;
+    let three = send_message(&sound[2], None).await;
     let (status, metrics) = (three.status.as_deref(), three.metrics.join("\n"));
     assert_eq!(status, Some("0"));
     let mut answers = &three.answers[..];
     for (id, ttl) in [(1, 9), (2, 0), (3, 9)] {
         let length = usize::from(answers[4]);
-        let answer = rpc::LeaseKeepAliveResponse::decode(&answers[5..5 + length]).unwrap();
-        assert_eq!((answer.id, answer.ttl), (id, ttl));
+        let response = rpc::LeaseKeepAliveResponse::decode(&answers[5..5 + length]).unwrap();
+        assert_eq!((response.id, response.ttl), (id, ttl));
         answers = &answers[5 + length..];
     }
     let labels = "{grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",\
@@ -130,7 +130,7 @@ async fn both_paths_return_equal_results() {
 }
 
 /// Returns the bytes of a connection that opens a stream with one header field and a body.
-fn stream_of(said: &[u8], (name, value): (&str, &str)) -> Vec<u8> {
+fn stream_of(sent: &[u8], (name, value): (&str, &str)) -> Vec<u8> {
     let string = |text: &str| [&[text.len() as u8][..], text.as_bytes()].concat();
     let field = |name, value| [vec![0], string(name), string(value)].concat();
     let block = [
@@ -148,7 +148,7 @@ fn stream_of(said: &[u8], (name, value): (&str, &str)) -> Vec<u8> {
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         frame(&[], 4, 0, 0),
         frame(&block, 1, 4, 1),
-        frame(said, 0, 0, 1),
+        frame(sent, 0, 0, 1),
     ]
     .concat()
 }
@@ -157,21 +157,24 @@ fn stream_of(said: &[u8], (name, value): (&str, &str)) -> Vec<u8> {
 /// credentials.
 #[tokio::test]
 async fn a_disconnect_cancels_the_running_call() {
-    let mut bench = bench(ApiLimits::default()).await;
-    let mut socket = TcpStream::connect(&bench.address).await.unwrap();
-    let said = stream_of(&asked(&[1, 2]), ("token", "abc"));
-    socket.write_all(&said).await.unwrap();
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut socket = TcpStream::connect(&fixture.address).await.unwrap();
+    let text = stream_of(&encode_requests(&[1, 2]), ("token", "abc"));
+    socket.write_all(&text).await.unwrap();
     for id in [1, 2] {
-        let (call, credentials, request) = next_call(&mut bench.events).await;
-        assert_eq!(credentials.identity, crate::api::login::holder_of("abc"));
+        let (call, credentials, request) = next_call(&mut fixture.events).await;
+        assert_eq!(
+            credentials.identity,
+            crate::api::login::simple_token_identity("abc")
+        );
         assert!(matches!(&request, Request::LeaseKeepAlive(request) if request.id == id));
-        assert!(bench.events.try_recv().is_err(), "one at a time");
+        assert!(fixture.events.try_recv().is_err(), "one at a time");
         if id == 1 {
-            bench.handle.reply(call, core(request));
+            fixture.handle.reply(call, core(request));
             continue;
         }
         drop(socket);
-        let next = bench.events.recv().await;
+        let next = fixture.events.recv().await;
         assert!(matches!(next, Some(Event::Cancel { call: given_up }) if given_up == call));
         return;
     }
@@ -180,16 +183,16 @@ async fn a_disconnect_cancels_the_running_call() {
 /// Goal: both open and new streams end with an error once the core has stopped.
 #[tokio::test]
 async fn a_stopped_core_ends_streams() {
-    let mut bench = bench(ApiLimits::default()).await;
-    let mut client = LeaseClient::new(bench.channel().await);
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut client = LeaseClient::new(fixture.channel().await);
     for at in 0..2 {
         let ids = tokio_stream::iter([1]).chain(tokio_stream::pending());
         let requests = ids.map(|id| rpc::LeaseKeepAliveRequest { id });
         let answers = client.lease_keep_alive(requests).await.unwrap();
         if at == 0 {
-            next_call(&mut bench.events).await;
+            next_call(&mut fixture.events).await;
         }
-        bench.handle.close();
+        fixture.handle.close();
         let end = answers.into_inner().message().await.unwrap_err();
         assert_eq!(end.message(), ApiError::Stopped.text());
     }
@@ -200,8 +203,8 @@ async fn a_stopped_core_ends_streams() {
 #[tokio::test]
 async fn streams_end_when_the_leader_is_lost() {
     for (slow, busy) in [(false, false), (false, true), (true, false), (true, true)] {
-        let mut bench = bench(ApiLimits::default()).await;
-        let mut client = LeaseClient::new(bench.channel().await);
+        let mut fixture = fixture(ApiLimits::default()).await;
+        let mut client = LeaseClient::new(fixture.channel().await);
         let ids = tokio_stream::iter([1]).chain(tokio_stream::pending());
         let requests = ids.map(|id| rpc::LeaseKeepAliveRequest { id });
         let mut request = tonic::Request::new(requests);
@@ -211,21 +214,21 @@ async fn streams_end_when_the_leader_is_lost() {
             metadata.insert("grpc-encoding", "identity".parse().unwrap());
         }
         let mut answers = client.lease_keep_alive(request).await.unwrap().into_inner();
-        let Some(Event::LeaderRequired { stream }) = bench.events.recv().await else {
+        let Some(Event::LeaderRequired { stream }) = fixture.events.recv().await else {
             panic!("the core is told first");
         };
-        let (call, _, request) = next_call(&mut bench.events).await;
+        let (call, _, request) = next_call(&mut fixture.events).await;
         if !busy {
-            bench.handle.reply(call, core(request));
+            fixture.handle.reply(call, core(request));
             assert_eq!(answers.message().await.unwrap().unwrap().ttl, 9);
         }
         let item = StreamItem::End(ApiError::NoLeader);
-        bench.handle.stream_item(stream, item);
+        fixture.handle.stream_item(stream, item);
         let end = answers.message().await.unwrap_err();
         assert_eq!(end.code(), Code::Unavailable);
         assert_eq!(end.message(), ApiError::NoLeader.text());
         if busy {
-            let next = bench.events.recv().await;
+            let next = fixture.events.recv().await;
             assert!(matches!(next, Some(Event::Cancel { call: given_up }) if given_up == call));
         }
     }
@@ -234,14 +237,14 @@ async fn streams_end_when_the_leader_is_lost() {
 /// Goal: the core is notified when a client that required a leader has disconnected.
 #[tokio::test]
 async fn a_disconnect_ends_the_leader_requirement() {
-    let mut bench = bench(ApiLimits::default()).await;
-    let mut socket = TcpStream::connect(&bench.address).await.unwrap();
-    let said = stream_of(&[], ("hasleader", "true"));
-    socket.write_all(&said).await.unwrap();
-    let Some(Event::LeaderRequired { stream }) = bench.events.recv().await else {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut socket = TcpStream::connect(&fixture.address).await.unwrap();
+    let text = stream_of(&[], ("hasleader", "true"));
+    socket.write_all(&text).await.unwrap();
+    let Some(Event::LeaderRequired { stream }) = fixture.events.recv().await else {
         panic!("a leader is required");
     };
     drop(socket);
-    let next = bench.events.recv().await;
+    let next = fixture.events.recv().await;
     assert!(matches!(next, Some(Event::StreamClosed { stream: closed }) if closed == stream));
 }

@@ -20,7 +20,7 @@ struct Core {
     stalled: Duration,
 }
 
-fn well() -> Core {
+fn healthy() -> Core {
     Core {
         status: StatusResponse {
             leader: 1,
@@ -56,10 +56,10 @@ fn start(core: Core) -> Handle {
                     replies.reply(call, Ok(Response::Status(core.status.clone())))
                 }
                 Request::Range(range) => {
-                    let answer = core.reads[usize::from(range.serializable)];
-                    if let Some(answer) = answer {
-                        let answer = answer.map(|()| Response::Range(RangeResponse::default()));
-                        replies.reply(call, answer);
+                    let response = core.reads[usize::from(range.serializable)];
+                    if let Some(response) = response {
+                        let response = response.map(|()| Response::Range(RangeResponse::default()));
+                        replies.reply(call, response);
                     }
                 }
                 other => panic!("a health check asks for {other:?}"),
@@ -71,7 +71,7 @@ fn start(core: Core) -> Handle {
 
 async fn ask(handle: &Handle, path: &str) -> (u16, String) {
     let request = Incoming::builder().uri(path).body(()).unwrap();
-    let page = answer(handle, &request).await.expect("a known path");
+    let page = respond(handle, &request).await.expect("a known path");
     let code = page.status().as_u16();
     let body = page.into_body().collect().await.unwrap().to_bytes();
     (code, String::from_utf8(body.to_vec()).unwrap())
@@ -79,22 +79,22 @@ async fn ask(handle: &Handle, path: &str) -> (u16, String) {
 
 #[tokio::test]
 async fn health_responses_match_those_of_etcd() {
-    let handle = start(well());
-    let told = async |path| ask(&handle, path).await;
+    let handle = start(healthy());
+    let reported = async |path| ask(&handle, path).await;
     let yes = r#"{"health":"true","reason":""}"#.to_owned();
-    assert_eq!(told("/health").await, (200, yes));
-    assert_eq!(told("/livez").await, (200, "ok\n".to_owned()));
+    assert_eq!(reported("/health").await, (200, yes));
+    assert_eq!(reported("/livez").await, (200, "ok\n".to_owned()));
     let message = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n\
         [+]non_learner ok\nok\n";
-    assert_eq!(told("/readyz?verbose").await, (200, message.to_owned()));
+    assert_eq!(reported("/readyz?verbose").await, (200, message.to_owned()));
     let part = "[+]linearizable_read ok\nok\n".to_owned();
     assert_eq!(
-        told("/readyz/linearizable_read?verbose=1").await,
+        reported("/readyz/linearizable_read?verbose=1").await,
         (200, part)
     );
     let less = "[+]data_corruption ok\n[+]serializable_read ok\nok\n".to_owned();
     let path = "/readyz?verbose&exclude=linearizable_read&exclude=non_learner&exclude=what";
-    assert_eq!(told(path).await, (200, less));
+    assert_eq!(reported(path).await, (200, less));
     for path in [
         "/livez/linearizable_read",
         "/readyz/",
@@ -102,7 +102,7 @@ async fn health_responses_match_those_of_etcd() {
         "/readyz/a/b",
     ] {
         let request = Incoming::builder().uri(path).body(()).unwrap();
-        assert!(answer(&handle, &request).await.is_none(), "{path}");
+        assert!(respond(&handle, &request).await.is_none(), "{path}");
     }
     let text = handle.instruments().text(&[]);
     for line in [
@@ -118,7 +118,7 @@ async fn health_responses_match_those_of_etcd() {
 
 #[tokio::test]
 async fn without_a_quorum_a_member_is_alive_and_not_ready() {
-    let mut core = well();
+    let mut core = healthy();
     core.status.leader = 0;
     core.reads[0] = None;
     let handle = start(core);
@@ -133,7 +133,7 @@ async fn without_a_quorum_a_member_is_alive_and_not_ready() {
 
 #[tokio::test]
 async fn readiness_reports_each_failed_check() {
-    let mut core = well();
+    let mut core = healthy();
     core.status.errors = vec!["memberID:17 alarm:NOSPACE ".to_owned()];
     let handle = start(core.clone());
     let no = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n".to_owned();
@@ -162,7 +162,7 @@ async fn readiness_reports_each_failed_check() {
 
 #[tokio::test]
 async fn a_disk_that_hangs_fails_livez_only_after_the_bound() {
-    let mut core = well();
+    let mut core = healthy();
     core.stalled = WRITE_STALL_MAX - Duration::from_secs(1);
     assert_eq!(ask(&start(core.clone()), "/livez").await.0, 200);
     core.stalled = WRITE_STALL_MAX;
@@ -176,7 +176,7 @@ async fn a_disk_that_hangs_fails_livez_only_after_the_bound() {
 #[tokio::test]
 async fn a_cluster_without_a_version_says_so() {
     let request = Incoming::builder().uri("/version").body(()).unwrap();
-    let page = crate::api::http::endpoints::version(&start(well()), &request).await;
+    let page = crate::api::http::endpoints::version(&start(healthy()), &request).await;
     let body = page.into_body().collect().await.unwrap().to_bytes();
     let text = r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"unknown"}"#;
     assert_eq!(body, text);
@@ -184,14 +184,14 @@ async fn a_cluster_without_a_version_says_so() {
 
 #[tokio::test]
 async fn only_get_is_answered() {
-    let handle = start(well());
+    let handle = start(healthy());
     for path in ["/health", "/livez", "/readyz/non_learner"] {
         let request = Incoming::builder()
             .method("POST")
             .uri(path)
             .body(())
             .unwrap();
-        let page = answer(&handle, &request).await.unwrap();
+        let page = respond(&handle, &request).await.unwrap();
         assert_eq!(page.status(), StatusCode::METHOD_NOT_ALLOWED);
         assert_eq!(page.headers()[header::ALLOW], "GET");
     }

@@ -19,7 +19,7 @@ use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Value,
 };
 
-use super::text::{Fault, Text, Token, number_length};
+use super::parser::{ParseError, Parser, Token, number_length};
 
 /// Prefix of the Auth service's messages, which may contain passwords.
 const AUTH_MESSAGE_PREFIX: &str = "etcdserverpb.Auth";
@@ -28,46 +28,55 @@ const AUTH_MESSAGE_PREFIX: &str = "etcdserverpb.Auth";
 const DIGITS_MAX: usize = 30;
 
 /// Parses a text that consists of one message.
-pub(super) fn read(text: &str, descriptor: &MessageDescriptor) -> Result<DynamicMessage, Fault> {
+pub(super) fn read(
+    text: &str,
+    descriptor: &MessageDescriptor,
+) -> Result<DynamicMessage, ParseError> {
     let mut text = match descriptor.full_name().starts_with(AUTH_MESSAGE_PREFIX) {
-        true => Text::secret(text),
-        false => Text::new(text),
+        true => Parser::secret(text),
+        false => Parser::new(text),
     };
-    let message = message(&mut text, descriptor)?;
+    let message = parse_message(&mut text, descriptor)?;
     text.end()?;
     Ok(message)
 }
 
-fn message(text: &mut Text<'_>, kind: &MessageDescriptor) -> Result<DynamicMessage, Fault> {
+fn parse_message(
+    text: &mut Parser<'_>,
+    kind: &MessageDescriptor,
+) -> Result<DynamicMessage, ParseError> {
     if text.token()? != Token::Object {
         return Err(unexpected(text)?);
     }
     let mut message = DynamicMessage::new(kind.clone());
     let mut seen = Vec::new();
-    let mut chosen = Vec::new();
-    text.object(|text, name, at| {
+    let mut oneofs = Vec::new();
+    text.object(|text, name, offset| {
         let field = kind.get_field_by_json_name(name);
         let Some(field) = field.or_else(|| kind.get_field_by_name(name)) else {
             return text.skip().map(drop);
         };
         if seen.contains(&field.number()) {
-            return Err(Fault::meaning(at, format!("duplicate field {name:?}")));
+            return Err(ParseError::semantic(
+                offset,
+                format!("duplicate field {name:?}"),
+            ));
         }
         seen.push(field.number());
         if text.token()? == Token::Null {
-            return text.word("null");
+            return text.literal("null");
         }
         if let Some(oneof) = field.containing_oneof() {
-            if chosen.contains(&oneof) {
+            if oneofs.contains(&oneof) {
                 let oneof = oneof.full_name();
                 let cause = format!("error parsing {name:?}, oneof {oneof} is already set");
-                return Err(Fault::meaning(at, cause));
+                return Err(ParseError::semantic(offset, cause));
             }
-            chosen.push(oneof);
+            oneofs.push(oneof);
         }
         let value = match field.is_list() {
-            true => list(text, &field)?,
-            false => single(text, &field)?,
+            true => parse_list(text, &field)?,
+            false => parse_value(text, &field)?,
         };
         message.set_field(&field, value);
         Ok(())
@@ -75,46 +84,46 @@ fn message(text: &mut Text<'_>, kind: &MessageDescriptor) -> Result<DynamicMessa
     Ok(message)
 }
 
-fn list(text: &mut Text<'_>, field: &FieldDescriptor) -> Result<Value, Fault> {
+fn parse_list(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, ParseError> {
     if text.token()? != Token::Array {
         return Err(unexpected(text)?);
     }
     let mut values = Vec::new();
     text.array(|text| {
-        values.push(single(text, field)?);
+        values.push(parse_value(text, field)?);
         Ok(())
     })?;
     Ok(Value::List(values))
 }
 
 /// Returns the error for valid JSON of the wrong type.
-fn unexpected(text: &mut Text<'_>) -> Result<Fault, Fault> {
-    let (at, token) = (text.at, text.token()?);
-    let shown = text.skip()?;
-    let shown = match token {
+fn unexpected(text: &mut Parser<'_>) -> Result<ParseError, ParseError> {
+    let (offset, token) = (text.offset, text.token()?);
+    let excerpt = text.skip()?;
+    let excerpt = match token {
         Token::Object => "{",
         Token::Array => "[",
-        Token::String | Token::Number | Token::True | Token::False | Token::Null => &shown,
+        Token::String | Token::Number | Token::True | Token::False | Token::Null => &excerpt,
     };
-    let mut fault = Fault::meaning(at, format!("unexpected token {shown}"));
-    fault.is_syntax = true;
-    Ok(fault)
+    let mut error = ParseError::semantic(offset, format!("unexpected token {excerpt}"));
+    error.is_syntax = true;
+    Ok(error)
 }
 
-fn single(text: &mut Text<'_>, field: &FieldDescriptor) -> Result<Value, Fault> {
+fn parse_value(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, ParseError> {
     let kind = field.kind();
     if let Kind::Message(kind) = &kind {
-        return message(text, kind).map(Value::Message);
+        return parse_message(text, kind).map(Value::Message);
     }
     let token = text.token()?;
     let start = text.clone();
     let value = match (&kind, token) {
-        (Kind::Bool, Token::True) => text.word("true").map(|()| Some(Value::Bool(true)))?,
-        (Kind::Bool, Token::False) => text.word("false").map(|()| Some(Value::Bool(false)))?,
+        (Kind::Bool, Token::True) => text.literal("true").map(|()| Some(Value::Bool(true)))?,
+        (Kind::Bool, Token::False) => text.literal("false").map(|()| Some(Value::Bool(false)))?,
         (Kind::String, Token::String) => Some(Value::String(text.string()?.into_owned())),
-        (Kind::Bytes, Token::String) => base64(&text.string()?).map(Value::Bytes),
+        (Kind::Bytes, Token::String) => decode_base64(&text.string()?).map(Value::Bytes),
         (Kind::Enum(kind), Token::String) => {
-            number_of(kind, &text.string()?).map(Value::EnumNumber)
+            enum_number(kind, &text.string()?).map(Value::EnumNumber)
         }
         (_, Token::Number) => number(&kind, text.number()?),
         (_, Token::String) => number(&kind, &text.string()?),
@@ -124,24 +133,24 @@ fn single(text: &mut Text<'_>, field: &FieldDescriptor) -> Result<Value, Fault> 
 }
 
 /// Returns the error for the value at the parser's position, which does not fit its field.
-fn invalid_value(mut text: Text<'_>, field: &FieldDescriptor, token: Token) -> Fault {
-    let (at, name) = (text.at, field.json_name());
-    let shown = text.skip().unwrap_or_default();
+fn invalid_value(mut text: Parser<'_>, field: &FieldDescriptor, token: Token) -> ParseError {
+    let (offset, name) = (text.offset, field.json_name());
+    let excerpt = text.skip().unwrap_or_default();
     let cause = match field.kind() {
         Kind::Enum(kind) if token == Token::String => {
             let names: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
             let names = names.join(", ");
-            format!("invalid value for enum field {name}: {shown}, which is none of {names}")
+            format!("invalid value for enum field {name}: {excerpt}, which is none of {names}")
         }
-        Kind::Enum(_) => format!("invalid value for enum field {name}: {shown}"),
+        Kind::Enum(_) => format!("invalid value for enum field {name}: {excerpt}"),
         // `Debug` prints a scalar type as in a `.proto` file.
-        scalar => format!("invalid value for {scalar:?} field {name}: {shown}"),
+        scalar => format!("invalid value for {scalar:?} field {name}: {excerpt}"),
     };
-    Fault::meaning(at, cause)
+    ParseError::semantic(offset, cause)
 }
 
 /// Returns the enum value with this name. Case is ignored.
-fn number_of(kind: &EnumDescriptor, name: &str) -> Option<i32> {
+fn enum_number(kind: &EnumDescriptor, name: &str) -> Option<i32> {
     let exact = kind.get_value_by_name(name);
     let value = exact.or_else(|| {
         let name = name.trim();
@@ -155,14 +164,14 @@ fn number_of(kind: &EnumDescriptor, name: &str) -> Option<i32> {
 fn number(kind: &Kind, text: &str) -> Option<Value> {
     match kind {
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => {
-            Some(Value::I32(whole(text)?.try_into().ok()?))
+            Some(Value::I32(parse_integer(text)?.try_into().ok()?))
         }
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => {
-            Some(Value::I64(whole(text)?.try_into().ok()?))
+            Some(Value::I64(parse_integer(text)?.try_into().ok()?))
         }
-        Kind::Uint32 | Kind::Fixed32 => Some(Value::U32(whole(text)?.try_into().ok()?)),
-        Kind::Uint64 | Kind::Fixed64 => Some(Value::U64(whole(text)?.try_into().ok()?)),
-        Kind::Enum(_) => Some(Value::EnumNumber(whole(text)?.try_into().ok()?)),
+        Kind::Uint32 | Kind::Fixed32 => Some(Value::U32(parse_integer(text)?.try_into().ok()?)),
+        Kind::Uint64 | Kind::Fixed64 => Some(Value::U64(parse_integer(text)?.try_into().ok()?)),
+        Kind::Enum(_) => Some(Value::EnumNumber(parse_integer(text)?.try_into().ok()?)),
         Kind::Double => text.parse().ok().map(Value::F64),
         Kind::Float => text.parse().ok().map(Value::F32),
         Kind::Bool | Kind::String | Kind::Bytes | Kind::Message(_) => None,
@@ -170,7 +179,7 @@ fn number(kind: &Kind, text: &str) -> Option<Value> {
 }
 
 /// Parses an integer in any notation: `5`, `5.0` and `0.5e1` are equal.
-fn whole(text: &str) -> Option<i128> {
+fn parse_integer(text: &str) -> Option<i128> {
     if number_length(text) != Ok(text.len()) {
         return None;
     }
@@ -194,7 +203,7 @@ fn whole(text: &str) -> Option<i128> {
 
 /// Decodes base64 in the standard or the URL alphabet, with or without padding. Line breaks are
 /// ignored, because some tools wrap their output.
-fn base64(text: &str) -> Option<Bytes> {
+fn decode_base64(text: &str) -> Option<Bytes> {
     const CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(DecodePaddingMode::Indifferent);
@@ -226,7 +235,7 @@ mod tests {
             ("-0", 0),
             ("18446744073709551615", u64::MAX.into()),
         ] {
-            assert_eq!(whole(text), Some(value), "{text}");
+            assert_eq!(parse_integer(text), Some(value), "{text}");
         }
         for text in [
             "",
@@ -240,13 +249,13 @@ mod tests {
             "+5",
             "05",
         ] {
-            assert_eq!(whole(text), None, "{text}");
+            assert_eq!(parse_integer(text), None, "{text}");
         }
     }
 
     #[test]
     fn bytes_are_read_in_both_alphabets() {
-        let read = |text: &str| base64(text).map(|bytes| bytes.to_vec());
+        let read = |text: &str| decode_base64(text).map(|bytes| bytes.to_vec());
         for (text, bytes) in [
             ("", &b""[..]),
             ("YQ==", b"a"),

@@ -12,9 +12,9 @@ use fated_core::kernel::redact::REDACTED;
 
 /// Parse error with its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Fault {
+pub(super) struct ParseError {
     /// Byte offset in the text.
-    pub at: usize,
+    pub offset: usize,
     pub cause: String,
     /// Whether the JSON syntax is invalid. False if the JSON does not match the message.
     pub is_syntax: bool,
@@ -23,7 +23,7 @@ pub(super) struct Fault {
 /// Maximum nesting depth. Exceeds that of any valid message.
 const DEPTH_MAX: usize = 128;
 /// Maximum number of characters of a value that an error text shows.
-const SHOWN_MAX: usize = 60;
+const EXCERPT_CHARS_MAX: usize = 60;
 
 /// Type of the JSON value that begins at a position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,29 +39,29 @@ pub(super) enum Token {
 
 /// Parser state: a text and the current position.
 #[derive(Clone, Debug)]
-pub(super) struct Text<'a> {
+pub(super) struct Parser<'a> {
     pub text: &'a str,
-    pub at: usize,
+    pub offset: usize,
     depth: usize,
     /// Whether error texts omit the content, because it may be a password.
     is_secret: bool,
 }
 
-impl Fault {
-    pub fn meaning(at: usize, cause: String) -> Self {
+impl ParseError {
+    pub fn semantic(offset: usize, cause: String) -> Self {
         Self {
-            at,
+            offset,
             cause,
             is_syntax: false,
         }
     }
 }
 
-impl<'a> Text<'a> {
+impl<'a> Parser<'a> {
     pub fn new(text: &'a str) -> Self {
         Self {
             text,
-            at: 0,
+            offset: 0,
             depth: 0,
             is_secret: false,
         }
@@ -76,39 +76,39 @@ impl<'a> Text<'a> {
     }
 
     fn rest(&self) -> &'a str {
-        &self.text[self.at..]
+        &self.text[self.offset..]
     }
 
     fn byte(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.offset).copied()
     }
 
     /// Returns the error for an unexpected character at the current position.
-    fn unexpected(&self, place: &str) -> Fault {
-        self.fault(match self.rest().chars().next() {
-            Some(_) if self.is_secret => format!("invalid character {place}"),
-            Some(found) => format!("invalid character {found:?} {place}"),
+    fn unexpected(&self, context: &str) -> ParseError {
+        self.error(match self.rest().chars().next() {
+            Some(_) if self.is_secret => format!("invalid character {context}"),
+            Some(found) => format!("invalid character {found:?} {context}"),
             None => "unexpected EOF".to_owned(),
         })
     }
 
-    fn fault(&self, cause: String) -> Fault {
-        Fault {
-            at: self.at,
+    fn error(&self, cause: String) -> ParseError {
+        ParseError {
+            offset: self.offset,
             cause,
             is_syntax: true,
         }
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         let blank = |byte: &u8| b" \t\r\n".contains(byte);
-        let rest = self.text.as_bytes()[self.at..].iter();
-        self.at += rest.take_while(|byte| blank(byte)).count();
+        let rest = self.text.as_bytes()[self.offset..].iter();
+        self.offset += rest.take_while(|byte| blank(byte)).count();
     }
 
     /// Returns an error unless only whitespace is left.
-    pub fn end(&mut self) -> Result<(), Fault> {
-        self.skip_blanks();
+    pub fn end(&mut self) -> Result<(), ParseError> {
+        self.skip_whitespace();
         match self.byte() {
             None => Ok(()),
             Some(_) => Err(self.unexpected("after top-level value")),
@@ -116,8 +116,8 @@ impl<'a> Text<'a> {
     }
 
     /// Skips whitespace and returns the type of the next value.
-    pub fn token(&mut self) -> Result<Token, Fault> {
-        self.skip_blanks();
+    pub fn token(&mut self) -> Result<Token, ParseError> {
+        self.skip_whitespace();
         Ok(match self.byte() {
             Some(b'{') => Token::Object,
             Some(b'[') => Token::Array,
@@ -134,29 +134,29 @@ impl<'a> Text<'a> {
     /// position of the name.
     pub fn object(
         &mut self,
-        mut member: impl FnMut(&mut Self, &str, usize) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        mut member: impl FnMut(&mut Self, &str, usize) -> Result<(), ParseError>,
+    ) -> Result<(), ParseError> {
         self.sequence(b'}', "after object key:value pair", |parser| {
-            parser.skip_blanks();
-            let at = parser.at;
+            parser.skip_whitespace();
+            let offset = parser.offset;
             if parser.byte() != Some(b'"') {
                 return Err(parser.unexpected("looking for beginning of object key string"));
             }
             let name = parser.string()?;
-            parser.skip_blanks();
+            parser.skip_whitespace();
             if parser.byte() != Some(b':') {
                 return Err(parser.unexpected("after object key"));
             }
-            parser.at += 1;
-            member(parser, &name, at)
+            parser.offset += 1;
+            member(parser, &name, offset)
         })
     }
 
     /// Parses an array. Calls `element` at the start of each element.
     pub fn array(
         &mut self,
-        element: impl FnMut(&mut Self) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        element: impl FnMut(&mut Self) -> Result<(), ParseError>,
+    ) -> Result<(), ParseError> {
         self.sequence(b']', "after array element", element)
     }
 
@@ -164,42 +164,42 @@ impl<'a> Text<'a> {
     fn sequence(
         &mut self,
         close: u8,
-        place: &str,
-        mut item: impl FnMut(&mut Self) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
-        self.at += 1;
+        context: &str,
+        mut item: impl FnMut(&mut Self) -> Result<(), ParseError>,
+    ) -> Result<(), ParseError> {
+        self.offset += 1;
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(self.fault("exceeded max depth".to_owned()));
+            return Err(self.error("exceeded max depth".to_owned()));
         }
-        self.skip_blanks();
+        self.skip_whitespace();
         let mut is_closed = self.byte() == Some(close);
         while !is_closed {
             item(self)?;
-            self.skip_blanks();
+            self.skip_whitespace();
             match self.byte() {
-                Some(b',') => self.at += 1,
+                Some(b',') => self.offset += 1,
                 Some(byte) if byte == close => is_closed = true,
-                Some(_) | None => return Err(self.unexpected(place)),
+                Some(_) | None => return Err(self.unexpected(context)),
             }
         }
-        self.at += 1;
+        self.offset += 1;
         self.depth -= 1;
         Ok(())
     }
 
     /// Parses a string.
-    pub fn string(&mut self) -> Result<Cow<'a, str>, Fault> {
-        self.at += 1;
+    pub fn string(&mut self) -> Result<Cow<'a, str>, ParseError> {
+        self.offset += 1;
         let mut whole = String::new();
         loop {
             let rest = self.rest();
             let special = |byte| byte == b'"' || byte == b'\\' || byte < b' ';
             let plain = rest.bytes().position(special).unwrap_or(rest.len());
-            self.at += plain;
+            self.offset += plain;
             match self.byte() {
                 Some(b'"') => {
-                    self.at += 1;
+                    self.offset += 1;
                     return Ok(match whole.is_empty() {
                         true => Cow::Borrowed(&rest[..plain]),
                         false => Cow::Owned(whole + &rest[..plain]),
@@ -214,7 +214,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    fn escape(&mut self) -> Result<char, Fault> {
+    fn escape(&mut self) -> Result<char, ParseError> {
         let rest = self.rest();
         let escaped = match rest.as_bytes().get(1) {
             Some(b'b') => '\u{8}',
@@ -225,16 +225,16 @@ impl<'a> Text<'a> {
             Some(byte @ (b'"' | b'\\' | b'/')) => char::from(*byte),
             Some(b'u') => return self.unicode(),
             Some(_) | None => {
-                self.at += 1;
+                self.offset += 1;
                 return Err(self.unexpected("in string escape code"));
             }
         };
-        self.at += 2;
+        self.offset += 2;
         Ok(escaped)
     }
 
     /// Parses a `\u` escape with four digits, or a surrogate pair of two such escapes.
-    fn unicode(&mut self) -> Result<char, Fault> {
+    fn unicode(&mut self) -> Result<char, ParseError> {
         let unit = |rest: &str| {
             let digits = rest.strip_prefix("\\u")?.get(..4)?;
             let plain = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -245,57 +245,57 @@ impl<'a> Text<'a> {
         let second = rest.get(6..).and_then(unit);
         for (units, length) in [(&[first][..], 6), (&[first, second.unwrap_or(0)], 12)] {
             if let Some(Ok(char)) = char::decode_utf16(units.iter().copied()).next() {
-                self.at += length;
+                self.offset += length;
                 return Ok(char);
             }
         }
         let code = if self.is_secret { REDACTED } else { &rest[..6] };
-        Err(self.fault(format!("invalid escape code {code:?} in string")))
+        Err(self.error(format!("invalid escape code {code:?} in string")))
     }
 
     /// Parses a number and returns its text.
-    pub fn number(&mut self) -> Result<&'a str, Fault> {
+    pub fn number(&mut self) -> Result<&'a str, ParseError> {
         let rest = self.rest();
         match number_length(rest) {
             Ok(length) => {
-                self.at += length;
+                self.offset += length;
                 Ok(&rest[..length])
             }
-            Err(at) => {
-                self.at += at;
+            Err(offset) => {
+                self.offset += offset;
                 Err(self.unexpected("in numeric literal"))
             }
         }
     }
 
     /// Parses `true`, `false` or `null`.
-    pub fn word(&mut self, word: &str) -> Result<(), Fault> {
-        for expected in word.bytes() {
+    pub fn literal(&mut self, literal: &str) -> Result<(), ParseError> {
+        for expected in literal.bytes() {
             if self.byte() != Some(expected) {
                 let expected = char::from(expected);
-                let place = format!("in literal {word} (expecting '{expected}')");
-                return Err(self.unexpected(&place));
+                let context = format!("in literal {literal} (expecting '{expected}')");
+                return Err(self.unexpected(&context));
             }
-            self.at += 1;
+            self.offset += 1;
         }
         Ok(())
     }
 
-    /// Skips a value of any type. Returns its text, shortened to `SHOWN_MAX` characters.
-    pub fn skip(&mut self) -> Result<Cow<'a, str>, Fault> {
+    /// Skips a value of any type. Returns its text, shortened to `EXCERPT_CHARS_MAX` characters.
+    pub fn skip(&mut self) -> Result<Cow<'a, str>, ParseError> {
         let token = self.token()?;
-        let start = self.at;
+        let start = self.offset;
         match token {
             Token::Object => self.object(|text, _, _| text.skip().map(drop))?,
             Token::Array => self.array(|text| text.skip().map(drop))?,
             Token::String => drop(self.string()?),
             Token::Number => drop(self.number()?),
-            Token::True => self.word("true")?,
-            Token::False => self.word("false")?,
-            Token::Null => self.word("null")?,
+            Token::True => self.literal("true")?,
+            Token::False => self.literal("false")?,
+            Token::Null => self.literal("null")?,
         }
-        let value = &self.text[start..self.at];
-        Ok(match value.char_indices().nth(SHOWN_MAX) {
+        let value = &self.text[start..self.offset];
+        Ok(match value.char_indices().nth(EXCERPT_CHARS_MAX) {
             _ if self.is_secret => Cow::Borrowed(REDACTED),
             None => Cow::Borrowed(value),
             Some((end, _)) => Cow::Owned(format!("{}...", &value[..end])),
@@ -334,11 +334,11 @@ pub(super) fn number_length(text: &str) -> Result<usize, usize> {
 mod tests {
     use super::*;
 
-    fn fault(text: &str) -> (usize, String) {
-        let mut read = Text::new(text);
-        let fault = read.skip().and_then(|_| read.end()).unwrap_err();
-        assert!(fault.is_syntax);
-        (fault.at, fault.cause)
+    fn error(text: &str) -> (usize, String) {
+        let mut read = Parser::new(text);
+        let error = read.skip().and_then(|_| read.end()).unwrap_err();
+        assert!(error.is_syntax);
+        (error.offset, error.cause)
     }
 
     #[test]
@@ -346,7 +346,7 @@ mod tests {
         let after = "after object key:value pair";
         let key = "looking for beginning of object key string";
         let value = "looking for beginning of value";
-        for (text, at, cause) in [
+        for (text, offset, cause) in [
             ("{\"a\":1,}", 7, format!("invalid character '}}' {key}")),
             ("{\"a\":[1,]}", 8, format!("invalid character ']' {value}")),
             ("{'a':1}", 1, format!("invalid character '\\'' {key}")),
@@ -405,14 +405,14 @@ mod tests {
                 "invalid escape code \"\\\\ud800\" in string".to_owned(),
             ),
         ] {
-            assert_eq!(fault(text), (at, cause), "{text}");
+            assert_eq!(error(text), (offset, cause), "{text}");
         }
-        assert_eq!(fault(&"[".repeat(500)).1, "exceeded max depth");
+        assert_eq!(error(&"[".repeat(500)).1, "exceeded max depth");
     }
 
     #[test]
     fn strings_are_what_they_stand_for() {
-        let read = |text: &str| Text::new(text).string().map(Cow::into_owned);
+        let read = |text: &str| Parser::new(text).string().map(Cow::into_owned);
         assert_eq!(read(r#""plain""#).unwrap(), "plain");
         assert_eq!(
             read(r#""\"\\\/\b\f\n\r\t""#).unwrap(),
@@ -439,7 +439,7 @@ mod tests {
             assert_eq!(number_length(whole), Ok(whole.len()), "{whole}");
         }
         assert_eq!(number_length("0x1"), Ok(1));
-        for (cut, at) in [
+        for (cut, offset) in [
             ("", 0),
             ("-", 1),
             ("1.", 2),
@@ -447,7 +447,7 @@ mod tests {
             ("1e+", 3),
             (".5", 0),
         ] {
-            assert_eq!(number_length(cut), Err(at), "{cut}");
+            assert_eq!(number_length(cut), Err(offset), "{cut}");
         }
     }
 }

@@ -56,8 +56,8 @@ fn start(urls: Option<&'static [&'static str]>, limits: ApiLimits) -> Handle {
 
 async fn get(handle: &Handle, path: &str, known: &str) -> (StatusCode, HeaderMap, String) {
     let request = Incoming::get(path).header(header::IF_NONE_MATCH, known);
-    let answer = answer(handle, &request.body(()).unwrap()).await;
-    let (parts, body) = answer.into_parts();
+    let response = respond(handle, &request.body(()).unwrap()).await;
+    let (parts, body) = response.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let text = String::from_utf8(body.to_vec()).unwrap();
     (parts.status, parts.headers, text)
@@ -136,11 +136,11 @@ async fn the_csp_allows_only_member_ports() {
     let handle = start(Some(urls), ApiLimits::default());
     let (_, headers, _) = get(&handle, "/ui", "").await;
     let policy = headers["content-security-policy"].to_str().unwrap();
-    let asked = policy
+    let request = policy
         .split("; ")
         .find(|part| part.starts_with("connect-src"));
     let expected = "connect-src 'self' http://*:2379 https://*:2379 https://*:443";
-    assert_eq!(asked, Some(expected));
+    assert_eq!(request, Some(expected));
     assert!(policy.contains("script-src 'self';") && !policy.contains("unsafe"));
     assert!(policy.contains("frame-ancestors 'none'"));
 }
@@ -165,7 +165,7 @@ async fn the_ui_requires_the_gateway() {
     assert_eq!(code, StatusCode::NOT_FOUND);
     assert!(text.contains("--enable-grpc-gateway"));
     let post = Incoming::post("/ui").body(()).unwrap();
-    let refused = answer(&handle, &post).await;
-    assert_eq!(refused.status(), StatusCode::METHOD_NOT_ALLOWED);
-    assert!(is_asked("/ui") && is_asked("/ui/x") && !is_asked("/uix"));
+    let rejection = respond(&handle, &post).await;
+    assert_eq!(rejection.status(), StatusCode::METHOD_NOT_ALLOWED);
+    assert!(is_ui_path("/ui") && is_ui_path("/ui/x") && !is_ui_path("/uix"));
 }

@@ -8,40 +8,46 @@ use fated_v2::Failure;
 use http::{HeaderMap, header, request::Parts};
 use tonic::{Code, Status};
 
-use crate::api::{client::Client, grpc::Services};
+use crate::api::{client::Client, grpc::GrpcServices};
 
 /// Returns the credentials of a request.
-pub(super) async fn asks(services: &Services, request: &Parts) -> Result<Credentials, Failure> {
+pub(super) async fn authenticate(
+    services: &GrpcServices,
+    request: &Parts,
+) -> Result<Credentials, Failure> {
     let client = request.extensions.get::<Arc<Client>>();
     let client = client.map(|client| (**client).clone()).unwrap_or_default();
     let logins = services.handle().logins();
     // Tokens are a feature of v3, so only the certificate is used here.
-    let nobody = logins.credentials(&HeaderMap::new(), &client);
-    let nobody = nobody.map_err(|_| Failure::Store(ApiError::AuthFailed))?;
-    let Some(given) = request.headers.get(header::AUTHORIZATION) else {
-        return Ok(nobody);
+    let anonymous = logins.credentials(&HeaderMap::new(), &client);
+    let anonymous = anonymous.map_err(|_| Failure::Store(ApiError::AuthFailed))?;
+    let Some(provided) = request.headers.get(header::AUTHORIZATION) else {
+        return Ok(anonymous);
     };
     let forged = Credentials {
         identity: Identity::Forged,
-        ..nobody.clone()
+        ..anonymous.clone()
     };
-    let Some((user, password)) = basic(given.as_bytes()) else {
+    let Some((user, password)) = parse_basic_auth(provided.as_bytes()) else {
         return Ok(forged);
     };
-    match services.log_in(nobody.clone(), user, password).await {
-        Ok(identity) => Ok(Credentials { identity, ..nobody }),
-        Err(status) => failed(&status, nobody, forged),
+    match services.log_in(anonymous.clone(), user, password).await {
+        Ok(identity) => Ok(Credentials {
+            identity,
+            ..anonymous
+        }),
+        Err(status) => on_login_error(&status, anonymous, forged),
     }
 }
 
-fn failed(
+fn on_login_error(
     status: &Status,
-    nobody: Credentials,
+    anonymous: Credentials,
     forged: Credentials,
 ) -> Result<Credentials, Failure> {
     let is = |error: ApiError| status.message() == error.text();
     if is(ApiError::AuthNotEnabled) {
-        return Ok(nobody);
+        return Ok(anonymous);
     }
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => Err(Failure::Store(ApiError::Timeout)),
@@ -51,8 +57,8 @@ fn failed(
 }
 
 /// Returns the user name and the password from an `Authorization` header.
-fn basic(given: &[u8]) -> Option<(String, String)> {
-    let (kind, rest) = given.split_at_checked(6)?;
+fn parse_basic_auth(provided: &[u8]) -> Option<(String, String)> {
+    let (kind, rest) = provided.split_at_checked(6)?;
     if !kind.eq_ignore_ascii_case(b"basic ") {
         return None;
     }

@@ -26,13 +26,13 @@ use tokio_stream::StreamExt;
 use crate::api::Handle;
 
 /// Maximum number of events in the queue of one listener.
-const WAITING_MAX: usize = 16;
+const QUEUE_LENGTH_MAX: usize = 16;
 /// Pause before a watch that has ended is restarted.
-const PAUSE: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// An event with its index and revision.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct IndexedEvent {
     pub event: Event,
     pub index: u64,
     pub revision: i64,
@@ -40,18 +40,18 @@ pub(super) struct Told {
 
 /// Registered listeners of this member.
 #[derive(Debug, Default)]
-pub(super) struct News(Mutex<Listeners>);
+pub(super) struct EventDispatcher(Mutex<Subscribers>);
 
 #[derive(Debug, Default)]
-struct Listeners {
+struct Subscribers {
     last: u64,
-    by_path: BTreeMap<Path, BTreeMap<u64, Listener>>,
+    by_path: BTreeMap<Path, BTreeMap<u64, Subscriber>>,
 }
 
 #[derive(Debug)]
-struct Listener {
+struct Subscriber {
     recursive: bool,
-    sender: mpsc::Sender<Arc<Told>>,
+    sender: mpsc::Sender<Arc<IndexedEvent>>,
 }
 
 /// Receives the events for one client. The channel closes when the client must read the stored
@@ -60,18 +60,18 @@ pub(super) struct EventSubscription {
     handle: Handle,
     path: Path,
     id: u64,
-    pub events: mpsc::Receiver<Arc<Told>>,
+    pub events: mpsc::Receiver<Arc<IndexedEvent>>,
 }
 
 impl EventSubscription {
     /// Registers a listener for events that may affect a path.
     pub fn new(handle: &Handle, path: &Path, recursive: bool) -> Self {
-        let (sender, events) = mpsc::channel(WAITING_MAX);
-        let mut listeners = handle.v2().news.lock();
+        let (sender, events) = mpsc::channel(QUEUE_LENGTH_MAX);
+        let mut listeners = handle.v2().dispatcher.lock();
         listeners.last += 1;
         let id = listeners.last;
-        let here = listeners.by_path.entry(path.clone()).or_default();
-        here.insert(id, Listener { recursive, sender });
+        let at_path = listeners.by_path.entry(path.clone()).or_default();
+        at_path.insert(id, Subscriber { recursive, sender });
         drop(listeners);
         Self {
             handle: handle.clone(),
@@ -84,28 +84,28 @@ impl EventSubscription {
 
 impl Drop for EventSubscription {
     fn drop(&mut self) {
-        let mut listeners = self.handle.v2().news.lock();
-        if let Some(here) = listeners.by_path.get_mut(&self.path) {
-            here.remove(&self.id);
-            if here.is_empty() {
+        let mut listeners = self.handle.v2().dispatcher.lock();
+        if let Some(at_path) = listeners.by_path.get_mut(&self.path) {
+            at_path.remove(&self.id);
+            if at_path.is_empty() {
                 listeners.by_path.remove(&self.path);
             }
         }
     }
 }
 
-impl News {
-    fn lock(&self) -> MutexGuard<'_, Listeners> {
+impl EventDispatcher {
+    fn lock(&self) -> MutexGuard<'_, Subscribers> {
         self.0.lock().expect("no holder of the lock panics")
     }
 
     /// Drops all listeners, so that their clients read the stored events again.
     fn drop_all_listeners(&self) {
-        let gone = std::mem::take(&mut self.lock().by_path);
-        drop(gone);
+        let removed = std::mem::take(&mut self.lock().by_path);
+        drop(removed);
     }
 
-    fn tell(&self, kv: KeyValue) {
+    fn dispatch(&self, kv: KeyValue) {
         // Skip deletions, which have no value, and records that are not v2 events. The latter are
         // reported when they are read.
         let Ok(event) = Event::decode(kv.value) else {
@@ -115,28 +115,28 @@ impl News {
             return;
         };
         let changed = Path::clean(&node.path);
-        let told = Arc::new(Told {
+        let indexed = Arc::new(IndexedEvent {
             index: v2::index_of(&event),
             revision: kv.mod_revision,
             event,
         });
         let mut listeners = self.lock();
-        let send = |here: &mut BTreeMap<u64, Listener>, is_above: bool| {
-            here.retain(|_, listener| {
-                let concerns = listener.recursive || !is_above;
-                !concerns || listener.sender.try_send(Arc::clone(&told)).is_ok()
+        let send = |at_path: &mut BTreeMap<u64, Subscriber>, is_above: bool| {
+            at_path.retain(|_, listener| {
+                let is_affected = listener.recursive || !is_above;
+                !is_affected || listener.sender.try_send(Arc::clone(&indexed)).is_ok()
             });
         };
-        for way in std::iter::once(Path::default()).chain(changed.ways()) {
-            if let Some(here) = listeners.by_path.get_mut(&way) {
-                send(here, way != changed);
+        for ancestor in std::iter::once(Path::default()).chain(changed.ways()) {
+            if let Some(at_path) = listeners.by_path.get_mut(&ancestor) {
+                send(at_path, ancestor != changed);
             }
         }
         // Listeners below the path are affected only if their directory was deleted. They ignore
         // other events.
         let below = listeners.by_path.range_mut(changed.child(b"")..);
-        for (_, here) in below.take_while(|(path, _)| path.is_below(&changed)) {
-            send(here, false);
+        for (_, at_path) in below.take_while(|(path, _)| path.is_below(&changed)) {
+            send(at_path, false);
         }
     }
 }
@@ -159,15 +159,15 @@ pub async fn follow_events(handle: Handle) {
         while let Some(Ok(response)) = items.next().await {
             if response.created {
                 // Events before the start of the watch may have been missed.
-                handle.v2().news.drop_all_listeners();
+                handle.v2().dispatcher.drop_all_listeners();
             }
             if response.canceled {
                 break;
             }
             let events = response.events.into_iter().filter_map(|event| event.kv);
-            events.for_each(|kv| handle.v2().news.tell(kv));
+            events.for_each(|kv| handle.v2().dispatcher.dispatch(kv));
         }
-        handle.v2().news.drop_all_listeners();
-        tokio::time::sleep(PAUSE).await;
+        handle.v2().dispatcher.drop_all_listeners();
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }

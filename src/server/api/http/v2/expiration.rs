@@ -28,7 +28,7 @@ pub async fn end_nodes(handle: Handle) {
         let Ok(status) = health::status(&handle).await else {
             continue;
         };
-        handle.v2().leads(status.leader);
+        handle.v2().observe_leader(status.leader);
         let id = status.header.as_ref().map_or(0, |header| header.member_id);
         let grace = match status.leader == id {
             true => 0,
@@ -36,13 +36,13 @@ pub async fn end_nodes(handle: Handle) {
         };
         // Repeat until no expired node is left or the core returns an error.
         while let Ok(Some(ended)) = expire_nodes(&handle, grace).await {
-            handle.v2().counts.ended(ended);
+            handle.v2().counts.record_expired(ended);
         }
     }
 }
 
 async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, super::Failure> {
-    let _turn = handle.v2().writes.turns.lock().await;
+    let _guard = handle.v2().writes.txn_lock.lock().await;
     let now = now();
     let mut expiring = Expiring::new(now.saturating_sub(grace), now);
     run(handle, &Credentials::MEMBER, &mut expiring).await

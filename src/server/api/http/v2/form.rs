@@ -21,7 +21,7 @@ impl Form {
         body: Body,
     ) -> Result<Self, String> {
         let mut fields = Vec::new();
-        let mut wrong = None;
+        let mut first_error = None;
         if *method == Method::POST || *method == Method::PUT {
             let kind = headers.get(header::CONTENT_TYPE);
             let kind = kind.map_or(&b""[..], |kind| kind.as_bytes());
@@ -31,22 +31,25 @@ impl Form {
                         .collect()
                         .await;
                     let body = body.map_err(|_| "http: POST too large".to_owned())?;
-                    parse(&body.to_bytes(), &mut fields, &mut wrong);
+                    parse(&body.to_bytes(), &mut fields, &mut first_error);
                 }
                 Ok(_) => {}
-                Err(reason) => wrong = Some(reason.to_owned()),
+                Err(reason) => first_error = Some(reason.to_owned()),
             }
         }
-        parse(query.as_bytes(), &mut fields, &mut wrong);
-        match wrong {
-            Some(wrong) => Err(wrong),
+        parse(query.as_bytes(), &mut fields, &mut first_error);
+        match first_error {
+            Some(first_error) => Err(first_error),
             None => Ok(Self(fields)),
         }
     }
 
     /// Returns the first value of a field.
     pub fn first(&self, name: &str) -> Option<&[u8]> {
-        let found = self.0.iter().find(|(given, _)| given == name.as_bytes());
+        let found = self
+            .0
+            .iter()
+            .find(|(provided, _)| provided == name.as_bytes());
         found.map(|(_, value)| &value[..])
     }
 
@@ -72,7 +75,7 @@ impl Form {
     }
 
     /// Parses a boolean in any of Go's notations. Returns `None` if the field is missing.
-    pub fn truth(&self, name: &str) -> Result<Option<bool>, ()> {
+    pub fn boolean(&self, name: &str) -> Result<Option<bool>, ()> {
         Ok(Some(match self.first(name) {
             None => return Ok(None),
             Some(b"1" | b"t" | b"T" | b"true" | b"TRUE" | b"True") => true,
@@ -82,14 +85,14 @@ impl Form {
     }
 }
 
-/// Appends the fields of a query. Skips invalid ones and stores the first error in `wrong`.
-fn parse(query: &[u8], fields: &mut Vec<(Vec<u8>, Vec<u8>)>, wrong: &mut Option<String>) {
+/// Appends the fields of a query. Skips invalid ones and stores the first error in `first_error`.
+fn parse(query: &[u8], fields: &mut Vec<(Vec<u8>, Vec<u8>)>, first_error: &mut Option<String>) {
     for pair in query.split(|byte| *byte == b'&') {
         if pair.is_empty() {
             continue;
         }
         if pair.contains(&b';') {
-            wrong.get_or_insert_with(|| "invalid semicolon separator in query".to_owned());
+            first_error.get_or_insert_with(|| "invalid semicolon separator in query".to_owned());
             continue;
         }
         let equals = pair.iter().position(|byte| *byte == b'=');
@@ -99,7 +102,7 @@ fn parse(query: &[u8], fields: &mut Vec<(Vec<u8>, Vec<u8>)>, wrong: &mut Option<
         };
         match (unescape(name, true), unescape(value, true)) {
             (Ok(name), Ok(value)) => fields.push((name, value)),
-            (Err(reason), _) | (_, Err(reason)) => drop(wrong.get_or_insert(reason)),
+            (Err(reason), _) | (_, Err(reason)) => drop(first_error.get_or_insert(reason)),
         }
     }
 }
@@ -108,20 +111,20 @@ fn parse(query: &[u8], fields: &mut Vec<(Vec<u8>, Vec<u8>)>, wrong: &mut Option<
 pub fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
     let mut plain = Vec::with_capacity(text.len());
     let mut rest = text;
-    while let Some((first, behind)) = rest.split_first() {
-        rest = behind;
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
         match first {
             b'%' => {
-                let digits = behind.get(..2).and_then(|two| {
+                let digits = tail.get(..2).and_then(|two| {
                     let digit = |at: usize| char::from(two[at]).to_digit(16);
                     u8::try_from(digit(0)? * 16 + digit(1)?).ok()
                 });
                 let Some(byte) = digits else {
-                    let escape = [b"%", &behind[..behind.len().min(2)]].concat();
+                    let escape = [b"%", &tail[..tail.len().min(2)]].concat();
                     return Err(format!("invalid URL escape {}", quoted(&escape)));
                 };
                 plain.push(byte);
-                rest = &behind[2..];
+                rest = &tail[2..];
             }
             b'+' if is_query => plain.push(b' '),
             other => plain.push(*other),
@@ -134,8 +137,8 @@ pub fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
 fn quoted(text: &[u8]) -> String {
     let mut quoted = String::from("\"");
     for chunk in text.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
+        for character in chunk.valid().chars() {
+            match character {
                 '"' => quoted.push_str("\\\""),
                 '\\' => quoted.push_str("\\\\"),
                 '\n' => quoted.push_str("\\n"),
@@ -145,10 +148,10 @@ fn quoted(text: &[u8]) -> String {
                 '\x08' => quoted.push_str("\\b"),
                 '\x0c' => quoted.push_str("\\f"),
                 '\x0b' => quoted.push_str("\\v"),
-                letter if letter.is_ascii_control() => {
-                    quoted.push_str(&format!("\\x{:02x}", u32::from(letter)));
+                character if character.is_ascii_control() => {
+                    quoted.push_str(&format!("\\x{:02x}", u32::from(character)));
                 }
-                letter => quoted.push(letter),
+                character => quoted.push(character),
             }
         }
         for byte in chunk.invalid() {
@@ -160,15 +163,16 @@ fn quoted(text: &[u8]) -> String {
 }
 
 /// Returns the media type without its parameters. A missing header gives a type that is not a form.
-fn media_type(given: &str) -> Result<String, &'static str> {
-    if given.is_empty() {
+fn media_type(provided: &str) -> Result<String, &'static str> {
+    if provided.is_empty() {
         return Ok("application/octet-stream".to_owned());
     }
     let is_token = |text: &str| {
-        let odd = |byte: &u8| !byte.is_ascii_graphic() || b"()<>@,;:\\\"/[]?=".contains(byte);
-        !text.is_empty() && !text.as_bytes().iter().any(odd)
+        let is_separator =
+            |byte: &u8| !byte.is_ascii_graphic() || b"()<>@,;:\\\"/[]?=".contains(byte);
+        !text.is_empty() && !text.as_bytes().iter().any(is_separator)
     };
-    let mut parts = given.split(';');
+    let mut parts = provided.split(';');
     let kind = parts.next().unwrap_or_default().trim().to_ascii_lowercase();
     match kind.split_once('/') {
         _ if kind.is_empty() => return Err("mime: no media type"),
@@ -189,10 +193,10 @@ fn media_type(given: &str) -> Result<String, &'static str> {
     for part in parts {
         let part = part.trim();
         let pair = part.split_once('=');
-        let is_well = pair.is_some_and(|(name, value)| {
+        let is_valid = pair.is_some_and(|(name, value)| {
             is_token(name) && (is_token(value) || (value.len() > 1 && value.starts_with('"')))
         });
-        if !is_well && !part.is_empty() {
+        if !is_valid && !part.is_empty() {
             return Err("mime: invalid media parameter");
         }
     }
@@ -242,12 +246,12 @@ mod tests {
                 "mime: expected slash after first token",
             ),
         ] {
-            let refused = read(kind, query, body).await;
-            assert_eq!(refused.unwrap_err(), reason, "{query} {body}");
+            let rejection = read(kind, query, body).await;
+            assert_eq!(rejection.unwrap_err(), reason, "{query} {body}");
         }
         let too_long = "a".repeat(limits::V2_FORM_BYTES_MAX + 1);
-        let refused = read(Some(FORM), "", &too_long).await;
-        assert_eq!(refused.unwrap_err(), "http: POST too large");
+        let rejection = read(Some(FORM), "", &too_long).await;
+        assert_eq!(rejection.unwrap_err(), "http: POST too large");
     }
 
     #[test]
@@ -263,10 +267,10 @@ mod tests {
         ] {
             assert_eq!(field(value).number("a"), number, "{value}");
         }
-        assert_eq!(field("T").truth("a"), Ok(Some(true)));
-        assert_eq!(field("FALSE").truth("a"), Ok(Some(false)));
-        assert_eq!(field("yes").truth("a"), Err(()));
-        assert_eq!(field("").truth("a"), Err(()));
-        assert_eq!(field("").truth("b"), Ok(None));
+        assert_eq!(field("T").boolean("a"), Ok(Some(true)));
+        assert_eq!(field("FALSE").boolean("a"), Ok(Some(false)));
+        assert_eq!(field("yes").boolean("a"), Err(()));
+        assert_eq!(field("").boolean("a"), Err(()));
+        assert_eq!(field("").boolean("b"), Ok(None));
     }
 }

@@ -66,16 +66,16 @@ pub fn list(items: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
 pub fn text(value: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for chunk in value.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
+        for character in chunk.valid().chars() {
+            match character {
                 '"' => out.extend_from_slice(b"\\\""),
                 '\\' => out.extend_from_slice(b"\\\\"),
                 '\n' => out.extend_from_slice(b"\\n"),
                 '\r' => out.extend_from_slice(b"\\r"),
                 '\t' => out.extend_from_slice(b"\\t"),
-                '\0'..=' ' if letter != ' ' => escape(letter, out),
-                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => escape(letter, out),
-                letter => out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+                '\0'..=' ' if character != ' ' => escape(character, out),
+                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => escape(character, out),
+                character => out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
         for _ in chunk.invalid() {
@@ -85,8 +85,8 @@ pub fn text(value: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-fn escape(letter: char, out: &mut Vec<u8>) {
-    out.extend_from_slice(format!("\\u{:04x}", u32::from(letter)).as_bytes());
+fn escape(character: char, out: &mut Vec<u8>) {
+    out.extend_from_slice(format!("\\u{:04x}", u32::from(character)).as_bytes());
 }
 
 /// Returns the body of an error response.
@@ -217,9 +217,9 @@ mod tests {
                       \"expiration\":\"2017-07-14T02:40:00.12Z\",\"modifiedIndex\":7}}\n";
         assert_eq!(event(&happened, true), wanted);
         assert_eq!(event(&happened, false), "{\"action\":\"compareAndSwap\"}\n");
-        let refusal = Error::of_request(Code::InvalidForm, "");
+        let error_page = Error::of_request(Code::InvalidForm, "");
         let wanted = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"index\":0}\n";
-        assert_eq!(error(&refusal), wanted);
+        assert_eq!(error(&error_page), wanted);
         assert_eq!(time(0), "1970-01-01T00:00:00Z");
     }
 }

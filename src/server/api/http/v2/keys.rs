@@ -9,10 +9,10 @@ use http_body_util::Full;
 use tonic::body::Body;
 
 use super::{
-    Failure, add_cluster_header, add_index_headers, form::Form, json, json_page, now, refusal,
-    reject_method, run, stats::Counted, told, waits, who, writes,
+    Failure, add_cluster_header, add_index_headers, auth, error_page, form::Form, json, json_page,
+    now, reject_method, run, stats::StatsOperation, to_v2_error, waits, writes,
 };
-use crate::api::{Handle, grpc::Services};
+use crate::api::{Handle, grpc::GrpcServices};
 
 const METHODS: [Method; 5] = [
     Method::HEAD,
@@ -21,10 +21,10 @@ const METHODS: [Method; 5] = [
     Method::POST,
     Method::DELETE,
 ];
-const NANOS: i64 = 1_000_000_000;
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Operation of a request.
-enum Ask {
+enum KeyOperation {
     Read {
         recursive: bool,
         quorum: bool,
@@ -42,24 +42,25 @@ enum Ask {
 }
 
 /// Serves a request for a key.
-pub(super) async fn answer(
-    services: Services,
+pub(super) async fn respond(
+    services: GrpcServices,
     key: &[u8],
     request: Incoming<Body>,
 ) -> Response<Body> {
-    if let Some(refused) = reject_method(&METHODS, request.method()) {
-        return refused.map(Body::new);
+    if let Some(rejection) = reject_method(&METHODS, request.method()) {
+        return rejection.map(Body::new);
     }
     let limit = services.handle().limits().health_timeout;
-    let answer = tokio::time::timeout(limit, answered(&services, key, request)).await;
-    let answer = answer.unwrap_or(Err(Failure::Store(ApiError::Timeout)));
-    let mut response = answer.unwrap_or_else(|failure| refusal(&told(failure)).map(Body::new));
+    let reply = tokio::time::timeout(limit, execute(&services, key, request)).await;
+    let reply = reply.unwrap_or(Err(Failure::Store(ApiError::Timeout)));
+    let mut response =
+        reply.unwrap_or_else(|failure| error_page(&to_v2_error(failure)).map(Body::new));
     add_cluster_header(services.handle(), &mut response).await;
     response
 }
 
-async fn answered(
-    services: &Services,
+async fn execute(
+    services: &GrpcServices,
     key: &[u8],
     request: Incoming<Body>,
 ) -> Result<Response<Body>, Failure> {
@@ -67,27 +68,30 @@ async fn answered(
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default();
     let form = Form::read(&parts.method, &parts.headers, query, body).await;
-    let ask = form.map_err(|reason| refused(Code::InvalidForm, &reason));
+    let operation = form.map_err(|reason| request_error(Code::InvalidForm, &reason));
     let path = Path::clean(key);
-    let ask = ask.and_then(|form| parse_operation(&parts.method, path.clone(), &form));
-    let ask = ask.map_err(Failure::Tree)?;
-    let credentials = who::asks(services, &parts).await?;
-    let page = match ask {
-        Ask::Read { recursive, quorum } => {
+    let operation = operation.and_then(|form| parse_operation(&parts.method, path.clone(), &form));
+    let operation = operation.map_err(Failure::Tree)?;
+    let credentials = auth::authenticate(services, &parts).await?;
+    let page = match operation {
+        KeyOperation::Read { recursive, quorum } => {
             let mut reading = Reading::new(path, recursive, quorum, now());
             let found = run(handle, &credentials, &mut reading).await;
-            handle.v2().counts.on(Counted::Get, found.is_ok());
+            handle
+                .v2()
+                .counts
+                .record(StatsOperation::Get, found.is_ok());
             let found = found?;
             let mut page = json_page(StatusCode::OK, json::found(&found.listed));
             add_index_headers(handle, found.index, &mut page).await;
             page
         }
-        Ask::Wait {
+        KeyOperation::Wait {
             recursive,
             stream,
             since,
-        } => return waits::answer(handle, credentials, (path, recursive, since), stream).await,
-        Ask::Write { write, with_nodes } => {
+        } => return waits::respond(handle, credentials, (path, recursive, since), stream).await,
+        KeyOperation::Write { write, with_nodes } => {
             write_and_respond(handle, &credentials, write, with_nodes).await?
         }
     };
@@ -100,10 +104,10 @@ async fn write_and_respond(
     write: Write,
     with_nodes: bool,
 ) -> Result<Response<Full<Bytes>>, Failure> {
-    let memory = handle.v2();
-    let counted = Counted::of(&write.kind);
+    let v2_state = handle.v2();
+    let stats_operation = StatsOperation::from_kind(&write.kind);
     let written = writes::write(handle, credentials, write).await;
-    memory.counts.on(counted, written.is_ok());
+    v2_state.counts.record(stats_operation, written.is_ok());
     let written = written?;
     let event = &written.event;
     let action = event.action();
@@ -118,12 +122,12 @@ async fn write_and_respond(
     Ok(page)
 }
 
-fn refused(code: Code, cause: &str) -> Error {
+fn request_error(code: Code, cause: &str) -> Error {
     Error::of_request(code, cause.to_owned())
 }
 
 /// Parsed fields of a request.
-struct Said {
+struct KeyParams {
     recursive: bool,
     wait: bool,
     dir: bool,
@@ -131,50 +135,52 @@ struct Said {
     stream: bool,
     with_nodes: bool,
     since: u64,
-    believed: Condition,
+    expected: Condition,
     ttl: Option<u64>,
     exists: Option<bool>,
     refresh: bool,
     value: Bytes,
 }
 
-impl Said {
+impl KeyParams {
     /// Parses the fields in etcd's order, so that a request with two errors gets the same error as
     /// from etcd.
     fn read(method: &Method, form: &Form) -> Result<Self, Error> {
         let number = |name: &str, code| {
-            let wrong = |()| refused(code, &format!("invalid value for \"{name}\""));
-            form.number(name).map_err(wrong)
+            let invalid = |()| request_error(code, &format!("invalid value for \"{name}\""));
+            form.number(name).map_err(invalid)
         };
-        let truth = |name: &str| {
-            let wrong = |()| refused(Code::InvalidField, &format!("invalid value for \"{name}\""));
-            form.truth(name)
-                .map_err(wrong)
-                .map(|given| given == Some(true))
+        let boolean = |name: &str| {
+            let invalid =
+                |()| request_error(Code::InvalidField, &format!("invalid value for \"{name}\""));
+            form.boolean(name)
+                .map_err(invalid)
+                .map(|provided| provided == Some(true))
         };
         let bare = |name: &str| {
-            let wrong = |()| refused(Code::InvalidField, &format!("invalid value for {name}"));
-            form.truth(name).map_err(wrong)
+            let invalid =
+                |()| request_error(Code::InvalidField, &format!("invalid value for {name}"));
+            form.boolean(name).map_err(invalid)
         };
         let index = number("prevIndex", Code::IndexNotANumber)?;
         let since = number("waitIndex", Code::IndexNotANumber)?;
-        let recursive = truth("recursive")?;
+        let recursive = boolean("recursive")?;
         // Only validated, because results are always sorted.
-        truth("sorted")?;
-        let wait = truth("wait")?;
-        let dir = truth("dir")?;
-        let quorum = truth("quorum")?;
-        let stream = truth("stream")?;
+        boolean("sorted")?;
+        let wait = boolean("wait")?;
+        let dir = boolean("dir")?;
+        let quorum = boolean("quorum")?;
+        let stream = boolean("stream")?;
         if wait && *method != Method::GET {
             let cause = "\"wait\" can only be used with GET requests";
-            return Err(refused(Code::InvalidField, cause));
+            return Err(request_error(Code::InvalidField, cause));
         }
-        let believed = form.value("prevValue");
-        if form.first("prevValue").is_some() && believed.is_empty() {
+        let expected = form.value("prevValue");
+        if form.first("prevValue").is_some() && expected.is_empty() {
             let cause = "\"prevValue\" cannot be empty";
-            return Err(refused(Code::PrevValueRequired, cause));
+            return Err(request_error(Code::PrevValueRequired, cause));
         }
-        let with_nodes = !truth("noValueOnSuccess")?;
+        let with_nodes = !boolean("noValueOnSuccess")?;
         let ttl = match form.first("ttl") {
             None | Some(b"") => None,
             Some(_) => Some(number("ttl", Code::TtlNotANumber)?),
@@ -183,13 +189,13 @@ impl Said {
         let refresh = bare("refresh")? == Some(true);
         let value = form.value("value");
         if refresh && !value.is_empty() {
-            return Err(refused(
+            return Err(request_error(
                 Code::RefreshValue,
                 "A value was provided on a refresh",
             ));
         }
         if refresh && ttl.is_none() {
-            return Err(refused(Code::RefreshTtlRequired, "No TTL value set"));
+            return Err(request_error(Code::RefreshTtlRequired, "No TTL value set"));
         }
         Ok(Self {
             recursive,
@@ -199,8 +205,8 @@ impl Said {
             stream,
             with_nodes,
             since,
-            believed: Condition {
-                value: believed,
+            expected: Condition {
+                value: expected,
                 index,
             },
             ttl,
@@ -212,59 +218,59 @@ impl Said {
 }
 
 /// Determines the operation from the method and the fields.
-fn parse_operation(method: &Method, path: Path, form: &Form) -> Result<Ask, Error> {
-    let said = Said::read(method, form)?;
+fn parse_operation(method: &Method, path: Path, form: &Form) -> Result<KeyOperation, Error> {
+    let params = KeyParams::read(method, form)?;
     if path.parts() >= limits::V2_PATH_PARTS_MAX {
         let cause = format!(
             "more than {} parts in the key",
             limits::V2_PATH_PARTS_MAX - 1
         );
-        return Err(refused(Code::InvalidForm, &cause));
+        return Err(request_error(Code::InvalidForm, &cause));
     }
-    let (dir, recursive) = (said.dir, said.recursive);
-    let is_conditional = said.believed != Condition::default();
+    let (dir, recursive) = (params.dir, params.recursive);
+    let is_conditional = params.expected != Condition::default();
     let kind = match *method {
-        Method::GET if said.wait => {
-            return Ok(Ask::Wait {
+        Method::GET if params.wait => {
+            return Ok(KeyOperation::Wait {
                 recursive,
-                stream: said.stream,
-                since: said.since,
+                stream: params.stream,
+                since: params.since,
             });
         }
-        Method::PUT => match said.exists {
+        Method::PUT => match params.exists {
             Some(false) => Kind::Create { dir },
             Some(true) if !is_conditional => Kind::Update,
             None if !is_conditional => Kind::Set { dir },
-            Some(true) | None => Kind::CompareAndSwap(said.believed),
+            Some(true) | None => Kind::CompareAndSwap(params.expected),
         },
         Method::POST => Kind::CreateInOrder { dir },
-        Method::DELETE if is_conditional => Kind::CompareAndDelete(said.believed),
+        Method::DELETE if is_conditional => Kind::CompareAndDelete(params.expected),
         Method::DELETE => Kind::Delete {
             dir: dir || recursive,
             recursive,
         },
         _ => {
-            return Ok(Ask::Read {
+            return Ok(KeyOperation::Read {
                 recursive,
-                quorum: said.quorum,
+                quorum: params.quorum,
             });
         }
     };
-    Ok(Ask::Write {
+    Ok(KeyOperation::Write {
         write: Write {
             path,
-            value: said.value,
-            expiration: said.ttl.and_then(|ttl| ends_at(ttl, now())),
-            refresh: said.refresh && *method == Method::PUT && said.exists != Some(false),
+            value: params.value,
+            expiration: params.ttl.and_then(|ttl| expiration_time(ttl, now())),
+            refresh: params.refresh && *method == Method::PUT && params.exists != Some(false),
             kind,
         },
-        with_nodes: said.with_nodes,
+        with_nodes: params.with_nodes,
     })
 }
 
 /// Returns the expiration time for a TTL in seconds. As in Go, overflow wraps around and 0 means no
 /// expiration.
-fn ends_at(ttl: u64, now: i64) -> Option<i64> {
-    let time = now.wrapping_add(ttl.cast_signed().wrapping_mul(NANOS));
+fn expiration_time(ttl: u64, now: i64) -> Option<i64> {
+    let time = now.wrapping_add(ttl.cast_signed().wrapping_mul(NANOS_PER_SECOND));
     (time != 0).then_some(time)
 }

@@ -11,28 +11,28 @@ use serde_json::Value;
 use tonic::body::Body;
 
 use super::{
-    Failure, TEXT, add_cluster_header, health,
+    Failure, TEXT, add_cluster_header, auth, health,
     json::{self, Object},
-    json_page, message, page, reject_method, told, who, with_nosniff,
+    json_page, message, page, reject_method, to_v2_error, with_nosniff,
 };
-use crate::api::{Handle, grpc::Services, http::Page};
+use crate::api::{Handle, grpc::GrpcServices, http::Page};
 
 const METHODS: [Method; 4] = [Method::GET, Method::POST, Method::DELETE, Method::PUT];
 /// Maximum size of a request in bytes. A request contains a few URLs.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Serves `/v2/machines`: the client URLs of all members.
-pub(super) async fn machines(services: &Services, request: &Parts) -> Page {
-    if let Some(refused) = reject_method(&[Method::GET, Method::HEAD], &request.method) {
-        return refused;
+pub(super) async fn machines(services: &GrpcServices, request: &Parts) -> Page {
+    if let Some(rejection) = reject_method(&[Method::GET, Method::HEAD], &request.method) {
+        return rejection;
     }
-    let members = match who::asks(services, request).await {
+    let members = match auth::authenticate(services, request).await {
         Ok(credentials) => members(services.handle(), credentials).await,
         Err(failure) => Err(failure),
     };
     let members = match members {
         Ok(members) => members,
-        Err(failure) => return refusal(failure),
+        Err(failure) => return error_page(failure),
     };
     let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
     let mut urls: Vec<String> = urls.collect();
@@ -41,32 +41,36 @@ pub(super) async fn machines(services: &Services, request: &Parts) -> Page {
 }
 
 /// Serves a path below `/v2/members`.
-pub(super) async fn answer(services: &Services, below: &[u8], request: Incoming<Body>) -> Page {
-    if let Some(refused) = reject_method(&METHODS, request.method()) {
-        return refused;
+pub(super) async fn respond(
+    services: &GrpcServices,
+    suffix: &[u8],
+    request: Incoming<Body>,
+) -> Page {
+    if let Some(rejection) = reject_method(&METHODS, request.method()) {
+        return rejection;
     }
     let (parts, body) = request.into_parts();
-    let mut answer = match who::asks(services, &parts).await {
-        Ok(credentials) => answered(services.handle(), credentials, below, (parts, body)).await,
-        Err(failure) => refusal(failure),
+    let mut response = match auth::authenticate(services, &parts).await {
+        Ok(credentials) => execute(services.handle(), credentials, suffix, (parts, body)).await,
+        Err(failure) => error_page(failure),
     };
-    add_cluster_header(services.handle(), &mut answer).await;
-    answer
+    add_cluster_header(services.handle(), &mut response).await;
+    response
 }
 
-async fn answered(
+async fn execute(
     handle: &Handle,
     credentials: Credentials,
-    below: &[u8],
+    suffix: &[u8],
     (parts, body): (Parts, Body),
 ) -> Page {
-    let name = String::from_utf8_lossy(below.strip_prefix(b"/").unwrap_or(below)).into_owned();
+    let name = String::from_utf8_lossy(suffix.strip_prefix(b"/").unwrap_or(suffix)).into_owned();
     match parts.method {
-        Method::GET => return shown(handle, credentials, &name).await,
+        Method::GET => return get_members(handle, credentials, &name).await,
         Method::POST => {
             let urls = match urls(&parts.headers, body).await {
                 Ok(urls) => urls,
-                Err(refused) => return refused,
+                Err(rejection) => return rejection,
             };
             let add = Request::MemberAdd(MemberAddRequest {
                 peer_ur_ls: urls,
@@ -74,12 +78,12 @@ async fn answered(
             });
             return match handle.call(credentials, add).await {
                 Ok(Response::MemberAdd(added)) => {
-                    let mut line = written(&added.member.unwrap_or_default());
+                    let mut line = member_json(&added.member.unwrap_or_default());
                     line.push(b'\n');
                     json_page(StatusCode::CREATED, line.into())
                 }
-                Ok(_) => refusal(Failure::Store(ApiError::UnknownMethod)),
-                Err(error) => refusal(Failure::Store(error)),
+                Ok(_) => error_page(Failure::Store(ApiError::UnknownMethod)),
+                Err(error) => error_page(Failure::Store(error)),
             };
         }
         _ if name.is_empty() => {
@@ -96,7 +100,7 @@ async fn answered(
         Method::DELETE => Request::MemberRemove(MemberRemoveRequest { id }),
         _ => match urls(&parts.headers, body).await {
             Ok(peer_ur_ls) => Request::MemberUpdate(MemberUpdateRequest { id, peer_ur_ls }),
-            Err(refused) => return refused,
+            Err(rejection) => return rejection,
         },
     };
     match handle.call(credentials, change).await {
@@ -106,19 +110,19 @@ async fn answered(
             done
         }
         Err(ApiError::MemberNotFound) => missing(&format!("{id:x}")),
-        Err(error) => refusal(Failure::Store(error)),
+        Err(error) => error_page(Failure::Store(error)),
     }
 }
 
-async fn shown(handle: &Handle, credentials: Credentials, name: &str) -> Page {
+async fn get_members(handle: &Handle, credentials: Credentials, name: &str) -> Page {
     let members = match members(handle, credentials).await {
         Ok(members) => members,
-        Err(failure) => return refusal(failure),
+        Err(failure) => return error_page(failure),
     };
     let mut line = match name {
         "" => {
             let mut object = Object::new();
-            object.raw("members", &json::list(members.iter().map(written)));
+            object.raw("members", &json::list(members.iter().map(member_json)));
             object.end()
         }
         "leader" => {
@@ -128,7 +132,7 @@ async fn shown(handle: &Handle, credentials: Credentials, name: &str) -> Page {
             let Some(leader) = members.iter().find(|member| member.id == leader) else {
                 return message(StatusCode::SERVICE_UNAVAILABLE, "During election");
             };
-            written(leader)
+            member_json(leader)
         }
         _ => return message(StatusCode::NOT_FOUND, "Not found"),
     };
@@ -149,7 +153,7 @@ pub(super) async fn members(
     }
 }
 
-fn written(member: &Member) -> Vec<u8> {
+fn member_json(member: &Member) -> Vec<u8> {
     let texts = |texts: &[String]| {
         json::list(texts.iter().map(|url| {
             let mut quoted = Vec::new();
@@ -182,8 +186,8 @@ async fn urls(headers: &HeaderMap, body: Body) -> Result<Vec<String>, Page> {
     let bad = |text: &str| message(StatusCode::BAD_REQUEST, text);
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|error| bad(&error.to_string()))?.to_bytes();
-    let given: Value = serde_json::from_slice(&body).map_err(|error| bad(&error.to_string()))?;
-    let urls = given.get("peerURLs").and_then(Value::as_array);
+    let provided: Value = serde_json::from_slice(&body).map_err(|error| bad(&error.to_string()))?;
+    let urls = provided.get("peerURLs").and_then(Value::as_array);
     let urls = urls.map(|urls| urls.iter().filter_map(Value::as_str).map(str::to_owned));
     let urls: Vec<String> = urls.into_iter().flatten().collect();
     match urls.is_empty() {
@@ -192,7 +196,7 @@ async fn urls(headers: &HeaderMap, body: Body) -> Result<Vec<String>, Page> {
     }
 }
 
-fn refusal(failure: Failure) -> Page {
+fn error_page(failure: Failure) -> Page {
     match failure {
         Failure::Store(ApiError::MemberExist) => {
             message(StatusCode::CONFLICT, "membership: ID exists")
@@ -203,7 +207,7 @@ fn refusal(failure: Failure) -> Page {
         Failure::Store(ApiError::MemberBadUrls) => {
             message(StatusCode::BAD_REQUEST, ApiError::MemberBadUrls.text())
         }
-        failure => match told(failure).code {
+        failure => match to_v2_error(failure).code {
             Code::Unauthorized => message(StatusCode::UNAUTHORIZED, "Insufficient credentials"),
             _ => message(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"),
         },

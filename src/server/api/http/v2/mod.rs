@@ -4,15 +4,15 @@
 //! that browsers do not execute. Concurrent writes of one member are combined into one transaction,
 //! so that they do not conflict with each other. Permissions are the same as for clients of v3.
 
-mod ends;
+mod auth;
+mod dispatcher;
+mod expiration;
 mod form;
 mod json;
 mod keys;
 mod members;
-mod news;
 mod stats;
 mod waits;
-mod who;
 mod writes;
 
 use std::{
@@ -29,13 +29,13 @@ use tokio::sync::Semaphore;
 use tonic::body::Body;
 
 use super::{Page, TEXT, health, page, reject_method, router, with_nosniff};
-use crate::api::{Handle, grpc::Services};
+use crate::api::{Handle, grpc::GrpcServices};
 
-pub use ends::end_nodes;
-use news::News;
-pub use news::follow_events;
-use stats::Counts;
-use writes::Writes;
+use dispatcher::EventDispatcher;
+pub use dispatcher::follow_events;
+pub use expiration::end_nodes;
+use stats::OperationCounts;
+use writes::WriteBatcher;
 
 const JSON: &str = "application/json";
 const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -47,34 +47,34 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of the v2 API on this member.
 #[derive(Debug)]
-pub struct Memory {
-    writes: Writes,
-    news: News,
+pub struct V2State {
+    writes: WriteBatcher,
+    dispatcher: EventDispatcher,
     /// Permits for clients that wait for a change.
     waits: Arc<Semaphore>,
-    counts: Counts,
-    began: SystemTime,
+    counts: OperationCounts,
+    start_time: SystemTime,
     cluster: OnceLock<u64>,
     /// Current leader, and the time since which this member has observed it.
     leader: Mutex<(u64, SystemTime, Instant)>,
 }
 
-impl Default for Memory {
+impl Default for V2State {
     fn default() -> Self {
         let now = SystemTime::now();
         Self {
-            writes: Writes::default(),
-            news: News::default(),
+            writes: WriteBatcher::default(),
+            dispatcher: EventDispatcher::default(),
             waits: Arc::new(Semaphore::new(limits::V2_WAITS_MAX)),
-            counts: Counts::default(),
-            began: now,
+            counts: OperationCounts::default(),
+            start_time: now,
             cluster: OnceLock::new(),
             leader: Mutex::new((0, now, Instant::now())),
         }
     }
 }
 
-impl Memory {
+impl V2State {
     /// Returns the number of clients that wait for a change.
     fn waiting(&self) -> usize {
         limits::V2_WAITS_MAX - self.waits.available_permits()
@@ -82,12 +82,12 @@ impl Memory {
 }
 
 /// Serves a path below `/v2/`.
-pub async fn answer(services: Services, request: Incoming<Body>) -> Response<Body> {
+pub async fn respond(services: GrpcServices, request: Incoming<Body>) -> Response<Body> {
     let path = match form::unescape(request.uri().path().as_bytes(), false) {
         Ok(path) => path,
         Err(_) => {
             let text = "400 Bad Request".to_owned();
-            return whole(page(StatusCode::BAD_REQUEST, TEXT, text));
+            return into_response(page(StatusCode::BAD_REQUEST, TEXT, text));
         }
     };
     let below = |prefix: &str| {
@@ -95,13 +95,13 @@ pub async fn answer(services: Services, request: Incoming<Body>) -> Response<Bod
         (rest.is_empty() || rest.starts_with(b"/")).then(|| Bytes::copy_from_slice(rest))
     };
     if let Some(key) = below("/v2/keys") {
-        return keys::answer(services, &key, request).await;
+        return keys::respond(services, &key, request).await;
     }
     if let Some(rest) = below("/v2/members") {
-        return whole(members::answer(&services, &rest, request).await);
+        return into_response(members::respond(&services, &rest, request).await);
     }
     let handle = services.handle();
-    whole(match &path[..] {
+    into_response(match &path[..] {
         b"/v2/machines" => members::machines(&services, &request.into_parts().0).await,
         b"/v2/stats/self" => stats::member_stats(handle, request.method()).await,
         b"/v2/stats/leader" => stats::leader_stats(handle, request.method()).await,
@@ -116,10 +116,12 @@ async fn run<E: Exchange>(
     credentials: &Credentials,
     exchange: &mut E,
 ) -> Result<E::End, Failure> {
-    let mut heard = None;
+    let mut last_result = None;
     loop {
-        match exchange.turn(heard.take()) {
-            Turn::Ask(request) => heard = Some(handle.call(credentials.clone(), request).await),
+        match exchange.turn(last_result.take()) {
+            Turn::Ask(request) => {
+                last_result = Some(handle.call(credentials.clone(), request).await)
+            }
             Turn::End(end) => return end,
         }
     }
@@ -134,7 +136,7 @@ fn now() -> i64 {
 }
 
 /// Converts a failure to an error of the v2 API.
-fn told(failure: Failure) -> Error {
+fn to_v2_error(failure: Failure) -> Error {
     match failure {
         Failure::Tree(error) => error,
         Failure::Damaged(key) => {
@@ -156,7 +158,7 @@ fn told(failure: Failure) -> Error {
 }
 
 /// Returns the response for an error.
-fn refusal(error: &Error) -> Page {
+fn error_page(error: &Error) -> Page {
     let status = match error.code {
         Code::KeyNotFound => StatusCode::NOT_FOUND,
         Code::NotFile | Code::DirNotEmpty => StatusCode::FORBIDDEN,
@@ -220,6 +222,6 @@ async fn add_index_headers<B>(handle: &Handle, index: u64, response: &mut Respon
     }
 }
 
-fn whole(page: Page) -> Response<Body> {
+fn into_response(page: Page) -> Response<Body> {
     page.map(Body::new)
 }

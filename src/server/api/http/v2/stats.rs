@@ -24,11 +24,11 @@ use crate::api::{Handle, http::Page};
 
 const ROUND_TRIPS: &str = "etcd_network_peer_round_trip_time_seconds";
 const FAILURES: &str = "etcd_network_peer_sent_failures_total";
-const NANOS_OF_A_MILLI: f64 = 1e6;
+const NANOS_PER_MILLI: f64 = 1e6;
 
 /// Counted operations, in the order of the response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Counted {
+pub(super) enum StatsOperation {
     Get,
     Set,
     Delete,
@@ -50,12 +50,12 @@ const NAMES: [(&str, &str); 7] = [
 
 /// Operations since the start of this member, as successes and failures.
 #[derive(Debug, Default)]
-pub(super) struct Counts {
-    asked: [(AtomicU64, AtomicU64); 7],
+pub(super) struct OperationCounts {
+    by_operation: [(AtomicU64, AtomicU64); 7],
     expired: AtomicU64,
 }
 
-impl Counted {
+impl StatsOperation {
     pub fn of(kind: &Kind) -> Self {
         match kind {
             Kind::Set { .. } => Self::Set,
@@ -68,38 +68,41 @@ impl Counted {
     }
 }
 
-impl Counts {
-    pub fn on(&self, counted: Counted, is_ok: bool) {
-        let (well, failed) = &self.asked[counted as usize];
-        let counter = if is_ok { well } else { failed };
+impl OperationCounts {
+    pub fn record(&self, stats_operation: StatsOperation, is_ok: bool) {
+        let (succeeded, failed) = &self.by_operation[stats_operation as usize];
+        let counter = if is_ok { succeeded } else { failed };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn ended(&self, nodes: u64) {
+    pub fn record_expired(&self, nodes: u64) {
         self.expired.fetch_add(nodes, Ordering::Relaxed);
     }
 }
 
 /// Serves `/v2/stats/store`.
 pub(super) fn store_stats(handle: &Handle, method: &Method) -> Page {
-    if let Some(refused) = reject_method(&[Method::GET], method) {
-        return refused;
+    if let Some(rejection) = reject_method(&[Method::GET], method) {
+        return rejection;
     }
-    let memory = handle.v2();
+    let v2_state = handle.v2();
     let mut object = Object::new();
-    for ((well, failed), (good, bad)) in memory.counts.asked.iter().zip(NAMES) {
-        object.number(good, well.load(Ordering::Relaxed));
+    for ((succeeded, failed), (good, bad)) in v2_state.counts.by_operation.iter().zip(NAMES) {
+        object.number(good, succeeded.load(Ordering::Relaxed));
         object.number(bad, failed.load(Ordering::Relaxed));
     }
-    object.number("expireCount", memory.counts.expired.load(Ordering::Relaxed));
-    object.number("watchers", memory.waiting());
+    object.number(
+        "expireCount",
+        v2_state.counts.expired.load(Ordering::Relaxed),
+    );
+    object.number("watchers", v2_state.waiter_count());
     json_page(StatusCode::OK, object.end().into())
 }
 
 /// Serves `/v2/stats/self`.
 pub(super) async fn member_stats(handle: &Handle, method: &Method) -> Page {
-    if let Some(refused) = reject_method(&[Method::GET], method) {
-        return refused;
+    if let Some(rejection) = reject_method(&[Method::GET], method) {
+        return rejection;
     }
     let status = health::status(handle).await.unwrap_or_default();
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
@@ -107,7 +110,7 @@ pub(super) async fn member_stats(handle: &Handle, method: &Method) -> Page {
     let members = members.unwrap_or_default();
     let name = members.iter().find(|member| member.id == id);
     let name = name.map_or("", |member| &member.name[..]);
-    let (since, uptime) = handle.v2().leads(status.leader);
+    let (since, uptime) = handle.v2().observe_leader(status.leader);
     let mut leader = Object::new();
     leader.text("leader", format!("{:x}", status.leader).as_bytes());
     leader.text("uptime", format!("{uptime:?}").as_bytes());
@@ -120,15 +123,15 @@ pub(super) async fn member_stats(handle: &Handle, method: &Method) -> Page {
         false => "StateFollower",
     };
     object.text("state", state.as_bytes());
-    object.text("startTime", time(handle.v2().began).as_bytes());
+    object.text("startTime", time(handle.v2().start_time).as_bytes());
     object.raw("leaderInfo", &leader.end());
     json_page(StatusCode::OK, object.end().into())
 }
 
 /// Serves `/v2/stats/leader`.
 pub(super) async fn leader_stats(handle: &Handle, method: &Method) -> Page {
-    if let Some(refused) = reject_method(&[Method::GET], method) {
-        return refused;
+    if let Some(rejection) = reject_method(&[Method::GET], method) {
+        return rejection;
     }
     let status = health::status(handle).await.unwrap_or_default();
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
@@ -141,27 +144,29 @@ pub(super) async fn leader_stats(handle: &Handle, method: &Method) -> Page {
     };
     let mut followers: BTreeMap<&str, (Option<&Histogram>, u64)> = BTreeMap::new();
     for metric in &metrics {
-        let Some(to) = to(metric) else { continue };
-        let follower = followers.entry(to).or_default();
+        let Some(peer) = peer_label(metric) else {
+            continue;
+        };
+        let follower = followers.entry(peer).or_default();
         match &metric.value {
             MetricValue::Histogram(trips) if metric.name == ROUND_TRIPS => follower.0 = Some(trips),
             MetricValue::Counter(failures) if metric.name == FAILURES => follower.1 = *failures,
             MetricValue::Counter(_) | MetricValue::Gauge(_) | MetricValue::Histogram(_) => {}
         }
     }
-    let mut told = Object::new();
-    for (to, (trips, failures)) in followers {
-        told.raw(to, &follower(trips, failures));
+    let mut followers_json = Object::new();
+    for (peer, (trips, failures)) in followers {
+        followers_json.raw(peer, &follower(trips, failures));
     }
     let mut object = Object::new();
     object.text("leader", format!("{id:x}").as_bytes());
-    object.raw("followers", &told.end());
+    object.raw("followers", &followers_json.end());
     json_page(StatusCode::OK, object.end().into())
 }
 
-fn to(metric: &Metric) -> Option<&str> {
-    let (_, to) = metric.labels.iter().find(|(label, _)| *label == "To")?;
-    Some(to)
+fn peer_label(metric: &Metric) -> Option<&str> {
+    let (_, peer) = metric.labels.iter().find(|(label, _)| *label == "To")?;
+    Some(peer)
 }
 
 /// Returns the statistics of one follower. Latencies are in milliseconds and derived from the
@@ -169,9 +174,9 @@ fn to(metric: &Metric) -> Option<&str> {
 fn follower(trips: Option<&Histogram>, failures: u64) -> Vec<u8> {
     let counts = trips.map_or(&[][..], Histogram::counts);
     let total: u64 = counts.iter().sum();
-    let average = trips.map_or(0, Histogram::sum) as f64 / NANOS_OF_A_MILLI / total.max(1) as f64;
+    let average = trips.map_or(0, Histogram::sum) as f64 / NANOS_PER_MILLI / total.max(1) as f64;
     let bound = |at: usize| trips.map_or(0, |trips| trips.scale().bound(at)) as f64;
-    let bound = |at: Option<usize>| at.map_or(0.0, bound) / NANOS_OF_A_MILLI;
+    let bound = |at: Option<usize>| at.map_or(0.0, bound) / NANOS_PER_MILLI;
     let squares = counts.iter().enumerate().map(|(at, count)| {
         let off = bound(Some(at)) - average;
         off * off * *count as f64
@@ -200,10 +205,10 @@ fn time(time: SystemTime) -> String {
     json::time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-impl super::Memory {
+impl super::V2State {
     /// Records the current leader. Returns the time since which this member has observed it, and
     /// the elapsed duration.
-    pub(super) fn leads(&self, leader: u64) -> (SystemTime, Duration) {
+    pub(super) fn observe_leader(&self, leader: u64) -> (SystemTime, Duration) {
         let mut seen = self.leader.lock().expect("no holder of the lock panics");
         if seen.0 != leader {
             *seen = (leader, SystemTime::now(), Instant::now());

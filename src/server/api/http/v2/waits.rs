@@ -6,7 +6,7 @@
 use std::{convert::Infallible, sync::Arc};
 
 use bytes::Bytes;
-use fated_core::kernel::{ApiError, Credentials, Request, Response as Answer};
+use fated_core::kernel::{ApiError, Credentials, Request, Response as CoreResponse};
 use fated_proto::{etcdserverpb::RangeRequest, fated::v2::Event};
 use fated_v2::{Path, Sight, Waited, Waiting, layout};
 use http::Response;
@@ -17,75 +17,75 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 
 use super::{
-    Failure, StatusCode, add_index_headers, json, json_page, news::EventSubscription, run,
+    Failure, StatusCode, add_index_headers, dispatcher::EventSubscription, json, json_page, run,
 };
 use crate::api::Handle;
 
 /// A client that waits for a change.
-struct Waiter {
+struct LongPoll {
     handle: Handle,
     credentials: Credentials,
     path: Path,
     recursive: bool,
     stream: bool,
     lines: mpsc::Sender<Result<Frame<Bytes>, Infallible>>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Returns a response whose body contains the awaited events.
-pub(super) async fn answer(
+pub(super) async fn respond(
     handle: &Handle,
     credentials: Credentials,
     (path, recursive, since): (Path, bool, u64),
     stream: bool,
 ) -> Result<Response<Body>, Failure> {
-    let place = Arc::clone(&handle.v2().waits).try_acquire_owned();
-    let place = place.map_err(|_| Failure::Store(ApiError::TooManyRequests))?;
-    let listening = EventSubscription::new(handle, &path, recursive);
+    let permit = Arc::clone(&handle.v2().waits).try_acquire_owned();
+    let permit = permit.map_err(|_| Failure::Store(ApiError::TooManyRequests))?;
+    let subscription = EventSubscription::new(handle, &path, recursive);
     let mut waiting = Waiting::new(path.clone(), recursive, since);
     let waited = run(handle, &credentials, &mut waiting).await?;
     let mut response = json_page(StatusCode::OK, Bytes::new());
     add_index_headers(handle, waited.index, &mut response).await;
     let (lines, receiver) = mpsc::channel(1);
-    let waiter = Waiter {
+    let long_poll = LongPoll {
         handle: handle.clone(),
         credentials,
         path,
         recursive,
         stream,
         lines,
-        _place: place,
+        _permit: permit,
     };
     tokio::spawn(async move {
-        let gone = waiter.lines.clone();
+        let sender = long_poll.lines.clone();
         tokio::select! {
-            () = waiter.wait(listening, waiting, waited) => {}
-            () = gone.closed() => {}
+            () = long_poll.wait(subscription, waiting, waited) => {}
+            () = sender.closed() => {}
         }
     });
     let lines = StreamBody::new(ReceiverStream::new(receiver));
     Ok(response.map(|_| Body::new(lines)))
 }
 
-impl Waiter {
+impl LongPoll {
     async fn wait(
         &self,
-        mut listening: EventSubscription,
+        mut subscription: EventSubscription,
         mut waiting: Waiting,
         mut waited: Waited,
     ) {
         loop {
-            let goes_on = match &waited.event {
-                Some(event) => self.tell(event).await,
+            let resubscribe = match &waited.event {
+                Some(event) => self.send_event(event).await,
                 None => {
-                    self.listen(&mut listening, &waiting, &mut waited.next)
+                    self.listen(&mut subscription, &waiting, &mut waited.next)
                         .await
                 }
             };
-            if !goes_on {
+            if !resubscribe {
                 return;
             }
-            listening = EventSubscription::new(&self.handle, &self.path, self.recursive);
+            subscription = EventSubscription::new(&self.handle, &self.path, self.recursive);
             waiting = Waiting::new(self.path.clone(), self.recursive, waited.next);
             match run(&self.handle, &self.credentials, &mut waiting).await {
                 Ok(found) => waited = found,
@@ -96,7 +96,7 @@ impl Waiter {
     }
 
     /// Sends an event. Returns true if the client expects more events.
-    async fn tell(&self, event: &Event) -> bool {
+    async fn send_event(&self, event: &Event) -> bool {
         let line = Frame::data(json::event(event, true));
         self.lines.send(Ok(line)).await.is_ok() && self.stream
     }
@@ -105,21 +105,21 @@ impl Waiter {
     /// stored events must be read again, and false if the response is complete.
     async fn listen(
         &self,
-        listening: &mut EventSubscription,
+        subscription: &mut EventSubscription,
         waiting: &Waiting,
         next: &mut u64,
     ) -> bool {
-        while let Some(told) = listening.events.recv().await {
-            if told.index < *next {
+        while let Some(indexed) = subscription.events.recv().await {
+            if indexed.index < *next {
                 continue;
             }
-            *next = told.index + 1;
-            let matches = match waiting.sees(&told.event) {
+            *next = indexed.index + 1;
+            let matches = match waiting.sees(&indexed.event) {
                 Sight::Passes => false,
                 Sight::Matches => true,
-                Sight::IfThere => self.existed_at(told.revision - 1).await,
+                Sight::IfThere => self.existed_at(indexed.revision - 1).await,
             };
-            if matches && !self.tell(&told.event).await {
+            if matches && !self.send_event(&indexed.event).await {
                 return false;
             }
         }
@@ -135,12 +135,12 @@ impl Waiter {
             count_only: true,
             ..RangeRequest::default()
         };
-        let answer = self
+        let response = self
             .handle
             .call(self.credentials.clone(), Request::Range(request))
             .await;
-        match answer.map(Answer::joined) {
-            Ok(Answer::Range(range)) => range.count > 0,
+        match response.map(CoreResponse::joined) {
+            Ok(CoreResponse::Range(range)) => range.count > 0,
             Ok(_) | Err(_) => true,
         }
     }

@@ -7,127 +7,127 @@ use std::{collections::VecDeque, sync::Mutex};
 
 use fated_core::kernel::{ApiError, Credentials, limits};
 use fated_v2::{Write, Writing, Written};
-use tokio::sync::{Mutex as Turns, oneshot};
+use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
 use super::{Failure, now, run};
 use crate::api::Handle;
 
 /// Maximum number of writes in one transaction.
-const TOGETHER_MAX: usize = 64;
+const BATCH_WRITES_MAX: usize = 64;
 
-type Answer = Result<Written, Failure>;
+type WriteResult = Result<Written, Failure>;
 
 /// Queue of the pending writes of this member.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
-    queue: Mutex<Queue>,
+pub(super) struct WriteBatcher {
+    queue: Mutex<WriteQueue>,
     /// Held during each transaction, including those that delete expired nodes.
-    pub turns: Turns<()>,
+    pub txn_lock: AsyncMutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    waiting: VecDeque<Waiting>,
+struct WriteQueue {
+    pending: VecDeque<PendingWrite>,
     /// Whether the task is running.
-    served: bool,
+    task_running: bool,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingWrite {
     credentials: Credentials,
     write: Write,
-    answer: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<WriteResult>,
 }
 
-impl Writes {
+impl WriteBatcher {
     /// Returns the next consecutive writes with equal credentials, which can share a transaction.
     /// Returns `None` if the queue is empty, and the task then ends.
-    fn next(&self) -> Option<Vec<Waiting>> {
+    fn next(&self) -> Option<Vec<PendingWrite>> {
         let mut queue = self.queue.lock().expect("no holder of the lock panics");
-        queue.waiting.retain(|waiting| !waiting.answer.is_closed());
-        let Some(first) = queue.waiting.front() else {
-            queue.served = false;
+        queue.pending.retain(|pending| !pending.reply.is_closed());
+        let Some(first) = queue.pending.front() else {
+            queue.task_running = false;
             return None;
         };
-        let fits = |waiting: &&Waiting| waiting.credentials == first.credentials;
-        let next = queue.waiting.iter().take(TOGETHER_MAX);
+        let fits = |pending: &&PendingWrite| pending.credentials == first.credentials;
+        let next = queue.pending.iter().take(BATCH_WRITES_MAX);
         let count = next.take_while(fits).count();
-        Some(queue.waiting.drain(..count).collect())
+        Some(queue.pending.drain(..count).collect())
     }
 
     /// Returns unprocessed writes to the front of the queue.
-    fn requeue_writes(&self, rest: Vec<Waiting>) {
+    fn requeue_writes(&self, rest: Vec<PendingWrite>) {
         let mut queue = self.queue.lock().expect("no holder of the lock panics");
         rest.into_iter()
             .rev()
-            .for_each(|waiting| queue.waiting.push_front(waiting));
+            .for_each(|pending| queue.pending.push_front(pending));
     }
 }
 
 /// Queues a write and waits for its result.
-pub(super) async fn write(handle: &Handle, credentials: &Credentials, write: Write) -> Answer {
-    let (answer, answered) = oneshot::channel();
-    let begins = {
+pub(super) async fn write(handle: &Handle, credentials: &Credentials, write: Write) -> WriteResult {
+    let (reply, receiver) = oneshot::channel();
+    let needs_task = {
         let queue = &handle.v2().writes.queue;
         let mut queue = queue.lock().expect("no holder of the lock panics");
-        if queue.waiting.len() >= limits::V2_WRITES_MAX {
+        if queue.pending.len() >= limits::V2_WRITES_MAX {
             return Err(Failure::Store(ApiError::TooManyRequests));
         }
-        queue.waiting.push_back(Waiting {
+        queue.pending.push_back(PendingWrite {
             credentials: credentials.clone(),
             write,
-            answer,
+            reply,
         });
-        !std::mem::replace(&mut queue.served, true)
+        !std::mem::replace(&mut queue.task_running, true)
     };
-    if begins {
+    if needs_task {
         tokio::spawn(serve(handle.clone()));
     }
-    answered
+    receiver
         .await
         .unwrap_or(Err(Failure::Store(ApiError::Stopped)))
 }
 
 async fn serve(handle: Handle) {
     let writes = &handle.v2().writes;
-    while let Some(waiting) = writes.next() {
-        let _turn = writes.turns.lock().await;
-        let rest = together(&handle, waiting).await;
+    while let Some(pending) = writes.next() {
+        let _guard = writes.txn_lock.lock().await;
+        let rest = execute_batch(&handle, pending).await;
         writes.requeue_writes(rest);
     }
 }
 
 /// Executes writes in one transaction. Returns those that were not processed.
-async fn together(handle: &Handle, mut waiting: Vec<Waiting>) -> Vec<Waiting> {
-    let Some(credentials) = waiting.first().map(|first| first.credentials.clone()) else {
-        return waiting;
+async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
+    let Some(credentials) = pending.first().map(|first| first.credentials.clone()) else {
+        return pending;
     };
-    let writes = waiting
+    let writes = pending
         .iter()
-        .map(|waiting| waiting.write.clone())
+        .map(|pending| pending.write.clone())
         .collect();
-    let made = run(handle, &credentials, &mut Writing::new(writes, now())).await;
-    let answers = match made {
-        Ok(answers) => answers,
+    let outcome = run(handle, &credentials, &mut Writing::new(writes, now())).await;
+    let results = match outcome {
+        Ok(results) => results,
         // One of the writes may be too large. Execute each in its own transaction.
-        Err(Failure::Store(ApiError::RequestTooLarge)) if waiting.len() > 1 => {
-            for one in waiting {
-                Box::pin(together(handle, vec![one])).await;
+        Err(Failure::Store(ApiError::RequestTooLarge)) if pending.len() > 1 => {
+            for entry in pending {
+                Box::pin(execute_batch(handle, vec![entry])).await;
             }
             return Vec::new();
         }
         Err(failure) => {
-            for one in waiting {
+            for entry in pending {
                 // The client may have disconnected.
-                let _ = one.answer.send(Err(failure.clone()));
+                let _ = entry.reply.send(Err(failure.clone()));
             }
             return Vec::new();
         }
     };
-    let rest = waiting.split_off(answers.len());
-    for (one, answer) in waiting.into_iter().zip(answers) {
+    let rest = pending.split_off(results.len());
+    for (entry, reply) in pending.into_iter().zip(results) {
         // The client may have disconnected.
-        let _ = one.answer.send(answer.map_err(Failure::Tree));
+        let _ = entry.reply.send(reply.map_err(Failure::Tree));
     }
     rest
 }

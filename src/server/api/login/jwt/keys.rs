@@ -22,7 +22,7 @@ use x509_parser::{
 
 /// Signing method.
 #[derive(Clone, Copy, Debug)]
-pub enum Method {
+pub enum SigningMethod {
     /// HMAC. The same secret signs and verifies.
     Hmac(hmac::Algorithm),
     /// RSA with PKCS#1 v1.5 or PSS padding.
@@ -40,10 +40,10 @@ pub enum Method {
     Ed25519,
 }
 
-impl Method {
+impl SigningMethod {
     /// Returns the method with this name in RFC 7518.
     #[rustfmt::skip]
-    pub fn of(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         use signature as s;
 
         use SignatureScheme as t;
@@ -100,7 +100,7 @@ impl Method {
 
 /// A private key.
 #[derive(Debug)]
-pub enum Private {
+pub enum PrivateKey {
     /// RSA key with its padding.
     Rsa(RsaKeyPair, &'static RsaSignatureEncoding),
     /// RSA key below 2,048 bits, with its padding and digest.
@@ -113,11 +113,11 @@ pub enum Private {
 
 /// Keys of a member.
 #[derive(Debug)]
-pub enum Keys {
+pub enum SigningKeys {
     /// Secret that signs and verifies.
     Secret(hmac::Key),
     /// Public key, and the private key if the member can sign.
-    Public(Verifier, Option<Private>),
+    Public(Verifier, Option<PrivateKey>),
 }
 
 /// A public key.
@@ -131,7 +131,7 @@ pub enum Verifier {
 
 impl Verifier {
     /// Returns true if the signature of the text is valid.
-    fn is_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+    fn verify(&self, text: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Parsed(key) => key.verify_sig(text, signature).is_ok(),
             Self::ShortRsa(key, scheme) => short_rsa::is_signed(key, *scheme, text, signature),
@@ -139,31 +139,33 @@ impl Verifier {
     }
 }
 
-impl Keys {
+impl SigningKeys {
     /// Reads keys in PEM format. The secret of an HMAC is used as is.
     pub fn read(
-        method: Method,
+        method: SigningMethod,
         private: Option<&[u8]>,
         public: Option<&[u8]>,
     ) -> Result<Self, String> {
-        if let Method::Hmac(algorithm) = method {
+        if let SigningMethod::Hmac(algorithm) = method {
             let secret = private.filter(|secret| !secret.is_empty());
             let secret = secret.ok_or("the secret is missing; its file is named by priv-key")?;
             return Ok(Self::Secret(hmac::Key::new(algorithm, secret)));
         }
-        let private = private.map(|pem| Private::read(method, pem)).transpose()?;
+        let private = private
+            .map(|pem| PrivateKey::read(method, pem))
+            .transpose()?;
         let own = private
             .as_ref()
             .map(|private| verifier(method, &private.public()));
-        let given = public.map(|pem| verifier(method, &public_key(pem)?));
-        let (own, given) = (own.transpose()?, given.transpose()?);
-        if let (Some(private), Some(given)) = (&private, &given) {
+        let provided = public.map(|pem| verifier(method, &public_key(pem)?));
+        let (own, provided) = (own.transpose()?, provided.transpose()?);
+        if let (Some(private), Some(provided)) = (&private, &provided) {
             let signature = private.sign(b"a test").unwrap_or_default();
-            if !given.is_signed(b"a test", &signature) {
+            if !provided.verify(b"a test", &signature) {
                 return Err("the public and the private key do not belong together".to_owned());
             }
         }
-        let public = given
+        let public = provided
             .or(own)
             .ok_or("a key is missing; name one by priv-key or pub-key")?;
         Ok(Self::Public(public, private))
@@ -178,33 +180,33 @@ impl Keys {
     }
 
     /// Returns true if the signature of the text is valid.
-    pub fn is_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+    pub fn verify(&self, text: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Secret(secret) => hmac::verify(secret, text, signature).is_ok(),
-            Self::Public(public, _) => public.is_signed(text, signature),
+            Self::Public(public, _) => public.verify(text, signature),
         }
     }
 }
 
-impl Private {
+impl PrivateKey {
     /// Reads a private key in PKCS#8, PKCS#1 or SEC1 format.
-    fn read(method: Method, pem: &[u8]) -> Result<Self, String> {
+    fn read(method: SigningMethod, pem: &[u8]) -> Result<Self, String> {
         let found = PemFile::read(pem).private_key();
         let found = found.map_err(|error| format!("the file of priv-key: {error}"))?;
         let der = found.secret_der();
         let key = match method {
-            Method::Hmac(_) => unreachable!("it has a secret"),
-            Method::Rsa(_, encoding, scheme) => RsaKeyPair::from_pkcs8(der)
+            SigningMethod::Hmac(_) => unreachable!("it has a secret"),
+            SigningMethod::Rsa(_, encoding, scheme) => RsaKeyPair::from_pkcs8(der)
                 .or_else(|_| RsaKeyPair::from_der(der))
                 .map(|key| Self::Rsa(key, encoding))
                 .or_else(|error| {
                     let short = ShortKey::read(&found).ok_or(error)?;
                     Ok(Self::ShortRsa(short, scheme))
                 }),
-            Method::Ecdsa(_, signs) => {
+            SigningMethod::Ecdsa(_, signs) => {
                 EcdsaKeyPair::from_private_key_der(signs, der).map(Self::Ecdsa)
             }
-            Method::Ed25519 => Ed25519KeyPair::from_pkcs8(der).map(Self::Ed25519),
+            SigningMethod::Ed25519 => Ed25519KeyPair::from_pkcs8(der).map(Self::Ed25519),
         };
         key.map_err(|_| match fault_of(&found) {
             fault @ KeyFault::RsaBits(_) => format!("the file of priv-key: {fault}"),
@@ -239,10 +241,10 @@ impl Private {
     }
 }
 
-fn verifier(method: Method, der: &[u8]) -> Result<Verifier, String> {
+fn verifier(method: SigningMethod, der: &[u8]) -> Result<Verifier, String> {
     let algorithm: &'static dyn VerificationAlgorithm = match method {
-        Method::Hmac(_) => unreachable!("it has a secret"),
-        Method::Rsa(verifies, _, scheme) => {
+        SigningMethod::Hmac(_) => unreachable!("it has a secret"),
+        SigningMethod::Rsa(verifies, _, scheme) => {
             let key = SubjectPublicKeyInfo::from_der(der);
             let key = key.map(|(_, key)| key.subject_public_key.data.into_owned());
             let key = key.unwrap_or_else(|_| der.to_vec());
@@ -251,8 +253,8 @@ fn verifier(method: Method, der: &[u8]) -> Result<Verifier, String> {
             }
             verifies
         }
-        Method::Ecdsa(verifies, _) => verifies,
-        Method::Ed25519 => &signature::ED25519,
+        SigningMethod::Ecdsa(verifies, _) => verifies,
+        SigningMethod::Ed25519 => &signature::ED25519,
     };
     let parsed = ParsedPublicKey::new(algorithm, der).map(Verifier::Parsed);
     parsed.map_err(|_| {

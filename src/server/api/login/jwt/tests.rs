@@ -140,13 +140,13 @@ fn a_remembered_token_ends_too() {
 fn keys_that_cannot_work_are_refused() {
     let (private, public) = pair(&rcgen::PKCS_ECDSA_P256_SHA256);
     let (other, _) = pair(&rcgen::PKCS_ECDSA_P256_SHA256);
-    let refused = |method, private, public| signer(method, private, public).unwrap_err();
-    assert!(refused("none", None, None).contains("there is no signing method"));
-    assert!(refused("ES256", None, None).contains("a key is missing"));
-    assert!(refused("HS256", None, Some(&public)).contains("the secret is missing"));
-    assert!(refused("ES384", Some(&private), None).contains("not one that"));
-    assert!(refused("RS256", None, Some(&public)).contains("not one that"));
-    assert!(refused("ES256", Some("key"), None).contains("no private key"));
-    let strangers = refused("ES256", Some(&other), Some(&public));
+    let rejection = |method, private, public| signer(method, private, public).unwrap_err();
+    assert!(rejection("none", None, None).contains("there is no signing method"));
+    assert!(rejection("ES256", None, None).contains("a key is missing"));
+    assert!(rejection("HS256", None, Some(&public)).contains("the secret is missing"));
+    assert!(rejection("ES384", Some(&private), None).contains("not one that"));
+    assert!(rejection("RS256", None, Some(&public)).contains("not one that"));
+    assert!(rejection("ES256", Some("key"), None).contains("no private key"));
+    let strangers = rejection("ES256", Some(&other), Some(&public));
     assert!(strangers.contains("do not belong together"), "{strangers}");
 }

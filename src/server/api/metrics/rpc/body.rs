@@ -10,31 +10,31 @@ use fated_http2::framing::{PREFIX_BYTES, read_prefix};
 use hyper::body::{Body, Frame, SizeHint};
 use prometheus::IntCounter;
 
-use super::{Running, UNKNOWN, code_of};
+use super::{ActiveCall, UNKNOWN, status_code};
 
 /// Body that counts its messages and their bytes.
-pub(super) struct Measured<B> {
+pub(super) struct CountingBody<B> {
     body: B,
     messages: IntCounter,
     bytes: IntCounter,
-    place: Place,
+    scanner: MessageScanner,
     /// Call that is completed by the end of this body.
-    running: Option<Running>,
+    active_call: Option<ActiveCall>,
 }
 
 /// Position of the next byte in the stream of messages.
 #[derive(Default, Debug)]
-struct Place {
+struct MessageScanner {
     prefix: [u8; PREFIX_BYTES],
-    have: usize,
+    filled: usize,
     /// Number of bytes left in the current message.
     left: u64,
 }
 
-impl Place {
+impl MessageScanner {
     /// Processes data. Returns the number of messages that began in it and their total length in
     /// bytes.
-    fn pass(&mut self, mut data: &[u8]) -> (u64, u64) {
+    fn scan(&mut self, mut data: &[u8]) -> (u64, u64) {
         let (mut messages, mut bytes) = (0, 0);
         while !data.is_empty() {
             if self.left > 0 {
@@ -45,14 +45,14 @@ impl Place {
                 self.left -= skip as u64;
                 continue;
             }
-            let take = (PREFIX_BYTES - self.have).min(data.len());
-            self.prefix[self.have..self.have + take].copy_from_slice(&data[..take]);
-            self.have += take;
+            let take = (PREFIX_BYTES - self.filled).min(data.len());
+            self.prefix[self.filled..self.filled + take].copy_from_slice(&data[..take]);
+            self.filled += take;
             data = &data[take..];
-            if self.have == PREFIX_BYTES {
+            if self.filled == PREFIX_BYTES {
                 let (_, length) = read_prefix(&self.prefix);
                 self.left = length as u64;
-                self.have = 0;
+                self.filled = 0;
                 messages += 1;
                 bytes += self.left;
             }
@@ -61,15 +61,15 @@ impl Place {
     }
 }
 
-impl<B> Measured<B> {
+impl<B> CountingBody<B> {
     /// Counts the messages of a request.
     pub(super) fn inbound(body: B, messages: IntCounter, bytes: IntCounter) -> Self {
         Self {
             body,
             messages,
             bytes,
-            place: Place::default(),
-            running: None,
+            scanner: MessageScanner::default(),
+            active_call: None,
         }
     }
 
@@ -78,22 +78,22 @@ impl<B> Measured<B> {
         body: B,
         messages: IntCounter,
         bytes: IntCounter,
-        running: Running,
+        active_call: ActiveCall,
     ) -> Self {
         Self {
-            running: Some(running),
+            active_call: Some(active_call),
             ..Self::inbound(body, messages, bytes)
         }
     }
 
     fn end(&mut self, code: usize) {
-        if let Some(mut running) = self.running.take() {
-            running.end(code);
+        if let Some(mut active_call) = self.active_call.take() {
+            active_call.end(code);
         }
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Measured<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for CountingBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -105,11 +105,11 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Measured<B> {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
-                    let (messages, bytes) = self.place.pass(data);
+                    let (messages, bytes) = self.scanner.scan(data);
                     self.messages.inc_by(messages);
                     self.bytes.inc_by(bytes);
                 } else if let Some(trailers) = frame.trailers_ref() {
-                    self.end(code_of(trailers).unwrap_or(UNKNOWN));
+                    self.end(status_code(trailers).unwrap_or(UNKNOWN));
                 }
             }
             Some(Err(_)) | None => self.end(UNKNOWN),
@@ -141,13 +141,13 @@ mod tests {
         }
         for one in 0..=stream.len() {
             for two in one..=stream.len() {
-                let mut place = Place::default();
+                let mut scanner = MessageScanner::default();
                 let pieces = [&stream[..one], &stream[one..two], &stream[two..]];
-                let counts = pieces.map(|piece| place.pass(piece));
+                let counts = pieces.map(|piece| scanner.scan(piece));
                 let messages: u64 = counts.iter().map(|(messages, _)| messages).sum();
                 let bytes: u64 = counts.iter().map(|(_, bytes)| bytes).sum();
                 assert_eq!((messages, bytes), (3, 8), "cut at {one} and {two}");
-                assert_eq!((place.have, place.left), (0, 0));
+                assert_eq!((scanner.filled, scanner.left), (0, 0));
             }
         }
     }

@@ -24,7 +24,7 @@ fn request(path: &str) -> Request<Full<Bytes>> {
 }
 
 /// Returns a response with one message of five bytes and trailers.
-fn answer(code: &'static str) -> Response<Body> {
+fn respond(code: &'static str) -> Response<Body> {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", http::HeaderValue::from_static(code));
     let frames = [
@@ -56,7 +56,7 @@ async fn a_call_counts_its_messages_bytes_and_code() {
     let all = instruments(Detail::Extensive);
     let read = async |request: Request<Body>| {
         request.into_body().collect().await.unwrap();
-        answer("0")
+        respond("0")
     };
     let response = all.rpcs().count(request(PUT), read).await;
     assert_eq!(value(&all, &handled("OK")), Some(0.0), "it has not ended");
@@ -87,7 +87,7 @@ async fn failed_calls_are_counted_once() {
     let response = all.rpcs().count(request(PUT), refuse).await;
     drop(response);
     assert_eq!(value(&all, &handled("NotFound")), Some(1.0));
-    let response = all.rpcs().count(request(PUT), async |_| answer("0")).await;
+    let response = all.rpcs().count(request(PUT), async |_| respond("0")).await;
     drop(response);
     assert_eq!(value(&all, &handled("Canceled")), Some(1.0));
     assert_eq!(value(&all, &handled("OK")), Some(0.0));
@@ -105,7 +105,7 @@ async fn unknown_paths_and_endless_client_versions_are_not_kept() {
     let all = instruments(Detail::Basic);
     let response = all
         .rpcs()
-        .count(request("/a.B/C"), async |_| answer("12"))
+        .count(request("/a.B/C"), async |_| respond("12"))
         .await;
     drop(response);
     assert!(!all.text(&[]).contains("a.B"));
@@ -113,7 +113,7 @@ async fn unknown_paths_and_endless_client_versions_are_not_kept() {
         let mut request = request(PUT);
         let version = http::HeaderValue::from_str(&format!("3.7.{number}")).unwrap();
         request.headers_mut().insert("client-api-version", version);
-        drop(all.rpcs().count(request, async |_| answer("0")).await);
+        drop(all.rpcs().count(request, async |_| respond("0")).await);
     }
     let text = all.text(&[]);
     assert_eq!(
