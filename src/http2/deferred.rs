@@ -26,9 +26,9 @@ use super::{
 use crate::limits;
 
 /// Reason sent to a client that has too many deferred calls.
-const TOO_MANY_CALLS: &[u8] = b"too many calls while their answers are not read";
+const TOO_MANY_CALLS: &[u8] = b"too many calls with unread responses";
 /// Reason sent to a client whose frames cause too many unread replies, such as resets.
-const TOO_MANY_FRAMES: &[u8] = b"too many frames while their answers are not read";
+const TOO_MANY_FRAMES: &[u8] = b"too many frames with unread responses";
 /// Minimum queue length at which ended streams are removed.
 const PRUNE_LENGTH_MIN: usize = 64;
 
@@ -104,7 +104,10 @@ impl<P: CallPlan> Stream<P> {
 impl<P: CallPlan> ConnectionState<P> {
     /// Stores a call until its response can be sent.
     pub fn defer(&mut self, id: u32, prepared: &Arc<PreparedCall<P>>) {
-        let stream = self.streams.get_mut(&id).expect("the call came on it");
+        let stream = self
+            .streams
+            .get_mut(&id)
+            .expect("the stream of the call is open");
         if stream.deferred.is_some() {
             return; // The call is already deferred, and more of its data has arrived.
         }

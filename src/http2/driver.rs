@@ -99,7 +99,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             }
             frame::put_settings(out, &settings);
             let increment = i64::from(CONNECTION_WINDOW_BYTES) - frame::WINDOW_DEFAULT;
-            let increment = u32::try_from(increment).expect("more than the default");
+            let increment = u32::try_from(increment).expect("the window exceeds the default");
             frame::put_window_update(out, 0, increment);
         }
         Self {

@@ -83,16 +83,16 @@ impl FrameHeader {
 /// Appends a frame header.
 pub(super) fn put_header(out: &mut BytesMut, length: usize, kind: u8, flags: u8, stream: u32) {
     let [a, b, c, d] = u32::try_from(length)
-        .expect("a frame is small")
+        .expect("frame length fits in 24 bits")
         .to_be_bytes();
-    assert!(a == 0, "a frame is small");
+    assert!(a == 0, "frame length fits in 24 bits");
     let [e, f, g, h] = stream.to_be_bytes();
     out.extend_from_slice(&[b, c, d, kind, flags, e, f, g, h]);
 }
 
 /// Writes the length of a short payload into an existing frame header.
 pub(super) fn put_length(header: &mut [u8], length: usize) {
-    let length = u16::try_from(length).expect("a short payload");
+    let length = u16::try_from(length).expect("payload length fits in 16 bits");
     header[1..3].copy_from_slice(&length.to_be_bytes());
 }
 

@@ -19,7 +19,7 @@ pub fn check_length(length: usize) -> Result<(), Status> {
     match u32::try_from(length) {
         Ok(_) => Ok(()),
         Err(_) => Err(Status::resource_exhausted(format!(
-            "an answer of {length} bytes is more than a message can hold"
+            "response of {length} bytes exceeds the maximum gRPC message size"
         ))),
     }
 }

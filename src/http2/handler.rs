@@ -232,9 +232,9 @@ impl<P: CallPlan> ConnectionState<P> {
         let has_capacity = self.has_capacity();
         let stream = self.streams.get_mut(&id)?;
         let Inbound::Handler(handled) = &mut stream.inbound else {
-            unreachable!("a stream that is handled is so to its end");
+            unreachable!("a stream keeps its handler until it ends");
         };
-        assert!(handled.busy, "an answer belongs to a question");
+        assert!(handled.busy, "response without a pending message");
         let out = self.out.frame_buffer();
         let start = out.len();
         frame::put_header(out, 0, frame::DATA, 0, id);
@@ -247,7 +247,7 @@ impl<P: CallPlan> ConnectionState<P> {
             return None;
         }
         let length = out.len() - data;
-        let bytes = i64::try_from(length).expect("an answer is small");
+        let bytes = i64::try_from(length).expect("response length fits in i64");
         if !has_capacity
             || bytes > self.window.min(stream.window)
             || length > frame::FRAME_BYTES_MAX
@@ -274,7 +274,7 @@ struct HandlerSink<P: CallPlan> {
 
 impl<P: CallPlan> fmt::Debug for HandlerSink<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Outlet({})", self.stream)
+        write!(f, "HandlerSink({})", self.stream)
     }
 }
 

@@ -200,7 +200,9 @@ impl Decoder {
     fn evict(&mut self) {
         while self.bytes > self.bytes_max {
             let oldest = self.table.pop_back();
-            self.bytes -= oldest.expect("what is counted is there").bytes;
+            self.bytes -= oldest
+                .expect("a table with nonzero size has an entry")
+                .bytes;
         }
     }
 }

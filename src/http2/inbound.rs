@@ -47,7 +47,7 @@ impl<P: CallPlan> HttpBody for Body<P> {
         let mut state = shared.lock();
         let Some(stream) = state.streams.get_mut(&self.stream) else {
             self.ended = true;
-            let gone = Status::cancelled("the client has given up the call");
+            let gone = Status::cancelled("the client cancelled the call");
             return Poll::Ready(Some(Err(gone)));
         };
         let ended = stream.ended;

@@ -123,7 +123,10 @@ impl<V: CallService> FrameReader<V> {
     pub fn start_deferred(&self) -> bool {
         let mut state = self.shared.lock();
         while let Some((id, prepared)) = state.next_deferred() {
-            let stream = state.streams.get_mut(&id).expect("it was deferred");
+            let stream = state
+                .streams
+                .get_mut(&id)
+                .expect("a deferred call has a stream");
             match &stream.inbound {
                 Inbound::Unary(..) => self.start_unary(&mut state, id, &prepared),
                 Inbound::Chunks(..) | Inbound::Handler(_) | Inbound::Discard => {
@@ -283,13 +286,13 @@ impl<V: CallService> FrameReader<V> {
         if !state.can_start_call() {
             return state.defer(id, prepared);
         }
-        let stream = state.streams.get_mut(&id).expect("it was gathered on it");
+        let stream = state.streams.get_mut(&id).expect("the stream is open");
         if stream.deferred.is_some() {
             return; // The call is already deferred.
         }
         state.calls_started += 1;
         let Inbound::Unary(_, buffer) = &mut stream.inbound else {
-            unreachable!("only what is gathered comes here");
+            unreachable!("the stream buffers a unary request");
         };
         let body = std::mem::take(buffer).freeze();
         if stream.ended

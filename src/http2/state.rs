@@ -52,7 +52,7 @@ impl<P: CallPlan> SharedConnection<P> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, ConnectionState<P>> {
-        self.0.lock().expect("no holder of the lock panics")
+        self.0.lock().expect("lock is not poisoned")
     }
 }
 
@@ -311,7 +311,7 @@ impl<P: CallPlan> ConnectionState<P> {
 
     /// Appends data for which `poll_send_capacity` has returned space.
     pub fn put_data(&mut self, id: u32, data: Bytes, end_stream: bool) {
-        let bytes = i64::try_from(data.len()).expect("a frame is small");
+        let bytes = i64::try_from(data.len()).expect("frame length fits in 24 bits");
         self.window -= bytes;
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.window -= bytes;
@@ -360,7 +360,7 @@ impl<P: CallPlan> ConnectionState<P> {
         frame::put_header(out, 0, frame::HEADERS, flags, id);
         block(&mut self.encoder, out);
         let length = out.len() - start - frame::HEADER_BYTES;
-        out[start + 2] = u8::try_from(length).expect("two short fields");
+        out[start + 2] = u8::try_from(length).expect("the block is shorter than 256 bytes");
     }
 
     /// Ends a stream after its complete response.
@@ -460,7 +460,7 @@ impl<P: CallPlan> ConnectionState<P> {
 
     /// Credits processed bytes to the receive window of the connection.
     pub fn credit_connection_window(&mut self, bytes: usize) {
-        self.pending_credit += u32::try_from(bytes).expect("not more than the window");
+        self.pending_credit += u32::try_from(bytes).expect("credit is bounded by the window");
         if self.pending_credit >= CONNECTION_WINDOW_BYTES / 2 {
             let pending_credit = std::mem::take(&mut self.pending_credit);
             self.inbound_window += i64::from(pending_credit);
@@ -475,7 +475,7 @@ impl<P: CallPlan> ConnectionState<P> {
             return self.credit_connection_window(bytes);
         };
         let uncredited = stream.uncredited(bytes);
-        stream.pending_credit += u32::try_from(bytes).expect("not more than the window");
+        stream.pending_credit += u32::try_from(bytes).expect("credit is bounded by the window");
         if stream.pending_credit >= STREAM_WINDOW_BYTES / 2 && !stream.ended {
             let pending_credit = std::mem::take(&mut stream.pending_credit);
             stream.inbound_window += i64::from(pending_credit);

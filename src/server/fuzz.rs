@@ -218,13 +218,15 @@ fn store_from_records(mut bytes: &[u8]) -> Memory {
     }
     batch.consistent = EntryId::new(Term::new(3), LogIndex::new(7));
     let memory = Memory::default();
-    memory.commit(&batch).expect("memory takes everything");
+    memory
+        .commit(&batch)
+        .expect("a commit in memory cannot fail");
     memory
 }
 
 fn store_samples() -> Vec<Vec<u8>> {
     let mut each = Vec::new();
-    for bucket in 0..u8::try_from(Bucket::ALL.len()).expect("a few") {
+    for bucket in 0..u8::try_from(Bucket::ALL.len()).expect("fewer than 256 buckets") {
         each.extend_from_slice(&[bucket, 8, 3, 0, 0, 0, 0, 0, 0, 0, 1, 10, 1, b'a']);
     }
     vec![each]

@@ -129,7 +129,7 @@ async fn who_never_reads_is_sent_away() {
         raw.send(&call(100_001 + at * 2, "/short", b"x")).await;
     }
     let reported = raw.read_goaway_text().await;
-    assert_eq!(reported, "too many calls while their answers are not read");
+    assert_eq!(reported, "too many calls with unread responses");
     assert_eq!(*raw.echo.disconnect_reasons.lock().unwrap(), [reported]);
     assert_eq!(raw.deferred.get(), 0);
     raw.disconnect().await;
@@ -144,7 +144,7 @@ async fn a_client_that_never_reads_is_disconnected() {
         raw.send(&frame(HEADERS, 5, at * 2 + 1, &[0x86])).await;
     }
     let reported = raw.read_goaway_text().await;
-    assert_eq!(reported, "too many frames while their answers are not read");
+    assert_eq!(reported, "too many frames with unread responses");
     raw.disconnect().await;
 }
 

@@ -32,7 +32,7 @@ const CALLS_MAX: usize = 100_000;
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Outcome of a call whose client did not wait for the response. The request may have been
 /// executed.
-const ABANDONED_CALL_OUTCOME: &str = "no answer: the client has gone or its time was over";
+const ABANDONED_CALL_OUTCOME: &str = "no answer: the client disconnected or its deadline expired";
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -260,7 +260,7 @@ impl Audit {
     pub fn collect(&self, pause: Duration) -> AuditBatch {
         let idle = |queue: &mut AuditQueue| queue.done.is_empty() && !queue.over;
         let queue = self.not_empty.wait_while(self.queue(), idle);
-        drop(queue.expect("no holder of the lock panics"));
+        drop(queue.expect("lock is not poisoned"));
         std::thread::sleep(pause);
         let mut queue = self.queue();
         queue.bytes = 0;
@@ -278,11 +278,11 @@ impl Audit {
     }
 
     fn queue(&self) -> MutexGuard<'_, AuditQueue> {
-        self.queue.lock().expect("no holder of the lock panics")
+        self.queue.lock().expect("lock is not poisoned")
     }
 
     fn watches(&self) -> MutexGuard<'_, BTreeMap<StreamId, PendingWatches>> {
-        self.watches.lock().expect("no holder of the lock panics")
+        self.watches.lock().expect("lock is not poisoned")
     }
 }
 

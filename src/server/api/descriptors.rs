@@ -7,8 +7,9 @@ use fated_proto as pb;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 /// Descriptors of all messages and services.
-pub static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(pb::DESCRIPTORS).expect("the compiler made it"));
+pub static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(pb::DESCRIPTORS).expect("generated descriptors are valid")
+});
 
 /// Returns all methods of all services.
 pub(super) fn methods() -> impl Iterator<Item = MethodDescriptor> {

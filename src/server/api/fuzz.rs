@@ -49,7 +49,7 @@ thread_local! {
 impl FuzzServer {
     fn start() -> Self {
         let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.expect("a runtime can be made");
+        let runtime = runtime.expect("the runtime starts");
         let (sender, mut events) = mpsc::unbounded_channel();
         let limits = ApiLimits {
             bcrypt_cost: 4,
@@ -76,7 +76,7 @@ impl FuzzServer {
     fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         let in_time = async { tokio::time::timeout(FINISH_TIMEOUT, work).await };
         let done = self.runtime.block_on(in_time);
-        done.expect("work ends once its client is gone")
+        done.expect("the server finishes after the client disconnects")
     }
 
     /// Sends a request, reads part of the response, and disconnects.
@@ -179,7 +179,7 @@ pub fn http1_samples() -> Vec<Vec<u8>> {
 pub fn http2_samples() -> Vec<Vec<u8>> {
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
         let length = u32::try_from(payload.len())
-            .expect("a short one")
+            .expect("the sample is short")
             .to_be_bytes();
         let head = [
             length[1], length[2], length[3], kind, flags, 0, 0, 0, stream,
@@ -187,7 +187,7 @@ pub fn http2_samples() -> Vec<Vec<u8>> {
         [&head[..], payload].concat()
     };
     let text = |text: &str| {
-        let length = u8::try_from(text.len()).expect("a short one");
+        let length = u8::try_from(text.len()).expect("the sample is short");
         [&[length][..], text.as_bytes()].concat()
     };
     let header = |path: &str| {
@@ -206,7 +206,7 @@ pub fn http2_samples() -> Vec<Vec<u8>> {
         fields.concat()
     };
     let message = |message: &[u8]| {
-        let length = u8::try_from(message.len()).expect("a short one");
+        let length = u8::try_from(message.len()).expect("the sample is short");
         [&[0, 0, 0, 0, length][..], message].concat()
     };
     let put = rpc::PutRequest {
@@ -253,7 +253,7 @@ pub fn call(bytes: &[u8]) {
     }
     body.extend_from_slice(message);
     let request = request.body(Body::new(Full::new(body.freeze())));
-    SERVER.with(|server| server.send(request.expect("a path and a header")));
+    SERVER.with(|server| server.send(request.expect("the request is valid")));
 }
 
 pub fn call_samples() -> Vec<Vec<u8>> {
@@ -277,7 +277,7 @@ pub fn call_samples() -> Vec<Vec<u8>> {
         failure: Vec::new(),
     };
     let (put, txn) = (put.encode_to_vec(), txn.encode_to_vec());
-    let count = u8::try_from(descriptors::methods().count()).expect("some dozens");
+    let count = u8::try_from(descriptors::methods().count()).expect("fewer than 256 methods");
     let put_samples = (0..count).map(|method| [&[method, 0][..], &put].concat());
     let txn_samples = (0..count).map(|method| [&[method, 0][..], &txn].concat());
     put_samples.chain(txn_samples).collect()

@@ -135,7 +135,7 @@ struct LogLevelCallback(Box<dyn Fn(LogLevel) + Send + Sync>);
 
 impl fmt::Debug for LogLevelCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LogDial")
+        f.write_str("LogLevelCallback")
     }
 }
 
@@ -474,7 +474,7 @@ impl Handle {
 
 impl HandleInner {
     fn table(&self) -> MutexGuard<'_, CallTable> {
-        self.table.lock().expect("no holder of the lock panics")
+        self.table.lock().expect("lock is not poisoned")
     }
 
     pub fn send_event(&self, event: Event) {

@@ -269,7 +269,7 @@ impl HttpBody for PacedBody {
         if let Some(piece) = self.next() {
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
-        assert_eq!(self.left, 0, "the message is as long as was said");
+        assert_eq!(self.left, 0, "message length matches its prefix");
         if std::mem::replace(&mut self.ended, true) {
             return Poll::Ready(None);
         }

@@ -110,7 +110,7 @@ impl<S: AsyncRead + Unpin> LingeringSocket<S> {
     /// Reads and discards data. Ready when the client has closed the connection or a limit is
     /// reached.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let closing = self.closing.as_mut().expect("it is closed for writing");
+        let closing = self.closing.as_mut().expect("shutdown has started");
         let mut discarded = [0; 16 * 1024];
         loop {
             let mut buffer = ReadBuf::new(&mut discarded);

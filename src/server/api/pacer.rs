@@ -92,7 +92,7 @@ impl Pacer {
     }
 
     fn queue(&self) -> MutexGuard<'_, PacerQueue> {
-        self.queue.lock().expect("no holder of the lock panics")
+        self.queue.lock().expect("lock is not poisoned")
     }
 }
 

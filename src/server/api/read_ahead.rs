@@ -66,7 +66,7 @@ pub(super) fn split_socket<S>(socket: S) -> (ReadAheadSocket<S>, DisconnectDetec
 }
 
 fn lock<S>(state: &Mutex<ReadAheadState<S>>) -> MutexGuard<'_, ReadAheadState<S>> {
-    state.lock().expect("no holder of the lock panics")
+    state.lock().expect("lock is not poisoned")
 }
 
 impl<S: AsyncRead + Unpin> ReadAheadState<S> {

@@ -67,7 +67,7 @@ impl ResponsePermits {
             1
         };
         let permit = semaphore.acquire_many_owned(taken).await;
-        Some(permit.expect("nobody closes it"))
+        Some(permit.expect("the semaphore is never closed"))
     }
 }
 

@@ -176,7 +176,7 @@ impl Service {
         let permit = match self.traffic {
             Traffic::Both | Traffic::Grpc | Traffic::Http => {
                 let permit = Arc::clone(&self.connection_permits).acquire_owned().await;
-                Some(permit.expect("nobody closes it"))
+                Some(permit.expect("the semaphore is never closed"))
             }
             Traffic::Metrics => None,
         };
@@ -418,6 +418,6 @@ async fn accept(listener: &Listener) -> io::Result<Socket> {
             Ok(Socket::Tcp(socket, client))
         }
         Listener::Unix(listener, _) => Ok(Socket::Unix(listener.accept().await?.0)),
-        Listener::Tls(_) => unreachable!("it has a loop of its own"),
+        Listener::Tls(_) => unreachable!("TLS listeners are served by serve_tls"),
     }
 }

@@ -15,7 +15,7 @@ pub fn of(error: ApiError) -> Status {
 /// Returns the status for a response of the core that does not match the type of its request. This
 /// is a bug in fated, but no reason to stop the process.
 pub(crate) fn unexpected_response() -> Status {
-    Status::internal("etcdserver: the answer does not belong to the request")
+    Status::internal("etcdserver: response type does not match the request")
 }
 
 /// Returns the status for an unknown action in a request.

@@ -155,7 +155,7 @@ impl StreamQueue {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, StreamBacklog> {
-        self.0.lock().expect("no holder of the lock panics")
+        self.0.lock().expect("lock is not poisoned")
     }
 
     /// Appends an item from the core. `shared` caches the response that was last sent to several

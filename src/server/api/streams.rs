@@ -99,7 +99,7 @@ impl StreamItems {
             return match backlog.items.pop_front() {
                 Some(QueuedItem::End(status)) => Poll::Ready(Some(Err(status))),
                 Some(QueuedItem::Response(..) | QueuedItem::Shared(..)) | None => {
-                    unreachable!("it was just looked at")
+                    unreachable!("the first item is an End")
                 }
             };
         }

@@ -56,11 +56,11 @@ impl Decompressor {
         self.out.resize(end, 0);
         let mut members = 0;
         while filled < end && members < MEMBERS_PER_SLICE {
-            let member = self.member.as_mut().expect("one is always there");
+            let member = self.member.as_mut().expect("the decoder is set");
             let in_header = self.is_first && member.header().is_none();
             match member.read(&mut self.out[filled..]) {
                 Ok(0) => {
-                    let mut rest = self.member.take().expect("it was read").into_inner();
+                    let mut rest = self.member.take().expect("the decoder is set").into_inner();
                     let at_end = rest.fill_buf().is_ok_and(<[u8]>::is_empty);
                     self.member = Some(GzDecoder::new(rest));
                     if at_end {
@@ -143,13 +143,17 @@ impl Compressor {
     }
 
     fn deflate(&mut self, mut bytes: &[u8], flush: FlushCompress) {
-        let compress = self.compress.as_mut().expect("it is there to the end");
+        let compress = self
+            .compress
+            .as_mut()
+            .expect("the compressor is set until drop");
         loop {
             self.out.reserve(OUTPUT_BYTES_MIN.max(bytes.len() / 2));
             let before = compress.total_in();
             let progress = compress.compress_vec(bytes, &mut self.out, flush);
-            let progress = progress.expect("memory to memory cannot fail");
-            let taken = usize::try_from(compress.total_in() - before).expect("not more than given");
+            let progress = progress.expect("compression in memory cannot fail");
+            let taken =
+                usize::try_from(compress.total_in() - before).expect("bounded by the input");
             bytes = &bytes[taken..];
             let done = match flush {
                 FlushCompress::Finish => progress == Progress::StreamEnd,

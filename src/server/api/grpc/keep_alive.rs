@@ -100,7 +100,7 @@ impl KeepAliveHandler {
     fn reject_message(&mut self, bytes: &[u8]) -> HeaderMap {
         let decode_error = self.decode_error(bytes);
         let decode_error =
-            decode_error.unwrap_or_else(|| Status::internal("a message that cannot be read"));
+            decode_error.unwrap_or_else(|| Status::internal("cannot decode the message"));
         self.end_with(&stream_failure(&self.handle, &decode_error))
     }
 }
@@ -150,7 +150,9 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
         let start = out.len();
         out.resize(start + length, 0);
         let mut free = &mut out[start..];
-        response.encode(&mut free).expect("there is as much free");
+        response
+            .encode(&mut free)
+            .expect("the buffer has the encoded length");
         self.call_metrics.sent(length);
         Ok(())
     }

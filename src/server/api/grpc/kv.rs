@@ -101,7 +101,7 @@ impl<T: Message + Default> ReadResponse<T> {
             Self::Message(message) => Outgoing::new(message),
             Self::Encoded(EncodedMessage::Whole(framed)) => {
                 let message = T::decode(framed.slice(PREFIX_BYTES..));
-                Outgoing::new(message.expect("it was just encoded"))
+                Outgoing::new(message.expect("an encoded response decodes"))
             }
             Self::Encoded(EncodedMessage::Pieces(body)) => BodyOverride::attach(T::default(), body),
         }

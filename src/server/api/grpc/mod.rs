@@ -124,7 +124,7 @@ fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
                 .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
                 .$build()
-                .expect("both sets were made by compilers")
+                .expect("generated descriptors are valid")
         };
     }
     let health = HealthReporter::new();

@@ -64,6 +64,6 @@ impl BodyOverride {
 
     /// Returns the body, or `None` if it was already taken.
     pub fn into_body(self) -> Option<Body> {
-        self.0.lock().expect("no holder of the lock panics").take()
+        self.0.lock().expect("lock is not poisoned").take()
     }
 }

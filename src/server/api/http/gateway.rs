@@ -206,7 +206,7 @@ impl GatewayCall {
             self.method.parent_service().full_name(),
             self.method.name()
         );
-        let path = PathAndQuery::try_from(path).expect("names of services are plain");
+        let path = PathAndQuery::try_from(path).expect("service names are valid in a path");
         let grpc = Grpc::new(LocalTransport(self.services.clone()))
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);

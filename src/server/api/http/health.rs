@@ -67,7 +67,7 @@ impl HealthCheck {
             Self::WritePath => match handle.instruments().stalled() {
                 stalled if stalled < WRITE_STALL_MAX => Ok(()),
                 stalled => Err(format!(
-                    "the disk has not answered a write for {} seconds",
+                    "a disk write has been pending for {} seconds",
                     stalled.as_secs()
                 )),
             },

@@ -210,7 +210,7 @@ impl ObjectSplitter {
     fn invalid_object_start(&self) -> Status {
         let head = &self.buffer[..self.buffer.len().min(4)];
         let found = String::from_utf8_lossy(head).chars().next();
-        let found = found.expect("something stands here");
+        let found = found.expect("the buffer is not empty");
         let text = format!("invalid character {found:?} looking for beginning of value");
         Status::invalid_argument(match self.position {
             TextPosition::START => text,

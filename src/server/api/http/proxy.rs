@@ -17,7 +17,7 @@ pub(super) async fn respond(
         "/metrics" => Some(match behind.metrics().await {
             Ok(text) => page(StatusCode::OK, metrics::CONTENT_TYPE, text),
             Err(reason) => {
-                let text = format!("no member shows its metrics: {reason}\n");
+                let text = format!("cannot fetch metrics from any member: {reason}\n");
                 page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, text)
             }
         }),

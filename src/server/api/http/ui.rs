@@ -116,7 +116,7 @@ fn file_response(
         (header::REFERRER_POLICY, "no-referrer"),
     ];
     for (name, value) in response_headers {
-        let value = HeaderValue::from_str(value).expect("it is made of plain text");
+        let value = HeaderValue::from_str(value).expect("the header value is ASCII");
         page.headers_mut().insert(name, value);
     }
     page
@@ -127,7 +127,7 @@ fn tag(text: &str, policy: &str) -> String {
     let hash = Sha256::new().chain_update(text).chain_update(policy);
     let mut tag = "\"".to_owned();
     for byte in &hash.finalize()[..12] {
-        write!(tag, "{byte:02x}").expect("a string takes everything");
+        write!(tag, "{byte:02x}").expect("writing to a String cannot fail");
     }
     tag + "\""
 }

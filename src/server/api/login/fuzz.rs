@@ -32,14 +32,12 @@ pub fn token(bytes: &[u8]) {
 
 fn signer() -> Signer {
     let signer = Signer::new("HS256", Some(b"secret"), None, Duration::from_secs(300));
-    signer.expect("a secret is a key")
+    signer.expect("HMAC accepts any secret")
 }
 
 /// Returns a valid token, and the header and claims of another one.
 pub fn token_samples() -> Vec<Vec<u8>> {
-    let token = signer()
-        .sign("ann", 3)
-        .expect("there is a key to sign with");
+    let token = signer().sign("ann", 3).expect("the signer has a secret");
     let claims =
         "{\"alg\":\"HS256\"}\n{\"username\":\"ann\",\"revision\":3,\"exp\":1e300,\"nbf\":0}";
     vec![token.into_bytes(), claims.into()]

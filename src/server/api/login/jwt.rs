@@ -160,7 +160,7 @@ impl Signer {
     }
 
     fn verified(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Claims>> {
-        self.verified.lock().expect("no holder of the lock panics")
+        self.verified.lock().expect("lock is not poisoned")
     }
 }
 

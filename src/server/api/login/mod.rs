@@ -74,7 +74,7 @@ impl Token {
         let mut bytes = [0; 2 * TOKEN_LETTERS];
         while letters.len() < TOKEN_LETTERS {
             getrandom::fill(&mut bytes)
-                .map_err(|error| Status::internal(format!("cannot draw a token: {error}")))?;
+                .map_err(|error| Status::internal(format!("cannot generate a token: {error}")))?;
             // Skip larger values, which would make some letters more frequent.
             let unbiased = bytes.iter().filter(|byte| **byte < 4 * LETTERS.len() as u8);
             let drawn =
@@ -97,7 +97,7 @@ impl Token {
 
 fn digest(token: &str) -> TokenDigest {
     let whole = Sha256::digest(token.as_bytes());
-    TokenDigest::from_slice(&whole[..TokenDigest::BYTES]).expect("a part of this length")
+    TokenDigest::from_slice(&whole[..TokenDigest::BYTES]).expect("the slice has the digest length")
 }
 
 impl Authenticator {
@@ -178,7 +178,7 @@ impl Authenticator {
     }
 
     fn issued(&self) -> MutexGuard<'_, BTreeMap<String, IssuedToken>> {
-        self.issued.lock().expect("no holder of the lock panics")
+        self.issued.lock().expect("lock is not poisoned")
     }
 
     /// Reads the credentials of a request from its headers and its connection.

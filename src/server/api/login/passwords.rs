@@ -43,7 +43,7 @@ pub(crate) struct PasswordHasher {
 
 impl std::fmt::Debug for PasswordHasher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Passwords({})", self.cost)
+        write!(f, "PasswordHasher({})", self.cost)
     }
 }
 
@@ -53,7 +53,7 @@ impl PasswordHasher {
         let mut salt = [0; 32];
         // The cache would not be safe without a random salt.
         let drawn = getrandom::fill(&mut salt).is_ok();
-        assert!(drawn, "the system gives no random numbers");
+        assert!(drawn, "cannot read random bytes from the operating system");
         Self {
             cost,
             salt,
@@ -111,7 +111,7 @@ impl PasswordHasher {
     }
 
     fn cache(&self) -> std::sync::MutexGuard<'_, BTreeSet<[u8; 32]>> {
-        self.verified.lock().expect("no holder of the lock panics")
+        self.verified.lock().expect("lock is not poisoned")
     }
 
     async fn run_on_worker<T: Send + 'static>(

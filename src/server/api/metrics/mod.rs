@@ -95,7 +95,7 @@ impl Instruments {
             rpcs: RpcMetrics::new(&registry, detail),
             watch: WatchMetrics::new(&registry),
             health: HealthMetrics::new(&registry),
-            build: register(&registry, build.expect("the names are plain")),
+            build: register(&registry, build.expect("valid metric and label names")),
             registry,
             stalled,
             disconnect_callback: OnceLock::new(),
@@ -142,9 +142,10 @@ impl Instruments {
         self.shared.build.with_label_values(&[version]).set(1);
         let options = Opts::new(
             "etcd_server_feature_enabled",
-            "1 for each gate that is open.",
+            "1 if the feature gate is enabled, else 0.",
         );
-        let gates = IntGaugeVec::new(options, &["name", "stage"]).expect("the names are plain");
+        let gates =
+            IntGaugeVec::new(options, &["name", "stage"]).expect("valid metric and label names");
         for Feature { name, stage, open } in features {
             let gate = gates.with_label_values(&[*name, *stage]);
             gate.set(i64::from(*open));
@@ -199,12 +200,12 @@ impl HealthMetrics {
     fn new(registry: &Registry) -> Self {
         let counter = |name, help| {
             let metric = IntCounter::new(name, help);
-            register(registry, metric.expect("the name is plain"))
+            register(registry, metric.expect("valid metric name"))
         };
         let last = IntGaugeVec::new(
             Opts::new(
                 "etcd_server_healthcheck",
-                "1 if a check went well last, else 0.",
+                "1 if the last run of the check succeeded, else 0.",
             ),
             &["type", "name"],
         );
@@ -216,10 +217,13 @@ impl HealthMetrics {
             &["type", "name", "status"],
         );
         Self {
-            success: counter("etcd_server_health_success", "Times /health said yes."),
-            failures: counter("etcd_server_health_failures", "Times /health said no."),
-            last: register(registry, last.expect("the names are plain")),
-            checks: register(registry, checks.expect("the names are plain")),
+            success: counter(
+                "etcd_server_health_success",
+                "Successful requests to /health.",
+            ),
+            failures: counter("etcd_server_health_failures", "Failed requests to /health."),
+            last: register(registry, last.expect("valid metric and label names")),
+            checks: register(registry, checks.expect("valid metric and label names")),
         }
     }
 
@@ -235,6 +239,6 @@ impl HealthMetrics {
 
 fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
     let registered = registry.register(Box::new(collector.clone()));
-    registered.expect("a registry takes one set of instruments");
+    registered.expect("each metric is registered once");
     collector
 }

@@ -80,24 +80,24 @@ impl RpcMetrics {
         let labels = ["grpc_type", "grpc_service", "grpc_method"];
         let vector = |name: &str, help: &str, labels: &[&str]| {
             let metric = IntCounterVec::new(Opts::new(name, help), labels);
-            register(registry, metric.expect("the names are plain"))
+            register(registry, metric.expect("valid metric and label names"))
         };
         let counter = |name, help| {
             let metric = IntCounter::new(name, help);
-            register(registry, metric.expect("the name is plain"))
+            register(registry, metric.expect("valid metric name"))
         };
-        let started = vector("grpc_server_started_total", "RPCs that began.", &labels);
-        let help = "Messages of RPCs that clients sent.";
+        let started = vector("grpc_server_started_total", "RPCs started.", &labels);
+        let help = "RPC messages received from clients.";
         let received = vector("grpc_server_msg_received_total", help, &labels);
-        let help = "Messages of RPCs that were sent to clients.";
+        let help = "RPC messages sent to clients.";
         let sent = vector("grpc_server_msg_sent_total", help, &labels);
         let with_code = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
-        let help = "RPCs that ended, well or not.";
+        let help = "RPCs completed, by status code.";
         let handled = vector("grpc_server_handled_total", help, &with_code);
         let handling = (detail == Detail::Extensive).then(|| {
-            let help = "How long RPCs took.";
+            let help = "Duration of RPCs.";
             let options = HistogramOpts::new("grpc_server_handling_seconds", help);
-            let metric = HistogramVec::new(options, &labels).expect("the names are plain");
+            let metric = HistogramVec::new(options, &labels).expect("valid metric and label names");
             register(registry, metric)
         });
         let methods = methods::all().into_iter().map(|method| {
@@ -116,7 +116,7 @@ impl RpcMetrics {
             };
             (format!("/{service}/{name}"), Arc::new(metrics))
         });
-        let help = "Streams of clients that broke.";
+        let help = "Client streams that failed.";
         let name = "etcd_network_server_stream_failures_total";
         let failures = vector(name, help, &["Type", "API"]);
         for (side, api) in [
@@ -236,7 +236,7 @@ impl RpcCounters {
             std::str::from_utf8(value.as_bytes())
         });
         let declared = declared.ok()?;
-        let mut versions = self.versions.lock().expect("no holder of the lock panics");
+        let mut versions = self.versions.lock().expect("lock is not poisoned");
         let known = versions.contains_key(declared) || versions.len() < CLIENT_VERSIONS_MAX;
         let version = if known { declared } else { "other" };
         if let Some(counters) = versions.get(version) {

@@ -30,28 +30,28 @@ impl WatchMetrics {
         );
         let histogram = |kind: &str, help| {
             let name = format!("etcd_debugging_server_watch_send_loop_{kind}_seconds");
-            let buckets = exponential_buckets(0.001, 2.0, 14).expect("bounds that rise");
+            let buckets = exponential_buckets(0.001, 2.0, 14).expect("valid bucket bounds");
             let metric = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets));
-            register(registry, metric.expect("the name is plain"))
+            register(registry, metric.expect("valid metric name"))
         };
         Self {
-            events: register(registry, events.expect("the name is plain")),
-            pending: register(registry, pending.expect("the name is plain")),
+            events: register(registry, events.expect("valid metric name")),
+            pending: register(registry, pending.expect("valid metric name")),
             responses: histogram(
                 "watch_stream_duration",
-                "How long responses with events waited for the connection of their client.",
+                "Time that responses with events were queued before sending.",
             ),
             per_event: histogram(
                 "watch_stream_duration_per_event",
-                "The same, divided by the number of events.",
+                "Time that responses were queued, divided by their number of events.",
             ),
             control: histogram(
                 "control_stream_duration",
-                "How long answers to watch requests waited for the connection of their client.",
+                "Time that create and cancel responses were queued before sending.",
             ),
             progress: histogram(
                 "progress_duration",
-                "How long progress notifications waited for the connection of their client.",
+                "Time that progress notifications were queued before sending.",
             ),
         }
     }

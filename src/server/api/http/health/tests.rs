@@ -168,7 +168,7 @@ async fn a_disk_that_hangs_fails_livez_only_after_the_bound() {
     core.stalled = WRITE_STALL_MAX;
     let handle = start(core);
     let message = "[+]serializable_read ok\n\
-        [-]write_path failed: the disk has not answered a write for 60 seconds\n\n";
+        [-]write_path failed: a disk write has been pending for 60 seconds\n\n";
     assert_eq!(ask(&handle, "/livez").await, (503, message.to_owned()));
     assert_eq!(ask(&handle, "/livez?exclude=write_path").await.0, 200);
 }

@@ -96,7 +96,7 @@ impl Drop for EventSubscription {
 
 impl EventDispatcher {
     fn lock(&self) -> MutexGuard<'_, Subscribers> {
-        self.0.lock().expect("no holder of the lock panics")
+        self.0.lock().expect("lock is not poisoned")
     }
 
     /// Drops all listeners, so that their clients read the stored events again.

@@ -207,7 +207,7 @@ async fn add_cluster_header<B>(handle: &Handle, response: &mut Response<B>) {
         known.get_or_init(|| header.cluster_id);
     }
     if let Some(cluster) = known.get() {
-        let id = HeaderValue::from_str(&format!("{cluster:x}")).expect("digits are plain");
+        let id = HeaderValue::from_str(&format!("{cluster:x}")).expect("hex digits are ASCII");
         response.headers_mut().insert(CLUSTER, id);
     }
 }

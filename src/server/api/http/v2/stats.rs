@@ -209,7 +209,7 @@ impl super::V2State {
     /// Records the current leader. Returns the time since which this member has observed it, and
     /// the elapsed duration.
     pub(super) fn observe_leader(&self, leader: u64) -> (SystemTime, Duration) {
-        let mut seen = self.leader.lock().expect("no holder of the lock panics");
+        let mut seen = self.leader.lock().expect("lock is not poisoned");
         if seen.0 != leader {
             *seen = (leader, SystemTime::now(), Instant::now());
         }

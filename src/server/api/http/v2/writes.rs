@@ -43,7 +43,7 @@ impl WriteBatcher {
     /// Returns the next consecutive writes with equal credentials, which can share a transaction.
     /// Returns `None` if the queue is empty, and the task then ends.
     fn next(&self) -> Option<Vec<PendingWrite>> {
-        let mut queue = self.queue.lock().expect("no holder of the lock panics");
+        let mut queue = self.queue.lock().expect("lock is not poisoned");
         queue.pending.retain(|pending| !pending.reply.is_closed());
         let Some(first) = queue.pending.front() else {
             queue.task_running = false;
@@ -57,7 +57,7 @@ impl WriteBatcher {
 
     /// Returns unprocessed writes to the front of the queue.
     fn requeue_writes(&self, rest: Vec<PendingWrite>) {
-        let mut queue = self.queue.lock().expect("no holder of the lock panics");
+        let mut queue = self.queue.lock().expect("lock is not poisoned");
         rest.into_iter()
             .rev()
             .for_each(|pending| queue.pending.push_front(pending));
@@ -69,7 +69,7 @@ pub(super) async fn write(handle: &Handle, credentials: &Credentials, write: Wri
     let (reply, receiver) = oneshot::channel();
     let needs_task = {
         let queue = &handle.v2().writes.queue;
-        let mut queue = queue.lock().expect("no holder of the lock panics");
+        let mut queue = queue.lock().expect("lock is not poisoned");
         if queue.pending.len() >= limits::V2_WRITES_MAX {
             return Err(Failure::Store(ApiError::TooManyRequests));
         }

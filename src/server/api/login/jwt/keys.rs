@@ -148,7 +148,7 @@ impl SigningKeys {
     ) -> Result<Self, String> {
         if let SigningMethod::Hmac(algorithm) = method {
             let secret = private.filter(|secret| !secret.is_empty());
-            let secret = secret.ok_or("the secret is missing; its file is named by priv-key")?;
+            let secret = secret.ok_or("the secret is missing; set priv-key to its file")?;
             return Ok(Self::Secret(hmac::Key::new(algorithm, secret)));
         }
         let private = private
@@ -167,7 +167,7 @@ impl SigningKeys {
         }
         let public = provided
             .or(own)
-            .ok_or("a key is missing; name one by priv-key or pub-key")?;
+            .ok_or("a key is missing; set priv-key or pub-key")?;
         Ok(Self::Public(public, private))
     }
 
@@ -195,7 +195,7 @@ impl PrivateKey {
         let found = found.map_err(|error| format!("the file of priv-key: {error}"))?;
         let der = found.secret_der();
         let key = match method {
-            SigningMethod::Hmac(_) => unreachable!("it has a secret"),
+            SigningMethod::Hmac(_) => unreachable!("HMAC uses no key pair"),
             SigningMethod::Rsa(_, encoding, scheme) => RsaKeyPair::from_pkcs8(der)
                 .or_else(|_| RsaKeyPair::from_der(der))
                 .map(|key| Self::Rsa(key, encoding))
@@ -211,7 +211,7 @@ impl PrivateKey {
         key.map_err(|_| match fault_of(&found) {
             fault @ KeyFault::RsaBits(_) => format!("the file of priv-key: {fault}"),
             _ => format!(
-                "the private key is not one that the signing method takes; priv-key needs {}",
+                "the private key does not match the signing method; priv-key needs {}",
                 method.key()
             ),
         })
@@ -243,7 +243,7 @@ impl PrivateKey {
 
 fn verifier(method: SigningMethod, der: &[u8]) -> Result<Verifier, String> {
     let algorithm: &'static dyn VerificationAlgorithm = match method {
-        SigningMethod::Hmac(_) => unreachable!("it has a secret"),
+        SigningMethod::Hmac(_) => unreachable!("HMAC uses no key pair"),
         SigningMethod::Rsa(verifies, _, scheme) => {
             let key = SubjectPublicKeyInfo::from_der(der);
             let key = key.map(|(_, key)| key.subject_public_key.data.into_owned());
@@ -259,7 +259,7 @@ fn verifier(method: SigningMethod, der: &[u8]) -> Result<Verifier, String> {
     let parsed = ParsedPublicKey::new(algorithm, der).map(Verifier::Parsed);
     parsed.map_err(|_| {
         format!(
-            "the public key is not one that the signing method takes; pub-key needs {}",
+            "the public key does not match the signing method; pub-key needs {}",
             method.key()
         )
     })
