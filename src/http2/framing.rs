@@ -42,6 +42,13 @@ pub fn read_prefix(prefix: &[u8; PREFIX_BYTES]) -> (u8, usize) {
     (flag, u32::from_be_bytes(length) as usize)
 }
 
+/// Returns true if the bytes are exactly one uncompressed message.
+pub(crate) fn is_one_message(bytes: &[u8]) -> bool {
+    bytes
+        .split_first_chunk()
+        .is_some_and(|(prefix, message)| read_prefix(prefix) == (UNCOMPRESSED, message.len()))
+}
+
 /// Returns the timeout that the client has set: up to eight digits and a unit. Returns `None` if
 /// the header is missing or malformed.
 pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {

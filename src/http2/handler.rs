@@ -15,7 +15,7 @@ use http::HeaderMap;
 use super::{
     CallPlan, frame,
     responder::send,
-    state::{ConnectionState, Inbound, SharedConnection},
+    state::{ConnectionState, RequestSink, SharedConnection},
 };
 use crate::framing::{PREFIX_BYTES, UNCOMPRESSED, read_prefix};
 
@@ -204,7 +204,7 @@ impl<P: CallPlan> ConnectionState<P> {
     /// Ends a stream because of an error of the service, also while a message is being processed.
     fn fail(&mut self, id: u32, error: P::Error) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && let Inbound::Handler(handled) = &mut stream.inbound
+            && let RequestSink::Handler(handled) = &mut stream.inbound
         {
             let end = Some(handled.handler.fail(error));
             let credit = std::mem::take(&mut handled.uncredited);
@@ -215,7 +215,7 @@ impl<P: CallPlan> ConnectionState<P> {
     /// Continues with the next message after a response has been queued.
     fn on_response_queued(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && let Inbound::Handler(handled) = &mut stream.inbound
+            && let RequestSink::Handler(handled) = &mut stream.inbound
         {
             handled.busy = false;
             let progress = handled.process_next(stream.ended);
@@ -231,7 +231,7 @@ impl<P: CallPlan> ConnectionState<P> {
     ) -> Option<Bytes> {
         let has_capacity = self.has_capacity();
         let stream = self.streams.get_mut(&id)?;
-        let Inbound::Handler(handled) = &mut stream.inbound else {
+        let RequestSink::Handler(handled) = &mut stream.inbound else {
             unreachable!("a stream keeps its handler until it ends");
         };
         assert!(handled.busy, "response without a pending message");

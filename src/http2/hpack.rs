@@ -22,7 +22,7 @@ const TEXT_CAPACITY_MAX: usize = 4096;
 
 /// Name of a field.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Name {
+pub(super) enum FieldName {
     Method,
     Scheme,
     Authority,
@@ -35,7 +35,7 @@ pub(super) enum Name {
 /// A decoded field.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Field {
-    pub name: Name,
+    pub name: FieldName,
     /// `None` if the value is invalid.
     pub value: Option<HeaderValue>,
     name_bytes: usize,
@@ -46,7 +46,7 @@ pub(super) struct Field {
 /// Name of a field and its length in bytes.
 #[derive(Clone)]
 struct SizedName {
-    name: Name,
+    name: FieldName,
     bytes: usize,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct DecodeError;
 
 /// Decoded fields of a block.
 #[derive(Debug, Default)]
-pub(super) struct Fields {
+pub(super) struct DecodedFields {
     pub list: Vec<Field>,
     /// Whether the fields exceed the limit. The excess fields are missing from `list`.
     pub truncated: bool,
@@ -91,12 +91,14 @@ impl SizedName {
     fn new(name: &[u8]) -> Self {
         let bytes = name.len();
         let name = match name {
-            b":method" => Name::Method,
-            b":scheme" => Name::Scheme,
-            b":authority" => Name::Authority,
-            b":path" => Name::Path,
+            b":method" => FieldName::Method,
+            b":scheme" => FieldName::Scheme,
+            b":authority" => FieldName::Authority,
+            b":path" => FieldName::Path,
             // Rejects uppercase letters and unknown pseudo-headers.
-            other => HeaderName::from_lowercase(other).map_or(Name::Invalid, Name::Header),
+            other => {
+                HeaderName::from_lowercase(other).map_or(FieldName::Invalid, FieldName::Header)
+            }
         };
         Self { name, bytes }
     }
@@ -113,9 +115,9 @@ impl Decoder {
     }
 
     /// Decodes a block. Fields that exceed `list_max` bytes in total are omitted.
-    pub fn read(&mut self, block: &[u8], list_max: usize) -> Result<Fields, DecodeError> {
+    pub fn read(&mut self, block: &[u8], list_max: usize) -> Result<DecodedFields, DecodeError> {
         let mut cursor = Cursor { bytes: block };
-        let mut fields = Fields::default();
+        let mut fields = DecodedFields::default();
         let mut has_fields = false;
         while let Some(first) = cursor.bytes.first() {
             // The number of leading zero bits identifies the representation. The remaining bits

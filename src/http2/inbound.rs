@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::{
     CallPlan,
-    state::{Inbound, SharedConnection},
+    state::{RequestSink, SharedConnection},
 };
 
 /// Request body of one stream. After it is dropped, further data is discarded.
@@ -51,7 +51,7 @@ impl<P: CallPlan> HttpBody for Body<P> {
             return Poll::Ready(Some(Err(gone)));
         };
         let ended = stream.ended;
-        if let Inbound::Chunks(pieces, reader) = &mut stream.inbound {
+        if let RequestSink::Chunks(pieces, reader) = &mut stream.inbound {
             if let Some(piece) = pieces.pop_front() {
                 state.credit_receive_windows(self.stream, piece.len());
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
@@ -72,8 +72,8 @@ impl<P: CallPlan> Drop for Body<P> {
         let Some(stream) = state.streams.get_mut(&self.stream) else {
             return;
         };
-        let before = std::mem::replace(&mut stream.inbound, Inbound::Discard);
-        if let Inbound::Chunks(pieces, _) = before {
+        let before = std::mem::replace(&mut stream.inbound, RequestSink::Discard);
+        if let RequestSink::Chunks(pieces, _) = before {
             let left: VecDeque<Bytes> = pieces;
             let uncredited = stream.uncredited(left.iter().map(Bytes::len).sum());
             state.credit_connection_window(uncredited);

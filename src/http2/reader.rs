@@ -12,17 +12,17 @@ use super::{
     driver::ConnectionError,
     frame::{self, ErrorCode, FrameHeader, setting},
     handler::HandlerStream,
-    hpack::{Decoder, Field, Fields, Name},
+    hpack::{DecodedFields, Decoder, Field, FieldName},
     inbound,
     ping_limit::{self, PingContext, PingLimiter},
     rapid_reset::{self, RapidResetCounter},
     request_header,
     responder::StreamResponder,
     service::PreparedCall,
-    state::{ConnectionState, Inbound, SharedConnection, Stream},
+    state::{ConnectionState, RequestSink, SharedConnection, Stream},
 };
 use crate::{
-    framing::{PREFIX_BYTES, UNCOMPRESSED, read_prefix},
+    framing::{PREFIX_BYTES, is_one_message},
     limits,
 };
 
@@ -128,8 +128,8 @@ impl<V: CallService> FrameReader<V> {
                 .get_mut(&id)
                 .expect("a deferred call has a stream");
             match &stream.inbound {
-                Inbound::Unary(..) => self.start_unary(&mut state, id, &prepared),
-                Inbound::Chunks(..) | Inbound::Handler(_) | Inbound::Discard => {
+                RequestSink::Unary(..) => self.start_unary(&mut state, id, &prepared),
+                RequestSink::Chunks(..) | RequestSink::Handler(_) | RequestSink::Discard => {
                     self.spawn_slow_path(stream, id, &prepared);
                     state.calls_started += 1;
                 }
@@ -246,18 +246,18 @@ impl<V: CallService> FrameReader<V> {
         stream.ended = end_stream;
         let padding = bytes - data.len();
         match &mut stream.inbound {
-            Inbound::Chunks(pieces, _) => {
+            RequestSink::Chunks(pieces, _) => {
                 if !data.is_empty() {
                     pieces.push_back(Bytes::copy_from_slice(data));
                 }
                 stream.wake_reader();
             }
-            Inbound::Discard => state.credit_receive_windows(header.stream, data.len()),
-            Inbound::Handler(handled) => {
+            RequestSink::Discard => state.credit_receive_windows(header.stream, data.len()),
+            RequestSink::Handler(handled) => {
                 let progress = handled.on_data(data, end_stream);
                 state.apply_progress(header.stream, progress);
             }
-            Inbound::Unary(prepared, buffer) => {
+            RequestSink::Unary(prepared, buffer) => {
                 buffer.extend_from_slice(data);
                 if end_stream || buffer.len() > UNARY_BYTES_MAX {
                     let prepared = Arc::clone(prepared);
@@ -291,7 +291,7 @@ impl<V: CallService> FrameReader<V> {
             return; // The call is already deferred.
         }
         state.calls_started += 1;
-        let Inbound::Unary(_, buffer) = &mut stream.inbound else {
+        let RequestSink::Unary(_, buffer) = &mut stream.inbound else {
             unreachable!("the stream buffers a unary request");
         };
         let body = std::mem::take(buffer).freeze();
@@ -305,7 +305,7 @@ impl<V: CallService> FrameReader<V> {
                 let (reply, _permit) = response.await;
                 responder.reply(reply).await;
             });
-            stream.inbound = Inbound::Discard;
+            stream.inbound = RequestSink::Discard;
             stream.is_fast_path = true;
             stream.task = Some(task.abort_handle());
             let uncredited = stream.uncredited(body.len());
@@ -316,7 +316,7 @@ impl<V: CallService> FrameReader<V> {
             true => VecDeque::new(),
             false => VecDeque::from([body]),
         };
-        stream.inbound = Inbound::Chunks(pieces, None);
+        stream.inbound = RequestSink::Chunks(pieces, None);
         self.spawn_slow_path(stream, id, prepared);
     }
 
@@ -428,10 +428,10 @@ impl<V: CallService> FrameReader<V> {
             Some(Some(handler)) => {
                 // Some clients wait for the response headers before they send a message.
                 state.put_ok_header(id);
-                Inbound::Handler(HandlerStream::new(handler, self.shared.clone(), id))
+                RequestSink::Handler(HandlerStream::new(handler, self.shared.clone(), id))
             }
-            Some(None) => Inbound::Unary(Arc::clone(&prepared), BytesMut::new()),
-            None => Inbound::Chunks(VecDeque::new(), None),
+            Some(None) => RequestSink::Unary(Arc::clone(&prepared), BytesMut::new()),
+            None => RequestSink::Chunks(VecDeque::new(), None),
         };
         let mut stream = Stream::new(inbound, state.stream_window, length);
         stream.ended = end_stream;
@@ -470,7 +470,7 @@ impl<V: CallService> FrameReader<V> {
         Ok(DecodedBlock::Request(prepared, fields.bytes))
     }
 
-    fn decode(&mut self, block: &[u8]) -> Result<Fields, ConnectionError> {
+    fn decode(&mut self, block: &[u8]) -> Result<DecodedFields, ConnectionError> {
         let read = self.decoder.read(block, limits::HEADER_FIELDS_BYTES_MAX);
         let fields = read.map_err(|_| connection_error(ErrorCode::Compression))?;
         if fields.changed {
@@ -486,7 +486,7 @@ impl<V: CallService> FrameReader<V> {
         state: &mut ConnectionState<V::Plan>,
         id: u32,
         end_stream: bool,
-        fields: &Fields,
+        fields: &DecodedFields,
     ) -> Result<(), ConnectionError> {
         let Some(stream) = state.streams.get_mut(&id) else {
             return match state.accepts_late_frame(id, end_stream) {
@@ -498,22 +498,22 @@ impl<V: CallService> FrameReader<V> {
             state.reset(id, ErrorCode::StreamClosed);
             return Ok(());
         }
-        let is_regular = |field: &Field| matches!(field.name, Name::Header(_));
+        let is_regular = |field: &Field| matches!(field.name, FieldName::Header(_));
         if !end_stream || !fields.list.iter().all(is_regular) || !stream.count_body_bytes(0, true) {
             state.reset(id, ErrorCode::Protocol);
             return Ok(());
         }
         stream.ended = true;
         match &mut stream.inbound {
-            Inbound::Unary(prepared, _) => {
+            RequestSink::Unary(prepared, _) => {
                 let prepared = Arc::clone(prepared);
                 self.start_unary(state, id, &prepared);
             }
-            Inbound::Handler(handled) => {
+            RequestSink::Handler(handled) => {
                 let progress = handled.on_data(&[], true);
                 state.apply_progress(id, progress);
             }
-            Inbound::Chunks(..) | Inbound::Discard => stream.wake_reader(),
+            RequestSink::Chunks(..) | RequestSink::Discard => stream.wake_reader(),
         }
         Ok(())
     }
@@ -645,13 +645,6 @@ impl<V: CallService> FrameReader<V> {
     }
 }
 
-/// Returns true if the bytes are exactly one uncompressed message.
-fn is_one_message(bytes: &[u8]) -> bool {
-    bytes
-        .split_first_chunk()
-        .is_some_and(|(prefix, message)| read_prefix(prefix) == (UNCOMPRESSED, message.len()))
-}
-
 fn stream_dependency(priority: &[u8]) -> u32 {
     let [a, b, c, d, ..] = *priority else {
         return 0;
@@ -697,20 +690,4 @@ fn set_window<P: CallPlan>(
         stream.wake_sender();
     }
     Ok(())
-}
-
-impl<P: CallPlan> Stream<P> {
-    /// Counts received body bytes. Returns false if they contradict the `content-length` header.
-    fn count_body_bytes(&mut self, bytes: usize, end_stream: bool) -> bool {
-        let Some(left) = &mut self.length_left else {
-            return true;
-        };
-        match left.checked_sub(bytes as u64) {
-            Some(rest) => {
-                *left = rest;
-                !end_stream || rest == 0
-            }
-            None => false,
-        }
-    }
 }

@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version, header, uri};
 use tonic::body::Body;
 
-use super::hpack::{Field, Name, is_connection_specific};
+use super::hpack::{Field, FieldName, is_connection_specific};
 
 /// Header of a request.
 #[derive(Clone, Debug)]
@@ -30,16 +30,16 @@ impl RequestHeader {
         for field in fields {
             let value = field.value.ok_or(Malformed)?;
             let slot = match field.name {
-                Name::Method => &mut method,
-                Name::Scheme => &mut scheme,
-                Name::Authority => &mut authority,
-                Name::Path => &mut path,
-                Name::Header(name) => {
+                FieldName::Method => &mut method,
+                FieldName::Scheme => &mut scheme,
+                FieldName::Authority => &mut authority,
+                FieldName::Path => &mut path,
+                FieldName::Header(name) => {
                     validate_field(&name, &value)?;
                     headers.append(name, value);
                     continue;
                 }
-                Name::Invalid => return Err(Malformed),
+                FieldName::Invalid => return Err(Malformed),
             };
             // Pseudo-headers must occur once and precede all other fields.
             if slot.replace(value).is_some() || !headers.is_empty() {

@@ -90,7 +90,7 @@ pub(super) struct ConnectionState<P: CallPlan> {
 /// An open stream.
 #[derive(Debug)]
 pub(super) struct Stream<P: CallPlan> {
-    pub inbound: Inbound<P>,
+    pub inbound: RequestSink<P>,
     /// Whether the client has finished its request.
     pub ended: bool,
     /// Number of body bytes still expected, if the client has declared the length.
@@ -119,7 +119,7 @@ pub(super) struct Stream<P: CallPlan> {
 
 /// Destination of the request data of a stream.
 #[derive(Debug)]
-pub(super) enum Inbound<P: CallPlan> {
+pub(super) enum RequestSink<P: CallPlan> {
     /// Buffer for a call that may take the fast path.
     Unary(Arc<PreparedCall<P>>, BytesMut),
     /// Data that waits for the reader of the body, and the reader's waker.
@@ -132,7 +132,7 @@ pub(super) enum Inbound<P: CallPlan> {
 
 impl<P: CallPlan> Stream<P> {
     /// Creates a stream.
-    pub fn new(inbound: Inbound<P>, window: i64, length_left: Option<u64>) -> Self {
+    pub fn new(inbound: RequestSink<P>, window: i64, length_left: Option<u64>) -> Self {
         Self {
             inbound,
             ended: false,
@@ -158,6 +158,20 @@ impl<P: CallPlan> Stream<P> {
         bytes - credited_early
     }
 
+    /// Counts received body bytes. Returns false if they contradict the `content-length` header.
+    pub fn count_body_bytes(&mut self, bytes: usize, end_stream: bool) -> bool {
+        let Some(left) = &mut self.length_left else {
+            return true;
+        };
+        match left.checked_sub(bytes as u64) {
+            Some(rest) => {
+                *left = rest;
+                !end_stream || rest == 0
+            }
+            None => false,
+        }
+    }
+
     pub fn wake_sender(&mut self) {
         if let Some(sender) = self.sender.take() {
             sender.wake();
@@ -165,7 +179,7 @@ impl<P: CallPlan> Stream<P> {
     }
 
     pub fn wake_reader(&mut self) {
-        if let Inbound::Chunks(_, reader) = &mut self.inbound
+        if let RequestSink::Chunks(_, reader) = &mut self.inbound
             && let Some(reader) = reader.take()
         {
             reader.wake();
@@ -435,10 +449,10 @@ impl<P: CallPlan> ConnectionState<P> {
         self.release_deferred(&mut stream);
         self.stalled -= usize::from(stream.is_stalled);
         let buffered = match &stream.inbound {
-            Inbound::Chunks(pieces, _) => pieces.iter().map(Bytes::len).sum(),
-            Inbound::Unary(_, buffer) => buffer.len(),
-            Inbound::Handler(handled) => handled.uncredited(),
-            Inbound::Discard => 0,
+            RequestSink::Chunks(pieces, _) => pieces.iter().map(Bytes::len).sum(),
+            RequestSink::Unary(_, buffer) => buffer.len(),
+            RequestSink::Handler(handled) => handled.uncredited(),
+            RequestSink::Discard => 0,
         };
         self.credit_connection_window(stream.uncredited(buffered));
         self.wake_driver();
@@ -498,7 +512,7 @@ mod tests {
         state.window = 0;
         let mut cx = Context::from_waker(Waker::noop());
         for id in (1..100_000).step_by(2) {
-            let inbound = Inbound::Chunks(VecDeque::new(), None);
+            let inbound = RequestSink::Chunks(VecDeque::new(), None);
             state.streams.insert(id, Stream::new(inbound, 100, None));
             assert!(state.poll_send_capacity(id, 10, &mut cx).is_pending());
             state.reset(id, ErrorCode::Refused);

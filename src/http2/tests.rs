@@ -76,8 +76,8 @@ impl CallService for Echo {
 
     fn plan(&self, header: &RequestHeader) -> Option<String> {
         let path = header.uri.path();
-        let fast_calls = path.starts_with("/short") || path.starts_with("/stream");
-        fast_calls.then(|| path.to_owned())
+        let is_fast = path.starts_with("/short") || path.starts_with("/stream");
+        is_fast.then(|| path.to_owned())
     }
 
     fn begin(

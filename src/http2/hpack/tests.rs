@@ -17,13 +17,13 @@ fn hex(text: &str) -> Vec<u8> {
 
 /// Returns the fields as text.
 fn shown(fields: &[Field]) -> Vec<(String, String)> {
-    let name = |name: &Name| match name {
-        Name::Method => ":method".to_owned(),
-        Name::Scheme => ":scheme".to_owned(),
-        Name::Authority => ":authority".to_owned(),
-        Name::Path => ":path".to_owned(),
-        Name::Header(name) => name.as_str().to_owned(),
-        Name::Invalid => "?".to_owned(),
+    let name = |name: &FieldName| match name {
+        FieldName::Method => ":method".to_owned(),
+        FieldName::Scheme => ":scheme".to_owned(),
+        FieldName::Authority => ":authority".to_owned(),
+        FieldName::Path => ":path".to_owned(),
+        FieldName::Header(name) => name.as_str().to_owned(),
+        FieldName::Invalid => "?".to_owned(),
     };
     let value = |value: &Option<HeaderValue>| match value {
         Some(value) => value.to_str().unwrap().to_owned(),
@@ -148,7 +148,7 @@ fn our_own_blocks_are_read_back() {
     let long = "x".repeat(300);
     headers.insert("grpc-message", HeaderValue::from_str(&long).unwrap());
     headers.insert("connection", HeaderValue::from_static("close"));
-    let well = crate::framing::ok_trailers();
+    let ok = crate::framing::ok_trailers();
     for small in [None, Some(0), Some(4096), Some(100)] {
         let (mut encoder, mut decoder) = (Encoder::default(), Decoder::new());
         let mut read = |out: &BytesMut| {
@@ -169,7 +169,7 @@ fn our_own_blocks_are_read_back() {
             ];
             for put in trailers {
                 let mut out = BytesMut::new();
-                put(&mut encoder, &mut out, &well);
+                put(&mut encoder, &mut out, &ok);
                 assert_eq!(read(&out), pairs(&[("grpc-status", "0")]));
             }
             let mut out = BytesMut::new();
@@ -283,6 +283,6 @@ fn messages_have_the_escapes_of_grpc() {
         ("%2", "%2"),
         ("%zz%", "%zz%"),
     ] {
-        assert_eq!(unescaped(escaped.as_bytes()), plain.as_bytes());
+        assert_eq!(minimize_escapes(escaped.as_bytes()), plain.as_bytes());
     }
 }

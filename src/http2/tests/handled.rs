@@ -220,10 +220,10 @@ async fn unprocessed_messages_occupy_the_window() {
     }
     assert!(before <= 1, "only what belongs to the long message");
     listener.on_response(Ok(()));
-    let mut received_frame = 0;
-    while received_frame < long.len() {
+    let mut received = 0;
+    while received < long.len() {
         let next = raw.receive().await;
-        received_frame += if next.kind == DATA {
+        received += if next.kind == DATA {
             next.payload.len()
         } else {
             0

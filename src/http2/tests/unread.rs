@@ -254,15 +254,17 @@ async fn headers_may_be_long() {
     raw.send(&blocks(5, &with(&[field("a", most)]))).await;
     assert_eq!(raw.receive().await.kind, HEADERS);
     assert_eq!(raw.receive().await.stream, 5);
-    let fast_calls = |at: usize| format!("\0\x06a{at:05}\x01v").into_bytes();
-    let many: Vec<Vec<u8>> = (0..limits::HEADER_FIELDS_MAX - 3).map(fast_calls).collect();
+    let small_field = |at: usize| format!("\0\x06a{at:05}\x01v").into_bytes();
+    let many: Vec<Vec<u8>> = (0..limits::HEADER_FIELDS_MAX - 3)
+        .map(small_field)
+        .collect();
     raw.send(&blocks(7, &with(&many))).await;
     assert_eq!(raw.receive().await.kind, HEADERS);
     assert_eq!(
         raw.receive().await,
         received_frame(DATA, END_STREAM, 7, b"early")
     );
-    let more = [&many[..], &[fast_calls(99_999)]].concat();
+    let more = [&many[..], &[small_field(99_999)]].concat();
     for (stream, fields) in [(9, vec![field("a", most + 1000)]), (11, more)] {
         raw.send(&blocks(stream, &with(&fields))).await;
         let rejection = raw.receive().await;

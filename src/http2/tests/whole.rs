@@ -75,8 +75,8 @@ async fn frames_are_found_in_any_pieces() {
         for _ in 0..3 {
             raw.receive().await;
         }
-        let mut answers = [(1, &b"one"[..]), (3, b"padded"), (5, &[8, 9])].into_iter();
-        for (stream, message) in answers.by_ref() {
+        let mut responses = [(1, &b"one"[..]), (3, b"padded"), (5, &[8, 9])].into_iter();
+        for (stream, message) in responses.by_ref() {
             assert_eq!(
                 raw.expect_response(stream).await,
                 framed(message),
@@ -126,7 +126,7 @@ async fn answers_keep_within_the_windows() {
         .await;
         raw.send(&window(0, 3)).await;
         let mut kinds = [raw.receive().await, raw.receive().await];
-        kinds.sort_by_key(|received_frame| received_frame.kind);
+        kinds.sort_by_key(|frame| frame.kind);
         assert_eq!((kinds[0].kind, kinds[0].payload.len()), (DATA, 3));
         assert_eq!((kinds[1].kind, kinds[1].stream), (HEADERS, 3));
     }
@@ -177,9 +177,9 @@ async fn a_stop_lets_calls_end() {
     raw.send(&open(1, "/echo", false)).await;
     assert_eq!(raw.receive().await.kind, HEADERS);
     raw.stop.send_replace(true);
-    let away = raw.receive().await;
+    let goaway = raw.receive().await;
     assert_eq!(
-        (away.kind, &away.payload[..]),
+        (goaway.kind, &goaway.payload[..]),
         (GOAWAY, &[0, 0, 0, 1, 0, 0, 0, 0][..])
     );
     raw.send(&open(3, "/echo", true)).await;
