@@ -310,12 +310,12 @@ mod tests {
     #[tokio::test]
     async fn a_sent_large_response_frees_its_permit() {
         let permits = LargeReadPermits::default();
-        let wanted = RangeRequest {
+        let expected = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
         };
-        let permit = permits.wait(&wanted).await.unwrap();
+        let permit = permits.wait(&expected).await.unwrap();
         assert!(permit.is_some());
         assert_eq!(
             permits.free.available_permits(),
@@ -362,37 +362,37 @@ mod tests {
     #[tokio::test]
     async fn waiting_for_a_read_permit_times_out() {
         let permits = LargeReadPermits::default();
-        let wanted = RangeRequest {
+        let expected = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
         };
         let mut unsent = Vec::new();
         for _ in 0..limits::LARGE_READS_MAX {
-            unsent.push(permits.wait(&wanted).await.unwrap());
+            unsent.push(permits.wait(&expected).await.unwrap());
         }
         let soon = Duration::from_millis(20);
-        let late = permits.acquire_within(soon, &wanted).await;
+        let late = permits.acquire_within(soon, &expected).await;
         assert_eq!(late.err(), Some(ApiError::TooManyRequests));
         let page = RangeRequest {
             limit: limits::SMALL_READ_KEYS,
-            ..wanted.clone()
+            ..expected.clone()
         };
         assert!(permits.wait(&page).await.unwrap().is_none());
         unsent.pop();
-        assert!(permits.wait(&wanted).await.unwrap().is_some());
+        assert!(permits.wait(&expected).await.unwrap().is_some());
     }
 
     /// Goal: unsent responses are limited by bytes too, and no longer count once they are dropped.
     #[tokio::test]
     async fn unsent_bytes_block_further_large_reads() {
         let permits = LargeReadPermits::default();
-        let wanted = RangeRequest {
+        let expected = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
         };
-        let permit = permits.wait(&wanted).await.unwrap();
+        let permit = permits.wait(&expected).await.unwrap();
         let large = permits
             .range(encode_in_parts(response(5000)).await, permit)
             .unwrap();
@@ -400,10 +400,10 @@ mod tests {
         assert!(bytes > 5000 * 150, "{bytes}");
         let rest = UnsentBytes::new(limits::LARGE_READS_BYTES_MAX - bytes, &permits.unsent);
         let soon = Duration::from_millis(20);
-        let late = permits.acquire_within(soon, &wanted).await;
+        let late = permits.acquire_within(soon, &expected).await;
         assert_eq!(late.err(), Some(ApiError::TooManyRequests));
         drop(large);
-        assert!(permits.wait(&wanted).await.unwrap().is_some());
+        assert!(permits.wait(&expected).await.unwrap().is_some());
         drop(rest);
         assert_eq!(*permits.unsent.borrow(), 0);
     }

@@ -194,7 +194,7 @@ impl Service {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let initial_bytes = tokio::select! {
-            initial_bytes = tokio::time::timeout(HEADERS_TIMEOUT, read_preface(&mut socket)) => initial_bytes,
+            read = tokio::time::timeout(HEADERS_TIMEOUT, read_preface(&mut socket)) => read,
             _ = stop.wait_for(|stop| *stop) => return,
         };
         let Ok(Ok(initial_bytes)) = initial_bytes else {

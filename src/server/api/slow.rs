@@ -254,9 +254,9 @@ mod tests {
 
     use super::*;
 
-    struct Ear(Duration, Sender<SlowRequest>);
+    struct TestSink(Duration, Sender<SlowRequest>);
 
-    impl Listener for Ear {
+    impl Listener for TestSink {
         fn limit(&self) -> Duration {
             self.0
         }
@@ -268,7 +268,7 @@ mod tests {
 
     fn report(limit: Duration, request: &Request, response: Response) -> Option<SlowRequest> {
         let (sender, reported) = channel();
-        let log = SlowLog::new(Ear(limit, sender));
+        let log = SlowLog::new(TestSink(limit, sender));
         let timer = log.begin(request)?;
         log.end(timer, &Ok(response));
         reported.try_recv().ok()
@@ -287,13 +287,13 @@ mod tests {
     fn slow_requests_are_told_without_their_values() {
         let response = || Response::Put(PutResponse::default());
         let request = Request::Put(put());
-        let slow = report(Duration::ZERO, &request, respond()).unwrap();
+        let slow = report(Duration::ZERO, &request, response()).unwrap();
         assert_eq!(slow.method, "/etcdserverpb.KV/Put");
         assert_eq!(slow.content, "key:\"a\\\"b\" value_size:6 lease:7");
         assert_eq!((slow.request_count, slow.response_count), (1, 0));
         assert_eq!(slow.request_size, size(put().encoded_len()));
-        assert_eq!(report(Duration::from_secs(60), &request, respond()), None);
-        assert_eq!(report(Duration::ZERO, &Request::Health, respond()), None);
+        assert_eq!(report(Duration::from_secs(60), &request, response()), None);
+        assert_eq!(report(Duration::ZERO, &Request::Health, response()), None);
     }
 
     #[test]

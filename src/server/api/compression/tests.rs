@@ -221,7 +221,7 @@ async fn encodings_are_known_or_refused_by_name() {
         .insert(ENCODING, "zstd".parse().unwrap());
     let rejection = respond(request, 1, async |_| panic!("it is refused")).await;
     assert_eq!(rejection.status(), StatusCode::OK);
-    assert_eq!(rejection.headers()[ACCEPTED], "identity,gzip");
+    assert_eq!(rejection.headers()[ACCEPT_ENCODING], "identity,gzip");
     let status = Status::from_header_map(rejection.headers()).unwrap();
     let text = "grpc: Decompressor is not installed for grpc-encoding \"zstd\"";
     assert_eq!(

@@ -109,8 +109,7 @@ impl GrpcServices {
         plan: &FastPathPlan,
         message: Bytes,
         permits: &ResponsePermits,
-    ) -> Result<impl Future<Output = (Reply, Option<ResponsePermit>)> + Send + 'static + use<>, Bytes>
-    {
+    ) -> Result<impl Future<Output = (Reply, Option<ResponsePermit>)> + Send + use<>, Bytes> {
         if message.len() > self.bytes_max {
             return Err(message);
         }

@@ -180,7 +180,7 @@ impl CoreService {
         &self,
         credentials: Credentials,
         request: RangeRequest,
-        sender: Sender,
+        sender: ChunkSender,
     ) -> Result<(), Status> {
         let target_bytes = self.handle.limits().request_bytes_max;
         let target_bytes = target_bytes.min(limits::RANGE_PART_BYTES);
@@ -216,7 +216,7 @@ impl CoreService {
         credentials: Credentials,
         request: RangeRequest,
         target_bytes: usize,
-        sender: Sender,
+        sender: ChunkSender,
     ) -> Result<(), Status> {
         let permit = self.handle.turns().wait(&request).await;
         let _permit = permit.map_err(status::of)?;
@@ -234,7 +234,7 @@ impl CoreService {
 }
 
 /// Receives the chunks of a RangeStream.
-type Sender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
+type ChunkSender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
 
 fn stream_message(chunk: RangeResponse) -> RangeStreamResponse {
     RangeStreamResponse {

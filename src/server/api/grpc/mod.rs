@@ -192,9 +192,10 @@ impl CoreService {
         request: Request,
     ) -> Result<Response, Status> {
         // Defragmentation without enough disk space for the new copy raises no alarm.
-        let raises = !matches!(request, Request::Defragment(_)) && self.handle.behind().is_none();
+        let may_raise_alarm =
+            !matches!(request, Request::Defragment(_)) && self.handle.behind().is_none();
         let response = self.handle.call(credentials, request).await;
-        if raises && matches!(response, Err(ApiError::NoSpace)) {
+        if may_raise_alarm && matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }
         response.map_err(status::of)

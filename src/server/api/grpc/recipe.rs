@@ -441,7 +441,7 @@ mod tests {
         };
         let (call, range) = look(&mut events).await;
         assert_eq!((range.max_create_revision, range.limit), (5, 1));
-        handle.reply(call, Ok(respond(&["m/1"])));
+        handle.reply(call, Ok(reply(&["m/1"])));
         let Some(Event::StreamOpened {
             stream,
             credentials,
@@ -474,7 +474,7 @@ mod tests {
             handle.stream_item(stream, StreamItem::Watch { response, bytes: 1 });
         }
         let (call, _) = look(&mut events).await;
-        handle.reply(call, Ok(respond(&[])));
+        handle.reply(call, Ok(reply(&[])));
         waiting.await.unwrap().unwrap();
     }
 }

@@ -114,7 +114,7 @@ async fn a_put_returns_the_response_or_the_error() {
     let metadata = request.metadata_mut();
     metadata.insert("authorization", "Bearer abc".parse().unwrap());
     metadata.insert("hasleader", "true".parse().unwrap());
-    let asking = tokio::spawn(async move {
+    let pending_call = tokio::spawn(async move {
         let first = client.put(request).await;
         (first, client.put(put).await)
     });
@@ -135,7 +135,7 @@ async fn a_put_returns_the_response_or_the_error() {
     fixture.handle.reply(call, Err(ApiError::NoSpace));
     // The put fails only once the alarm is set.
     for errors in [vec![], vec!["memberID:1 alarm:NOSPACE".to_owned()]] {
-        assert!(!asking.is_finished());
+        assert!(!pending_call.is_finished());
         let (call, _, request) = next_call(&mut fixture.events).await;
         assert!(matches!(request, Request::Status(_)), "{request:?}");
         let status = rpc::StatusResponse {
@@ -144,7 +144,7 @@ async fn a_put_returns_the_response_or_the_error() {
         };
         fixture.handle.reply(call, Ok(Response::Status(status)));
     }
-    let (first, second) = asking.await.unwrap();
+    let (first, second) = pending_call.await.unwrap();
     assert_eq!(first.unwrap().into_inner().header, header(7));
     let rejection = second.unwrap_err();
     assert_eq!(rejection.code(), Code::ResourceExhausted);
@@ -204,13 +204,13 @@ async fn core_errors_precede_validation_errors() {
     let rejection = client.range_stream(empty).await.unwrap_err();
     assert_eq!(rejection.message(), ApiError::NoLeader.text());
     assert_eq!(seen.recv().await, Some(expected));
-    let nonsense = rpc::DowngradeRequest {
+    let invalid = rpc::DowngradeRequest {
         action: 99,
         ..Default::default()
     };
-    let inner = Box::new(Request::Downgrade(nonsense.clone()));
+    let inner = Box::new(Request::Downgrade(invalid.clone()));
     let expected = Request::Invalid(ApiError::UnknownMethod, inner);
-    assert!(maintenance.downgrade(nonsense).await.is_err());
+    assert!(maintenance.downgrade(invalid).await.is_err());
     assert_eq!(seen.recv().await, Some(expected));
 }
 
@@ -223,11 +223,11 @@ async fn a_deadline_cancels_the_call() {
         ..Default::default()
     });
     request.set_timeout(Duration::from_millis(100));
-    let asking = tokio::spawn(async move { client.range(request).await });
+    let pending_call = tokio::spawn(async move { client.range(request).await });
     let (waiting, _, _) = next_call(&mut fixture.events).await;
     let cancelled = fixture.events.recv().await;
     assert!(matches!(cancelled, Some(Event::Cancel { call }) if call == waiting));
-    assert!(asking.await.unwrap().is_err());
+    assert!(pending_call.await.unwrap().is_err());
 }
 
 /// Reads one chunk from the keys `0000` to `0099` as the core would.
@@ -320,16 +320,16 @@ async fn keep_alives_of_missing_leases_return_ttl_0() {
     });
     let requests = [1, 2, 3, 4, 5].map(|id| rpc::LeaseKeepAliveRequest { id });
     let requests = tokio_stream::iter(requests);
-    let mut answers = client
+    let mut responses = client
         .lease_keep_alive(requests)
         .await
         .unwrap()
         .into_inner();
     for (id, ttl) in [(1, 9), (2, 0), (3, 9)] {
-        let response = answers.message().await.unwrap().unwrap();
+        let response = responses.message().await.unwrap().unwrap();
         assert_eq!((response.id, response.ttl), (id, ttl));
     }
-    let end = answers.message().await.unwrap_err();
+    let end = responses.message().await.unwrap_err();
     assert_eq!(end.message(), ApiError::NoLeader.text());
 }
 
@@ -477,12 +477,12 @@ async fn plain_http_and_health_checks_share_the_port() {
         version.contains(r#""etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0""#),
         "{version}"
     );
-    let sick = get(&address, "/health").await;
-    assert!(sick.starts_with("HTTP/1.1 503"), "{sick}");
-    assert!(sick.ends_with("{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n"));
-    let well = get(&address, "/health?serializable=true").await;
-    assert!(well.starts_with("HTTP/1.1 200"), "{well}");
-    assert!(well.ends_with(r#"{"health":"true","reason":""}"#));
+    let unhealthy = get(&address, "/health").await;
+    assert!(unhealthy.starts_with("HTTP/1.1 503"), "{unhealthy}");
+    assert!(unhealthy.ends_with("{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n"));
+    let ok = get(&address, "/health?serializable=true").await;
+    assert!(ok.starts_with("HTTP/1.1 200"), "{ok}");
+    assert!(ok.ends_with(r#"{"health":"true","reason":""}"#));
     assert!(get(&address, "/nothing").await.starts_with("HTTP/1.1 404"));
     stop.send_replace(true);
     while TcpStream::connect(&address).await.is_ok() {

@@ -9,7 +9,7 @@ use fated_core::kernel::{
 use http::{HeaderMap, Method, Request as Incoming, StatusCode};
 use serde_json::json;
 
-use super::{Page, TEXT, gzip, health, page, reject_method};
+use super::{Page, gzip, health, page, reject_method};
 use crate::api::{Handle, metrics};
 
 /// Maximum time to wait for the core. After that, the page is sent without the core's data.
@@ -26,11 +26,11 @@ pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
         return rejection;
     }
     let status = tokio::time::timeout(TIMEOUT, health::status(handle)).await;
-    let decided = match status {
+    let storage_version = match status {
         Ok(Ok(status)) => status.storage_version,
         Ok(Err(_)) | Err(_) => String::new(),
     };
-    let (cluster, storage) = match decided.as_str() {
+    let (cluster, storage) = match storage_version.as_str() {
         "" => ("not_decided", "unknown"),
         version => (version, version),
     };
@@ -94,9 +94,9 @@ pub async fn variables<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
 /// Returns a command line without passwords, tokens and keys.
 fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
     const SECRET: [&str; 4] = ["password", "secret", "token", "user"];
-    let mut comes_next = false;
+    let mut secret_follows = false;
     let hide = |argument: String| {
-        let is_value = std::mem::take(&mut comes_next);
+        let is_value = std::mem::take(&mut secret_follows);
         let (flag, value) = argument.split_once('=').unzip();
         let flag = flag.unwrap_or(&argument);
         let is_secret = flag.starts_with('-') && SECRET.iter().any(|word| flag.contains(word));
@@ -104,7 +104,7 @@ fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
             (true, _, _) => REDACTED.to_owned(),
             (false, true, Some(_)) => format!("{flag}={REDACTED}"),
             (false, _, _) => {
-                comes_next = is_secret;
+                secret_follows = is_secret;
                 // `redact` recognizes a URL with a user only if it has a scheme.
                 match argument.contains('@') && argument.contains(':') {
                     true => hide_user(&argument),

@@ -27,13 +27,13 @@ pub fn accepts_gzip(request_headers: &HeaderMap) -> bool {
 
 /// Sets the compressed text as the body of a page. Compression runs on a blocking thread.
 pub async fn with_compressed_body(mut page: Page, text: String) -> Page {
-    let packing = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
         gzip.write_all(text.as_bytes())
             .expect("writing to a Vec cannot fail");
         gzip.finish().expect("writing to a Vec cannot fail")
     });
-    let gzip = packing.await.expect("compression does not panic");
+    let gzip = task.await.expect("compression does not panic");
     page.headers_mut().insert(header::CONTENT_ENCODING, GZIP);
     *page.body_mut() = Full::new(Bytes::from(gzip));
     page

@@ -130,12 +130,12 @@ async fn serve_socket(
 ) {
     let (sender, pieces) = mpsc::channel(1);
     let (lines, mut responses) = mpsc::channel(1);
-    let mut calling = pin!(call(services, uri, token, pieces, lines));
+    let mut call_future = pin!(call(services, uri, token, pieces, lines));
     let mut running = true;
     let mut piece: Option<Bytes> = None;
     loop {
         tokio::select! {
-            () = &mut calling, if running => running = false,
+            () = &mut call_future, if running => running = false,
             permit = sender.reserve(), if piece.is_some() => {
                 let piece = piece.take().expect("the branch is guarded");
                 // Fails if the call no longer reads requests.

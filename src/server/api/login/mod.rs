@@ -302,18 +302,21 @@ mod tests {
             origin: None,
         };
         let mut headers = HeaderMap::new();
-        let who = |logins: &Authenticator, headers: &HeaderMap, name| {
+        let identity = |logins: &Authenticator, headers: &HeaderMap, name| {
             let credentials = logins.credentials(headers, &certificate_identity(name));
             credentials.unwrap().identity
         };
-        assert_eq!(who(&logins, &headers, "ann"), Identity::Nobody);
+        assert_eq!(identity(&logins, &headers, "ann"), Identity::Nobody);
         let logins = logins.by_certificate(true);
         assert_eq!(
-            who(&logins, &headers, "ann"),
+            identity(&logins, &headers, "ann"),
             Identity::Certificate("ann".into())
         );
-        assert_eq!(who(&logins, &headers, ""), Identity::Nobody);
+        assert_eq!(identity(&logins, &headers, ""), Identity::Nobody);
         headers.insert("token", "abc".parse().unwrap());
-        assert_eq!(who(&logins, &headers, "ann"), simple_token_identity("abc"));
+        assert_eq!(
+            identity(&logins, &headers, "ann"),
+            simple_token_identity("abc")
+        );
     }
 }

@@ -153,12 +153,12 @@ mod tests {
         assert!(hash.starts_with("$2a$11$"), "{hash}");
         let stored = Some(hash.as_bytes());
         assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
-        let began = Instant::now();
+        let start = Instant::now();
         for _ in 0..1000 {
             assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
         }
         // A thousand bcrypt operations at this cost would take a minute.
-        assert!(began.elapsed().as_secs() < 10);
+        assert!(start.elapsed().as_secs() < 10);
         assert!(!passwords.verify("Secret".to_owned(), stored).await.unwrap());
         assert!(!passwords.verify("secret".to_owned(), None).await.unwrap());
         let other = passwords.hash("other".to_owned()).await.unwrap();
@@ -185,10 +185,10 @@ mod tests {
     #[tokio::test]
     async fn hashes_of_etcd_are_read() {
         let passwords = PasswordHasher::new(4);
-        let gos = b"$2a$04$9Q0hd5aWBTXncFetYn2Zt.C0CFtinroilJLTF..NSUp9qxH614txi";
+        let go_hash = b"$2a$04$9Q0hd5aWBTXncFetYn2Zt.C0CFtinroilJLTF..NSUp9qxH614txi";
         let compare = |password: &str, hash| passwords.verify(password.to_owned(), Some(hash));
-        assert!(compare("secret", gos).await.unwrap());
-        assert!(!compare("Secret", gos).await.unwrap());
+        assert!(compare("secret", go_hash).await.unwrap());
+        assert!(!compare("Secret", go_hash).await.unwrap());
         assert!(!compare("secret", b"").await.unwrap());
     }
 }

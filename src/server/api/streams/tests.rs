@@ -111,28 +111,28 @@ async fn waiting_responses_are_taken_together() {
     let (stream, mut items) = opened(&handle, &mut events);
     assert!(take(&mut items).is_pending());
     let shared = Arc::new(response(b"shared"));
-    let mut wanted = Vec::new();
+    let mut expected = Vec::new();
     for watch in [0, 1, 127, 128, -1, i64::MAX] {
         let item = StreamItem::Shared {
             watch: WatchId::new(watch),
             response: Arc::clone(&shared),
             bytes: 10,
         };
-        wanted.push(rpc::WatchResponse {
+        expected.push(rpc::WatchResponse {
             watch_id: watch,
             ..(*shared).clone()
         });
         assert_eq!(
             item.clone().single(),
             StreamItem::Watch {
-                response: Box::new(wanted.last().unwrap().clone()),
+                response: Box::new(expected.last().unwrap().clone()),
                 bytes: 10
             }
         );
         handle.stream_item(stream, item);
     }
     let own = response(b"its own");
-    wanted.push(own.clone());
+    expected.push(own.clone());
     let item = StreamItem::Watch {
         response: Box::new(own),
         bytes: 7,
@@ -142,7 +142,7 @@ async fn waiting_responses_are_taken_together() {
     let Poll::Ready(Some(Ok(taken))) = take(&mut items) else {
         panic!("there is something");
     };
-    assert_eq!(taken, wanted);
+    assert_eq!(taken, expected);
     let credit = events.try_recv();
     assert!(matches!(credit, Ok(Event::StreamCredit { bytes: 67, .. })));
     let Poll::Ready(Some(Err(end))) = take(&mut items) else {
@@ -159,7 +159,7 @@ async fn waiting_responses_are_taken_together() {
 async fn much_is_taken_in_several_pieces() {
     let (handle, mut events) = handle();
     let (stream, mut items) = opened(&handle, &mut events);
-    let mut wanted = Vec::new();
+    let mut expected = Vec::new();
     for number in 0..100_u8 {
         let bytes = if number % 10 == 0 { 40_000 } else { 300 };
         let shared = Arc::new(response(&vec![number; bytes]));
@@ -172,7 +172,7 @@ async fn much_is_taken_in_several_pieces() {
                     bytes: 1,
                 },
             );
-            wanted.push(rpc::WatchResponse {
+            expected.push(rpc::WatchResponse {
                 watch_id: watch,
                 ..(*shared).clone()
             });
@@ -185,7 +185,7 @@ async fn much_is_taken_in_several_pieces() {
         got.extend(taken);
         pieces += 1;
     }
-    assert_eq!(got, wanted);
+    assert_eq!(got, expected);
     assert!(pieces > 30, "{pieces}");
     let mut credit = 0;
     while let Ok(Event::StreamCredit { bytes, .. }) = events.try_recv() {

@@ -86,8 +86,8 @@ fn transaction(txn: &TxnRequest) -> Vec<KeyValue> {
     let mut compared = txn.compare.iter().map(|compare| compare.key.as_ref());
     let compared: Option<&[u8]> = compared.find(|key: &&[u8]| !key.is_empty());
     let ops = || txn.success.iter().filter_map(|op| op.request.as_ref());
-    let key = ops().filter_map(key_of).find(|key| !key.is_empty());
-    let lease = ops().find_map(put_of).map_or(-1, |put| put.lease);
+    let key = ops().filter_map(op_key).find(|key| !key.is_empty());
+    let lease = ops().find_map(as_put).map_or(-1, |put| put.lease);
     let length = |list: usize| i64::try_from(list).unwrap_or(i64::MAX);
     vec![
         text("compare_first_key", compared.unwrap_or_default()),
@@ -134,7 +134,7 @@ fn kind(op: &Op) -> &'static str {
     }
 }
 
-fn key_of(op: &Op) -> Option<&[u8]> {
+fn op_key(op: &Op) -> Option<&[u8]> {
     match op {
         Op::RequestPut(put) => Some(&put.key),
         Op::RequestRange(range) => Some(&range.key),
@@ -143,7 +143,7 @@ fn key_of(op: &Op) -> Option<&[u8]> {
     }
 }
 
-fn put_of(op: &Op) -> Option<&PutRequest> {
+fn as_put(op: &Op) -> Option<&PutRequest> {
     match op {
         Op::RequestPut(put) => Some(put),
         Op::RequestRange(_) | Op::RequestDeleteRange(_) | Op::RequestTxn(_) => None,

@@ -12,7 +12,7 @@ use super::{super::unary, *};
 /// Response received by a client, and the metrics afterwards.
 #[derive(PartialEq, Debug)]
 struct StreamOutcome {
-    answers: Bytes,
+    responses: Bytes,
     status: Option<String>,
     message: Option<String>,
     metrics: Vec<String>,
@@ -61,16 +61,16 @@ async fn send_message(sent: &[u8], more: Option<(&'static str, &'static str)>) -
     };
     let metrics = handle.instruments().text(&[]);
     let status = text("grpc-status");
-    let ended_well = status.as_deref() == Some("0");
+    let completed_ok = status.as_deref() == Some("0");
     StreamOutcome {
         status,
         message: text("grpc-message"),
-        answers: body.to_bytes(),
+        responses: body.to_bytes(),
         // After an error, the paths differ in whether they count later messages as received.
         metrics: metrics
             .lines()
             .filter(counted)
-            .filter(|line| ended_well || !line.contains("received"))
+            .filter(|line| completed_ok || !line.contains("received"))
             .map(str::to_owned)
             .collect(),
     }
@@ -93,7 +93,7 @@ const INVALID: [&[u8]; 4] = [
 /// `grpc-encoding` header selects the slow path.
 #[tokio::test]
 async fn both_paths_return_equal_results() {
-    let sound = [
+    let valid = [
         encode_requests(&[]),
         encode_requests(&[1]),
         encode_requests(&[1, 2, 3]),
@@ -104,22 +104,22 @@ async fn both_paths_return_equal_results() {
         // A message with an unknown field.
         vec![0, 0, 0, 0, 4, 8, 3, 16, 1],
     ];
-    let odd = INVALID.map(|odd| [&encode_requests(&[1]), odd].concat());
-    for text in sound.iter().chain(&odd) {
+    let invalid = INVALID.map(|invalid| [&encode_requests(&[1]), invalid].concat());
+    for text in valid.iter().chain(&invalid) {
         let short = send_message(text, None).await;
         let general = send_message(text, Some(("grpc-encoding", "identity"))).await;
         assert_eq!(short, general, "{text:?}");
         assert!(short.status.is_some());
     }
-    let three = send_message(&sound[2], None).await;
+    let three = send_message(&valid[2], None).await;
     let (status, metrics) = (three.status.as_deref(), three.metrics.join("\n"));
     assert_eq!(status, Some("0"));
-    let mut answers = &three.answers[..];
+    let mut responses = &three.responses[..];
     for (id, ttl) in [(1, 9), (2, 0), (3, 9)] {
-        let length = usize::from(answers[4]);
-        let response = rpc::LeaseKeepAliveResponse::decode(&answers[5..5 + length]).unwrap();
+        let length = usize::from(responses[4]);
+        let response = rpc::LeaseKeepAliveResponse::decode(&responses[5..5 + length]).unwrap();
         assert_eq!((response.id, response.ttl), (id, ttl));
-        answers = &answers[5 + length..];
+        responses = &responses[5 + length..];
     }
     let labels = "{grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",\
                   grpc_type=\"bidi_stream\"}";
@@ -188,12 +188,12 @@ async fn a_stopped_core_ends_streams() {
     for at in 0..2 {
         let ids = tokio_stream::iter([1]).chain(tokio_stream::pending());
         let requests = ids.map(|id| rpc::LeaseKeepAliveRequest { id });
-        let answers = client.lease_keep_alive(requests).await.unwrap();
+        let responses = client.lease_keep_alive(requests).await.unwrap();
         if at == 0 {
             next_call(&mut fixture.events).await;
         }
         fixture.handle.close();
-        let end = answers.into_inner().message().await.unwrap_err();
+        let end = responses.into_inner().message().await.unwrap_err();
         assert_eq!(end.message(), ApiError::Stopped.text());
     }
 }
@@ -213,18 +213,18 @@ async fn streams_end_when_the_leader_is_lost() {
         if slow {
             metadata.insert("grpc-encoding", "identity".parse().unwrap());
         }
-        let mut answers = client.lease_keep_alive(request).await.unwrap().into_inner();
+        let mut responses = client.lease_keep_alive(request).await.unwrap().into_inner();
         let Some(Event::LeaderRequired { stream }) = fixture.events.recv().await else {
             panic!("the core is told first");
         };
         let (call, _, request) = next_call(&mut fixture.events).await;
         if !busy {
             fixture.handle.reply(call, core(request));
-            assert_eq!(answers.message().await.unwrap().unwrap().ttl, 9);
+            assert_eq!(responses.message().await.unwrap().unwrap().ttl, 9);
         }
         let item = StreamItem::End(ApiError::NoLeader);
         fixture.handle.stream_item(stream, item);
-        let end = answers.message().await.unwrap_err();
+        let end = responses.message().await.unwrap_err();
         assert_eq!(end.code(), Code::Unavailable);
         assert_eq!(end.message(), ApiError::NoLeader.text());
         if busy {

@@ -2,6 +2,7 @@
 
 use fated_core::kernel::Event;
 use fated_proto::etcdserverpb::RangeResponse;
+use http::header;
 use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 
@@ -69,7 +70,7 @@ fn start(core: Core) -> Handle {
     handle
 }
 
-async fn ask(handle: &Handle, path: &str) -> (u16, String) {
+async fn fetch(handle: &Handle, path: &str) -> (u16, String) {
     let request = Incoming::builder().uri(path).body(()).unwrap();
     let page = respond(handle, &request).await.expect("a known path");
     let code = page.status().as_u16();
@@ -80,7 +81,7 @@ async fn ask(handle: &Handle, path: &str) -> (u16, String) {
 #[tokio::test]
 async fn health_responses_match_those_of_etcd() {
     let handle = start(healthy());
-    let reported = async |path| ask(&handle, path).await;
+    let reported = async |path| fetch(&handle, path).await;
     let yes = r#"{"health":"true","reason":""}"#.to_owned();
     assert_eq!(reported("/health").await, (200, yes));
     assert_eq!(reported("/livez").await, (200, "ok\n".to_owned()));
@@ -123,12 +124,12 @@ async fn without_a_quorum_a_member_is_alive_and_not_ready() {
     core.reads[0] = None;
     let handle = start(core);
     let no = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n".to_owned();
-    assert_eq!(ask(&handle, "/health").await, (503, no));
-    assert_eq!(ask(&handle, "/health?serializable=true").await.0, 200);
-    assert_eq!(ask(&handle, "/livez").await.0, 200);
+    assert_eq!(fetch(&handle, "/health").await, (503, no));
+    assert_eq!(fetch(&handle, "/health?serializable=true").await.0, 200);
+    assert_eq!(fetch(&handle, "/livez").await.0, 200);
     let message = "[+]data_corruption ok\n[+]serializable_read ok\n\
         [-]linearizable_read failed: context deadline exceeded\n[+]non_learner ok\n\n";
-    assert_eq!(ask(&handle, "/readyz").await, (503, message.to_owned()));
+    assert_eq!(fetch(&handle, "/readyz").await, (503, message.to_owned()));
 }
 
 #[tokio::test]
@@ -137,10 +138,10 @@ async fn readiness_reports_each_failed_check() {
     core.status.errors = vec!["memberID:17 alarm:NOSPACE ".to_owned()];
     let handle = start(core.clone());
     let no = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n".to_owned();
-    assert_eq!(ask(&handle, "/health").await, (503, no));
-    assert_eq!(ask(&handle, "/health?exclude=NOSPACE").await.0, 200);
+    assert_eq!(fetch(&handle, "/health").await, (503, no));
+    assert_eq!(fetch(&handle, "/health?exclude=NOSPACE").await.0, 200);
     assert_eq!(
-        ask(&handle, "/readyz").await.0,
+        fetch(&handle, "/readyz").await.0,
         200,
         "a full store is ready"
     );
@@ -154,23 +155,23 @@ async fn readiness_reports_each_failed_check() {
     let message = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
         [-]linearizable_read failed: etcdserver: request timed out\n\
         [-]non_learner failed: not supported for learner\n\n";
-    assert_eq!(ask(&handle, "/readyz").await, (503, message.to_owned()));
+    assert_eq!(fetch(&handle, "/readyz").await, (503, message.to_owned()));
     let no = "{\"health\":\"false\",\"reason\":\"RANGE ERROR:etcdserver: request timed out\"}\n";
     let path = "/health?exclude=NOSPACE&exclude=CORRUPT";
-    assert_eq!(ask(&handle, path).await, (503, no.to_owned()));
+    assert_eq!(fetch(&handle, path).await, (503, no.to_owned()));
 }
 
 #[tokio::test]
 async fn a_disk_that_hangs_fails_livez_only_after_the_bound() {
     let mut core = healthy();
     core.stalled = WRITE_STALL_MAX - Duration::from_secs(1);
-    assert_eq!(ask(&start(core.clone()), "/livez").await.0, 200);
+    assert_eq!(fetch(&start(core.clone()), "/livez").await.0, 200);
     core.stalled = WRITE_STALL_MAX;
     let handle = start(core);
     let message = "[+]serializable_read ok\n\
         [-]write_path failed: a disk write has been pending for 60 seconds\n\n";
-    assert_eq!(ask(&handle, "/livez").await, (503, message.to_owned()));
-    assert_eq!(ask(&handle, "/livez?exclude=write_path").await.0, 200);
+    assert_eq!(fetch(&handle, "/livez").await, (503, message.to_owned()));
+    assert_eq!(fetch(&handle, "/livez?exclude=write_path").await.0, 200);
 }
 
 #[tokio::test]

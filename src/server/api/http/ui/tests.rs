@@ -68,14 +68,14 @@ async fn linked_files_are_served_with_an_etag() {
     let handle = start(Some(&[]), ApiLimits::default());
     let (code, _, html) = get(&handle, "/ui", "").await;
     assert_eq!(code, StatusCode::OK);
-    let mut wanted: Vec<String> = vec!["/ui".to_owned()];
+    let mut expected: Vec<String> = vec!["/ui".to_owned()];
     let links = html
         .split(['"', '\''])
         .filter(|text| text.starts_with("ui/"));
-    wanted.extend(links.map(|link| format!("/{link}")));
-    assert_eq!(wanted.len(), 3, "a page, a style and a script");
+    expected.extend(links.map(|link| format!("/{link}")));
+    assert_eq!(expected.len(), 3, "a page, a style and a script");
     let mut seen = 0;
-    while let Some(path) = wanted.get(seen).cloned() {
+    while let Some(path) = expected.get(seen).cloned() {
         seen += 1;
         let (code, headers, text) = get(&handle, &path, "\"another\"").await;
         assert_eq!(code, StatusCode::OK, "{path}");
@@ -92,8 +92,8 @@ async fn linked_files_are_served_with_an_etag() {
         for from in text.split(" from \"./").skip(1) {
             let (name, _) = from.split_once('"').expect("the name ends");
             let imported = format!("/ui/{name}");
-            if !wanted.contains(&imported) {
-                wanted.push(imported);
+            if !expected.contains(&imported) {
+                expected.push(imported);
             }
         }
     }

@@ -192,8 +192,8 @@ mod tests {
             b"<script>&\"\\\n\x01\x7f \xff\xe2\x80\xa8\xc3\xa9",
             &mut written,
         );
-        let wanted = "\"\\u003cscript\\u003e\\u0026\\\"\\\\\\n\\u0001\x7f \\ufffd\\u2028\u{e9}\"";
-        assert_eq!(String::from_utf8(written).unwrap(), wanted);
+        let expected = "\"\\u003cscript\\u003e\\u0026\\\"\\\\\\n\\u0001\x7f \\ufffd\\u2028\u{e9}\"";
+        assert_eq!(String::from_utf8(written).unwrap(), expected);
     }
 
     #[test]
@@ -213,13 +213,13 @@ mod tests {
             node: Some(shown),
             ..Event::default()
         };
-        let wanted = "{\"action\":\"compareAndSwap\",\"node\":{\"key\":\"/a\",\"value\":\"\",\
+        let expected = "{\"action\":\"compareAndSwap\",\"node\":{\"key\":\"/a\",\"value\":\"\",\
                       \"expiration\":\"2017-07-14T02:40:00.12Z\",\"modifiedIndex\":7}}\n";
-        assert_eq!(event(&happened, true), wanted);
+        assert_eq!(event(&happened, true), expected);
         assert_eq!(event(&happened, false), "{\"action\":\"compareAndSwap\"}\n");
         let error_page = Error::of_request(Code::InvalidForm, "");
-        let wanted = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"index\":0}\n";
-        assert_eq!(error(&error_page), wanted);
+        let expected = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"index\":0}\n";
+        assert_eq!(error(&error_page), expected);
         assert_eq!(time(0), "1970-01-01T00:00:00Z");
     }
 }

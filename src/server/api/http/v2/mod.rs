@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, limits};
 use fated_v2::{Code, Error, Exchange, Failure, Turn};
-use http::{HeaderName, HeaderValue, Method, Request as Incoming, Response, StatusCode, header};
+use http::{HeaderName, HeaderValue, Request as Incoming, Response, StatusCode, header};
 use http_body_util::Full;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -76,7 +76,7 @@ impl Default for V2State {
 
 impl V2State {
     /// Returns the number of clients that wait for a change.
-    fn waiting(&self) -> usize {
+    fn waiter_count(&self) -> usize {
         limits::V2_WAITS_MAX - self.waits.available_permits()
     }
 }

@@ -56,7 +56,7 @@ pub(super) struct OperationCounts {
 }
 
 impl StatsOperation {
-    pub fn of(kind: &Kind) -> Self {
+    pub fn from_kind(kind: &Kind) -> Self {
         match kind {
             Kind::Set { .. } => Self::Set,
             Kind::Create { .. } | Kind::CreateInOrder { .. } => Self::Create,

@@ -100,10 +100,10 @@ fn with_claims(signer: &Signer, claims: &Value) -> String {
 #[test]
 fn claims_are_looked_at() {
     let signer = signer("HS256", Some("secret"), None).unwrap();
-    let whose = |claims| signer.identity(&with_claims(&signer, &claims));
+    let identity_of = |claims| signer.identity(&with_claims(&signer, &claims));
     let now = now();
     assert_eq!(
-        whose(json!({"username": "ann", "revision": 7})),
+        identity_of(json!({"username": "ann", "revision": 7})),
         signed("ann", 7)
     );
     for wrong in [
@@ -119,7 +119,7 @@ fn claims_are_looked_at() {
         json!({"username": "ann"}),
         json!(["ann"]),
     ] {
-        assert_eq!(whose(wrong.clone()), Identity::Forged, "{wrong}");
+        assert_eq!(identity_of(wrong.clone()), Identity::Forged, "{wrong}");
     }
 }
 
@@ -144,9 +144,9 @@ fn keys_that_cannot_work_are_refused() {
     assert!(rejection("none", None, None).contains("there is no signing method"));
     assert!(rejection("ES256", None, None).contains("a key is missing"));
     assert!(rejection("HS256", None, Some(&public)).contains("the secret is missing"));
-    assert!(rejection("ES384", Some(&private), None).contains("not one that"));
-    assert!(rejection("RS256", None, Some(&public)).contains("not one that"));
+    assert!(rejection("ES384", Some(&private), None).contains("does not match the signing method"));
+    assert!(rejection("RS256", None, Some(&public)).contains("does not match the signing method"));
     assert!(rejection("ES256", Some("key"), None).contains("no private key"));
-    let strangers = rejection("ES256", Some(&other), Some(&public));
-    assert!(strangers.contains("do not belong together"), "{strangers}");
+    let mismatch = rejection("ES256", Some(&other), Some(&public));
+    assert!(mismatch.contains("do not belong together"), "{mismatch}");
 }
