@@ -4,29 +4,19 @@
 use std::{
     cell::RefCell,
     collections::{BTreeSet, VecDeque},
-    fmt::Debug,
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex},
-    task::Poll,
     thread,
     time::{Duration, Instant as RealInstant},
 };
 
 use fated_core::kernel::{ApiError, Entropy, Request, Response, mutant};
-use fated_proto::etcdserverpb as rpc;
 use madsim::{
     runtime::{Handle, Runtime},
     task::NodeId,
     time::{TimeHandle, sleep},
 };
-
-mod force_new_cluster;
-mod recipes;
-mod restore_majority;
-mod space;
-mod versions;
-mod work_end;
 
 use crate::{
     check::{
@@ -40,11 +30,20 @@ use crate::{
     },
     plan::Plan,
     world::{
-        Action, Item, Member, World,
-        host::{self, Shared},
+        World,
+        hosts::{Action, member::Member},
         record, tally,
+        task::{Shared, run_member},
     },
 };
+
+mod agreement;
+mod force_new_cluster;
+mod recipes;
+mod restore_majority;
+mod space;
+mod versions;
+mod work_end;
 
 /// Virtual time in which healthy members must make progress, in addition to election timeouts.
 const TIMEOUT_NANOS: u64 = 30_000_000_000;
@@ -131,38 +130,43 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
         )
     }));
     let mut world = shared.world();
-    if let Some(home) = &world.home {
-        home.remove();
-    }
+    world.hosts.remove_files();
     let panicked = outcome.is_err().then(|| {
         let text = PANIC.with(|panic| panic.borrow_mut().take());
         Violation::new("no assertion fails", text.unwrap_or_default())
     });
-    let beside = world.broken_beside.take();
+    let beside = world.env.unexpected_violation().cloned();
     // An unexpected violation may cause a panic later. Such a panic is not reported.
-    let panicked = panicked.filter(|panic| beside.is_none() || world.ends_run(panic));
-    let mut violation = world.broken.clone().or(panicked);
-    let told = world.told.take();
+    let panicked = panicked.filter(|panic| beside.is_none() || world.env.ends_run(panic));
+    let mut violation = world.env.violation().cloned().or(panicked);
+    let told = world.history_end.take();
     let told = told.unwrap_or_else(|| world.current_history_end());
     let mut history = record::history(
-        &world.clients.history[..told.operations],
-        &world.watchers.history[..told.watched],
+        &world.workload.clients.history()[..told.operations],
+        &world.workload.watchers.history()[..told.watched],
     );
     let own = record::by_the_clock(told.log.iter(), &mut history.ops);
     let (commits, refused) = record::commits(told.log.iter(), &history.ops, &own);
     history.commits = commits;
-    world.counters.add("space: refused when applied", refused);
-    record::count_unknown(&history, &mut world.counters);
+    world
+        .env
+        .counters
+        .add("space: refused when applied", refused);
+    record::count_unknown(&history, &mut world.env.counters);
     history.meta = meta(&world);
     let here = &mut *world;
-    tally::count(&history, here.observer.log.values(), &mut here.counters);
+    tally::count(
+        &history,
+        here.hosts.observer().log.values(),
+        &mut here.env.counters,
+    );
     if violation.is_none() {
         let options = check::Options {
             plain_ops_max: 0,
             ..check::Options::default()
         };
         let verdict = check::check(&history, &options);
-        world.counters.hit(if verdict.by_log {
+        world.env.counters.hit(if verdict.by_log {
             "check: order found once the log told what became of lost answers"
         } else {
             "check: order found from what clients saw alone"
@@ -171,26 +175,26 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
         let mut found = verdict.violations;
         found.sort_by_key(|broken| broken.guarantee == check::Guarantee::Undecided);
         let mut found: VecDeque<Violation> = found.iter().map(shown).collect();
-        let wanted = found.iter().position(|broken| world.ends_run(broken));
+        let wanted = found.iter().position(|broken| world.env.ends_run(broken));
         violation = found.remove(wanted.unwrap_or(0));
     }
     if !violation
         .as_ref()
-        .is_some_and(|broken| world.ends_run(broken))
+        .is_some_and(|broken| world.env.ends_run(broken))
     {
         violation = beside.or(violation);
     }
     let report = Report {
         seed,
         violation,
-        simulated: Duration::from_nanos(world.now),
+        simulated: Duration::from_nanos(world.env.now()),
         real: began.elapsed(),
-        operations: world.clients.history.len(),
-        steps: world.trace.steps(),
-        hash: world.trace.hash(),
-        counters: world.counters.clone(),
-        lines: world.trace.take_lines(),
-        marks: world.trace.take_marks(),
+        operations: world.workload.clients.history().len(),
+        steps: world.env.trace.steps(),
+        hash: world.env.trace.hash(),
+        counters: world.env.counters.clone(),
+        lines: world.env.trace.take_lines(),
+        marks: world.env.trace.take_marks(),
         history,
         planted_reached: mutant::reached(),
     };
@@ -198,7 +202,7 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     // not the world.
     if outcome.is_err() {
         let empty = Trace::new(&Keep::Hash).expect("nothing is written");
-        let mut plan = Plan::clone(&world.plan);
+        let mut plan = Plan::clone(&world.env.plan);
         plan.disks.lmdb = false;
         *world = World::new(Arc::new(plan), empty);
         std::mem::forget(runtime);
@@ -215,12 +219,12 @@ fn shown(broken: &check::Violation) -> Violation {
 
 /// Returns the cluster properties that the history checkers need.
 fn meta(world: &World) -> Meta {
-    let cluster = &world.plan.cluster;
-    let shared = &world.clients.shared;
+    let cluster = &world.env.plan.cluster;
+    let shared = &world.workload.clients.shared;
     Meta {
         lease_ttl_min: cluster.lease_ttl_min(),
         drift_ppm: shared.drift_ppm,
-        lease_late_max: world.plan.lease_late_ms.map(|late| late * 1_000_000),
+        lease_late_max: world.env.plan.lease_late_ms.map(|late| late * 1_000_000),
         clock_jumps: shared.jumps.clone(),
         ..Meta::default()
     }
@@ -262,23 +266,23 @@ impl Runner {
     /// Runs until `done` returns true or a violation is found. Returns false if `nanos` pass
     /// before.
     async fn until(&self, nanos: u64, done: impl Fn(&World) -> bool) -> bool {
-        let limit = self.shared.world().now + nanos;
+        let limit = self.shared.world().env.now() + nanos;
         loop {
             let next = {
                 let world = self.shared.world();
-                if world.broken.is_some() || done(&world) {
+                if world.env.violation().is_some() || done(&world) {
                     return true;
                 }
                 assert!(
-                    world.trace.steps() < STEPS_MAX,
+                    world.env.trace.steps() < STEPS_MAX,
                     "a run does not come to an end"
                 );
-                world.next_time()
+                world.env.next_time()
             };
             let Some(next) = next.filter(|next| *next <= limit) else {
                 let mut world = self.shared.world();
-                world.now = world.now.max(limit);
-                self.follow(world.now);
+                world.env.skip_to(limit);
+                self.follow(world.env.now());
                 return false;
             };
             self.follow(next);
@@ -298,21 +302,21 @@ impl Runner {
 
     async fn act(&self) {
         loop {
-            let action = self.shared.world().actions.pop_front();
+            let action = self.shared.world().hosts.pop_action();
             match action {
                 None => return,
                 Some(Action::Run(at)) => {
-                    if self.shared.world().grant(at) {
+                    if self.shared.world().hosts.grant(at) {
                         self.wait_for_turn().await;
                     }
                 }
                 Some(Action::Kill(at)) => self.handle.kill(self.nodes[at]),
                 Some(Action::Spawn(at)) => {
-                    self.shared.world().busy = true;
+                    self.shared.world().hosts.begin_turn();
                     self.handle.restart(self.nodes[at]);
                     let node = self.handle.get_node(self.nodes[at]);
                     let node = node.expect("every member has a node");
-                    drop(node.spawn(host::live(self.shared.clone(), at)));
+                    drop(node.spawn(run_member(self.shared.clone(), at)));
                     self.wait_for_turn().await;
                 }
             }
@@ -327,61 +331,44 @@ impl Runner {
     }
 
     async fn wait_for_turn(&self) {
-        poll_fn(|cx| {
-            let mut world = self.shared.world();
-            if world.busy {
-                world.runner = Some(cx.waker().clone());
-                Poll::Pending
-            } else {
-                Poll::Ready(())
-            }
-        })
-        .await;
+        poll_fn(|cx| self.shared.world().hosts.poll_turn_end(cx.waker())).await;
     }
 
     fn fail(&self, guarantee: &'static str, message: String) {
-        self.shared.world().fail(Violation::new(guarantee, message));
+        self.shared
+            .world()
+            .env
+            .fail(Violation::new(guarantee, message));
     }
 
     /// Returns the time limit for operations that need consensus, in nanoseconds.
     fn timeout(&self) -> u64 {
-        TIMEOUT_NANOS + 30 * 1_000_000 * self.shared.world().plan.cluster.election_ms
+        TIMEOUT_NANOS + 30 * 1_000_000 * self.shared.world().env.plan.cluster.election_ms
     }
 
     async fn phases(&self) {
-        let plan = self.shared.world().plan.clone();
-        self.shared.world().arm_initial_members();
-        for at in 0..plan.cluster.members {
-            self.shared
-                .world()
-                .after(at as u64 * 1000, Item::Boot { at });
-        }
+        let plan = self.shared.world().env.plan.clone();
+        self.shared.world().start_members();
         let initial = plan.cluster.members;
         let serving = move |world: &World| {
-            let mut initial = world.members[..initial].iter();
+            let mut initial = world.hosts[..initial].iter();
             initial.all(|member| member.serving)
         };
         if !self.until(self.timeout(), serving).await {
             return self.fail("a new cluster comes to serve", self.message());
         }
-        {
-            let mut world = self.shared.world();
-            world.start_clients();
-            world.start_watchers();
-            world.schedule_faults();
-            world.schedule_changes();
-        }
-        let term = self.shared.world().term();
+        self.shared.world().start_fault_phase();
+        let term = self.shared.world().hosts.term();
         self.until(plan.faults_ms * 1_000_000, |_| false).await;
         self.check_calm(&plan, term);
         if plan.ends_early {
-            self.shared.world().clients.stopped = true;
+            self.shared.world().workload.clients.stop();
             return self.await_answers().await;
         }
         self.liveness(&plan).await;
         self.heal().await;
         if plan.last_cut {
-            self.shared.world().cut_all_and_boot();
+            self.shared.world().power_cycle();
             self.converge().await;
             self.probe_all().await;
             self.compare_members().await;
@@ -391,7 +378,7 @@ impl Runner {
         } else if let Some(restore) = &plan.restore_majority {
             self.restore_majority(restore).await;
         }
-        self.shared.world().counters.hit("run: came to its end");
+        self.shared.world().env.counters.hit("run: came to its end");
     }
 
     /// Checks that load alone causes no election.
@@ -399,22 +386,26 @@ impl Runner {
         if !plan.overload.calm {
             return;
         }
-        let after = self.shared.world().term();
+        let after = self.shared.world().hosts.term();
         if after != before {
             let message = format!("term {before} became {after}: {}", self.message());
             self.fail("load alone changes no leader", message);
         }
         self.shared
             .world()
+            .env
             .counters
             .hit("overload: nothing else was wrong");
     }
 
     /// Checks that no request occupies space after all clients have stopped.
     async fn check_quiet(&self) {
-        if !self.until(self.timeout(), World::is_quiet).await {
+        if !self
+            .until(self.timeout(), |world| world.hosts.is_quiet())
+            .await
+        {
             let world = self.shared.world();
-            let crowds: Vec<_> = world.crowds().collect();
+            let crowds: Vec<_> = world.hosts.crowds().collect();
             drop(world);
             let message = format!("nothing is asked, and members count {crowds:?}");
             self.fail("a call counts until it ends and no longer", message);
@@ -425,42 +416,42 @@ impl Runner {
     async fn liveness(&self, plan: &Plan) {
         let core = {
             let mut world = self.shared.world();
-            world.end_faults();
+            world.end_fault_phase();
             // Prefer the members chosen by the plan. Others replace those that are lost
             // permanently.
-            let mut candidates = world.voters();
+            let mut candidates = world.hosts.voters();
             candidates.sort_by_key(|at| !plan.core.contains(at));
-            candidates.truncate(world.core_size());
-            if world.is_unsure() {
+            candidates.truncate(world.operator.core_size(&world.hosts));
+            if world.operator.is_unsure(&world.hosts) {
                 // Every member that may become a voter is needed.
                 world
+                    .env
                     .counters
                     .hit("members: healed with a change under way");
             } else {
-                world.disable_members_outside_core(&candidates);
+                world.restrict_to_core(&candidates);
             }
             for at in &candidates {
-                world.probe(*at);
+                world.start_probe(*at);
             }
             candidates
         };
-        if !self.until(self.timeout(), World::probes_done).await {
-            let open = self.shared.world().clients.probes_open();
+        if !self
+            .until(self.timeout(), |world| {
+                world.workload.clients.probes_done(&world.hosts)
+            })
+            .await
+        {
+            let open = self.shared.world().workload.clients.probes_open();
             let message = format!("core {core:?}, not served at {open:?}: {}", self.message());
             self.fail("a healthy majority serves", message);
         }
     }
 
     async fn heal(&self) {
-        {
-            let mut world = self.shared.world();
-            world.heal();
-            for at in 0..world.members.len() {
-                world.after(0, Item::Boot { at });
-            }
-        }
+        self.shared.world().heal_and_restart();
         self.finish_scripts().await;
-        self.shared.world().clients.stopped = true;
+        self.shared.world().workload.clients.stop();
         self.await_answers().await;
         self.converge().await;
         self.await_votes().await;
@@ -478,16 +469,22 @@ impl Runner {
 
     async fn converge(&self) {
         let done = |world: &World| {
-            let mut alive = (0..world.members.len()).filter(|at| world.belongs(*at));
-            let committed = world.observer.committed();
+            let mut alive = (0..world.hosts.len()).filter(|at| world.hosts.belongs(*at));
+            let committed = world.hosts.observer().committed();
             let equal = |at| {
-                let member: &Member = &world.members[at];
+                let member: &Member = &world.hosts[at];
                 member.serving && member.view.applied == committed
             };
-            let acknowledged = world.observer.roster.cluster().unacknowledged().is_none();
+            let acknowledged = world
+                .hosts
+                .observer()
+                .roster
+                .cluster()
+                .unacknowledged()
+                .is_none();
             alive.all(equal)
-                && world.leader().is_some()
-                && world.lingering().is_empty()
+                && world.hosts.leader().is_some()
+                && world.hosts.lingering().is_empty()
                 && acknowledged
         };
         if !self.until(self.timeout(), done).await {
@@ -498,66 +495,38 @@ impl Runner {
     async fn probe_all(&self) {
         {
             let mut world = self.shared.world();
-            for at in world.voters() {
-                world.probe(at);
+            for at in world.hosts.voters() {
+                world.start_probe(at);
             }
         }
-        if !self.until(self.timeout(), World::probes_done).await {
-            let open = self.shared.world().clients.probes_open();
+        if !self
+            .until(self.timeout(), |world| {
+                world.workload.clients.probes_done(&world.hosts)
+            })
+            .await
+        {
+            let open = self.shared.world().workload.clients.probes_open();
             let message = format!("not served at {open:?}: {}", self.message());
             self.fail("a healed cluster serves", message);
         }
     }
 
-    /// Compares the `HashKV` hashes of the whole history.
-    async fn compare_hashes(&self) {
-        let hash = |answer: &Answer| match answer {
-            Ok(Response::HashKv(hash)) => Some((
-                hash.header.as_ref().map(|header| header.revision),
-                hash.compact_revision,
-                hash.hash,
-            )),
-            _ => None,
-        };
-        let request = Request::HashKv(rpc::HashKvRequest { revision: 0 });
-        self.compare(&request, "HashKV", hash).await;
-    }
-
-    /// Checks that every voter returns the applied member list, for both linearizable and local
-    /// requests.
-    async fn compare_members(&self) {
-        for linearizable in [true, false] {
-            let request = Request::MemberList(rpc::MemberListRequest { linearizable });
-            let Some(answers) = self.ask_voters(&request).await else {
-                let message = "no answer to MemberList".to_owned();
-                return self.fail("a healed cluster serves", message);
-            };
-            let world = self.shared.world();
-            let cluster = world.observer.roster.cluster();
-            let applied: Vec<_> = cluster.members().map(|member| member.to_wire()).collect();
-            drop(world);
-            let agrees = |answer: &Answer| match answer {
-                Ok(Response::MemberList(list)) => list.members == applied,
-                _ => false,
-            };
-            if let Some(other) = answers.iter().find(|answer| !agrees(answer)) {
-                let message = format!("applied is {applied:?}, a member says {other:?}");
-                self.fail("every member lists the members that were applied", message);
-            }
-        }
-    }
-
     /// Sends a request to every voter. Returns `None` if one does not respond.
     async fn ask_voters(&self, request: &Request) -> Option<Vec<Answer>> {
+        let voters = self.shared.world().hosts.voters();
+        self.request_from_each(&voters, request).await
+    }
+
+    /// Sends a request to several members. Returns `None` if one of them does not respond.
+    async fn request_from_each(&self, members: &[usize], request: &Request) -> Option<Vec<Answer>> {
         let calls: Vec<_> = {
             let mut world = self.shared.world();
-            let voters = world.voters().into_iter();
-            let ask = |at| world.own_call(at, request.clone());
-            voters.map(ask).collect()
+            let ask = |at: &usize| world.send_call(*at, request.clone());
+            members.iter().map(ask).collect()
         };
         let answered = |world: &World| {
             let mut calls = calls.iter();
-            calls.all(|call| world.nemesis.answers.contains_key(call))
+            calls.all(|call| world.hosts.has_response(*call))
         };
         if !self.until(self.timeout(), answered).await {
             return None;
@@ -565,50 +534,14 @@ impl Runner {
         let world = self.shared.world();
         let answers = calls.iter();
         answers
-            .map(|call| world.nemesis.answers.get(call).cloned())
+            .map(|call| world.hosts.response(*call).cloned())
             .collect()
-    }
-
-    /// Compares the `Hash` responses of all voters, to detect records that a finished compaction
-    /// has not removed everywhere.
-    async fn compare_contents(&self) {
-        let hash = |answer: &Answer| match answer {
-            Ok(Response::Hash(hash)) => Some((
-                hash.header.as_ref().map(|header| header.revision),
-                hash.hash,
-            )),
-            _ => None,
-        };
-        self.compare(&Request::Hash(rpc::HashRequest {}), "Hash", hash)
-            .await;
-    }
-
-    /// Repeats a request until all voters return the same result. A lease may expire between two
-    /// responses.
-    async fn compare<T: PartialEq + Debug>(
-        &self,
-        request: &Request,
-        name: &str,
-        told: impl Fn(&Answer) -> Option<T>,
-    ) {
-        let equal = |answers: &[Answer]| {
-            let first = answers.first().and_then(&told);
-            first.is_some() && answers.iter().all(|answer| told(answer) == first)
-        };
-        match self.ask_until(request, equal).await {
-            Asked::Wanted(_) => {}
-            Asked::Other(answers) => {
-                let told: Vec<_> = answers.iter().map(&told).collect();
-                self.fail("healed members become equal", format!("{name}: {told:?}"));
-            }
-            Asked::Nothing => self.fail("a healed cluster serves", format!("no answer to {name}")),
-        }
     }
 
     /// Repeats a request to all voters until the responses are as expected or the time is over.
     async fn ask_until(&self, request: &Request, wanted: impl Fn(&[Answer]) -> bool) -> Asked {
         let timeout = self.timeout();
-        let limit = self.shared.world().now + timeout;
+        let limit = self.shared.world().env.now() + timeout;
         loop {
             let Some(answers) = self.ask_voters(request).await else {
                 return Asked::Nothing;
@@ -618,7 +551,7 @@ impl Runner {
             }
             let is_over = {
                 let world = self.shared.world();
-                world.now >= limit || world.broken.is_some()
+                world.env.now() >= limit || world.env.violation().is_some()
             };
             if is_over {
                 return Asked::Other(answers);
@@ -629,11 +562,11 @@ impl Runner {
 
     fn message(&self) -> String {
         let world = self.shared.world();
-        let mut message = format!("committed {}", world.observer.committed());
-        if let Some(removal) = world.observer.roster.cluster().unacknowledged() {
+        let mut message = format!("committed {}", world.hosts.observer().committed());
+        if let Some(removal) = world.hosts.observer().roster.cluster().unacknowledged() {
             message += &format!(", the removal at {removal} not acknowledged by a quorum");
         }
-        for (at, member) in world.members.iter().enumerate() {
+        for (at, member) in world.hosts.iter().enumerate() {
             if !member.standing.runs() {
                 message += &format!("; m{at} {:?}", member.standing);
                 continue;
@@ -654,11 +587,11 @@ impl Runner {
                 if member.rotten { " rotten" } else { "" },
                 if member.paused > 0 { " paused" } else { "" },
             );
-            if world.is_removed(at) {
+            if world.hosts.is_removed(at) {
                 message += " removed";
-            } else if world.listed(at).is_none() {
+            } else if world.hosts.listed(at).is_none() {
                 message += " stranger";
-            } else if !world.votes(at) {
+            } else if !world.hosts.votes(at) {
                 message += " learner";
             }
         }
@@ -674,7 +607,7 @@ struct Setup {
 impl Setup {
     async fn drive(self) {
         let handle = Handle::current();
-        let count = self.shared.world().members.len();
+        let count = self.shared.world().hosts.len();
         let name = |at: usize| format!("m{at}");
         let nodes = (0..count).map(|at| handle.create_node().name(name(at)).build().id());
         let nodes = nodes.collect();

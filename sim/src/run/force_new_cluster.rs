@@ -17,8 +17,9 @@ use prost::Message as _;
 
 use super::{Answer, Asked, Runner};
 use crate::{
+    observe::Observer,
     plan::membership::ForceNewCluster,
-    world::{Item, Told, World, disk_image, operator::Standing},
+    world::{World, event::Item},
 };
 
 /// Key prefix of the last writes.
@@ -28,8 +29,8 @@ impl Runner {
     /// Waits until all members that were started with `--join` are voters.
     pub(super) async fn await_votes(&self) {
         let all = |world: &World| {
-            let mut slots = 0..world.members.len();
-            slots.all(|at| !world.belongs(at) || !world.awaits_promotion(at))
+            let mut slots = 0..world.hosts.len();
+            slots.all(|at| !world.hosts.belongs(at) || !world.hosts.awaits_promotion(at))
         };
         if !self.until(self.timeout(), all).await {
             self.fail("a member that joins comes to vote", self.message());
@@ -40,33 +41,33 @@ impl Runner {
     pub(super) async fn force_new_cluster(&self, force: &ForceNewCluster) {
         let (at, calls) = {
             let mut world = self.shared.world();
-            let voters = world.voters();
-            let Some(leader) = world.leader().filter(|_| voters.len() > 1) else {
+            let voters = world.hosts.voters();
+            let Some(leader) = world.hosts.leader().filter(|_| voters.len() > 1) else {
                 return;
             };
             // The checked client history ends here.
-            world.told = Some(world.current_history_end());
+            world.history_end = Some(world.current_history_end());
             let mut put = |number| {
                 let put = rpc::PutRequest {
                     key: format!("{PREFIX}{number}").into(),
                     value: "kept".into(),
                     ..rpc::PutRequest::default()
                 };
-                world.own_call(leader, Request::Put(put))
+                world.send_call(leader, Request::Put(put))
             };
             let calls: Vec<CallId> = (0..force.writes).map(&mut put).collect();
             (voters[force.nth % voters.len()], calls)
         };
         self.until(force.in_flight_us * 1000, |_| false).await;
-        let kept = self.shared.world().destroy_all_but(at, &calls);
+        let kept = self.destroy_all_but(at, &calls);
         self.force(at, force).await;
         self.check_is_only_member(at, &kept).await;
         // Restart without the flag. Everything that was acknowledged must be stored.
         {
             let mut world = self.shared.world();
-            world.members[at].forces_new_cluster = false;
-            world.power_cut(at);
-            world.after(0, Item::Boot { at });
+            world.hosts[at].forces_new_cluster = false;
+            world.cut_power(at);
+            world.env.after(0, Item::Boot { at });
         }
         self.expect_serving(at).await;
         self.check_is_only_member(at, &kept).await;
@@ -76,28 +77,28 @@ impl Runner {
     async fn force(&self, at: usize, force: &ForceNewCluster) {
         {
             let mut world = self.shared.world();
-            world.members[at].forces_new_cluster = true;
-            world.after(0, Item::Boot { at });
+            world.hosts[at].forces_new_cluster = true;
+            world.env.after(0, Item::Boot { at });
         }
         if let Some((after_us, power)) = force.dies {
             self.until(after_us * 1000, |_| false).await;
             let mut world = self.shared.world();
-            let serves = world.members[at].serving;
-            world.counters.hit(match serves {
+            let serves = world.hosts[at].serving;
+            world.env.counters.hit(match serves {
                 true => "members: forced a new cluster, and died when it served",
                 false => "members: forced a new cluster, and died before it served",
             });
             match power {
-                true => world.power_cut(at),
-                false => world.kill(at),
+                true => world.cut_power(at),
+                false => world.kill_member(at),
             }
-            world.after(0, Item::Boot { at });
+            world.env.after(0, Item::Boot { at });
         }
         self.expect_serving(at).await;
     }
 
     async fn expect_serving(&self, at: usize) {
-        let serving = move |world: &World| world.members[at].serving;
+        let serving = move |world: &World| world.hosts[at].serving;
         if !self.until(self.timeout(), serving).await {
             self.fail("a member that forces a new cluster serves", self.message());
         }
@@ -107,9 +108,9 @@ impl Runner {
     async fn check_is_only_member(&self, at: usize, kept: &[String]) {
         {
             let world = self.shared.world();
-            let members = world.observer.roster.cluster().members();
+            let members = world.hosts.observer().roster.cluster().members();
             let ids: Vec<_> = members.map(|member| member.id).collect();
-            let own = world.members[at].id;
+            let own = world.hosts[at].id;
             drop(world);
             if ids != [own] {
                 let message = format!("{own:x?} serves, and the members are {ids:x?}");
@@ -159,7 +160,8 @@ impl Runner {
         };
         let may_be_full = {
             let world = self.shared.world();
-            world.plan.cluster.maintenance.quota_bytes > 0 && !world.clients.has_space
+            world.env.plan.cluster.maintenance.quota_bytes > 0
+                && !world.workload.clients.requires_free_space()
         };
         let is_well = match written.as_deref() {
             Some([Ok(Response::Put(_))]) => true,
@@ -172,25 +174,15 @@ impl Runner {
         }
         self.compare_members().await;
     }
-}
-
-impl World {
-    /// Returns the current end of the client history and the committed log.
-    pub fn current_history_end(&self) -> Told {
-        Told {
-            operations: self.clients.history.len(),
-            watched: self.watchers.history.len(),
-            log: self.observer.log.values().cloned().collect(),
-        }
-    }
 
     /// Cuts the power of all members and deletes the disks of all but one. Returns the keys of the
     /// last writes that were acknowledged and durable on the remaining member.
-    fn destroy_all_but(&mut self, at: usize, calls: &[CallId]) -> Vec<String> {
-        let own = self.members[at].id;
-        let durable = self.observer.durable_of(own);
-        let written = self.last_writes();
-        let acknowledged = |call: &CallId| matches!(self.nemesis.answers.get(call), Some(Ok(_)));
+    fn destroy_all_but(&self, at: usize, calls: &[CallId]) -> Vec<String> {
+        let mut world = self.shared.world();
+        let own = world.hosts[at].id;
+        let durable = world.hosts.observer().durable_of(own);
+        let written = last_writes(world.hosts.observer());
+        let acknowledged = |call: &CallId| matches!(world.hosts.response(*call), Some(Ok(_)));
         let mut kept = Vec::new();
         let mut lost = 0;
         for (number, _) in calls
@@ -204,38 +196,35 @@ impl World {
                 Some(_) | None => lost += 1,
             }
         }
-        self.counters.hit("members: all lost but one");
-        self.counters
+        world.env.counters.hit("members: all lost but one");
+        world
+            .env
+            .counters
             .add("members: write lost with those who held it", lost);
-        self.counters
+        world
+            .env
+            .counters
             .add("members: last write to be kept", kept.len() as u64);
-        for other in 0..self.members.len() {
-            if self.members[other].up {
-                self.power_cut(other);
+        for other in 0..world.hosts.len() {
+            if world.hosts[other].up {
+                world.cut_power(other);
             }
         }
-        self.observer.begin_anew(&disk_image(&self.members[at]));
-        for other in (0..self.members.len()).filter(|other| *other != at) {
-            let member = &mut self.members[other];
-            if member.standing.runs() {
-                member.wipe();
-                member.standing = Standing::Lost;
-            }
-        }
+        world.hosts.keep_only(at);
         kept
     }
+}
 
-    /// Returns the log indexes of the last writes.
-    fn last_writes(&self) -> BTreeMap<String, LogIndex> {
-        let entries = self.observer.log.values().map(|(_, entry)| entry);
-        let puts = entries.filter_map(|entry| {
-            let command = Command::decode(entry.data.clone()).ok()?;
-            let Some(Body::Put(put)) = command.body else {
-                return None;
-            };
-            let key = String::from_utf8(put.key.to_vec()).ok()?;
-            key.starts_with(PREFIX).then_some((key, entry.id.index))
-        });
-        puts.collect()
-    }
+/// Returns the log indexes of the last writes.
+fn last_writes(observer: &Observer) -> BTreeMap<String, LogIndex> {
+    let entries = observer.log.values().map(|(_, entry)| entry);
+    let puts = entries.filter_map(|entry| {
+        let command = Command::decode(entry.data.clone()).ok()?;
+        let Some(Body::Put(put)) = command.body else {
+            return None;
+        };
+        let key = String::from_utf8(put.key.to_vec()).ok()?;
+        key.starts_with(PREFIX).then_some((key, entry.id.index))
+    });
+    puts.collect()
 }

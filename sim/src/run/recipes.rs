@@ -13,29 +13,32 @@ impl Runner {
     pub(super) async fn check_recipes(&self) {
         let call = {
             let mut world = self.shared.world();
-            let Some(leader) = world.leader() else { return };
-            if !world.clients.shared.recipes.has_run_recipes() {
+            let Some(leader) = world.hosts.leader() else {
+                return;
+            };
+            if !world.workload.clients.shared.recipes.has_run_recipes() {
                 return;
             }
             // All keys.
             let everything = requests::read("\0".to_owned(), vec![0]);
-            world.own_call(leader, everything)
+            world.send_call(leader, everything)
         };
-        let answered = |world: &World| world.nemesis.answers.contains_key(&call);
+        let answered = |world: &World| world.hosts.has_response(call);
         self.until(self.timeout(), answered).await;
         let mut world = self.shared.world();
-        let Some(Ok(Response::Range(range))) = world.nemesis.answers.get(&call).cloned() else {
+        let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
             return;
         };
         let left = world
+            .workload
             .clients
             .shared
             .recipes
             .check_remaining_keys(&range.kvs);
         if let Some((guarantee, message)) = left {
-            world.fail(Violation::new(guarantee, message));
+            world.env.fail(Violation::new(guarantee, message));
         } else {
-            world.counters.hit("recipe: compared what is left");
+            world.env.counters.hit("recipe: compared what is left");
         }
     }
 }

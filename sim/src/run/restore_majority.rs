@@ -27,23 +27,23 @@ impl Runner {
         let leader = {
             let mut world = self.shared.world();
             // The checked client history ends here.
-            world.told = Some(world.current_history_end());
-            world.watchers.stopped = true;
-            world.leader()
+            world.history_end = Some(world.current_history_end());
+            world.workload.watchers.stop();
+            world.hosts.leader()
         };
         let Some(leader) = leader else { return };
         if !self.write(leader, BEFORE.to_owned()).await {
             return;
         }
         let is_stored = move |world: &World| {
-            let member = &world.members[leader];
+            let member = &world.hosts[leader];
             let stored = member.store.contents().consistent();
             stored.is_ok_and(|stored| stored.index == member.view.applied)
         };
         if !self.until(self.timeout(), is_stored).await {
             return;
         }
-        let backup = self.shared.world().members[leader].store.contents();
+        let backup = self.shared.world().hosts[leader].store.contents();
         for number in 0..plan.writes {
             self.write(leader, format!("{PREFIX}later {number}")).await;
         }
@@ -62,22 +62,22 @@ impl Runner {
     }
 
     async fn check_restored(&self, restored: &[usize], old: &[usize]) {
-        let serve = |world: &World| restored.iter().all(|at| world.members[*at].serving);
+        let serve = |world: &World| restored.iter().all(|at| world.hosts[*at].serving);
         if !self.until(self.timeout(), serve).await {
             return self.fail(GUARANTEE, format!("no service: {}", self.message()));
         }
         let together = {
             let world = self.shared.world();
-            ELECTIONS * 1_000_000 * world.plan.cluster.election_ms
+            ELECTIONS * 1_000_000 * world.env.plan.cluster.election_ms
         };
         self.until(together, |_| false).await;
         let first = restored[0];
         let timeout = self.timeout();
-        let limit = self.shared.world().now + timeout;
+        let limit = self.shared.world().env.now() + timeout;
         while !self.write(first, format!("{PREFIX}new")).await {
             let (now, is_broken) = {
                 let world = self.shared.world();
-                (world.now, world.broken.is_some())
+                (world.env.now(), world.env.violation().is_some())
             };
             if is_broken || now > limit {
                 return self.fail(GUARANTEE, format!("no write: {}", self.message()));
@@ -108,28 +108,7 @@ impl Runner {
         }
         let mut world = self.shared.world();
         let name = "members: majority restored beside an old member";
-        world.counters.add(name, u64::from(!old.is_empty()));
-    }
-
-    /// Sends a request to several members. Returns `None` if one of them does not respond.
-    async fn request_from_each(&self, members: &[usize], request: &Request) -> Option<Vec<Answer>> {
-        let calls: Vec<_> = {
-            let mut world = self.shared.world();
-            let ask = |at: &usize| world.own_call(*at, request.clone());
-            members.iter().map(ask).collect()
-        };
-        let answered = |world: &World| {
-            let mut calls = calls.iter();
-            calls.all(|call| world.nemesis.answers.contains_key(call))
-        };
-        if !self.until(self.timeout(), answered).await {
-            return None;
-        }
-        let world = self.shared.world();
-        let answers = calls.iter();
-        answers
-            .map(|call| world.nemesis.answers.get(call).cloned())
-            .collect()
+        world.env.counters.add(name, u64::from(!old.is_empty()));
     }
 }
 

@@ -16,29 +16,36 @@ impl Runner {
     pub(super) async fn free_space(&self) {
         let quota = {
             let mut world = self.shared.world();
-            let quota = world.plan.cluster.maintenance.quota_bytes.cast_unsigned();
-            let Some(leader) = world.leader().filter(|_| quota > 0) else {
+            let quota = world
+                .env
+                .plan
+                .cluster
+                .maintenance
+                .quota_bytes
+                .cast_unsigned();
+            let Some(leader) = world.hosts.leader().filter(|_| quota > 0) else {
                 return;
             };
-            let revision = world.members[leader].view.revision;
+            let revision = world.hosts[leader].view.revision;
             let physical = false;
             let request = rpc::CompactionRequest { revision, physical };
-            world.own_call(leader, Request::Compact(request));
+            world.send_call(leader, Request::Compact(request));
             quota
         };
         let free = quota - quota * FREE_PERCENT / 100;
         let has_room = move |world: &World| {
-            let mut voters = world.voters().into_iter();
-            voters.all(|at| world.members[at].space.1 < free)
+            let mut voters = world.hosts.voters().into_iter();
+            voters.all(|at| world.hosts[at].space.1 < free)
         };
         if !self.until(self.timeout(), has_room).await {
             return; // all remaining data is in use
         }
-        self.shared.world().clients.has_space = true;
+        self.shared.world().workload.clients.require_free_space();
         self.probe_all().await;
         let mut world = self.shared.world();
-        if world.broken.is_none() && world.clients.was_full {
+        if world.env.violation().is_none() && world.workload.clients.was_full() {
             world
+                .env
                 .counters
                 .hit("space: written again after it was short");
         }

@@ -16,16 +16,22 @@ impl Runner {
         }
         {
             let mut world = self.shared.world();
-            world.counters.hit("version: a downgrade came to its end");
-            let Some(leader) = world.leader() else { return };
+            world
+                .env
+                .counters
+                .hit("version: a downgrade came to its end");
+            let Some(leader) = world.hosts.leader() else {
+                return;
+            };
             let action = DowngradeAction::Cancel as i32;
             let version = String::new();
             let request = rpc::DowngradeRequest { action, version };
-            world.own_call(leader, Request::Downgrade(request));
+            world.send_call(leader, Request::Downgrade(request));
         }
         if self.await_version(Some(false)).await.is_some() {
             let mut world = self.shared.world();
             world
+                .env
                 .counters
                 .hit("version: raised again behind a downgrade");
         }

@@ -14,11 +14,13 @@ impl Runner {
     pub(super) async fn finish_scripts(&self) {
         let least = {
             let mut world = self.shared.world();
-            world.clients.hurry = true;
-            world.plan.operations_min
+            world.workload.clients.skip_pauses();
+            world.env.plan.operations_min
         };
-        let enough =
-            |world: &World| world.clients.history.len() as u64 >= least || world.clients.are_done();
+        let enough = |world: &World| {
+            world.workload.clients.history().len() as u64 >= least
+                || world.workload.clients.are_done()
+        };
         // The time limit includes the election timeout, which is longer in plans with high latency.
         if least > 0 && !self.until(4 * self.timeout(), enough).await {
             self.fail(
@@ -30,8 +32,8 @@ impl Runner {
 
     /// Waits until all pending requests are answered or timed out, so that the outcomes are final.
     pub(super) async fn await_answers(&self) {
-        let timeout = self.shared.world().plan.timeout_ms * 1_000_000;
-        let none_open = |world: &World| world.clients.calls_open() == 0;
+        let timeout = self.shared.world().env.plan.timeout_ms * 1_000_000;
+        let none_open = |world: &World| world.workload.clients.calls_open() == 0;
         assert!(
             self.until(timeout + TIMEOUT_NANOS, none_open).await,
             "the timeout of every client ends"
@@ -41,10 +43,10 @@ impl Runner {
     /// Checks properties that are only visible at the end: all leases expire, no queue item is
     /// lost, no two clients owned a lock at the same time, and snapshots match a committed state.
     pub(super) async fn check_work(&self) {
-        if self.shared.world().clients.shared.has_leases() {
+        if self.shared.world().workload.clients.shared.has_leases() {
             let over = |world: &World| {
-                let mut members = (0..world.members.len()).filter(|at| world.belongs(*at));
-                members.all(|at| world.members[at].leases == 0)
+                let mut members = (0..world.hosts.len()).filter(|at| world.hosts.belongs(*at));
+                members.all(|at| world.hosts[at].leases == 0)
             };
             if !self.until(2 * self.timeout(), over).await {
                 self.fail("a lease that nobody renews ends", self.message());
@@ -57,50 +59,58 @@ impl Runner {
 
     /// Checks locks, the v2 tree and snapshots. Returns true if queues were used.
     fn check_locks(&self) -> bool {
-        let mut world = self.shared.world();
-        world.clients.shared.check_locks();
-        for (index, hash) in std::mem::take(&mut world.clients.shared.snapshots) {
-            let Some(right) = world.observer.state_at(LogIndex::new(index)) else {
+        let world = &mut *self.shared.world();
+        world.workload.clients.shared.check_locks();
+        for (index, hash) in std::mem::take(&mut world.workload.clients.shared.snapshots) {
+            let Some(right) = world.hosts.observer().state_at(LogIndex::new(index)) else {
                 continue;
             };
-            world.counters.hit("work: snapshot compared with its state");
+            world
+                .env
+                .counters
+                .hit("work: snapshot compared with its state");
             if right != hash {
                 let message = format!("the state at {index} is {right:016x}, not {hash:016x}");
-                world.fail(Violation::new(
+                world.env.fail(Violation::new(
                     "a snapshot is the whole of a state that was",
                     message,
                 ));
             }
         }
-        world.check_trees();
-        let broken = world.clients.shared.broken.take();
+        world
+            .workload
+            .clients
+            .check_trees(&mut world.env, &world.hosts);
+        let broken = world.workload.clients.shared.broken.take();
         if let Some(violation) = broken {
-            world.fail(violation);
+            world.env.fail(violation);
         }
-        world.clients.shared.has_items()
+        world.workload.clients.shared.has_items()
     }
 
     async fn check_queues(&self) {
         let (call, leader) = {
             let mut world = self.shared.world();
-            let Some(leader) = world.leader() else { return };
+            let Some(leader) = world.hosts.leader() else {
+                return;
+            };
             let prefix = work::queue_prefix();
             let end = work::requests::prefix_range_end(prefix);
             let request = work::requests::read(prefix.to_owned(), end);
-            (world.own_call(leader, request), leader)
+            (world.send_call(leader, request), leader)
         };
-        let answered = |world: &World| world.nemesis.answers.contains_key(&call);
+        let answered = |world: &World| world.hosts.has_response(call);
         let in_time = self.until(self.timeout(), answered).await;
         let mut world = self.shared.world();
-        let Some(Ok(Response::Range(range))) = world.nemesis.answers.get(&call).cloned() else {
+        let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
             let message = format!("no answer about queues from m{leader} ({in_time})");
             drop(world);
             return self.fail("a healed cluster serves", message);
         };
         let there: Vec<Vec<u8>> = range.kvs.iter().map(|pair| pair.key.to_vec()).collect();
-        world.clients.shared.check_queues(&there);
-        if let Some(violation) = world.clients.shared.broken.take() {
-            world.fail(violation);
+        world.workload.clients.shared.check_queues(&there);
+        if let Some(violation) = world.workload.clients.shared.broken.take() {
+            world.env.fail(violation);
         }
     }
 }

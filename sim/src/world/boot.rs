@@ -9,7 +9,7 @@
 
 use fated_core::{
     host::executor::Executor,
-    kernel::{DiskError, DiskErrorKind, Entropy, Fault, SegmentId},
+    kernel::{DiskError, Entropy, Fault, SegmentId},
     mutant,
     node::{Node, boot::recover},
     wal::{LogFault, LogFiles, SECTOR_BYTES, remove_unfinished, segment_name},
@@ -18,8 +18,8 @@ use fated_core::{
 use crate::{
     device::{disk::Disk, store::Store},
     observe::Violation,
-    plan::faults::{DiskFault, Point},
-    world::{Item, World},
+    plan::faults::Point,
+    world::{World, crash, event::Item},
 };
 
 /// Reason why a boot was aborted.
@@ -56,12 +56,12 @@ struct Files<'a> {
 
 impl Files<'_> {
     fn disk(&mut self) -> &mut Disk {
-        &mut self.world.members[self.at].disk
+        &mut self.world.hosts[self.at].disk
     }
 
     /// Requires the member to reject its log if a read returned the wrong sector.
     fn require_log_rejection(&mut self) {
-        let member = &mut self.world.members[self.at];
+        let member = &mut self.world.hosts[self.at];
         member.must_refuse |= std::mem::take(&mut member.misplaced);
     }
 }
@@ -101,7 +101,10 @@ impl LogFiles for Files<'_> {
     }
 
     fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, Stop> {
-        Ok(self.world.read_segment(self.at, segment)?)
+        Ok(self
+            .world
+            .hosts
+            .read_segment(&mut self.world.env, self.at, segment)?)
     }
 
     fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), Stop> {
@@ -131,10 +134,10 @@ impl World {
     }
 
     fn try_boot(&mut self, at: usize) -> Result<Node<Store>, Stop> {
-        let id = self.members[at].id;
-        self.observer_of(at).on_boot(id);
-        let config = self.node_config(at);
-        let member = &mut self.members[at];
+        let id = self.hosts[at].id;
+        self.hosts.observer_of(at).on_boot(id);
+        let config = self.hosts.node_config(&self.env, at);
+        let member = &mut self.hosts[at];
         member.store = member.store.after_crash();
         let backend = member.store.clone();
         let mut files = Files { world: self, at };
@@ -142,10 +145,10 @@ impl World {
         let log = recover(&mut files, &backend)?;
         self.boot_point(at, Point::BootSnapshotSettled)?;
         if log.as_ref().is_some_and(|log| log.torn.is_some()) {
-            self.counters.hit("boot: torn tail cut");
+            self.env.counters.hit("boot: torn tail cut");
         }
         self.boot_point(at, Point::BootLogRead)?;
-        let member = &mut self.members[at];
+        let member = &mut self.hosts[at];
         member.vault = Some(Executor::new(member.store.clone()));
         let seed = member.entropy.next_u64();
         let founded = log.is_none();
@@ -153,54 +156,20 @@ impl World {
         if founded {
             self.boot_point(at, Point::BootFounded)?;
         }
-        if self.members[at].must_refuse {
-            let message = format!("{:x?} starts from it", self.members[at].id);
+        if self.hosts[at].must_refuse {
+            let message = format!("{:x?} starts from it", self.hosts[at].id);
             let guarantee = "a damaged log is never accepted";
-            self.fail(Violation::new(guarantee, message));
+            self.env.fail(Violation::new(guarantee, message));
         }
-        if let Err(violation) = self.observer_of(at).on_booted(&node) {
-            self.fail(violation);
+        if let Err(violation) = self.hosts.observer_of(at).on_booted(&node) {
+            self.env.fail(violation);
         }
-        self.counters.hit("boot: member started");
+        self.env.counters.hit("boot: member started");
         Ok(node)
     }
 
-    /// Reads a segment, subject to injected read errors and misdirected reads.
-    fn read_segment(&mut self, at: usize, segment: SegmentId) -> Result<Vec<u8>, DiskError> {
-        let name = &segment_name(segment);
-        let member = &mut self.members[at];
-        if member.take_failure(DiskFault::Read) {
-            member.expects_halt = true;
-            self.counters.hit("disk: read failed at boot");
-            return Err(DiskError::new(DiskErrorKind::Io, name));
-        }
-        let mut content = member.disk.read(name)?;
-        // Damage to the last write cannot be distinguished from a torn write.
-        let [_, (last, end)] = member.log_writes;
-        let known = match segment.cmp(&last) {
-            std::cmp::Ordering::Less => content.len(),
-            std::cmp::Ordering::Equal => usize::try_from(end).expect("segments are small"),
-            std::cmp::Ordering::Greater => 0,
-        };
-        if member.misreads
-            && let Some((wrong, right)) =
-                crate::device::disk::misread(&mut content, known, &mut member.entropy)
-        {
-            member.misreads = false;
-            member.rotten = true;
-            // Recovery writes the last segments back to the disk before it verifies them.
-            member.misplaced = true;
-            self.counters.hit("disk: misdirected read");
-            self.note(&format!(
-                "member {at} reads sector {wrong} of {name} where {right} was asked for"
-            ));
-        }
-        Ok(content)
-    }
-
     fn boot_point(&mut self, at: usize, point: Point) -> Result<(), Stop> {
-        self.maybe_crash(at, &[point]);
-        match self.members[at].up {
+        match self.survives(at, &[point]) {
             true => Ok(()),
             false => Err(Stop::Died),
         }
@@ -209,36 +178,43 @@ impl World {
     /// Handles a member that failed to start or halted, and checks that an injected fault explains
     /// it.
     pub fn on_halt(&mut self, at: usize, fault: &Fault) {
-        self.line(at, &format!("halts: {fault}"));
-        let member = &mut self.members[at];
+        self.hosts
+            .line(&mut self.env, at, &format!("halts: {fault}"));
+        let member = &self.hosts[at];
         let expected = match fault {
             Fault::Disk(_) => member.expects_halt,
             Fault::Log(_) | Fault::State(_) => member.rotten,
             Fault::Stopped => member.terminating,
-            Fault::Removed => self.observer.roster.has_left(member.id),
+            Fault::Removed => self.hosts.observer().roster.has_left(member.id),
         };
         if !expected {
             let message = format!("{:x?} halts: {fault}", member.id);
             let guarantee = "a member halts only for a fault of its own disk";
-            self.fail(Violation::new(guarantee, message));
+            self.env.fail(Violation::new(guarantee, message));
         }
-        let pause = self.members[at].entropy.between(50_000_000, 2_000_000_000);
-        if self.members[at].rotten && matches!(fault, Fault::Log(_) | Fault::State(_)) {
-            let halved = std::mem::take(&mut self.members[at].halved);
-            self.counters.hit(match halved {
+        let pause = self.hosts[at].entropy.between(50_000_000, 2_000_000_000);
+        if self.hosts[at].rotten && matches!(fault, Fault::Log(_) | Fault::State(_)) {
+            let halved = std::mem::take(&mut self.hosts[at].halved);
+            self.env.counters.hit(match halved {
                 true => "boot: half a data directory refused",
                 false => "boot: damaged log refused",
             });
-            self.members[at].must_refuse = false;
-            self.members[at].given_up = true;
+            self.hosts[at].must_refuse = false;
+            self.hosts[at].given_up = true;
         }
-        self.counters.hit("member halted by itself");
-        self.end_run(at);
+        self.env.counters.hit("member halted by itself");
+        crash::end_run(
+            &mut self.env,
+            &mut self.hosts,
+            &mut self.network,
+            &mut self.workload,
+            at,
+        );
         if *fault == Fault::Removed {
-            self.counters.hit("members: removed member stopped");
+            self.env.counters.hit("members: removed member stopped");
         } else {
-            self.after(pause, Item::Boot { at });
+            self.env.after(pause, Item::Boot { at });
         }
-        self.end_turn();
+        self.hosts.end_turn();
     }
 }

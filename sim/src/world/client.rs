@@ -9,94 +9,35 @@ use std::collections::BTreeMap;
 use fated_core::kernel::{ApiError, CallId, Credentials, Event, Identity, Request, Response};
 use fated_proxy::ProxyEvent;
 
-pub use crate::world::work::requests::name;
+use self::gateway::Gateways;
 use crate::{
     counters::Counters,
     plan::{Plan, script::Step},
     world::{
-        Item, World, record,
+        env::Environment,
+        event::{Answer, ClientItem, Item},
+        hosts::Hosts,
+        network::Network,
+        operation::{Operation, Outcome, changes_nothing},
+        proxies::{Proxies, is_request_proxied},
+        record,
         work::{
             self, Context, Job, Shared, Turn,
             requests::{Author, over_the_wire, read, write},
         },
     },
 };
+use steps::{branch_counter, validate_like_api};
 
 /// Maximum pause between steps in hurry mode, in nanoseconds.
 const HURRIED_WAIT: u64 = 10_000_000;
 
-mod answers;
-mod bounded;
+mod background;
+mod gateway;
+mod responses;
 mod space;
 mod steps;
 mod users;
-
-pub use answers::Backup;
-pub use space::grows;
-pub use steps::changes_nothing;
-use steps::{branch_counter, validate_like_api};
-pub use users::is_authorization_error;
-
-/// Event between a client and a member.
-#[derive(Debug)]
-pub enum ClientItem {
-    /// Next step of a client.
-    Think { client: usize },
-    /// Arrival of a request at its member.
-    Arrive { call: CallId },
-    /// Arrival of a response, or of a connection error, at the client.
-    Answer { call: CallId, answer: Box<Answer> },
-    /// Expiry of the request timeout.
-    Timeout { call: CallId },
-}
-
-/// Result of a call as seen by the client.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "nearly all are answers")]
-pub enum Answer {
-    /// Response or error of the member.
-    Said(Result<Response, ApiError>),
-    /// The connection was refused.
-    Refused,
-    /// The connection broke before a response arrived.
-    Lost,
-}
-
-/// Request of a client and its outcome.
-#[derive(Clone, Debug)]
-pub struct Operation {
-    /// Index of the client.
-    pub client: usize,
-    /// Slot of the member that received the request. For proxied requests, the member that the
-    /// client would use directly.
-    pub member: usize,
-    /// Whether the request went through a proxy.
-    pub proxied: bool,
-    /// Time at which the request was sent.
-    pub call_at: u64,
-    /// Time at which the response arrived.
-    pub return_at: Option<u64>,
-    /// The request.
-    pub request: Request,
-    /// Outcome of the request.
-    pub outcome: Outcome,
-}
-
-/// Outcome of a request.
-#[derive(Clone, PartialEq, Debug)]
-#[allow(clippy::large_enum_variant, reason = "nearly all are answers")]
-pub enum Outcome {
-    /// Not answered yet.
-    Open,
-    /// Successful response.
-    Ok(Response),
-    /// Error that guarantees that the request had no effect.
-    Failed(ApiError),
-    /// The request did not reach a member.
-    Refused,
-    /// The request may or may not have taken effect.
-    Unknown,
-}
 
 /// All clients and the history of their operations.
 #[derive(Debug)]
@@ -105,29 +46,30 @@ pub struct Clients {
     open: BTreeMap<CallId, usize>,
     calls: u64,
     /// All operations in the order of their calls.
-    pub history: Vec<Operation>,
+    history: Vec<Operation>,
     /// Whether scripts have stopped. No further steps start.
-    pub stopped: bool,
+    stopped: bool,
     /// Whether clients skip their pauses to finish their scripts quickly.
-    pub hurry: bool,
+    hurry: bool,
     /// State shared by the jobs of all clients.
     pub shared: Shared,
     /// NOSPACE errors returned in the current turn.
     refused: Vec<space::Refused>,
     refusals: space::Refusals,
-    terms: answers::Terms,
-    undone: bounded::PendingBackgroundWork,
+    terms: responses::Terms,
+    undone: background::PendingBackgroundWork,
     /// State computed from the committed log.
     replica: record::Replica,
     /// Whether a member has ever returned NOSPACE.
-    pub was_full: bool,
+    was_full: bool,
     /// Whether every member must have free space by now.
-    pub has_space: bool,
+    has_space: bool,
     /// Whether the plan has auth users. `speaker` is the identity of the next request, if a job set
     /// one.
     has_users: bool,
     speaker: Option<Identity>,
     identities: users::Asked,
+    gateway: Gateways,
 }
 
 #[derive(Debug)]
@@ -183,14 +125,15 @@ impl Clients {
             hurry: false,
             refused: Vec::new(),
             refusals: space::Refusals::default(),
-            terms: answers::Terms::default(),
-            undone: bounded::PendingBackgroundWork::default(),
+            terms: responses::Terms::default(),
+            undone: background::PendingBackgroundWork::default(),
             replica: record::Replica::default(),
             was_full: false,
             has_space: false,
             has_users: users::uses_authentication(plan),
             speaker: None,
             identities: users::Asked::default(),
+            gateway: Gateways::new(plan),
         }
     }
 
@@ -215,63 +158,106 @@ impl Clients {
         let clients = self.clients.iter().filter(open);
         clients.map(|client| client.member).collect()
     }
-}
 
-impl World {
+    /// Returns all operations in the order of their calls.
+    pub fn history(&self) -> &[Operation] {
+        &self.history
+    }
+
+    /// Stops the scripts. Pending requests continue.
+    pub fn stop(&mut self) {
+        self.stopped = true;
+    }
+
+    /// Shortens all further pauses, so that the scripts finish quickly.
+    pub fn skip_pauses(&mut self) {
+        self.hurry = true;
+    }
+
+    /// Makes probes treat NOSPACE as a failure from now on.
+    pub fn require_free_space(&mut self) {
+        self.has_space = true;
+    }
+
+    /// Returns true if every member must have free space by now.
+    pub fn requires_free_space(&self) -> bool {
+        self.has_space
+    }
+
+    /// Returns true if a member has ever returned NOSPACE.
+    pub fn was_full(&self) -> bool {
+        self.was_full
+    }
+
     /// Returns true if every probe has succeeded, except those of members removed meanwhile.
-    pub fn probes_done(&self) -> bool {
-        let open = self.clients.probes_open();
-        open.into_iter().all(|at| !self.belongs(at))
+    pub fn probes_done(&self, hosts: &Hosts) -> bool {
+        let open = self.probes_open();
+        open.into_iter().all(|at| !hosts.belongs(at))
     }
 
     /// Starts the scripts of all clients.
-    pub fn start_clients(&mut self) {
-        for client in 0..self.clients.clients.len() {
-            let wait = match self.plan.waits_first {
-                true => self.clients.clients[client].next_wait(),
+    pub fn start_clients(&self, env: &mut Environment) {
+        for client in 0..self.clients.len() {
+            let wait = match env.plan.waits_first {
+                true => self.clients[client].next_wait(),
                 false => 0,
             };
-            self.after(wait, Item::Client(ClientItem::Think { client }));
+            env.after(wait, Item::Client(ClientItem::Think { client }));
         }
     }
 
     /// Adds a client that sends requests to this member until a write and a read have succeeded.
-    pub fn probe(&mut self, member: usize) {
-        let client = self.clients.clients.len();
+    pub fn probe(&mut self, env: &mut Environment, member: usize) {
+        let client = self.clients.len();
         let probe = Client::new(Script::Probe { left: 2 }, member);
-        self.clients.clients.push(probe);
-        self.after(0, Item::Client(ClientItem::Think { client }));
+        self.clients.push(probe);
+        env.after(0, Item::Client(ClientItem::Think { client }));
     }
 
     /// Handles an event between a client and a member.
-    pub fn on_client(&mut self, item: ClientItem) {
+    pub fn on_client(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        proxies: &mut Proxies,
+        item: ClientItem,
+    ) {
         match item {
-            ClientItem::Think { client } => self.advance_script(client),
-            ClientItem::Arrive { call } => self.on_arrive(call),
-            ClientItem::Answer { call, answer } => self.on_answer(call, *answer),
+            ClientItem::Think { client } => self.advance_script(env, hosts, network, client),
+            ClientItem::Arrive { call } => self.on_arrive(env, hosts, network, proxies, call),
+            ClientItem::Answer { call, answer } => {
+                self.on_answer(env, hosts, network, proxies, call, *answer)
+            }
             ClientItem::Timeout { call } => {
-                if self.clients.open.contains_key(&call) {
-                    self.counters.hit("client: gave up waiting");
-                    self.check_failure_is_explained(call, answers::UNANSWERED);
-                    let operation = &self.clients.history[self.clients.open[&call]];
+                if self.open.contains_key(&call) {
+                    env.counters.hit("client: gave up waiting");
+                    self.check_failure_is_explained(env, call, responses::UNANSWERED);
+                    let operation = &self.history[self.open[&call]];
                     let (at, proxied) = (operation.member, operation.proxied);
                     if proxied {
-                        self.proxy_event(ProxyEvent::Client(Event::Cancel { call }));
-                    } else if self.members[at].serving {
-                        self.event_now(at, Event::Cancel { call });
+                        proxies.proxy_event(env, ProxyEvent::Client(Event::Cancel { call }));
+                    } else if hosts[at].serving {
+                        hosts.event_now(env, at, Event::Cancel { call });
                     }
-                    self.on_answer(call, Answer::Lost);
+                    self.on_answer(env, hosts, network, proxies, call, Answer::Lost);
                 }
             }
         }
     }
 
-    fn advance_script(&mut self, number: usize) {
-        let stopped = self.clients.stopped;
-        let client = &mut self.clients.clients[number];
+    fn advance_script(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        number: usize,
+    ) {
+        let stopped = self.stopped;
+        let client = &mut self.clients[number];
         client.serial += 1;
         if client.job.is_some() {
-            return self.go_on(number);
+            return self.go_on(env, hosts, network, number);
         }
         let request = match &mut client.script {
             Script::Steps { steps, next } => {
@@ -283,7 +269,7 @@ impl World {
                 *next += 1;
                 if let Some(job) = work::job(&step.what) {
                     client.job = Some(job);
-                    return self.go_on(number);
+                    return self.go_on(env, hosts, network, number);
                 }
                 client.request(number, &step.what)
             }
@@ -298,50 +284,60 @@ impl World {
                 write("probe".into(), author, 1)
             }
         };
-        self.call(number, None, request);
+        self.call(env, hosts, network, number, None, request);
     }
 
     /// Executes the next step of a client's job. Ends unfinished jobs when the scripts have
     /// stopped.
-    fn go_on(&mut self, number: usize) {
-        let stopped = self.clients.stopped;
+    fn go_on(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        number: usize,
+    ) {
+        let stopped = self.stopped;
         let turn = match stopped {
             true => Turn::Done,
-            false => self.with_job(number, |job, context| job.next(context)),
+            false => self.with_job(env, hosts, network, number, |job, context| {
+                job.next(context)
+            }),
         };
         match turn {
-            Turn::Ask(request) => self.call(number, None, request),
+            Turn::Ask(request) => self.call(env, hosts, network, number, None, request),
             Turn::AskAs(identity, request) => {
-                self.clients.speaker = Some(identity);
-                self.call(number, None, request);
+                self.speaker = Some(identity);
+                self.call(env, hosts, network, number, None, request);
             }
             // A reduced plan may have fewer members than the one its steps were drawn for.
-            Turn::AskAt(member, request) if member < self.members.len() && self.belongs(member) => {
-                self.call(number, Some(member), request);
+            Turn::AskAt(member, request) if member < hosts.len() && hosts.belongs(member) => {
+                self.call(env, hosts, network, number, Some(member), request);
             }
             // The requested member no longer exists.
             Turn::AskAt(..) => {
-                self.with_job(number, |job, context| job.hear(context, &Outcome::Refused));
+                self.with_job(env, hosts, network, number, |job, context| {
+                    job.hear(context, &Outcome::Refused)
+                });
                 let pause = self.pause_nanos(HURRIED_WAIT);
-                self.after(pause, Item::Client(ClientItem::Think { client: number }));
+                env.after(pause, Item::Client(ClientItem::Think { client: number }));
             }
             Turn::Pause(nanos) => {
                 let nanos = self.pause_nanos(nanos);
-                self.after(nanos, Item::Client(ClientItem::Think { client: number }));
+                env.after(nanos, Item::Client(ClientItem::Think { client: number }));
             }
             Turn::Done => {
-                let client = &mut self.clients.clients[number];
+                let client = &mut self.clients[number];
                 client.job = None;
                 let pause = client.next_wait();
                 let pause = self.pause_nanos(pause);
-                self.after(pause, Item::Client(ClientItem::Think { client: number }));
+                env.after(pause, Item::Client(ClientItem::Think { client: number }));
             }
         }
     }
 
     /// Returns the length of a pause, shortened in hurry mode.
     fn pause_nanos(&self, nanos: u64) -> u64 {
-        match self.clients.hurry {
+        match self.hurry {
             true => nanos.min(HURRIED_WAIT),
             false => nanos,
         }
@@ -349,67 +345,80 @@ impl World {
 
     fn with_job<R>(
         &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
         number: usize,
         act: impl FnOnce(&mut dyn Job, &mut Context<'_>) -> R,
     ) -> R {
-        let client = &mut self.clients.clients[number];
+        let client = &mut self.clients[number];
         let mut job = client.job.take().expect("a client at work has a job");
         let mut context = Context {
-            now: self.now,
+            now: env.now(),
             called: client.called,
             author: Author {
                 client: number,
                 serial: client.serial,
             },
-            members: self.members.len(),
+            members: hosts.len(),
             revision: client.revision,
             seen: &client.seen,
-            shared: &mut self.clients.shared,
-            counters: &mut self.counters,
+            shared: &mut self.shared,
+            counters: &mut env.counters,
         };
         let result = act(job.as_mut(), &mut context);
         client.job = Some(job);
-        let shared = &mut self.clients.shared;
+        let shared = &mut self.shared;
         let (broken, abandoned) = (shared.broken.take(), std::mem::take(&mut shared.abandoned));
         let streamed = std::mem::take(&mut shared.streamed);
         let orders = std::mem::take(&mut shared.recipes.orders);
-        let member = self.clients.clients[number].member;
+        let member = self.clients[number].member;
         let lists = streamed.into_iter().map(|list| Operation {
             client: number,
             member,
             proxied: false,
             call_at: list.called,
-            return_at: Some(self.now),
+            return_at: Some(env.now()),
             request: Request::Range(list.request),
             outcome: Outcome::Ok(Response::Range(list.response)),
         });
-        self.clients.history.extend(lists);
+        self.history.extend(lists);
         if let Some(violation) = broken {
-            self.fail(violation);
+            env.fail(violation);
         }
         for (at, id) in abandoned {
-            self.own_call(at, Request::SnapshotClose { id });
+            hosts.own_call(env, at, Request::SnapshotClose { id });
         }
-        self.carry_out(orders, member);
-        self.check_backups();
+        self.shared
+            .recipes
+            .carry_out(env, hosts, network, orders, member);
+        self.check_backups(env, hosts);
         result
     }
 
     /// Sends a request to the given member, or else to the member of the client.
-    fn call(&mut self, number: usize, member: Option<usize>, request: Request) {
-        let now = self.now;
-        let client = &self.clients.clients[number];
+    fn call(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        network: &mut Network,
+        number: usize,
+        member: Option<usize>,
+        request: Request,
+    ) {
+        let now = env.now();
+        let client = &self.clients[number];
         let (direct, has_failed) = (client.member, client.failed_at.is_some());
         // A probe always uses its own member.
         let asked = match client.script {
             Script::Probe { .. } => Some(direct),
             Script::Steps { .. } => member,
         };
-        let member = asked.unwrap_or_else(|| self.reached(number, direct, has_failed));
-        let clients = &mut self.clients;
-        clients.calls += 1;
-        let call = CallId::new(clients.calls);
-        let client = &mut clients.clients[number];
+        let member =
+            asked.unwrap_or_else(|| self.gateway.reached(env, hosts, number, direct, has_failed));
+        self.calls += 1;
+        let call = CallId::new(self.calls);
+        let client = &mut self.clients[number];
         client.open = Some(call);
         client.called = now;
         if client
@@ -417,15 +426,15 @@ impl World {
             .take()
             .is_some_and(|failed| failed != member)
         {
-            self.counters.hit("work: went on at another member");
+            env.counters.hit("work: went on at another member");
         }
-        clients.open.insert(call, clients.history.len());
-        let proxied = asked.is_none() && self.proxies.serves(number, &request);
-        let speaker = clients.speaker.take();
-        if clients.has_users {
-            clients.identities.on_call(call, speaker);
+        self.open.insert(call, self.history.len());
+        let proxied = asked.is_none() && is_request_proxied(&env.plan, number, &request);
+        let speaker = self.speaker.take();
+        if self.has_users {
+            self.identities.on_call(call, speaker);
         }
-        clients.history.push(Operation {
+        self.history.push(Operation {
             client: number,
             member,
             proxied,
@@ -434,55 +443,64 @@ impl World {
             request,
             outcome: Outcome::Open,
         });
-        let timeout = self.plan.timeout_ms * 1_000_000;
-        self.after(timeout, Item::Client(ClientItem::Timeout { call }));
-        if self.network.loses_client() {
-            self.counters.hit("client: request lost");
+        let timeout = env.plan.timeout_ms * 1_000_000;
+        env.after(timeout, Item::Client(ClientItem::Timeout { call }));
+        if network.loses_client() {
+            env.counters.hit("client: request lost");
             return;
         }
-        let delay = self.network.client_delay();
-        self.after(delay, Item::Client(ClientItem::Arrive { call }));
+        let delay = network.client_delay();
+        env.after(delay, Item::Client(ClientItem::Arrive { call }));
     }
 
-    fn on_arrive(&mut self, call: CallId) {
-        let Some(operation) = self.clients.open.get(&call) else {
+    fn on_arrive(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        proxies: &mut Proxies,
+        call: CallId,
+    ) {
+        let Some(operation) = self.open.get(&call) else {
             return;
         };
-        let operation = &self.clients.history[*operation];
+        let operation = &self.history[*operation];
         let at = operation.member;
         let proxied = operation.proxied;
-        let member = &self.members[at];
+        let member = &hosts[at];
         if !proxied && !member.serving {
             if member.powered {
-                self.answer(call, Answer::Refused);
+                network.answer(env, call, Answer::Refused);
             }
             return;
         }
         let request = over_the_wire(&operation.request);
         if let Err(error) = validate_like_api(&request) {
-            self.counters.hit("client: refused at the API layer");
-            return self.answer(call, Answer::Said(Err(error)));
+            env.counters.hit("client: refused at the API layer");
+            return network.answer(env, call, Answer::Said(Err(error)));
         }
         if proxied {
             let credentials = Credentials::default();
-            return self.proxy_event(ProxyEvent::Client(Event::Call {
-                call,
-                credentials,
-                request,
-            }));
+            return proxies.proxy_event(
+                env,
+                ProxyEvent::Client(Event::Call {
+                    call,
+                    credentials,
+                    request,
+                }),
+            );
         }
-        let identity = self.record_auth_at_arrival(at, call, &request);
+        let identity = self.record_auth_at_arrival(hosts, at, call, &request);
         // Other callers may first wait for authorization, before free space is checked.
         if users::has_all_permissions(&identity) {
-            self.clients
-                .refusals
-                .record_space_request(at, call, &request);
+            self.refusals.record_space_request(at, call, &request);
         }
         let credentials = Credentials {
             identity,
             ..Credentials::default()
         };
-        self.event_now(
+        hosts.event_now(
+            env,
             at,
             Event::Call {
                 call,
@@ -493,69 +511,85 @@ impl World {
     }
 
     /// Checks the response of a member and forwards it to the client.
-    pub fn on_reply(&mut self, at: usize, call: CallId, result: Result<Response, ApiError>) {
+    pub fn on_reply(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        at: usize,
+        call: CallId,
+        result: Result<Response, ApiError>,
+    ) {
         let result = result.map(Response::joined);
-        self.check_answer(at, call, &result);
+        self.check_answer(env, hosts, at, call, &result);
         self.check_permission(at, call, &result);
-        self.clients.refusals.on_answered(call);
+        self.refusals.on_answered(call);
         if result == Err(ApiError::NoSpace) {
-            self.on_no_space(at, call);
+            self.on_no_space(env, at, call);
         }
         let opened = match &result {
             Ok(Response::SnapshotOpened { id, .. }) => Some(*id),
             Ok(_) | Err(_) => None,
         };
-        let is_open = self.clients.open.contains_key(&call);
-        if is_open && !self.network.loses_client() {
-            self.answer(call, Answer::Said(result));
+        let is_open = self.open.contains_key(&call);
+        if is_open && !network.loses_client() {
+            network.answer(env, call, Answer::Said(result));
             return;
         }
         // The API layer closes a snapshot that it cannot hand to the client.
         if let Some(id) = opened {
-            self.own_call(at, Request::SnapshotClose { id });
+            hosts.own_call(env, at, Request::SnapshotClose { id });
         }
         if is_open {
-            self.counters.hit("client: answer lost");
+            env.counters.hit("client: answer lost");
         } else {
-            self.on_nemesis_reply(at, call, result);
+            hosts.store_response(call, result);
         }
-    }
-
-    pub(in crate::world) fn answer(&mut self, call: CallId, answer: Answer) {
-        let delay = self.network.client_delay();
-        let answer = Box::new(answer);
-        self.after(delay, Item::Client(ClientItem::Answer { call, answer }));
     }
 
     /// Breaks the client connections of a stopped member, if its machine has power to reset them.
-    pub fn drop_calls(&mut self, at: usize) {
-        let history = &self.clients.history;
-        let open = self.clients.open.iter();
+    pub fn drop_calls(
+        &self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        network: &mut Network,
+        at: usize,
+    ) {
+        let history = &self.history;
+        let open = self.open.iter();
         let gone = open.filter(|(_, operation)| {
             let operation = &history[**operation];
             operation.member == at && !operation.proxied
         });
         let gone: Vec<CallId> = gone.map(|(call, _)| *call).collect();
         for call in gone {
-            if self.members[at].powered {
-                self.answer(call, Answer::Lost);
+            if hosts[at].powered {
+                network.answer(env, call, Answer::Lost);
             }
         }
     }
 
-    fn on_answer(&mut self, call: CallId, answer: Answer) {
+    fn on_answer(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        proxies: &mut Proxies,
+        call: CallId,
+        answer: Answer,
+    ) {
         if let Answer::Said(Err(error)) = &answer
             && !changes_nothing(*error)
         {
-            self.check_failure_is_explained(call, error.text());
+            self.check_failure_is_explained(env, call, error.text());
         }
-        let Some(index) = self.clients.open.remove(&call) else {
+        let Some(index) = self.open.remove(&call) else {
             return;
         };
-        let next_slot = self.next_slot(self.clients.history[index].member);
-        let operation = &mut self.clients.history[index];
+        let next_slot = hosts.next_slot(self.history[index].member);
+        let operation = &mut self.history[index];
         let number = operation.client;
-        let client = &mut self.clients.clients[number];
+        let client = &mut self.clients[number];
         operation.outcome = match answer {
             Answer::Said(Ok(response)) => Outcome::Ok(response),
             Answer::Said(Err(error)) if changes_nothing(error) => Outcome::Failed(error),
@@ -568,33 +602,33 @@ impl World {
         let is_full = operation.outcome == Outcome::Failed(ApiError::NoSpace);
         match &operation.outcome {
             Outcome::Ok(response) => {
-                operation.return_at = Some(self.now);
+                operation.return_at = Some(env.now());
                 client.learn(&operation.request, response);
                 if operation.proxied {
-                    self.proxies.on_written(&operation.request, response);
+                    proxies.on_written(&operation.request, response);
                 }
                 is_ok = true;
-                self.counters.hit("client: answered");
-                count_answer(operation, self.observer.elected_at, &mut self.counters);
+                env.counters.hit("client: answered");
+                count_answer(operation, hosts.observer().elected_at, &mut env.counters);
                 let moved = std::mem::take(&mut client.moved);
                 let name = "client: answered by the next member";
-                self.counters.add(name, u64::from(moved));
+                env.counters.add(name, u64::from(moved));
                 if let Some(counter) = branch_counter(&operation.request, response) {
-                    self.counters.hit(counter);
+                    env.counters.hit(counter);
                 }
             }
             Outcome::Failed(error) => {
-                operation.return_at = Some(self.now);
+                operation.return_at = Some(env.now());
                 if *error == ApiError::NotSupportedForLearner
                     && let Script::Steps { .. } = client.script
                 {
                     client.member = next_slot;
                 }
-                self.counters.hit("client: refused with an error");
+                env.counters.hit("client: refused with an error");
             }
             Outcome::Refused | Outcome::Unknown | Outcome::Open => {
                 let unknown = operation.outcome == Outcome::Unknown;
-                self.counters.hit(match unknown {
+                env.counters.hit(match unknown {
                     true => "client: unknown outcome",
                     false => "client: nobody there",
                 });
@@ -608,7 +642,7 @@ impl World {
         }
         if let Script::Probe { left } = &mut client.script {
             // A member that returns NOSPACE is serving. Other checks verify that error.
-            if is_ok || (is_full && !self.clients.has_space) {
+            if is_ok || (is_full && !self.has_space) {
                 *left -= 1;
             } else {
                 pause += 50_000_000;
@@ -616,12 +650,14 @@ impl World {
         }
         if client.job.is_some() {
             let outcome = operation.outcome.clone();
-            self.with_job(number, |job, context| job.hear(context, &outcome));
+            self.with_job(env, hosts, network, number, |job, context| {
+                job.hear(context, &outcome)
+            });
         } else {
             let wait = client.next_wait();
             pause += self.pause_nanos(wait);
         }
-        self.after(pause, Item::Client(ClientItem::Think { client: number }));
+        env.after(pause, Item::Client(ClientItem::Think { client: number }));
     }
 }
 

@@ -21,7 +21,13 @@ use fated_proxy::{Failure, Proxy, ProxyEffect, ProxyEvent, ProxySettings};
 use crate::{
     observe::Violation,
     plan::Plan,
-    world::{Item, World, client::Answer, work::requests::over_the_wire},
+    world::{
+        env::Environment,
+        event::{Answer, Item, ProxyItem},
+        hosts::Hosts,
+        network::Network,
+        work::requests::over_the_wire,
+    },
 };
 
 /// First ID of the proxy's calls and streams at members.
@@ -38,23 +44,10 @@ const STEP: u64 = 20_000;
 
 const OWN_WRITES: &str = "what was written through a proxy is read there";
 
-/// Event between the proxy and its clients or members.
-#[derive(Debug)]
-pub enum ProxyItem {
-    /// Timer that lets the proxy run if it is due.
-    Turn,
-    /// Arrival of an event at a member.
-    Arrive { at: usize, event: Box<Event> },
-    /// Arrival of an event at the proxy.
-    Event(Box<ProxyEvent>),
-}
-
-/// The proxy, its connections, and bit sets of the clients and watchers that use it.
+/// The proxy and its connections to the members.
 #[derive(Debug)]
 pub struct Proxies {
     proxy: Option<Proxy>,
-    clients: u64,
-    watchers: u64,
     inbox: VecDeque<ProxyEvent>,
     /// Time of its next turn.
     turn_at: Option<u64>,
@@ -90,8 +83,6 @@ impl Proxies {
         let is_used = plan.proxy.clients | plan.proxy.watchers > 0;
         Self {
             proxy: is_used.then(|| Proxy::new(settings(), plan.seed)),
-            clients: plan.proxy.clients,
-            watchers: plan.proxy.watchers,
             inbox: VecDeque::new(),
             turn_at: None,
             asked: BTreeMap::new(),
@@ -103,30 +94,6 @@ impl Proxies {
             wanted: BTreeMap::new(),
         }
     }
-
-    /// Returns true if the client sends this request through the proxy.
-    pub fn serves(&self, client: usize, request: &Request) -> bool {
-        let is_served = matches!(
-            request,
-            Request::Range(_)
-                | Request::RangeChunk(_)
-                | Request::Put(_)
-                | Request::DeleteRange(_)
-                | Request::Txn(_)
-                | Request::Compact(_)
-                | Request::LeaseGrant(_)
-                | Request::LeaseRevoke(_)
-                | Request::LeaseKeepAlive(_)
-                | Request::LeaseTimeToLive(_)
-                | Request::LeaseLeases(_)
-        );
-        self.proxy.is_some() && client < 64 && self.clients >> client & 1 == 1 && is_served
-    }
-
-    /// Returns true if the watcher uses the proxy.
-    pub fn shows(&self, watcher: usize) -> bool {
-        self.proxy.is_some() && watcher < 64 && self.watchers >> watcher & 1 == 1
-    }
 }
 
 /// Returns the request of the proxy that a call belongs to.
@@ -134,70 +101,46 @@ fn ask_of(call: CallId) -> CallId {
     CallId::new((call.get() - FIRST) & ((1 << ASK_BITS) - 1))
 }
 
-impl World {
-    /// Handles an event of the proxy, or between the proxy and a member.
-    pub fn on_proxy(&mut self, item: ProxyItem) {
-        match item {
-            ProxyItem::Turn => {
-                if self.proxies.turn_at == Some(self.now) {
-                    self.proxies.turn_at = None;
-                    self.proxy_turn();
-                }
-            }
-            ProxyItem::Arrive { at, event } => self.deliver_from_proxy(at, *event),
-            ProxyItem::Event(event) => self.proxy_event(*event),
-        }
-    }
-
+impl Proxies {
     /// Delivers an event to the proxy.
-    pub fn proxy_event(&mut self, event: ProxyEvent) {
+    pub fn proxy_event(&mut self, env: &mut Environment, event: ProxyEvent) {
         if let ProxyEvent::Client(Event::Call { call, request, .. }) = &event {
-            self.proxies.on_call(*call, request);
+            self.on_call(*call, request);
         }
-        self.proxies.inbox.push_back(event);
-        self.schedule_proxy_turn(self.now + STEP);
+        self.inbox.push_back(event);
+        self.schedule_proxy_turn(env, env.now() + STEP);
     }
 
-    fn schedule_proxy_turn(&mut self, when: u64) {
-        let when = when.max(self.now + 1);
-        if self.proxies.turn_at.is_none_or(|at| when < at) {
-            self.proxies.turn_at = Some(when);
-            self.at(when, Item::Proxy(ProxyItem::Turn));
+    /// Schedules a turn, unless an earlier one is scheduled.
+    pub fn schedule_proxy_turn(&mut self, env: &mut Environment, when: u64) {
+        let when = when.max(env.now() + 1);
+        if self.turn_at.is_none_or(|at| when < at) {
+            self.turn_at = Some(when);
+            env.at(when, Item::Proxy(ProxyItem::Turn));
         }
     }
 
-    fn proxy_turn(&mut self) {
-        let mut events: Vec<ProxyEvent> = self.proxies.inbox.drain(..).collect();
+    /// Runs the proxy if its turn is due. Returns its effects and its next deadline.
+    pub fn run_turn(&mut self, env: &Environment) -> Option<(Vec<ProxyEffect>, Option<Instant>)> {
+        self.turn_at.take_if(|at| *at == env.now())?;
+        let mut events: Vec<ProxyEvent> = self.inbox.drain(..).collect();
         let mut effects = Vec::new();
-        let Some(proxy) = &mut self.proxies.proxy else {
-            return;
-        };
-        proxy.step(Instant::from_nanos(self.now), &mut events, &mut effects);
+        let proxy = self.proxy.as_mut()?;
+        proxy.step(Instant::from_nanos(env.now()), &mut events, &mut effects);
         proxy.check();
-        let deadline = proxy.deadline();
-        for effect in effects {
-            self.execute_proxy(effect);
-        }
-        if let Some(at) = deadline {
-            self.schedule_proxy_turn(at.as_nanos());
-        }
+        Some((effects, proxy.deadline()))
     }
 
-    fn send_member(&mut self, at: usize, event: Event) {
-        let delay = self.network.client_delay();
-        let event = Box::new(event);
-        self.after(delay, Item::Proxy(ProxyItem::Arrive { at, event }));
-    }
-
-    fn send_proxy(&mut self, delay: u64, event: ProxyEvent) {
-        self.after(delay, Item::Proxy(ProxyItem::Event(Box::new(event))));
-    }
-
-    fn execute_proxy(&mut self, effect: ProxyEffect) {
+    /// Executes an effect of the proxy, except stream items, which the caller passes to watchers.
+    pub fn execute_proxy(
+        &mut self,
+        env: &mut Environment,
+        network: &mut Network,
+        effect: ProxyEffect,
+    ) {
         match effect {
-            ProxyEffect::Client(Effect::Reply { call, result }) => self.on_proxied(call, result),
-            ProxyEffect::Client(Effect::Stream { stream, item }) => {
-                self.on_stream_out(stream, item);
+            ProxyEffect::Client(Effect::Reply { call, result }) => {
+                self.on_proxied(env, network, call, result)
             }
             ProxyEffect::Client(_) | ProxyEffect::Turn { .. } | ProxyEffect::Endpoint { .. } => {}
             ProxyEffect::Ask {
@@ -206,12 +149,14 @@ impl World {
                 credentials,
                 request,
             } => {
-                self.counters.hit("proxy: member asked");
-                self.proxies.asked.insert(ask, endpoint);
-                *self.proxies.attempts.entry(ask).or_default() += 1;
-                let call = self.proxies.call_of(ask);
+                env.counters.hit("proxy: member asked");
+                self.asked.insert(ask, endpoint);
+                *self.attempts.entry(ask).or_default() += 1;
+                let call = self.call_of(ask);
                 let request = over_the_wire(&request);
-                self.send_member(
+                send_member(
+                    env,
+                    network,
                     endpoint,
                     Event::Call {
                         call,
@@ -221,9 +166,9 @@ impl World {
                 );
             }
             ProxyEffect::GiveUp { ask } => {
-                if let Some(at) = self.proxies.asked.remove(&ask) {
-                    let call = self.proxies.call_of(ask);
-                    self.send_member(at, Event::Cancel { call });
+                if let Some(at) = self.asked.remove(&ask) {
+                    let call = self.call_of(ask);
+                    send_member(env, network, at, Event::Cancel { call });
                 }
             }
             ProxyEffect::Watch {
@@ -231,15 +176,15 @@ impl World {
                 endpoint,
                 credentials,
                 create,
-            } => self.open_proxy_watch(source, endpoint, credentials, *create),
+            } => self.open_proxy_watch(env, network, source, endpoint, credentials, *create),
             ProxyEffect::Progress { source } => {
                 let progress = WatchProgressRequest {};
                 let union = watch_request::RequestUnion::ProgressRequest(progress);
-                self.send_proxy_stream_request(source, union);
+                self.send_proxy_stream_request(env, network, source, union);
             }
             ProxyEffect::Unwatch { source } => {
-                if let Some((at, stream)) = self.proxies.watched.remove(&source) {
-                    self.send_member(at, Event::StreamClosed { stream });
+                if let Some((at, stream)) = self.watched.remove(&source) {
+                    send_member(env, network, at, Event::StreamClosed { stream });
                 }
             }
         }
@@ -247,27 +192,29 @@ impl World {
 
     fn open_proxy_watch(
         &mut self,
+        env: &mut Environment,
+        network: &mut Network,
         source: StreamId,
         at: usize,
         credentials: Credentials,
         create: WatchCreateRequest,
     ) {
-        self.counters.hit("proxy: watch at a member");
-        let resumes = self.proxies.last_arrival.contains_key(&source);
-        self.counters.add(
+        env.counters.hit("proxy: watch at a member");
+        let resumes = self.last_arrival.contains_key(&source);
+        env.counters.add(
             "proxy: watch taken up at another member",
             u64::from(resumes),
         );
-        self.proxies.opened += 1;
-        let stream = StreamId::new(FIRST + (self.proxies.opened << SOURCE_BITS) + source.get());
-        self.proxies.watched.insert(source, (at, stream));
-        self.proxies.last_arrival.entry(source).or_insert(self.now);
+        self.opened += 1;
+        let stream = StreamId::new(FIRST + (self.opened << SOURCE_BITS) + source.get());
+        self.watched.insert(source, (at, stream));
+        self.last_arrival.entry(source).or_insert(env.now());
         let credentials = Credentials {
             require_leader: true,
             ..credentials
         };
         // Events of one stream arrive in order.
-        let delay = self.network.client_delay();
+        let delay = network.client_delay();
         let opened = Event::StreamOpened {
             stream,
             credentials,
@@ -275,43 +222,56 @@ impl World {
         let union = watch_request::RequestUnion::CreateRequest(create);
         for event in [opened, stream_item(stream, union)] {
             let event = Box::new(event);
-            self.after(delay, Item::Proxy(ProxyItem::Arrive { at, event }));
+            env.after(delay, Item::Proxy(ProxyItem::Arrive { at, event }));
         }
     }
 
-    fn send_proxy_stream_request(&mut self, source: StreamId, union: watch_request::RequestUnion) {
-        if let Some((at, stream)) = self.proxies.watched.get(&source).copied() {
-            self.send_member(at, stream_item(stream, union));
+    fn send_proxy_stream_request(
+        &self,
+        env: &mut Environment,
+        network: &mut Network,
+        source: StreamId,
+        union: watch_request::RequestUnion,
+    ) {
+        if let Some((at, stream)) = self.watched.get(&source).copied() {
+            send_member(env, network, at, stream_item(stream, union));
         }
     }
 
     /// Handles the arrival of an event from the proxy at a member's machine.
-    fn deliver_from_proxy(&mut self, at: usize, event: Event) {
+    pub fn deliver_from_proxy(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        at: usize,
+        event: Event,
+    ) {
         if let Event::StreamOpened { stream, .. } = &event
-            && !self.proxies.is_open(*stream)
+            && !self.is_open(*stream)
         {
             return; // the connection broke before the event arrived
         }
-        if self.members[at].serving {
-            return self.event_now(at, event);
+        if hosts[at].serving {
+            return hosts.event_now(env, at, event);
         }
-        let delay = match self.members[at].powered {
-            true => self.network.client_delay(),
+        let delay = match hosts[at].powered {
+            true => network.client_delay(),
             false => UNREACHABLE_AFTER_NANOS,
         };
         let failure = Failure::Unreachable;
         match event {
             Event::Call { call, .. } => {
                 let ask = ask_of(call);
-                if self.proxies.call_of(ask) == call && self.proxies.asked.remove(&ask).is_some() {
+                if self.call_of(ask) == call && self.asked.remove(&ask).is_some() {
                     let outcome = Err(failure);
-                    self.send_proxy(delay, ProxyEvent::Answered { ask, outcome });
+                    send_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
                 }
             }
             Event::StreamOpened { stream, .. } => {
                 let source = source_of(stream);
-                if self.proxies.watched.remove(&source).is_some() {
-                    self.send_proxy(delay, ProxyEvent::Unwatched { source, failure });
+                if self.watched.remove(&source).is_some() {
+                    send_proxy(env, delay, ProxyEvent::Unwatched { source, failure });
                 }
             }
             _ => {}
@@ -321,6 +281,8 @@ impl World {
     /// Forwards a response to the proxy. Returns false if the call is not from the proxy.
     pub fn forward_response_to_proxy(
         &mut self,
+        env: &mut Environment,
+        network: &mut Network,
         call: CallId,
         result: &Result<Response, ApiError>,
     ) -> bool {
@@ -328,85 +290,114 @@ impl World {
             return false;
         }
         let ask = ask_of(call);
-        if self.proxies.call_of(ask) == call && self.proxies.asked.remove(&ask).is_some() {
+        if self.call_of(ask) == call && self.asked.remove(&ask).is_some() {
             let outcome = result.clone().map(Response::joined).map_err(Failure::Said);
-            let delay = self.network.client_delay();
-            self.send_proxy(delay, ProxyEvent::Answered { ask, outcome });
+            let delay = network.client_delay();
+            send_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
         true
     }
 
     /// Forwards a stream item to the proxy. Returns false if the stream is not from the proxy.
-    pub fn forward_item_to_proxy(&mut self, stream: StreamId, item: &StreamItem) -> bool {
+    pub fn forward_item_to_proxy(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        stream: StreamId,
+        item: &StreamItem,
+    ) -> bool {
         if stream.get() < FIRST {
             return false;
         }
-        if !self.proxies.is_open(stream) {
+        if !self.is_open(stream) {
             return true;
         }
         let source = source_of(stream);
-        let (at, _) = self.proxies.watched[&source];
+        let (at, _) = self.watched[&source];
         let event = match item.clone().single() {
             StreamItem::Watch { response, bytes } => {
-                self.event_now(at, Event::StreamCredit { stream, bytes });
+                hosts.event_now(env, at, Event::StreamCredit { stream, bytes });
                 ProxyEvent::Watched { source, response }
             }
             StreamItem::End(error) => {
-                self.proxies.watched.remove(&source);
+                self.watched.remove(&source);
                 let failure = Failure::Said(error);
                 ProxyEvent::Unwatched { source, failure }
             }
             StreamItem::Shared { .. } => unreachable!("it was made single"),
         };
-        let delay = self.network.client_delay();
-        let last = self.proxies.last_arrival.entry(source).or_default();
-        *last = (self.now + delay).max(*last + 1);
+        let delay = network.client_delay();
+        let last = self.last_arrival.entry(source).or_default();
+        *last = (env.now() + delay).max(*last + 1);
         let (when, event) = (*last, Box::new(event));
-        self.at(when, Item::Proxy(ProxyItem::Event(event)));
+        env.at(when, Item::Proxy(ProxyItem::Event(event)));
         true
     }
 
     /// Breaks the proxy's connections to a stopped member.
-    pub fn drop_proxied(&mut self, at: usize) {
-        if self.proxies.proxy.is_none() {
+    pub fn drop_proxied(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        network: &mut Network,
+        at: usize,
+    ) {
+        if self.proxy.is_none() {
             return; // without a proxy, draw no random numbers
         }
-        let delay = match self.members[at].powered {
-            true => self.network.client_delay(),
+        let delay = match hosts[at].powered {
+            true => network.client_delay(),
             false => UNREACHABLE_AFTER_NANOS,
         };
         let failure = Failure::Lost;
-        let asked = self.proxies.asked.iter().filter(|(_, asked)| **asked == at);
+        let asked = self.asked.iter().filter(|(_, asked)| **asked == at);
         let asked: Vec<CallId> = asked.map(|(ask, _)| *ask).collect();
         for ask in asked {
-            self.proxies.asked.remove(&ask);
+            self.asked.remove(&ask);
             let outcome = Err(failure);
-            self.send_proxy(delay, ProxyEvent::Answered { ask, outcome });
+            send_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
-        let watched = self.proxies.watched.iter();
+        let watched = self.watched.iter();
         let watched = watched.filter(|(_, watched)| watched.0 == at);
         let watched: Vec<StreamId> = watched.map(|(source, _)| *source).collect();
         for source in watched {
-            self.proxies.watched.remove(&source);
+            self.watched.remove(&source);
             // Deliver the failure after all items that the member sent before.
-            let last = self.proxies.last_arrival.get(&source).copied();
-            let when = (self.now + delay).max(last.unwrap_or_default() + 1);
+            let last = self.last_arrival.get(&source).copied();
+            let when = (env.now() + delay).max(last.unwrap_or_default() + 1);
             let event = Box::new(ProxyEvent::Unwatched { source, failure });
-            self.at(when, Item::Proxy(ProxyItem::Event(event)));
+            env.at(when, Item::Proxy(ProxyItem::Event(event)));
         }
     }
 
     /// Handles a response of the proxy to a client.
-    fn on_proxied(&mut self, call: CallId, result: Result<Response, ApiError>) {
-        self.counters.hit("proxy: client answered");
-        if let Some(message) = self.proxies.on_reply(call, &result) {
-            self.fail(Violation::new(OWN_WRITES, message));
+    fn on_proxied(
+        &mut self,
+        env: &mut Environment,
+        network: &mut Network,
+        call: CallId,
+        result: Result<Response, ApiError>,
+    ) {
+        env.counters.hit("proxy: client answered");
+        if let Some(message) = self.on_reply(call, &result) {
+            env.fail(Violation::new(OWN_WRITES, message));
         }
-        match self.network.loses_client() {
-            true => self.counters.hit("client: answer lost"),
-            false => self.answer(call, Answer::Said(result)),
+        match network.loses_client() {
+            true => env.counters.hit("client: answer lost"),
+            false => network.answer(env, call, Answer::Said(result)),
         }
     }
+}
+
+fn send_member(env: &mut Environment, network: &mut Network, at: usize, event: Event) {
+    let delay = network.client_delay();
+    let event = Box::new(event);
+    env.after(delay, Item::Proxy(ProxyItem::Arrive { at, event }));
+}
+
+fn send_proxy(env: &mut Environment, delay: u64, event: ProxyEvent) {
+    env.after(delay, Item::Proxy(ProxyItem::Event(Box::new(event))));
 }
 
 /// Returns the watch of the proxy that a stream at a member serves.
@@ -476,4 +467,28 @@ fn stream_item(stream: StreamId, union: watch_request::RequestUnion) -> Event {
     let request_union = Some(union);
     let item = StreamRequest::Watch(WatchRequest { request_union });
     Event::StreamItem { stream, item }
+}
+
+/// Returns true if the client sends this request through the proxy.
+pub fn is_request_proxied(plan: &Plan, client: usize, request: &Request) -> bool {
+    let is_served = matches!(
+        request,
+        Request::Range(_)
+            | Request::RangeChunk(_)
+            | Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Txn(_)
+            | Request::Compact(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases(_)
+    );
+    client < 64 && plan.proxy.clients >> client & 1 == 1 && is_served
+}
+
+/// Returns true if the watcher uses the proxy.
+pub fn is_watcher_proxied(plan: &Plan, watcher: usize) -> bool {
+    watcher < 64 && plan.proxy.watchers >> watcher & 1 == 1
 }

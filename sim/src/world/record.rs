@@ -17,7 +17,7 @@ use crate::{
     check::{history as h, users::Users},
     counters::Counters,
     world::{
-        client::{Operation, Outcome, is_authorization_error},
+        operation::{Operation, Outcome, is_authorization_error},
         work::requests::NEVER_PREFIX,
     },
 };

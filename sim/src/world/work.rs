@@ -21,7 +21,7 @@ use crate::{
     counters::Counters,
     observe::Violation,
     plan::script::What,
-    world::client::{Backup, Outcome},
+    world::operation::{Backup, Outcome},
 };
 
 pub mod downgrades;

@@ -12,17 +12,14 @@ use fated_core::{
     kernel::{CallId, Request},
     node::Node,
 };
-use fated_proto::{
-    etcdserverpb as rpc,
-    etcdserverpb::{AlarmType, request_op::Request as Operation},
+use fated_proto::etcdserverpb::AlarmType;
+
+use super::Clients;
+use crate::{
+    device::store::Store,
+    observe::Violation,
+    world::{env::Environment, hosts::Hosts, quota::cost},
 };
-
-use crate::{device::store::Store, observe::Violation, world::World};
-
-/// Space that etcd charges for a key in addition to its bytes. [`LEASE_BYTES`] is the charge for a
-/// lease.
-const KEY_BYTES: u64 = 256;
-const LEASE_BYTES: u64 = 64;
 
 /// Margin for bytes that admission does not account for yet. Deletions take some space until they
 /// are committed.
@@ -86,73 +83,43 @@ impl Refusals {
     }
 }
 
-/// Returns the quota cost of a request by the documented rule of etcd, or `None` if it is never
-/// rejected for lack of space.
-fn cost(request: &Request) -> Option<u64> {
-    match request {
-        Request::Put(request) => Some(cost_of_put(request)),
-        Request::Txn(request) => Some(cost_of_txn(request)),
-        Request::LeaseGrant(_) => Some(LEASE_BYTES),
-        _ => None,
-    }
-}
-
-fn cost_of_put(put: &rpc::PutRequest) -> u64 {
-    KEY_BYTES + (put.key.len() + put.value.len()) as u64
-}
-
-/// Returns the cost of the more expensive branch.
-fn cost_of_txn(txn: &rpc::TxnRequest) -> u64 {
-    let branch = |operations: &[rpc::RequestOp]| {
-        let mut sum = 0;
-        for operation in operations {
-            sum += match &operation.request {
-                Some(Operation::RequestPut(put)) => cost_of_put(put),
-                Some(Operation::RequestTxn(inner)) => cost_of_txn(inner),
-                Some(Operation::RequestRange(_) | Operation::RequestDeleteRange(_)) | None => 0,
-            };
-        }
-        sum
-    };
-    branch(&txn.success).max(branch(&txn.failure))
-}
-
-/// Returns true if a branch of the transaction writes.
-pub fn grows(txn: &rpc::TxnRequest) -> bool {
-    cost_of_txn(txn) > 0
-}
-
-impl World {
+impl Clients {
     /// Records a NOSPACE error of a member.
-    pub(super) fn on_no_space(&mut self, at: usize, call: CallId) {
-        let Some(operation) = self.clients.open.get(&call) else {
+    pub(super) fn on_no_space(&mut self, env: &mut Environment, at: usize, call: CallId) {
+        let Some(operation) = self.open.get(&call) else {
             return;
         };
-        let request = &self.clients.history[*operation].request;
+        let request = &self.history[*operation].request;
         // The disk has no space for the copy that defragmentation makes.
         if matches!(request, Request::Defragment(_)) {
             return;
         }
         let Some(cost) = cost(request).filter(|cost| *cost > 0) else {
             let message = format!("m{at} has no space for {request:?}");
-            return self.fail(Violation::new(GROWS, message));
+            return env.fail(Violation::new(GROWS, message));
         };
-        self.counters.hit("space: a write was refused");
-        self.clients.was_full = true;
-        self.clients.refused.push(Refused { at, cost });
+        env.counters.hit("space: a write was refused");
+        self.was_full = true;
+        self.refused.push(Refused { at, cost });
     }
 
     /// Runs the client checks after a turn. A NOSPACE error requires an alarm before or after the
     /// turn, or a request that did not fit. Accepted requests must fit.
-    pub fn check_refusals(&mut self, at: usize, node: &Node<Store>) {
-        self.check_reported_status(at, node);
-        self.check_state(at, node);
-        self.check_bounded(at, node);
-        self.maybe_disrupt_change(at, node);
+    pub fn check_refusals(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        self.check_reported_status(env, hosts, at, node);
+        self.check_state(env, hosts, at, node);
+        self.undone.check_bounded(env, hosts, at, node);
+
         let alarmed = node.machine().alarms().any(AlarmType::Nospace);
         let live = live_bytes(node);
         let in_flight = node.machine().view().in_flight();
-        let member = &mut self.members[at];
+        let member = &mut hosts[at];
         let (before, boot) = (member.space, member.boot);
         // The backend may have completed operations that it has not reported yet. Until all are
         // reported, the size known to the member may be as high as before the first of them.
@@ -161,15 +128,15 @@ impl World {
             _ => live.max(before.1),
         };
         member.space = (alarmed, known);
-        let quota = self.plan.cluster.maintenance.quota_bytes.cast_unsigned();
-        for refused in std::mem::take(&mut self.clients.refused) {
+        let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
+        for refused in std::mem::take(&mut self.refused) {
             let fits = live.max(before.1) + refused.cost < quota;
             if refused.at == at && !alarmed && !before.0 && (fits || quota == 0) {
                 let message = format!(
                     "m{at} with {live} live bytes of {quota} refused {} more",
                     refused.cost
                 );
-                self.fail(Violation::new(
+                env.fail(Violation::new(
                     "a write is refused only where space is short",
                     message,
                 ));
@@ -179,9 +146,9 @@ impl World {
             return;
         }
         let exact = (in_flight == 0).then_some(live);
-        if let Some((live, cost)) = self.clients.refusals.let_in(at, boot, exact, quota) {
+        if let Some((live, cost)) = self.refusals.let_in(at, boot, exact, quota) {
             let message = format!("m{at} with {live} live bytes of {quota} took {cost} more");
-            self.fail(Violation::new(LET_IN, message));
+            env.fail(Violation::new(LET_IN, message));
         }
     }
 }

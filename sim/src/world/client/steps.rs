@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use fated_core::{
     check,
-    kernel::{ApiError, Request, Response, error::Code, limits},
+    kernel::{ApiError, Request, Response, limits},
 };
 use fated_proto::etcdserverpb as rpc;
 
@@ -38,29 +38,6 @@ pub(super) fn branch_counter(request: &Request, response: &Response) -> Option<&
         true => "work: txn took its first branch of two",
         false => "work: txn took its second branch of two",
     })
-}
-
-/// Returns true if the error guarantees that the request had no effect and never will.
-pub fn changes_nothing(error: ApiError) -> bool {
-    match error.code() {
-        Code::InvalidArgument
-        | Code::NotFound
-        | Code::OutOfRange
-        | Code::FailedPrecondition
-        | Code::ResourceExhausted
-        | Code::PermissionDenied
-        | Code::Unauthenticated => true,
-        Code::Unknown => matches!(
-            error,
-            ApiError::TooManyRequests | ApiError::MemberNotEnoughStarted
-        ),
-        Code::Unavailable => error == ApiError::Unhealthy,
-        Code::Canceled
-        | Code::DeadlineExceeded
-        | Code::Unimplemented
-        | Code::Internal
-        | Code::DataLoss => false,
-    }
 }
 
 impl Client {

@@ -12,7 +12,7 @@ use crate::{
     check::users::key_accesses,
     observe::Violation,
     plan::{Plan, script::What},
-    world::World,
+    world::{env::Environment, hosts::Hosts, operation::is_authorization_error},
 };
 
 const ROOT: &str = "root";
@@ -55,17 +55,6 @@ pub(super) fn has_all_permissions(identity: &Identity) -> bool {
     }
 }
 
-/// Returns true if the error rejects the identity or permissions of the caller.
-pub fn is_authorization_error(error: ApiError) -> bool {
-    matches!(
-        error,
-        ApiError::PermissionDenied
-            | ApiError::UserEmpty
-            | ApiError::InvalidAuthToken
-            | ApiError::AuthOldRevision
-    )
-}
-
 impl Asked {
     /// Records the identity of a call. The default is `root`.
     pub(super) fn on_call(&mut self, call: CallId, speaker: Option<Identity>) {
@@ -88,26 +77,25 @@ impl Clients {
             false => Credentials::default(),
         }
     }
-}
 
-impl World {
     /// Records the auth state at the arrival of a request and returns the identity of its caller.
     pub(super) fn record_auth_at_arrival(
         &mut self,
+        hosts: &Hosts,
         at: usize,
         call: CallId,
         request: &Request,
     ) -> Identity {
-        let committed = self.observer.log.last_key_value();
+        let committed = hosts.observer().log.last_key_value();
         let committed = committed.map_or(LogIndex::ZERO, |(index, _)| *index);
-        let applied = self.clients.terms.applied(at);
+        let applied = self.terms.applied(at);
         let is_local = match request {
             Request::Range(range) => range.serializable,
             // A transaction is served locally if all its reads are serializable.
             Request::Txn(_) => true,
             _ => false,
         };
-        let Some(claim) = self.clients.identities.0.get_mut(&call) else {
+        let Some(claim) = self.identities.0.get_mut(&call) else {
             return Identity::Nobody;
         };
         claim.since = Some(match is_local {
@@ -127,12 +115,12 @@ impl World {
         let Some(Claim {
             identity,
             since: Some(since),
-        }) = self.clients.identities.0.remove(&call)
+        }) = self.identities.0.remove(&call)
         else {
             return;
         };
-        let operation = self.clients.open.get(&call);
-        let request = operation.map(|index| &self.clients.history[*index].request);
+        let operation = self.open.get(&call);
+        let request = operation.map(|index| &self.history[*index].request);
         let Some(request) = request.cloned() else {
             return;
         };
@@ -141,7 +129,7 @@ impl World {
             Err(error) if is_authorization_error(*error) => true,
             Err(_) => return,
         };
-        self.clients.identities.1.push(Answered {
+        self.identities.1.push(Answered {
             at,
             identity,
             since,
@@ -151,13 +139,13 @@ impl World {
     }
 
     /// Checks the authorization of all responses of a finished turn.
-    pub fn check_permissions(&mut self) {
-        for answered in std::mem::take(&mut self.clients.identities.1) {
-            self.check_authorization(answered);
+    pub fn check_permissions(&mut self, env: &mut Environment, hosts: &Hosts) {
+        for answered in std::mem::take(&mut self.identities.1) {
+            self.check_authorization(env, hosts, answered);
         }
     }
 
-    fn check_authorization(&mut self, answered: Answered) {
+    fn check_authorization(&mut self, env: &mut Environment, hosts: &Hosts, answered: Answered) {
         let Answered {
             at,
             identity,
@@ -168,20 +156,20 @@ impl World {
         let Some(needs) = key_accesses(&request) else {
             return;
         };
-        self.clients.replica.advance(&self.observer.log);
-        let mut states = self.clients.replica.users_since(since);
+        self.replica.advance(&hosts.observer().log);
+        let mut states = self.replica.users_since(since);
         let explained = states.any(|users| users.allow(&identity, &needs) != refused);
         drop(states);
         let what = if refused { "refused" } else { "answered" };
         let wrong = (!explained).then(|| format!("{request:?}"));
-        self.counters.hit(match refused {
+        env.counters.hit(match refused {
             true => "users: refused for who asks",
             false => "users: answered",
         });
         if let Some(text) = wrong {
             let text: String = text.chars().take(300).collect();
             let message = format!("m{at} has {what} {identity:?}: {text}");
-            self.fail(Violation::new(PERMITTED, message));
+            env.fail(Violation::new(PERMITTED, message));
         }
     }
 }

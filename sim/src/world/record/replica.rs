@@ -34,7 +34,7 @@ use crate::{
     device::store::Store,
     observe::Violation,
     world::{
-        client::Backup,
+        operation::Backup,
         work::{self, requests},
     },
 };

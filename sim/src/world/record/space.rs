@@ -8,7 +8,7 @@ use fated_proto::{
     fated::command::command::Body,
 };
 
-use crate::world::client::grows;
+use crate::world::quota::grows;
 
 /// Active NOSPACE alarms by member ID, and whether a member raised the alarm automatically.
 #[derive(Debug, Default)]

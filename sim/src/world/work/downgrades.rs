@@ -7,7 +7,7 @@ use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
 use super::{Context, Job, Turn, answer};
-use crate::world::client::Outcome;
+use crate::world::operation::Outcome;
 
 /// Returns the permitted cluster versions for a server version: its own and the one below. Does not
 /// use the members' own rules, which are under test.

@@ -11,7 +11,7 @@ use super::{
     Context, Job, Turn, answer, leases,
     requests::{self, OBJECTS, compare, prefix_range_end, range_in, revision_of},
 };
-use crate::{plan::script::KubeStep, world::client::Outcome};
+use crate::{plan::script::KubeStep, world::operation::Outcome};
 
 const COMPACT_KEY: &str = "compact_rev_key";
 /// TTL of events in seconds.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     plan::script::{LeaseStep, Naming},
-    world::client::Outcome,
+    world::operation::Outcome,
 };
 
 const LEASE_ALREADY_EXPIRED: &str = "work: lease was over when it was to be changed";

@@ -15,7 +15,7 @@ use super::{
     leases::{fresh_id, grant, keep_alive, note_use, revoke},
     requests::{self, compare, prefix_range_end, range_in, revision_of},
 };
-use crate::{plan::script::LockStep, world::client::Outcome};
+use crate::{plan::script::LockStep, world::operation::Outcome};
 
 /// Interval at which a waiting client checks the lock, in nanoseconds. [`LOOKS_MAX`] is the maximum
 /// number of checks.

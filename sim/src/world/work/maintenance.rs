@@ -17,7 +17,7 @@ use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionRequest};
 use super::{Context, Job, Turn, answer, downgrades::Downgrade, restoring};
 use crate::{
     plan::script::MaintenanceStep,
-    world::client::{self, Outcome},
+    world::operation::{self, Outcome},
 };
 
 /// Hashes by revision and compacted revision, each with the first member that returned it.
@@ -298,7 +298,7 @@ impl Backup {
                 context
                     .shared
                     .backups
-                    .push(client::Backup { index, records });
+                    .push(operation::Backup { index, records });
             }
             Err(error) => context.shared.fail(GUARANTEE, error.to_string()),
         }

@@ -10,7 +10,7 @@ use super::{
     Context, Job, Turn, answer,
     requests::{self, compare, prefix_range_end},
 };
-use crate::{plan::script::QueueStep, world::client::Outcome};
+use crate::{plan::script::QueueStep, world::operation::Outcome};
 
 /// Common key prefix of all queues.
 pub(super) const PREFIX: &str = "queue/";

@@ -17,7 +17,7 @@ use super::{
     leases::{fresh_id, note_use},
     requests::{Author, NEVER_PREFIX, compare},
 };
-use crate::{plan::recipes::RecipeStep, world::client::Outcome};
+use crate::{plan::recipes::RecipeStep, world::operation::Outcome};
 
 mod etcd;
 mod facts;
@@ -50,7 +50,6 @@ mod table;
 
 pub use facts::Facts;
 use facts::Told;
-pub use streams::Order;
 use wire::Wire;
 
 /// Creates the job of a step.

@@ -8,7 +8,7 @@ use fated_core::{
 use fated_proto::etcdserverpb as rpc;
 
 use super::{Context, Job, Turn, answer};
-use crate::world::client::Outcome;
+use crate::world::operation::Outcome;
 
 /// Target size of a chunk in bytes. Small, so that a few keys already need several chunks.
 const BYTES_AIM: usize = 64;

@@ -19,7 +19,7 @@ use crate::{
         draw,
         script::{V2Step, V2WriteKind},
     },
-    world::client::Outcome,
+    world::operation::Outcome,
 };
 
 mod check;

@@ -13,7 +13,7 @@ use super::{
     Context, Job, Turn, answer,
     requests::{self, Author, name},
 };
-use crate::{plan::script::UserStep, world::client::Outcome};
+use crate::{plan::script::UserStep, world::operation::Outcome};
 
 const ROOT: &str = "root";
 

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     plan::script::{Condition, LookStep, Of, Part, WideStep},
-    world::client::Outcome,
+    world::operation::Outcome,
 };
 
 /// Creates the job of a filtered read.

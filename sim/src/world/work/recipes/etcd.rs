@@ -20,7 +20,7 @@ use super::{
     streams::Order,
     wire::{ask, try_with, with},
 };
-use crate::world::client::Outcome;
+use crate::world::operation::Outcome;
 
 pub use mvccpb::event::EventType;
 pub use rpc::range_request::{SortOrder, SortTarget};

@@ -7,7 +7,7 @@ use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem, Str
 use fated_proto::etcdserverpb as rpc;
 
 use super::facts::{Create, Facts};
-use crate::world::World;
+use crate::world::{env::Environment, hosts::Hosts, network::Network};
 
 /// First stream ID. Does not overlap with the IDs of watchers.
 const FIRST: u64 = 1 << 40;
@@ -63,24 +63,31 @@ impl Facts {
         let is_lost = open.lost_at.is_some_and(|at| at <= now);
         is_lost.then_some(Err(ApiError::NoLeader))
     }
-}
 
-impl World {
     /// Executes the stream operations of recipes. New streams are opened at `member`.
-    pub fn carry_out(&mut self, orders: Vec<Order>, member: usize) {
+    pub fn carry_out(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        orders: Vec<Order>,
+        member: usize,
+    ) {
         for order in orders {
             match order {
-                Order::Open { stream, create } => self.open_recipe_stream(stream, create, member),
+                Order::Open { stream, create } => {
+                    self.open_recipe_stream(env, hosts, network, stream, create, member)
+                }
                 Order::Credit { stream, bytes } => {
                     if let Some(at) = self.member_of(stream) {
-                        self.event_now(at, Event::StreamCredit { stream, bytes });
+                        hosts.event_now(env, at, Event::StreamCredit { stream, bytes });
                     }
                 }
                 Order::Close { stream } => {
                     if let Some(at) = self.member_of(stream) {
-                        self.event_now(at, Event::StreamClosed { stream });
+                        hosts.event_now(env, at, Event::StreamClosed { stream });
                     }
-                    self.clients.shared.recipes.streams.remove(&stream);
+                    self.streams.remove(&stream);
                 }
             }
         }
@@ -88,18 +95,26 @@ impl World {
 
     /// Returns the member to which a stream is connected.
     fn member_of(&self, stream: StreamId) -> Option<usize> {
-        let open = self.clients.shared.recipes.streams.get(&stream)?;
+        let open = self.streams.get(&stream)?;
         open.member.filter(|_| open.lost_at.is_none())
     }
 
-    fn open_recipe_stream(&mut self, stream: StreamId, create: Create, at: usize) {
-        let is_there = self.members[at].serving;
-        let delay = self.network.client_delay();
-        let Some(open) = self.clients.shared.recipes.streams.get_mut(&stream) else {
+    fn open_recipe_stream(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        stream: StreamId,
+        create: Create,
+        at: usize,
+    ) {
+        let is_there = hosts[at].serving;
+        let delay = network.client_delay();
+        let Some(open) = self.streams.get_mut(&stream) else {
             return;
         };
         if !is_there {
-            open.lost_at = Some(self.now + delay);
+            open.lost_at = Some(env.now() + delay);
             return;
         }
         open.member = Some(at);
@@ -109,8 +124,9 @@ impl World {
             require_leader: true,
             ..Credentials::default()
         };
-        self.counters.hit("recipe: watch opened");
-        self.event_now(
+        env.counters.hit("recipe: watch opened");
+        hosts.event_now(
+            env,
             at,
             Event::StreamOpened {
                 stream,
@@ -120,30 +136,42 @@ impl World {
         let union = rpc::watch_request::RequestUnion::CreateRequest(create);
         let request_union = Some(union);
         let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
-        self.event_now(at, Event::StreamItem { stream, item });
+        hosts.event_now(env, at, Event::StreamItem { stream, item });
     }
 
     /// Queues an item that a member sends on a stream of a recipe.
-    pub fn on_recipe_stream(&mut self, stream: StreamId, item: StreamItem) {
-        let streams = &mut self.clients.shared.recipes.streams;
+    pub fn on_recipe_stream(
+        &mut self,
+        env: &Environment,
+        network: &mut Network,
+        stream: StreamId,
+        item: StreamItem,
+    ) {
+        let streams = &mut self.streams;
         if let Some(open) = streams.get_mut(&stream) {
-            let arrival = self.now + self.network.client_delay();
+            let arrival = env.now() + network.client_delay();
             let last = open.items.back().map_or(0, |(arrival, _)| *arrival);
             open.items.push_back((arrival.max(last), item));
         }
     }
 
     /// Marks the streams of a stopped member as lost.
-    pub fn drop_recipe_streams(&mut self, at: usize) {
-        let streams = self.clients.shared.recipes.streams.values_mut();
+    pub fn drop_recipe_streams(
+        &mut self,
+        env: &Environment,
+        hosts: &Hosts,
+        network: &mut Network,
+        at: usize,
+    ) {
+        let streams = self.streams.values_mut();
         for open in streams.filter(|open| open.member == Some(at) && open.lost_at.is_none()) {
             // Draw a random delay only for existing streams, so that runs without recipes are
             // unchanged.
-            let delay = match self.members[at].powered {
-                true => self.network.client_delay(),
+            let delay = match hosts[at].powered {
+                true => network.client_delay(),
                 false => UNNOTICED,
             };
-            open.lost_at = Some(self.now + delay);
+            open.lost_at = Some(env.now() + delay);
         }
     }
 }

@@ -15,7 +15,7 @@ use std::{
 use fated_core::kernel::Request;
 
 use super::facts::{Facts, Told};
-use crate::world::client::Outcome;
+use crate::world::operation::Outcome;
 
 /// Interval at which a future that waits for a watch is polled, in nanoseconds.
 const LOOK: u64 = 20_000_000;

@@ -15,7 +15,11 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb as rpc;
 
-use crate::{device::store::Store, observe::Violation, world::World};
+use crate::{
+    device::store::Store,
+    observe::Violation,
+    world::{client::Clients, env::Environment, hosts::Hosts},
+};
 
 const OLDER: &str = "no member answers from a state older than its joining";
 const PAUSE: u64 = 20_000_000;
@@ -25,7 +29,7 @@ const PROBES: u64 = 2;
 
 /// Running members that have never served.
 #[derive(Default, Debug)]
-pub(super) struct Newcomers {
+pub struct Newcomers {
     members: BTreeMap<usize, Newcomer>,
 }
 
@@ -41,8 +45,15 @@ struct Newcomer {
 
 impl Newcomers {
     /// Checks responses and sends the next request. Called after each turn of a member.
-    pub(super) fn on_turn(&mut self, world: &mut World, at: usize, node: &Node<Store>) {
-        let boot = world.members[at].boot;
+    pub fn poll_member(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        clients: &Clients,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        let boot = hosts[at].boot;
         if self
             .members
             .get(&at)
@@ -52,30 +63,31 @@ impl Newcomers {
         }
         let newcomer = match self.members.entry(at) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(_) if world.members[at].serving || has_served(node) => return,
+            Entry::Vacant(_) if hosts[at].serving || has_served(node) => return,
             Entry::Vacant(place) => {
-                let shown = world.members.iter().map(|member| member.view.revision);
+                let shown = hosts.iter().map(|member| member.view.revision);
                 place.insert(Newcomer {
                     boot,
                     revision: shown.max().unwrap_or(0),
-                    ask_at: world.now,
+                    ask_at: env.now(),
                     asked: 0,
                     open: Vec::new(),
                 })
             }
         };
-        let answers = &mut world.nemesis.answers;
         let mut told = Vec::new();
-        newcomer.open.retain(|call| match answers.remove(call) {
-            Some(answer) => {
-                told.push(answer);
-                false
-            }
-            None => true,
-        });
+        newcomer
+            .open
+            .retain(|call| match hosts.take_response(*call) {
+                Some(answer) => {
+                    told.push(answer);
+                    false
+                }
+                None => true,
+            });
         let revision = newcomer.revision;
         for answer in told {
-            world.counters.hit(match answer {
+            env.counters.hit(match answer {
                 Ok(_) => "newcomer: asked before it served, answered when it did",
                 Err(_) => "newcomer: asked before it served, answered with an error",
             });
@@ -84,22 +96,22 @@ impl Newcomers {
                     "m{at} shows revision {shown}, but the others were at {revision} when its run \
                      {boot} began: {answer:?}"
                 );
-                return world.fail(Violation::new(OLDER, message));
+                return env.fail(Violation::new(OLDER, message));
             }
         }
-        if world.members[at].serving {
+        if hosts[at].serving {
             if newcomer.open.is_empty() {
                 self.members.remove(&at);
             }
-        } else if world.now >= newcomer.ask_at && newcomer.open.len() < 8 {
-            newcomer.ask_at = world.now + PAUSE;
+        } else if env.now() >= newcomer.ask_at && newcomer.open.len() < 8 {
+            newcomer.ask_at = env.now() + PAUSE;
             newcomer.asked += 1;
             // With auth enabled, these calls carry the member's own identity, whose health probes
             // are answered before the member serves.
-            let is_member = world.clients.own_credentials().identity == Identity::Member;
+            let is_member = clients.own_credentials().identity == Identity::Member;
             let first = if is_member { PROBES } else { 0 };
             let request = request(first + newcomer.asked % (KINDS - first));
-            newcomer.open.push(world.own_call(at, request));
+            newcomer.open.push(hosts.own_call(env, at, request));
         }
     }
 }

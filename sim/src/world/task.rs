@@ -10,28 +10,15 @@ use std::{
 use fated_core::{
     host::port::Host,
     kernel::{Effect, Event, Instant, WallTime},
-    node::Node,
     reactor,
 };
 
-mod newcomers;
-mod sessions;
-
-use self::{newcomers::Newcomers, sessions::Sessions};
-use crate::{device::store::Store, world::World};
+use crate::world::World;
 
 /// Shared handle to the world. Only one task runs at a time, so the lock is never contended.
 #[derive(Clone)]
 pub struct Shared {
     world: Arc<Mutex<World>>,
-    guests: Arc<Mutex<AdditionalClients>>,
-}
-
-/// Clients in addition to those of the plan. Their responses are checked immediately.
-#[derive(Default)]
-struct AdditionalClients {
-    sessions: Sessions,
-    newcomers: Newcomers,
 }
 
 impl Shared {
@@ -39,7 +26,6 @@ impl Shared {
     pub fn new(world: World) -> Self {
         Self {
             world: Arc::new(Mutex::new(world)),
-            guests: Arc::default(),
         }
     }
 
@@ -49,19 +35,6 @@ impl Shared {
         self.world
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-
-    /// Checks a member after its turn and runs the additional clients.
-    fn after_turn(&self, at: usize, node: &Node<Store>) {
-        let mut world = self.world();
-        world.observe(at, node);
-        if world.members[at].restored.is_some() {
-            return;
-        }
-        let guests = self.guests.lock();
-        let mut guests = guests.unwrap_or_else(std::sync::PoisonError::into_inner);
-        guests.sessions.on_turn(&mut world, at, node);
-        guests.newcomers.on_turn(&mut world, at, node);
     }
 }
 
@@ -74,19 +47,25 @@ struct SimHost {
 impl Host for SimHost {
     fn now(&self) -> Instant {
         let world = self.shared.world();
-        world.members[self.at].clock.now(world.now)
+        world.hosts[self.at].clock.now(world.env.now())
     }
 
     fn wall(&self) -> WallTime {
         let world = self.shared.world();
-        world.members[self.at].clock.wall(world.now)
+        world.hosts[self.at].clock.wall(world.env.now())
     }
 
     async fn wait(&mut self, until: Option<Instant>, events: &mut Vec<Event>) {
-        self.shared.world().begin_wait(self.at, until);
+        {
+            let world = &mut *self.shared.world();
+            world.hosts.begin_wait(&mut world.env, self.at, until);
+        }
         poll_fn(|cx| {
-            let mut world = self.shared.world();
-            if world.take_turn(self.at, cx.waker(), events) {
+            let world = &mut *self.shared.world();
+            if world
+                .hosts
+                .take_turn(&mut world.env, self.at, cx.waker(), events)
+            {
                 Poll::Ready(())
             } else {
                 Poll::Pending
@@ -101,12 +80,12 @@ impl Host for SimHost {
 }
 
 /// Runs a member from boot to halt. A kill may abort it at any await point.
-pub async fn live(shared: Shared, at: usize) {
+pub async fn run_member(shared: Shared, at: usize) {
     let booted = shared.world().boot_node(at);
     let mut node = match booted {
         Ok(Some(node)) => node,
         // The member crashed while it started.
-        Ok(None) => return shared.world().end_turn(),
+        Ok(None) => return shared.world().hosts.end_turn(),
         Err(fault) => return shared.world().on_halt(at, &fault),
     };
     let mut host = SimHost {
@@ -119,7 +98,7 @@ pub async fn live(shared: Shared, at: usize) {
         if let Some(fault) = reactor::turn(&mut node, &mut host, &mut events, &mut effects) {
             return shared.world().on_halt(at, &fault);
         }
-        shared.after_turn(at, &node);
+        shared.world().observe(at, &node);
         host.wait(node.deadline(), &mut events).await;
     }
 }

@@ -7,7 +7,11 @@ use std::{collections::BTreeMap, time::Duration};
 use fated_core::kernel::{Instant, LinkId};
 use fated_proxy::{Gateway, GatewayEffect, GatewayEvent, Target};
 
-use crate::{observe::Violation, plan::Plan, world::World};
+use crate::{
+    observe::Violation,
+    plan::Plan,
+    world::{env::Environment, hosts::Hosts},
+};
 
 /// Time for which the gateway avoids a member after a failed connection.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -45,50 +49,61 @@ impl Gateways {
             serving: BTreeMap::new(),
         }
     }
-}
 
-impl World {
     /// Returns the member to which a client connects, through the gateway if the client uses it.
-    pub fn reached(&mut self, client: usize, direct: usize, has_failed: bool) -> usize {
-        let behind = client < 64 && self.gateways.clients >> client & 1 == 1;
-        if !behind || self.gateways.gateway.is_none() {
+    pub fn reached(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        client: usize,
+        direct: usize,
+        has_failed: bool,
+    ) -> usize {
+        let behind = client < 64 && self.clients >> client & 1 == 1;
+        if !behind || self.gateway.is_none() {
             return direct;
         }
-        self.update_serving_members();
-        let standing = self.gateways.connections.get(&client).copied();
-        if let Some(at) = standing.filter(|at| self.members[*at].serving && !has_failed) {
+        self.update_serving_members(env, hosts);
+        let standing = self.connections.get(&client).copied();
+        if let Some(at) = standing.filter(|at| hosts[*at].serving && !has_failed) {
             return at;
         }
         // Let the gateway process expired timers before the new connection.
-        self.step_gateway(Vec::new());
-        self.gateways.last = self.gateways.last.next();
-        let connection = self.gateways.last;
-        let Some(at) = self.step_gateway(vec![GatewayEvent::Accepted { connection }]) else {
-            self.check_gateway_finds_members();
+        self.step_gateway(env, hosts, Vec::new());
+        self.last = self.last.next();
+        let connection = self.last;
+        let Some(at) = self.step_gateway(env, hosts, vec![GatewayEvent::Accepted { connection }])
+        else {
+            self.check_gateway_finds_members(env);
             return direct;
         };
-        self.counters.hit("gateway: client connected");
-        self.gateways.connections.insert(client, at);
+        env.counters.hit("gateway: client connected");
+        self.connections.insert(client, at);
         at
     }
 
     /// Executes effects of the gateway until none are left. Returns the member that it connected
     /// to.
-    fn step_gateway(&mut self, mut events: Vec<GatewayEvent>) -> Option<usize> {
-        let now = Instant::from_nanos(self.now);
+    fn step_gateway(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        mut events: Vec<GatewayEvent>,
+    ) -> Option<usize> {
+        let now = Instant::from_nanos(env.now());
         loop {
             let mut effects = Vec::new();
-            let gateway = self.gateways.gateway.as_mut()?;
+            let gateway = self.gateway.as_mut()?;
             gateway.step(now, &mut events, &mut effects);
             let mut connected = None;
             for effect in effects {
                 match effect {
                     GatewayEffect::Connect { connection, target } => {
-                        if self.members[target].serving {
+                        if hosts[target].serving {
                             connected = Some(target);
                             continue;
                         }
-                        self.counters.hit("gateway: went past a dead member");
+                        env.counters.hit("gateway: went past a dead member");
                         let reason = "nobody there".to_owned();
                         events.push(GatewayEvent::Failed {
                             connection,
@@ -97,7 +112,7 @@ impl World {
                         });
                     }
                     GatewayEffect::Probe { target } => {
-                        let there = self.members[target].serving;
+                        let there = hosts[target].serving;
                         let outcome = there.then_some(()).ok_or("nobody there".to_owned());
                         events.push(GatewayEvent::Probed { target, outcome });
                     }
@@ -111,24 +126,24 @@ impl World {
         }
     }
 
-    fn update_serving_members(&mut self) {
-        for (at, member) in self.members.iter().enumerate() {
-            let known = self.gateways.serving.get(&at).map(|(boot, _)| *boot);
+    fn update_serving_members(&mut self, env: &Environment, hosts: &Hosts) {
+        for (at, member) in hosts.iter().enumerate() {
+            let known = self.serving.get(&at).map(|(boot, _)| *boot);
             if !member.serving {
-                self.gateways.serving.remove(&at);
+                self.serving.remove(&at);
             } else if known != Some(member.boot) {
-                self.gateways.serving.insert(at, (member.boot, self.now));
+                self.serving.insert(at, (member.boot, env.now()));
             }
         }
     }
 
-    fn check_gateway_finds_members(&mut self) {
-        let now = self.now;
-        let mut serving = self.gateways.serving.iter();
+    fn check_gateway_finds_members(&self, env: &mut Environment) {
+        let now = env.now();
+        let mut serving = self.serving.iter();
         let missed = serving.find(|(_, (_, since))| now - since > GATEWAY_DETECTION_NANOS_MAX);
         if let Some((at, (_, since))) = missed {
             let message = format!("m{at} has served since {since}, and a client is refused");
-            self.fail(Violation::new(FINDS, message));
+            env.fail(Violation::new(FINDS, message));
         }
     }
 }

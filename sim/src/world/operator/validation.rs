@@ -7,19 +7,32 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb as rpc;
 
-use super::{Goal, url_of};
-use crate::{observe::Violation, plan::membership::WrongChange, world::World};
+use super::{Goal, Operator};
+use crate::{
+    observe::Violation,
+    plan::membership::WrongChange,
+    world::{
+        env::Environment,
+        hosts::{Hosts, member::url_of},
+    },
+};
 
 const REFUSED: &str = "a change of the members that cannot be is refused";
 const LET_IN: &str = "a change of the members that can be is not refused for its content";
 
-impl World {
+impl Operator {
     /// Sends an invalid membership change, if the current membership is certain.
-    pub(super) fn send_invalid_change(&mut self, what: WrongChange, nth: usize) {
-        if self.is_unsure() {
+    pub(super) fn send_invalid_change(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        what: WrongChange,
+        nth: usize,
+    ) {
+        if self.is_unsure(hosts) {
             return;
         }
-        let cluster = self.observer.roster.cluster();
+        let cluster = hosts.observer().roster.cluster();
         let learns = |learner| move |listed: &&Member| listed.learner == learner;
         let learner = cluster.members().find(learns(true)).cloned();
         let voter = cluster.members().find(learns(false)).cloned();
@@ -47,59 +60,51 @@ impl World {
             }
             (WrongChange::TakenUrl | WrongChange::LastVoter | WrongChange::Voter, _, _) => return,
         };
-        let serving: Vec<usize> = (0..self.members.len())
-            .filter(|at| self.members[*at].serving && self.members[*at].paused == 0)
+        let serving: Vec<usize> = (0..hosts.len())
+            .filter(|at| hosts[*at].serving && hosts[*at].paused == 0)
             .collect();
         if serving.is_empty() {
             return;
         }
-        let call = self.own_call(serving[nth % serving.len()], request);
-        self.operator.wrong.push((call, taken, what));
+        let call = hosts.own_call(env, serving[nth % serving.len()], request);
+        self.wrong.push((call, taken, what));
     }
 
     /// Evaluates the responses to invalid changes.
-    pub(super) fn check_wrong(&mut self) {
-        for (call, taken, what) in std::mem::take(&mut self.operator.wrong) {
-            match self.nemesis.answers.remove(&call) {
-                None => self.operator.wrong.push((call, taken, what)),
-                Some(Ok(_)) if self.has_become_valid(what, taken.as_ref()) => {
-                    self.counters
+    pub(super) fn check_wrong(&mut self, env: &mut Environment, hosts: &mut Hosts) {
+        for (call, taken, what) in std::mem::take(&mut self.wrong) {
+            match hosts.take_response(call) {
+                None => self.wrong.push((call, taken, what)),
+                Some(Ok(_)) if has_become_valid(hosts, what, taken.as_ref()) => {
+                    env.counters
                         .hit("members: impossible change became possible");
                 }
                 Some(Ok(response)) => {
                     let message = format!("{what:?} is answered with {response:?}");
-                    self.fail(Violation::new(REFUSED, message));
+                    env.fail(Violation::new(REFUSED, message));
                 }
-                Some(Err(_)) => self.counters.hit("members: impossible change refused"),
+                Some(Err(_)) => env.counters.hit("members: impossible change refused"),
             }
         }
     }
 
-    /// Returns true if the change has become valid since it was sent. A lagging member processes a
-    /// request only after it has caught up, and another change may have been applied meanwhile.
-    fn has_become_valid(&self, what: WrongChange, taken: Option<&Member>) -> bool {
-        let cluster = self.observer.roster.cluster();
-        match what {
-            WrongChange::TakenUrl => taken.is_some_and(|taken| {
-                let now = cluster.get(taken.id);
-                !now.is_some_and(|now| now.peer_urls.contains(&taken.peer_urls[0]))
-            }),
-            WrongChange::LastVoter => cluster.members().any(|listed| !listed.learner),
-            WrongChange::Voter | WrongChange::Nobody => false,
-        }
-    }
-
     /// Reports a violation if a valid change was rejected because of its content.
-    pub(super) fn check_refused(&mut self, call: CallId, error: ApiError) {
-        let Some((asked, goal, sure, attempt)) = self.operator.asked.take() else {
+    pub(super) fn check_refused(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        call: CallId,
+        error: ApiError,
+    ) {
+        let Some((asked, goal, sure, attempt)) = self.asked.take() else {
             return;
         };
         // A request with unknown outcome may have taken effect.
-        if asked != call || !sure || self.operator.unsure > 0 {
+        if asked != call || !sure || self.unsure > 0 {
             return;
         }
-        let cluster = self.observer.roster.cluster();
-        let network = &self.plan.network;
+        let cluster = hosts.observer().roster.cluster();
+        let network = &env.plan.network;
         let repeats = network.duplicate_ppm > 0 || network.hostile.replayed_ppm > 0;
         let asked_before = attempt > 1 && repeats;
         let wrong = match (&goal, error) {
@@ -110,21 +115,21 @@ impl World {
             // The member was a learner when the request was sent, and no other request could have
             // promoted it, not even a duplicate of an earlier one that was rejected the first time.
             (Goal::Votes { slot }, ApiError::MemberNotLearner) => {
-                !self.members[*slot].joins && !asked_before
+                !hosts[*slot].joins && !asked_before
             }
             (_, _) => false,
         };
         if wrong {
             let message = format!("{goal:?} is refused with {error:?}");
-            self.fail(Violation::new(LET_IN, message));
+            env.fail(Violation::new(LET_IN, message));
         }
     }
 
     /// Checks that the newest member list has no duplicate URLs and not too many learners.
-    pub(super) fn check_member_list(&mut self) {
-        let cluster = self.observer.roster.cluster();
+    pub(super) fn check_member_list(&self, env: &mut Environment, hosts: &Hosts) {
+        let cluster = hosts.observer().roster.cluster();
         let learners = cluster.members().filter(|listed| listed.learner).count();
-        let most = self.plan.membership.learners_max;
+        let most = env.plan.membership.learners_max;
         let mut urls: Vec<&String> = Vec::new();
         let mut twice = None;
         for url in cluster.members().flat_map(|listed| &listed.peer_urls) {
@@ -133,24 +138,38 @@ impl World {
             }
             urls.push(url);
         }
-        let message = match (twice, learners > most && self.operator.unsure == 0) {
+        let message = match (twice, learners > most && self.unsure == 0) {
             (Some(url), _) => format!("two members live at {url}"),
             (None, true) => format!("there are {learners} learners, and {most} may be"),
             (None, false) => return,
         };
-        self.fail(Violation::new(REFUSED, message));
+        env.fail(Violation::new(REFUSED, message));
     }
+}
 
-    /// Checks that promoted learners had most of the log.
-    pub(super) fn check_promotions(&mut self) {
-        let applied = self.observer.committed().get();
-        for id in std::mem::take(&mut self.observer.roster.promoted) {
-            let own = self.observer.durable_of(id).index.get();
-            if own * 100 < applied.saturating_sub(COMMITTED_SINCE) * READY_PERCENT {
-                let message = format!("{id:x?} has {own} entries of {applied}, and votes");
-                let guarantee = "a learner votes only when it has most of the log";
-                self.fail(Violation::new(guarantee, message));
-            }
+/// Returns true if the change has become valid since it was sent. A lagging member processes a
+/// request only after it has caught up, and another change may have been applied meanwhile.
+fn has_become_valid(hosts: &Hosts, what: WrongChange, taken: Option<&Member>) -> bool {
+    let cluster = hosts.observer().roster.cluster();
+    match what {
+        WrongChange::TakenUrl => taken.is_some_and(|taken| {
+            let now = cluster.get(taken.id);
+            !now.is_some_and(|now| now.peer_urls.contains(&taken.peer_urls[0]))
+        }),
+        WrongChange::LastVoter => cluster.members().any(|listed| !listed.learner),
+        WrongChange::Voter | WrongChange::Nobody => false,
+    }
+}
+
+/// Checks that promoted learners had most of the log.
+pub(super) fn check_promotions(env: &mut Environment, hosts: &mut Hosts) {
+    let applied = hosts.observer().committed().get();
+    for id in hosts.take_promotions() {
+        let own = hosts.observer().durable_of(id).index.get();
+        if own * 100 < applied.saturating_sub(COMMITTED_SINCE) * READY_PERCENT {
+            let message = format!("{id:x?} has {own} entries of {applied}, and votes");
+            let guarantee = "a learner votes only when it has most of the log";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use fated_core::{
     backend::Backend,
     kernel::{ApiError, CallId, LogIndex, MemberId, Request, Response},
@@ -11,11 +10,12 @@ use fated_core::{
 };
 use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionResponse};
 
+use super::Clients;
 use crate::{
     device::store::Store,
     observe::Violation,
     plan::overload::OverloadPlan,
-    world::{World, record::ByTheClock, work::V2_PREFIX},
+    world::{env::Environment, hosts::Hosts, record::ByTheClock, work::V2_PREFIX},
 };
 
 const HEADER: &str = "an answer names its member and its term";
@@ -61,15 +61,6 @@ impl Terms {
     }
 }
 
-/// Completely read backup.
-#[derive(Clone, Debug)]
-pub struct Backup {
-    /// Index of the last log entry it contains.
-    pub index: u64,
-    /// Records of the key bucket.
-    pub records: Vec<(Bytes, Bytes)>,
-}
-
 /// Drains the reported items and returns those of member `at`. Items of a member that crashed
 /// within its turn are dropped.
 fn drain_items_of_member<T>(
@@ -80,66 +71,68 @@ fn drain_items_of_member<T>(
     said.filter_map(move |(who, it)| (who == at).then_some(it))
 }
 
-impl World {
+impl Clients {
     /// Checks a response before it is sent to the client.
     pub(super) fn check_answer(
         &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
         at: usize,
         call: CallId,
         result: &Result<Response, ApiError>,
     ) {
         // A rejection because of the general call limit does not concern backups.
         if let Some(Request::SnapshotOpen) = self.asked(call)
-            && !self.arrived_at_read_limit(at, call)
+            && !hosts.arrived_at_read_limit(env, at, call)
         {
-            self.check_backup_refused(at, result);
+            self.check_backup_refused(env, hosts, at, result);
         }
         let Ok(response) = result else { return };
         if let Response::Status(status) = response {
-            self.clients.terms.statuses.push((at, status.clone()));
+            self.terms.statuses.push((at, status.clone()));
         }
         if let Response::LeaseGrant(lease) = response {
-            self.check_ttl(at, call, lease.ttl);
+            self.check_ttl(env, at, call, lease.ttl);
         }
         if let Response::Defragment(_) = response {
-            self.check_defragmented(at, call);
+            self.check_defragmented(env, hosts, at, call);
         }
         if let Some(Request::Compact(compact)) = self.asked(call)
             && compact.physical
         {
             let done = (at, compact.revision);
-            self.clients.terms.physical.push(done);
+            self.terms.physical.push(done);
         }
         if let Some(header) = header(response) {
-            self.check_header(at, header);
+            self.check_header(env, hosts, at, header);
         }
         if let Response::HashKv(hash) = response {
-            self.check_hash(at, hash);
+            self.check_hash(env, hosts, at, hash);
         }
         if let Response::Revision(told) = response {
-            self.check_written(at, told);
+            self.check_written(env, hosts, at, told);
         }
     }
 
     /// Checks that a granted lease has the requested TTL, or the minimum TTL if that is longer.
-    fn check_ttl(&mut self, at: usize, call: CallId, ttl: i64) {
-        let least = self.plan.cluster.lease_ttl_min();
+    fn check_ttl(&self, env: &mut Environment, at: usize, call: CallId, ttl: i64) {
+        let least = env.plan.cluster.lease_ttl_min();
         let Some(Request::LeaseGrant(asked)) = self.asked(call) else {
             return;
         };
         let right = asked.ttl.max(least);
         if ttl != right {
             let message = format!("m{at} grants {ttl} seconds, and {right} is right");
-            self.fail(Violation::new(TTL, message));
+            env.fail(Violation::new(TTL, message));
         }
     }
 
     /// Checks that the file is not much larger than its used data after a defragmentation. A
     /// compaction may free more space before the response.
-    fn check_defragmented(&mut self, at: usize, call: CallId) {
-        let operation = self.clients.open.get(&call);
-        let asked_at = operation.map_or(0, |operation| self.clients.history[*operation].call_at);
-        let member = &self.members[at];
+    fn check_defragmented(&self, env: &mut Environment, hosts: &Hosts, at: usize, call: CallId) {
+        let operation = self.open.get(&call);
+        let asked_at = operation.map_or(0, |operation| self.history[*operation].call_at);
+        let member = &hosts[at];
         let rewritten = member.rewritten.filter(|(when, _)| *when >= asked_at);
         let now = || member.store.size().ok();
         let Some(size) = rewritten.map(|(_, size)| size).or_else(now) else {
@@ -149,29 +142,35 @@ impl World {
         if size.file_bytes > most {
             let message = format!("m{at} has rewritten its store: {size:?}");
             let guarantee = "a defragmentation gives back what is free";
-            self.fail(Violation::new(guarantee, message));
+            env.fail(Violation::new(guarantee, message));
         }
     }
 
     /// Checks that backups are rejected only while others are in progress, which is bounded unless
     /// the disk is stalled.
-    fn check_backup_refused(&mut self, at: usize, result: &Result<Response, ApiError>) {
-        let boot = self.members[at].boot;
-        let refused = &mut self.clients.terms.refused;
-        let mut io_queues = self.members[at].io_queues.values();
-        let is_held = io_queues.any(|queue| queue.is_held(self.now));
+    fn check_backup_refused(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        result: &Result<Response, ApiError>,
+    ) {
+        let boot = hosts[at].boot;
+        let refused = &mut self.terms.refused;
+        let mut io_queues = hosts[at].io_queues.values();
+        let is_held = io_queues.any(|queue| queue.is_held(env.now()));
         if *result != Err(ApiError::TooManyRequests) || is_held {
             refused.remove(&at);
             return;
         }
-        let (incarnation, since, times) = refused.entry(at).or_insert((boot, self.now, 0));
+        let (incarnation, since, times) = refused.entry(at).or_insert((boot, env.now(), 0));
         if *incarnation != boot {
-            (*incarnation, *since, *times) = (boot, self.now, 0);
+            (*incarnation, *since, *times) = (boot, env.now(), 0);
         }
         *times += 1;
-        if self.now > *since + BACKUP_NANOS_MAX && *times > 2 {
+        if env.now() > *since + BACKUP_NANOS_MAX && *times > 2 {
             let message = format!("m{at} takes no backup since {since}");
-            self.fail(Violation::new(
+            env.fail(Violation::new(
                 "a backup is refused only while others are made",
                 message,
             ));
@@ -179,32 +178,44 @@ impl World {
     }
 
     fn asked(&self, call: CallId) -> Option<&Request> {
-        let operation = self.clients.open.get(&call)?;
-        Some(&self.clients.history[*operation].request)
+        let operation = self.open.get(&call)?;
+        Some(&self.history[*operation].request)
     }
 
     /// Checks the header of a response or stream item.
-    pub(crate) fn check_header(&mut self, at: usize, header: &rpc::ResponseHeader) {
-        let id = self.members[at].id;
+    pub fn check_header(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        header: &rpc::ResponseHeader,
+    ) {
+        let id = hosts[at].id;
         let named = (header.cluster_id, MemberId::new(header.member_id));
-        if named != (self.cluster_of(at).get(), id) {
+        if named != (hosts.cluster_of(at).get(), id) {
             let message = format!("{id:x?} answers as {named:x?}");
-            return self.fail(Violation::new(HEADER, message));
+            return env.fail(Violation::new(HEADER, message));
         }
-        self.clients.terms.told.push((at, header.raft_term));
+        self.terms.told.push((at, header.raft_term));
     }
 
     /// Checks after a turn that the reported terms and states match those the member went through.
-    pub(super) fn check_reported_status(&mut self, at: usize, node: &Node<Store>) {
+    pub(super) fn check_reported_status(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        node: &Node<Store>,
+    ) {
         let term = node.raft().term().get();
         let now = Before {
-            boot: self.members[at].boot,
+            boot: hosts[at].boot,
             term,
             leader: node.raft().leader(),
             applied: node.machine().applied_index().get(),
             is_learner: node.raft().is_learner(),
         };
-        let terms = &mut self.clients.terms;
+        let terms = &mut self.terms;
         let before = terms.before.insert(at, now);
         let before = before.filter(|before| before.boot == now.boot);
         let before = before.unwrap_or(Before {
@@ -217,42 +228,48 @@ impl World {
         let mut physical = drain_items_of_member(at, &mut terms.physical);
         if let Some(status) = statuses.find(|it| !is_true(it, before, now)) {
             let message = format!("m{at} went from {before:?} to {now:?} and says {status:?}");
-            self.fail(Violation::new("a status tells the truth", message));
+            env.fail(Violation::new("a status tells the truth", message));
         }
-        self.check_leader(at, before, now);
+        self.check_leader(env, hosts, at, before, now);
         let finished = node.machine().store().compaction_finished();
         if let Some(revision) = physical.find(|revision| *revision > finished) {
             let message =
                 format!("m{at} is done with {revision}, and has removed up to {finished}");
             let guarantee = "a compaction that is to be physical is done when it is answered";
-            self.fail(Violation::new(guarantee, message));
+            env.fail(Violation::new(guarantee, message));
         }
         if let Some(told) = told.find(|told| !(least..=term).contains(told)) {
             let message = format!("m{at} answers in term {told}, and went from {least} to {term}");
-            self.fail(Violation::new(HEADER, message));
+            env.fail(Violation::new(HEADER, message));
         }
     }
 
     /// Compares the store of a member with the committed log after a turn.
-    pub(super) fn check_state(&mut self, at: usize, node: &Node<Store>) {
-        let boot = self.members[at].boot;
-        if !self.clients.replica.is_due(boot, node) {
+    pub(super) fn check_state(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        let boot = hosts[at].boot;
+        if !self.replica.is_due(boot, node) {
             return;
         }
-        self.clients.replica.advance(&self.observer.log);
-        self.counters.hit("check: a store compared with the log");
-        if let Err(violation) = self.clients.replica.compare(node) {
-            self.fail(violation);
+        self.replica.advance(&hosts.observer().log);
+        env.counters.hit("check: a store compared with the log");
+        if let Err(violation) = self.replica.compare(node) {
+            env.fail(violation);
         }
-        for compaction in self.clients.replica.take_automatic_compactions() {
-            self.check_retained_history(compaction);
+        for compaction in self.replica.take_automatic_compactions() {
+            self.check_retained_history(env, compaction);
         }
     }
 
     /// Checks that automatic compaction keeps the configured amount of history.
-    fn check_retained_history(&mut self, compaction: ByTheClock) {
-        let plan = &self.plan.cluster.maintenance;
-        let shared = &self.clients.shared;
+    fn check_retained_history(&self, env: &mut Environment, compaction: ByTheClock) {
+        let plan = &env.plan.cluster.maintenance;
+        let shared = &self.shared;
         let ByTheClock {
             time,
             revision,
@@ -263,13 +280,13 @@ impl World {
             let kept = plan.keep_ms * (1_000_000 - shared.drift_ppm.min(1_000_000));
             let jumps: u64 = shared.jumps.iter().map(|(_, by)| *by).sum();
             let kept = kept.saturating_sub(jumps);
-            self.clients.replica.revision_at(time.saturating_sub(kept))
+            self.replica.revision_at(time.saturating_sub(kept))
         } else {
             revision - plan.keep_revisions
         };
         if compacted > newest {
             let message = format!("{compaction:?} goes beyond {newest}, of {plan:?}");
-            self.fail(Violation::new(
+            env.fail(Violation::new(
                 "history is kept as long as it was asked for",
                 message,
             ));
@@ -277,89 +294,113 @@ impl World {
     }
 
     /// Compares the v2 tree computed from the log with the responses of the clients.
-    pub(crate) fn check_trees(&mut self) {
-        if !self.clients.shared.has_trees() || self.plan.membership.force_new_cluster.is_some() {
+    pub fn check_trees(&mut self, env: &mut Environment, hosts: &Hosts) {
+        if !self.shared.has_trees() || env.plan.membership.force_new_cluster.is_some() {
             return;
         }
-        self.clients.replica.advance(&self.observer.log);
-        let changes = self.clients.replica.changes_below(V2_PREFIX);
-        self.counters
+        self.replica.advance(&hosts.observer().log);
+        let changes = self.replica.changes_below(V2_PREFIX);
+        env.counters
             .add("check: v2 transactions replayed", changes.len() as u64);
-        self.clients.shared.check_trees(&changes);
+        self.shared.check_trees(&changes);
     }
 
     /// Returns the members with a NOSPACE alarm, according to the log.
-    pub(crate) fn members_without_space(&mut self) -> Vec<u64> {
-        self.clients.replica.advance(&self.observer.log);
-        self.clients.replica.members_without_space()
+    pub fn members_without_space(&mut self, hosts: &Hosts) -> Vec<u64> {
+        self.replica.advance(&hosts.observer().log);
+        self.replica.members_without_space()
     }
 
     /// Checks that, without faults, leadership changes only by requested transfers after the first
     /// election.
-    fn check_leader(&mut self, at: usize, before: Before, now: Before) {
-        let own = Some(self.members[at].id);
-        if self.plan.overload.movers == 0 || now.leader != own || before.leader == own {
+    fn check_leader(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        before: Before,
+        now: Before,
+    ) {
+        let own = Some(hosts[at].id);
+        if env.plan.overload.movers == 0 || now.leader != own || before.leader == own {
             return;
         }
-        let first = !std::mem::replace(&mut self.clients.terms.led, true);
-        if !first && !self.nemesis.over && !self.clients.shared.transferees.contains(&at) {
+        let first = !std::mem::replace(&mut self.terms.led, true);
+        if !first && !env.faults_ended() && !self.shared.transferees.contains(&at) {
             let message = format!("m{at} leads in term {}, and nobody wanted that", now.term);
             let guarantee = "a healthy cluster is led by who is asked to lead";
-            self.fail(Violation::new(guarantee, message));
+            env.fail(Violation::new(guarantee, message));
         }
     }
 
-    fn check_written(&mut self, at: usize, told: &RevisionResponse) {
-        self.clients.replica.advance(&self.observer.log);
+    fn check_written(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        told: &RevisionResponse,
+    ) {
+        self.replica.advance(&hosts.observer().log);
         if told.writer.is_some() {
-            self.counters.hit("check: who wrote a revision");
+            env.counters.hit("check: who wrote a revision");
         }
-        if let Some(fault) = self.clients.replica.fault_of(told) {
+        if let Some(fault) = self.replica.fault_of(told) {
             let message = format!("m{at} says of revision {}: {fault}", told.revision);
-            self.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
+            env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
         }
     }
 
-    fn check_hash(&mut self, at: usize, hash: &rpc::HashKvResponse) {
+    fn check_hash(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        hash: &rpc::HashKvResponse,
+    ) {
         let (revision, compacted) = (hash.hash_revision, hash.compact_revision);
-        self.clients.replica.advance(&self.observer.log);
-        let Some(right) = self.clients.replica.hash(revision, compacted) else {
+        self.replica.advance(&hosts.observer().log);
+        let Some(right) = self.replica.hash(revision, compacted) else {
             return;
         };
-        self.counters.hit("check: hash worked out from the log");
+        env.counters.hit("check: hash worked out from the log");
         if right != hash.hash {
             let message = format!(
                 "m{at} says {:08x} up to {revision}, compacted at {compacted}, and {right:08x} is \
                  right",
                 hash.hash
             );
-            self.fail(Violation::new(HASH, message));
+            env.fail(Violation::new(HASH, message));
         }
     }
 
     /// Compares completely read backups with the log.
-    pub(super) fn check_backups(&mut self) {
-        for backup in std::mem::take(&mut self.clients.shared.backups) {
-            self.clients.replica.advance(&self.observer.log);
-            match self.clients.replica.check_backup(&backup) {
-                Ok(true) => self.counters.hit("check: backup compared with the log"),
+    pub(super) fn check_backups(&mut self, env: &mut Environment, hosts: &Hosts) {
+        for backup in std::mem::take(&mut self.shared.backups) {
+            self.replica.advance(&hosts.observer().log);
+            match self.replica.check_backup(&backup) {
+                Ok(true) => env.counters.hit("check: backup compared with the log"),
                 Ok(false) => {}
-                Err(message) => self.fail(Violation::new(BACKUP, message)),
+                Err(message) => env.fail(Violation::new(BACKUP, message)),
             }
         }
     }
 
     /// Checks that requests fail or time out only if faults explain it.
-    pub(super) fn check_failure_is_explained(&mut self, call: CallId, what: &str) {
+    pub(super) fn check_failure_is_explained(
+        &self,
+        env: &mut Environment,
+        call: CallId,
+        what: &str,
+    ) {
         // During a transfer the leader accepts no proposals, and forwarded ones are lost. With such
         // transfers, only the transfer requests themselves must succeed.
         let moves = matches!(self.asked(call), Some(Request::MoveLeader(_)));
         // With low call limits members fall behind, and after a snapshot the outcome of a proposal
         // is unknown.
-        let roomy = self.plan.overload.calls_max == OverloadPlan::default().calls_max;
-        let calm = self.plan.overload.calm && roomy;
-        let healthy = calm || (moves && self.plan.overload.movers > 0);
-        if !healthy || self.nemesis.over {
+        let roomy = env.plan.overload.calls_max == OverloadPlan::default().calls_max;
+        let calm = env.plan.overload.calm && roomy;
+        let healthy = calm || (moves && env.plan.overload.movers > 0);
+        if !healthy || env.faults_ended() {
             return;
         }
         // A later transfer may abort an earlier one, which then returns an error.
@@ -370,11 +411,11 @@ impl World {
         if matches!(self.asked(call), Some(Request::Compact(compact)) if compact.physical) {
             return;
         }
-        if let Some(operation) = self.clients.open.get(&call) {
-            let operation = &self.clients.history[*operation];
+        if let Some(operation) = self.open.get(&call) {
+            let operation = &self.history[*operation];
             let message = format!("m{} and {:?}: {what}", operation.member, operation.request);
             let message = message.chars().take(400).collect::<String>();
-            self.fail(Violation::new(HEALTHY_CLUSTER_RESPONDS, message));
+            env.fail(Violation::new(HEALTHY_CLUSTER_RESPONDS, message));
         }
     }
 }

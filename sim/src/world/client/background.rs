@@ -10,7 +10,10 @@ use fated_core::{kernel::LogIndex, node::Node};
 use crate::{
     device::store::Store,
     observe::Violation,
-    world::{Member, World},
+    world::{
+        env::Environment,
+        hosts::{Hosts, member::Member},
+    },
 };
 
 const GUARANTEE: &str = "store and log keep up with what is applied";
@@ -42,26 +45,32 @@ struct Left {
     long_since: Option<u64>,
 }
 
-impl World {
+impl PendingBackgroundWork {
     /// Checks the background work of a member after its turn.
-    pub(super) fn check_bounded(&mut self, at: usize, node: &Node<Store>) {
-        let (now, boot) = (self.now, self.members[at].boot);
-        let undone = self.clients.undone.0.entry(at).or_default();
+    pub(super) fn check_bounded(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        let (now, boot) = (env.now(), hosts[at].boot);
+        let undone = self.0.entry(at).or_default();
         if undone.boot == boot && now < undone.seen_at + PAUSE {
             return;
         }
-        let works = works(&self.members[at], now);
+        let works = is_unimpaired(&hosts[at], now);
         let Ok(stored) = node.machine().view().consistent_durable() else {
             return;
         };
         let stored = stored.index;
         let applied = node.machine().applied_index();
         let first = node.raft().first().index;
-        let cluster = &self.plan.cluster;
+        let cluster = &env.plan.cluster;
         let most = cluster.snapshot_count + cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX;
         let is_long = stored > first && first.distance_to(stored) > most;
-        let is_long = is_long || self.holds_old_segments(at, node);
-        let undone = self.clients.undone.0.entry(at).or_default();
+        let is_long = is_long || holds_old_segments(env, hosts, at, node);
+        let undone = self.0.entry(at).or_default();
         let stood_still = now > undone.seen_at + PAUSED_AFTER_NANOS;
         undone.seen_at = now;
         if undone.boot != boot
@@ -88,31 +97,29 @@ impl World {
         } else {
             return;
         };
-        self.fail(Violation::new(GUARANTEE, message));
+        env.fail(Violation::new(GUARANTEE, message));
     }
 }
 
-impl World {
-    /// Returns true if a log has several times the size that its entries need. The estimate allows
-    /// for sector padding and for writes without entries.
-    fn holds_old_segments(&self, at: usize, node: &Node<Store>) -> bool {
-        let segment = self.plan.cluster.segment_bytes;
-        let files = self.members[at].disk.names().len() as u64;
-        if files <= FILES_MIN {
-            return false;
-        }
-        let raft = node.raft();
-        let (first, last) = (raft.first().index, raft.last().index);
-        let entries = match first < last {
-            true => raft.entries(first.next(), last, usize::MAX),
-            false => Vec::new(),
-        };
-        let bytes = entries.iter().map(|entry| entry.data.len() as u64 + 2_000);
-        files > FILES_MIN + 4 * bytes.sum::<u64>().div_ceil(segment)
+/// Returns true if a log has several times the size that its entries need. The estimate allows
+/// for sector padding and for writes without entries.
+fn holds_old_segments(env: &Environment, hosts: &Hosts, at: usize, node: &Node<Store>) -> bool {
+    let segment = env.plan.cluster.segment_bytes;
+    let files = hosts[at].disk.names().len() as u64;
+    if files <= FILES_MIN {
+        return false;
     }
+    let raft = node.raft();
+    let (first, last) = (raft.first().index, raft.last().index);
+    let entries = match first < last {
+        true => raft.entries(first.next(), last, usize::MAX),
+        false => Vec::new(),
+    };
+    let bytes = entries.iter().map(|entry| entry.data.len() as u64 + 2_000);
+    files > FILES_MIN + 4 * bytes.sum::<u64>().div_ceil(segment)
 }
 
-fn works(member: &Member, now: u64) -> bool {
+fn is_unimpaired(member: &Member, now: u64) -> bool {
     let mut io_queues = member.io_queues.values();
     member.slow_times == 1
         && member.paused == 0

@@ -2,10 +2,11 @@
 
 use fated_core::kernel::effect::LogLine;
 
+use super::Hosts;
 use crate::{
     observe::Violation,
     plan::faults::{Fault, FaultKind},
-    world::World,
+    world::env::Environment,
 };
 
 /// Prefix of the log message that reports a clock difference.
@@ -14,14 +15,14 @@ const REPORT: &str = "prober found high clock drift";
 /// above one second, which may shrink slightly before the check because clock rates differ.
 const CLOCK_DIFFERENCE_NANOS_MIN: u64 = 950_000_000;
 
-impl World {
+impl Hosts {
     /// Checks that a reported peer clock really differs from the member's own, regardless of
     /// network latency.
-    pub fn check_clock_report(&mut self, at: usize, line: &LogLine) {
+    pub fn check_clock_report(&self, env: &mut Environment, at: usize, line: &LogLine) {
         if !line.message.starts_with(REPORT) {
             return;
         }
-        self.counters.hit("clock: difference reported");
+        env.counters.hit("clock: difference reported");
         let jumps = |fault: &Fault| {
             let kind = &fault.kind;
             matches!(
@@ -33,14 +34,14 @@ impl World {
         let peer = fields.find(|(name, _)| *name == "remote-peer-id");
         let peer = peer.and_then(|(_, id)| u64::from_str_radix(id, 16).ok());
         let peer = (self.members.iter()).position(|member| Some(member.id.get()) == peer);
-        let Some(peer) = peer.filter(|_| !self.plan.faults.iter().any(jumps)) else {
+        let Some(peer) = peer.filter(|_| !env.plan.faults.iter().any(jumps)) else {
             return;
         };
-        let wall = |at: usize| self.members[at].clock.wall(self.now).as_nanos();
+        let wall = |at: usize| self.members[at].clock.wall(env.now()).as_nanos();
         let differ = wall(at).abs_diff(wall(peer));
         if differ < CLOCK_DIFFERENCE_NANOS_MIN {
             let message = format!("m{at} reports m{peer}, whose clock differs by {differ} ns");
-            self.fail(Violation::new(
+            env.fail(Violation::new(
                 "only clocks that differ are reported",
                 message,
             ));

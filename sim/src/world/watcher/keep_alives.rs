@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use fated_core::kernel::{Event, StreamId, StreamItem};
 
-use crate::{observe::Violation, world::World};
+use crate::{
+    observe::Violation,
+    world::{env::Environment, hosts::Hosts},
+};
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.
 const FIRST: u64 = 1 << 30;
@@ -26,43 +29,59 @@ struct KeepAliveStream {
     overdue: u32,
 }
 
-impl World {
+impl KeepAliveStreams {
     /// Opens a keep-alive stream for a watcher that requires a leader.
-    pub fn open_keep_alives(&mut self, watched: StreamId, member: usize) {
+    pub fn open_keep_alives(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        watched: StreamId,
+        member: usize,
+    ) {
         let stream = StreamId::new(FIRST + watched.get());
         let opened = KeepAliveStream {
             member,
-            boot: self.members[member].boot,
+            boot: hosts[member].boot,
             overdue: 0,
         };
-        self.watchers.keep_alives.0.insert(stream, opened);
-        self.event_now(member, Event::LeaderRequired { stream });
+        self.0.insert(stream, opened);
+        hosts.event_now(env, member, Event::LeaderRequired { stream });
     }
 
     /// Closes the keep-alive stream of a watcher.
-    pub fn close_keep_alives(&mut self, watched: StreamId) {
+    pub fn close_keep_alives(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        watched: StreamId,
+    ) {
         let stream = StreamId::new(FIRST + watched.get());
-        if let Some(closed) = self.watchers.keep_alives.0.remove(&stream) {
-            self.event_now(closed.member, Event::StreamClosed { stream });
+        if let Some(closed) = self.0.remove(&stream) {
+            hosts.event_now(env, closed.member, Event::StreamClosed { stream });
         }
     }
 
     /// Returns true if the item belongs to a keep-alive stream. Removes the stream if the item ends
     /// it.
-    pub fn ends_keep_alives(&mut self, stream: StreamId, item: &StreamItem) -> bool {
+    pub fn ends_keep_alives(
+        &mut self,
+        env: &mut Environment,
+        stream: StreamId,
+        item: &StreamItem,
+    ) -> bool {
         let is_one = (FIRST..2 * FIRST).contains(&stream.get());
         if is_one && matches!(item, StreamItem::End(_)) {
-            self.counters.hit("watch: stream of keep-alives ended");
-            self.watchers.keep_alives.0.remove(&stream);
+            env.counters.hit("watch: stream of keep-alives ended");
+            self.0.remove(&stream);
         }
         is_one
     }
 
     /// Checks that a member without a leader has ended its keep-alive streams. Called after each
     /// turn past the time limit.
-    pub fn check_keep_alives(&mut self, at: usize) {
-        let boot = self.members[at].boot;
-        let streams = self.watchers.keep_alives.0.iter_mut();
+    pub fn check_keep_alives(&mut self, env: &mut Environment, hosts: &Hosts, at: usize) {
+        let boot = hosts[at].boot;
+        let streams = self.0.iter_mut();
         let here = streams.filter(|(_, stream)| (stream.member, stream.boot) == (at, boot));
         let mut open = None;
         for (id, stream) in here {
@@ -73,7 +92,7 @@ impl World {
         }
         if let Some(stream) = open {
             let message = format!("m{at} has not ended stream {stream} of keep-alives");
-            self.fail(Violation::new(
+            env.fail(Violation::new(
                 "a stream that wants a leader ends without one",
                 message,
             ));

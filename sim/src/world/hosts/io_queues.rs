@@ -16,9 +16,10 @@ use fated_core::{
     wal::{parse_segment_name, segment_name, unfinished_name},
 };
 
+use super::{Hosts, member::Member};
 use crate::{
     plan::faults::{DiskFault, Point},
-    world::{Item, World},
+    world::{env::Environment, event::Item},
 };
 
 /// State of one I/O queue of a member.
@@ -59,6 +60,19 @@ enum Progress {
     Done(Outcome),
 }
 
+/// I/O step that has taken effect and is not reported yet.
+pub struct IoStep {
+    work: Work,
+    progress: Progress,
+}
+
+impl IoStep {
+    /// Returns the crash points after this step.
+    pub fn crash_points(&self) -> Vec<Point> {
+        points_of(&self.work, &self.progress)
+    }
+}
+
 /// Interval at which a stalled I/O queue checks for the end of the stall, in nanoseconds.
 const STALL_LOOK: u64 = 100_000_000;
 
@@ -70,18 +84,18 @@ pub const IO_QUEUES: [IoQueue; 4] = [
     IoQueue::Snapshot,
 ];
 
-impl World {
+impl Hosts {
     /// Appends an operation to its queue.
-    pub fn execute_disk(&mut self, at: usize, ticket: Ticket, op: DiskOp) {
+    pub fn execute_disk(&mut self, env: &mut Environment, at: usize, ticket: Ticket, op: DiskOp) {
         let queue = op.queue();
         let state = self.members[at].io_queues.entry(queue).or_default();
         state.queue.push_back((ticket, op));
         if state.work.is_none() {
-            self.start_next(at, queue);
+            self.start_next(env, at, queue);
         }
     }
 
-    fn start_next(&mut self, at: usize, queue: IoQueue) {
+    fn start_next(&mut self, env: &mut Environment, at: usize, queue: IoQueue) {
         let member = &mut self.members[at];
         let state = member.io_queues.entry(queue).or_default();
         let Some((ticket, op)) = state.queue.pop_front() else {
@@ -89,8 +103,8 @@ impl World {
         };
         if let Some(error) = state.failed.clone() {
             let outcome = Err(error);
-            self.event_now(at, Event::DiskDone { ticket, outcome });
-            return self.start_next(at, queue);
+            self.event_now(env, at, Event::DiskDone { ticket, outcome });
+            return self.start_next(env, at, queue);
         }
         // A transaction becomes durable at some point between its start and its completion.
         let backend = matches!(queue, IoQueue::Backend | IoQueue::Snapshot);
@@ -108,63 +122,71 @@ impl World {
             early,
             doomed: Vec::new(),
         });
-        self.schedule_io_step(at, queue);
+        self.schedule_io_step(env, at, queue);
     }
 
-    fn schedule_io_step(&mut self, at: usize, queue: IoQueue) {
-        let plan = &self.plan.disks;
+    fn schedule_io_step(&mut self, env: &mut Environment, at: usize, queue: IoQueue) {
+        let plan = &env.plan.disks;
         let member = &mut self.members[at];
         let state = member.io_queues.get_mut(&queue).expect("a queue at work");
         let quick = queue == IoQueue::Wal && state.work.as_ref().is_some_and(|work| work.step == 0);
         let base = if quick { plan.write_us } else { plan.sync_us };
         let factor = 1 << member.entropy.below(4);
         let nanos = base * 1000 * factor + member.entropy.below(1000);
-        let when = self.now + nanos * member.slow_times;
+        let when = env.now() + nanos * member.slow_times;
         state.busy_until = when;
         let boot = member.boot;
         if member.slow_times > 1 {
-            self.counters.hit("disk: operation slowed down");
+            env.counters.hit("disk: operation slowed down");
         }
-        self.at(when, Item::Io { at, boot, queue });
+        env.at(when, Item::Io { at, boot, queue });
     }
 
-    /// Executes the next step of the current operation of an I/O queue.
-    pub fn on_io(&mut self, at: usize, boot: u64, queue: IoQueue) {
-        if self.members[at].boot != boot || !self.members[at].up {
-            return;
-        }
+    /// Reschedules the next step of a stalled I/O queue. Returns false if it is not stalled.
+    pub fn defer_stalled_io(&self, env: &mut Environment, at: usize, queue: IoQueue) -> bool {
+        let boot = self.members[at].boot;
         let stalled_until = self.members[at].io_queues[&queue].stalled_until;
-        if stalled_until > self.now {
-            self.counters.hit("disk: operation held by a stall");
-            // Check early, because the end of the fault phase also ends stalls.
-            let again = stalled_until.min(self.now + STALL_LOOK);
-            self.at(again, Item::Io { at, boot, queue });
-            return;
+        if stalled_until <= env.now() {
+            return false;
         }
-        let state = &self.members[at].io_queues[&queue];
-        if let Some(work) = &state.work
-            && let Some(point) = point_before(work)
-        {
-            self.maybe_crash(at, &[point]);
-            if !self.members[at].up {
-                return;
-            }
-        }
+        env.counters.hit("disk: operation held by a stall");
+        // Check early, because the end of the fault phase also ends stalls.
+        let again = stalled_until.min(env.now() + STALL_LOOK);
+        env.at(again, Item::Io { at, boot, queue });
+        true
+    }
+
+    /// Returns the crash point before the next step of an I/O queue.
+    pub fn crash_point_before_io(&self, at: usize, queue: IoQueue) -> Option<Point> {
+        point_before(self.members[at].io_queues[&queue].work.as_ref()?)
+    }
+
+    /// Executes the next step of an I/O queue. Unless the member crashes, the result must be passed
+    /// to `finish_io_step`.
+    pub fn begin_io_step(&mut self, env: &mut Environment, at: usize, queue: IoQueue) -> IoStep {
         let state = self.members[at].io_queues.get_mut(&queue);
         let work = state.and_then(|state| state.work.take());
         let mut work = work.expect("a queue at work");
-        let progress = self.execute_io_step(at, &mut work);
+        let progress = self.execute_io_step(env, at, &mut work);
         if self.members[at].misplaced && matches!(progress, Progress::More) {
-            self.counters.hit("disk: misdirected write");
-            self.note(&format!("member {at} writes its log at another place"));
+            env.counters.hit("disk: misdirected write");
+            env.note(&format!("member {at} writes its log at another place"));
         }
         if matches!(work.op, DiskOp::StageDrop { .. }) {
-            self.counters.hit("snapshot: thrown away");
+            env.counters.hit("snapshot: thrown away");
         }
-        self.maybe_crash(at, &points_of(&work, &progress));
-        if !self.members[at].up {
-            return;
-        }
+        IoStep { work, progress }
+    }
+
+    /// Schedules the next step of an operation, or reports its completion to the member.
+    pub fn finish_io_step(
+        &mut self,
+        env: &mut Environment,
+        at: usize,
+        queue: IoQueue,
+        step: IoStep,
+    ) {
+        let IoStep { mut work, progress } = step;
         match progress {
             Progress::More => {
                 work.step += 1;
@@ -173,18 +195,18 @@ impl World {
                     .get_mut(&queue)
                     .expect("a queue at work");
                 state.work = Some(work);
-                self.schedule_io_step(at, queue);
+                self.schedule_io_step(env, at, queue);
             }
             Progress::Done(outcome) => {
                 let ticket = work.ticket;
                 match &outcome {
                     Ok(DiskOutcome::Defragmentation) => {
-                        self.counters.hit("defragmentation: part done")
+                        env.counters.hit("defragmentation: part done")
                     }
                     ended if matches!(work.op, DiskOp::Defragment { .. }) => {
-                        self.counters.hit("defragmentation: ended");
+                        env.counters.hit("defragmentation: ended");
                         if let Ok(DiskOutcome::Backend(size)) = ended {
-                            self.members[at].rewritten = Some((self.now, *size));
+                            self.members[at].rewritten = Some((env.now(), *size));
                         }
                     }
                     Ok(_) | Err(_) => {}
@@ -197,14 +219,14 @@ impl World {
                     let state = self.members[at].io_queues.get_mut(&queue);
                     state.expect("a queue at work").failed = Some(error.clone());
                 }
-                self.event_now(at, Event::DiskDone { ticket, outcome });
-                self.start_next(at, queue);
+                self.event_now(env, at, Event::DiskDone { ticket, outcome });
+                self.start_next(env, at, queue);
             }
         }
     }
 
-    fn execute_io_step(&mut self, at: usize, work: &mut Work) -> Progress {
-        let reverts = self.plan.disks.failed_sync_reverts;
+    fn execute_io_step(&mut self, env: &mut Environment, at: usize, work: &mut Work) -> Progress {
+        let reverts = env.plan.disks.failed_sync_reverts;
         let member = &mut self.members[at];
         let outcome = match &work.op {
             DiskOp::WalWrite {
@@ -243,7 +265,7 @@ impl World {
                 let fails = failures_of(op).iter();
                 let fails = fails.copied().find(|on| member.take_failure(*on));
                 if let Some(on) = fails {
-                    self.counters.hit(on.counter());
+                    env.counters.hit(on.counter());
                     member.expects_halt = true;
                     let kind = match on {
                         DiskFault::CommitFull | DiskFault::StageFull => DiskErrorKind::Full,
@@ -257,7 +279,7 @@ impl World {
             }
         };
         if let Err(error) = &outcome {
-            self.counters.hit(match (error.kind, &work.op) {
+            env.counters.hit(match (error.kind, &work.op) {
                 (DiskErrorKind::Full, _) => "disk: no space for a segment",
                 (_, DiskOp::WalWrite { .. }) if work.step == 0 => DiskFault::Write.counter(),
                 (_, DiskOp::WalWrite { .. }) => DiskFault::Sync.counter(),
@@ -270,7 +292,7 @@ impl World {
 
     /// Drops the I/O queues of a stopped member. The current step of each queue takes effect or
     /// not, at random. Queued operations never start.
-    pub fn drop_io_queues(&mut self, at: usize) {
+    pub fn drop_io_queues(&mut self, env: &mut Environment, at: usize) {
         let mut entropy = self.members[at].entropy.clone();
         for queue in IO_QUEUES {
             let work = self.members[at]
@@ -280,22 +302,60 @@ impl World {
             if let Some(mut work) = work
                 && entropy.one_in(2)
             {
-                self.counters.hit(match queue {
+                env.counters.hit(match queue {
                     IoQueue::Wal => "crash: inside a log write",
                     IoQueue::Keep => "crash: inside segment keeping",
                     IoQueue::Backend => "crash: inside a backend operation",
                     IoQueue::Snapshot => "crash: inside a snapshot operation",
                 });
-                self.execute_io_step(at, &mut work);
+                self.execute_io_step(env, at, &mut work);
             }
         }
         // Reseed from a single draw, so that random numbers used by the steps above have no effect.
         self.members[at].entropy = Entropy::from_seed(entropy.next_u64());
         self.members[at].expects_halt = false;
     }
+
+    /// Reads a segment, subject to injected read errors and misdirected reads.
+    pub fn read_segment(
+        &mut self,
+        env: &mut Environment,
+        at: usize,
+        segment: SegmentId,
+    ) -> Result<Vec<u8>, DiskError> {
+        let name = &segment_name(segment);
+        let member = &mut self.members[at];
+        if member.take_failure(DiskFault::Read) {
+            member.expects_halt = true;
+            env.counters.hit("disk: read failed at boot");
+            return Err(DiskError::new(DiskErrorKind::Io, name));
+        }
+        let mut content = member.disk.read(name)?;
+        // Damage to the last write cannot be distinguished from a torn write.
+        let [_, (last, end)] = member.log_writes;
+        let known = match segment.cmp(&last) {
+            std::cmp::Ordering::Less => content.len(),
+            std::cmp::Ordering::Equal => usize::try_from(end).expect("segments are small"),
+            std::cmp::Ordering::Greater => 0,
+        };
+        if member.misreads
+            && let Some((wrong, right)) =
+                crate::device::disk::misread(&mut content, known, &mut member.entropy)
+        {
+            member.misreads = false;
+            member.rotten = true;
+            // Recovery writes the last segments back to the disk before it verifies them.
+            member.misplaced = true;
+            env.counters.hit("disk: misdirected read");
+            env.note(&format!(
+                "member {at} reads sector {wrong} of {name} where {right} was asked for"
+            ));
+        }
+        Ok(content)
+    }
 }
 
-impl crate::world::Member {
+impl Member {
     /// Executes the first step of a log write, which puts the data into the page cache.
     fn write_log(
         &mut self,

@@ -3,38 +3,38 @@
 //! for headers and handshakes must reject all of it. Only intact but old frames reach the members,
 //! which must tolerate them.
 
-use bytes::Bytes;
 use fated_core::{
     host::wire::{self, HEADER_BYTES, Handshake, Header, Heard, Verdict},
-    kernel::limits,
+    kernel::{ClusterId, Event, LinkId, MemberId, limits},
 };
 
-use super::{ClusterId, End, Event, FrameInTransit, Item, LinkId, MemberId, World, draw};
-use crate::observe::Violation;
+use super::{End, Network};
+use crate::{
+    observe::Violation,
+    plan::draw,
+    world::{
+        env::Environment,
+        event::{FrameInTransit, Item, Replay},
+        hosts::Hosts,
+    },
+};
 
-/// Old frame to be delivered again.
-#[derive(Clone, Debug)]
-pub struct Replay {
-    from: usize,
-    to: usize,
-    /// Run numbers of sender and receiver when it was sent.
-    incarnations: [u64; 2],
-    /// IDs of sender and receiver when it was sent.
-    ids: [MemberId; 2],
-    bytes: Bytes,
-}
-
-impl World {
+impl Network {
     /// Sometimes damages a frame. Returns true if it did, in which case the link must break.
-    pub(super) fn harm(&mut self, flight: &FrameInTransit) -> bool {
-        let quality = &self.network.quality;
+    pub(super) fn harm(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        flight: &FrameInTransit,
+    ) -> bool {
+        let quality = &self.quality;
         let hostile = quality.hostile.clone();
         let corrupt_ppm = quality.corrupt_ppm;
-        let entropy = &mut self.network.entropy;
+        let entropy = &mut self.entropy;
         if draw::chance(hostile.replayed_ppm, entropy) {
-            self.replay_later(flight);
+            self.replay_later(env, hosts, flight);
         }
-        let entropy = &mut self.network.entropy;
+        let entropy = &mut self.entropy;
         let mut bytes = wire::header(&flight.bytes).to_vec();
         bytes.extend_from_slice(&flight.bytes);
         let name = if draw::chance(corrupt_ppm, entropy) {
@@ -64,28 +64,28 @@ impl World {
             Ok(()) => {
                 let message = format!("{name}: it was taken");
                 let guarantee = "a link takes only whole frames";
-                self.fail(Violation::new(guarantee, message));
+                env.fail(Violation::new(guarantee, message));
             }
-            Err(_) => self.counters.hit(name),
+            Err(_) => env.counters.hit(name),
         }
         true
     }
 
-    fn replay_later(&mut self, flight: &FrameInTransit) {
+    fn replay_later(&mut self, env: &mut Environment, hosts: &Hosts, flight: &FrameInTransit) {
         let (from, to) = (flight.from, flight.to);
         let replay = Replay {
             from,
             to,
-            incarnations: [self.members[from].boot, self.members[to].boot],
-            ids: [self.members[from].id, self.members[to].id],
+            incarnations: [hosts[from].boot, hosts[to].boot],
+            ids: [hosts[from].id, hosts[to].id],
             bytes: flight.bytes.clone(),
         };
-        let delay = draw::log_uniform(1_000, 10_000_000, &mut self.network.entropy);
-        self.after(delay * 1000, Item::Replay(replay));
+        let delay = draw::log_uniform(1_000, 10_000_000, &mut self.entropy);
+        env.after(delay * 1000, Item::Replay(replay));
     }
 
     /// Delivers an old frame on the current link from its sender.
-    pub fn on_replay(&mut self, replay: Replay) {
+    pub fn on_replay(&mut self, env: &mut Environment, hosts: &mut Hosts, replay: Replay) {
         let Replay {
             from,
             to,
@@ -94,35 +94,41 @@ impl World {
             bytes,
         } = replay;
         // Another member has taken over one of the machines.
-        if ids != [self.members[from].id, self.members[to].id] {
+        if ids != [hosts[from].id, hosts[to].id] {
             return;
         }
         let range = (to, LinkId::ZERO)..=(to, LinkId::new(u64::MAX));
         // Members receive on accepted links, which have odd IDs.
-        let mut links = self.network.ends.range(range);
+        let mut links = self.ends.range(range);
         let leads = |link: &LinkId, end: &End| end.peer == from && link.get() % 2 == 1;
         let heard = links.find(|((_, link), end)| leads(link, end) && !end.silent);
         let Some(((_, link), _)) = heard else {
             return;
         };
         let link = *link;
-        self.counters.hit("network: old frame delivered once more");
-        if incarnations != [self.members[from].boot, self.members[to].boot] {
-            self.counters
+        env.counters.hit("network: old frame delivered once more");
+        if incarnations != [hosts[from].boot, hosts[to].boot] {
+            env.counters
                 .hit("network: frame of an earlier run delivered");
         }
-        self.presence.on_frame(from, to, self.now);
-        self.event_now(to, Event::Frame { link, bytes });
+        self.last_received.insert((to, from), env.now());
+        hosts.event_now(env, to, Event::Frame { link, bytes });
     }
 
     /// Performs the handshake of both sides. Returns the reason if the link is rejected.
-    pub(super) fn shake_hands(&mut self, from: usize, to: usize) -> Option<&'static str> {
-        let (own, peer) = (self.members[from].id, self.members[to].id);
-        let foreign_ppm = self.network.quality.hostile.foreign_ppm;
-        let (ours, theirs) = (self.cluster_of(from), self.cluster_of(to));
-        let is_restored = |at: usize| self.members[at].restored.is_some();
+    pub(super) fn shake_hands(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        from: usize,
+        to: usize,
+    ) -> Option<&'static str> {
+        let (own, peer) = (hosts[from].id, hosts[to].id);
+        let foreign_ppm = self.quality.hostile.foreign_ppm;
+        let (ours, theirs) = (hosts.cluster_of(from), hosts.cluster_of(to));
+        let is_restored = |at: usize| hosts[at].restored.is_some();
         let is_one_cluster = is_restored(from) == is_restored(to);
-        let entropy = &mut self.network.entropy;
+        let entropy = &mut self.entropy;
         let foreign = draw::chance(foreign_ppm, entropy);
         let (cluster, answers) = match foreign {
             false => (ours, peer),
@@ -145,7 +151,7 @@ impl World {
         };
         if verdict != expected {
             let message = format!("{own:x?} dials {peer:x?}: {verdict:?} instead of {expected:?}");
-            self.fail(Violation::new(
+            env.fail(Violation::new(
                 "a link joins two members of one cluster",
                 message,
             ));
@@ -153,7 +159,7 @@ impl World {
         if verdict == Verdict::Welcome {
             return None;
         }
-        self.counters.hit(match cluster == ours {
+        env.counters.hit(match cluster == ours {
             _ if !is_one_cluster => "network: link between an old and a restored member refused",
             true => "network: link to another member refused",
             false => "network: link from another cluster refused",

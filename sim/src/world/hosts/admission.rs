@@ -17,8 +17,8 @@ use fated_core::{
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 use prost::Message as _;
 
-use super::World;
-use crate::{device::store::Store, observe::Violation};
+use super::Hosts;
+use crate::{device::store::Store, observe::Violation, world::env::Environment};
 
 const LIMITS: &str = "a call is refused only where a limit is reached";
 const ALIVE: &str = "what keeps leases alive has a limit of its own";
@@ -71,15 +71,15 @@ impl Calls {
     }
 
     /// Removes an answered call.
-    pub(super) fn on_reply(&mut self, call: CallId) {
+    pub fn on_reply(&mut self, call: CallId) {
         self.open.remove(&call);
     }
 }
 
-impl World {
+impl Hosts {
     /// Checks that a member that rejected a call as one too many had reached the limit.
-    pub(super) fn check_overload_rejection(&mut self, at: usize, call: CallId) {
-        let limits = self.plan.overload.admission();
+    pub fn check_overload_rejection(&mut self, env: &mut Environment, at: usize, call: CallId) {
+        let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
         if calls.open.get(&call) == Some(&Kind::Snapshot) {
             return;
@@ -92,7 +92,7 @@ impl World {
             // calls as were waiting.
             match &mut self.members[at].calls.before {
                 Some(before) if before.refused > 0 => before.refused -= 1,
-                Some(_) => self.check_late(at, call, kind),
+                Some(_) => check_late(env, at, call, kind),
                 None => {}
             }
             return;
@@ -118,7 +118,7 @@ impl World {
                 "overload: a write was refused",
             ),
         };
-        self.counters.hit(counter);
+        env.counters.hit(counter);
         if !full {
             let message = format!(
                 "m{at} refused call {} ({kind:?}) behind {place} others with {before:?} in flight \
@@ -126,31 +126,22 @@ impl World {
                 call.get()
             );
             let guarantee = if kind == Kind::Vital { ALIVE } else { LIMITS };
-            self.fail(Violation::new(guarantee, message));
+            env.fail(Violation::new(guarantee, message));
         }
     }
 
     /// Returns true if the limit for reads was reached when a call of the current turn arrived.
-    pub fn arrived_at_read_limit(&self, at: usize, call: CallId) -> bool {
-        let limits = self.plan.overload.admission();
+    pub fn arrived_at_read_limit(&self, env: &Environment, at: usize, call: CallId) -> bool {
+        let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
         let place = calls.arrived.iter().position(|(one, _)| *one == call);
         let found = place.zip(calls.before);
         found.is_some_and(|(place, before)| before.calls + place >= limits.calls_max)
     }
 
-    fn check_late(&mut self, at: usize, call: CallId, kind: Option<Kind>) {
-        let guarantee = match kind {
-            Some(Kind::Vital) => ALIVE,
-            Some(Kind::Read | Kind::Snapshot | Kind::Write(_)) | None => LIMITS,
-        };
-        let message = format!("m{at} first took call {} and then refused it", call.get());
-        self.fail(Violation::new(guarantee, message));
-    }
-
     /// Compares the member's own count of calls with the actual one after a turn.
-    pub(super) fn check_call_counts(&mut self, at: usize, node: &Node<Store>) {
-        let limits = self.plan.overload.admission();
+    pub fn check_call_counts(&mut self, env: &mut Environment, at: usize, node: &Node<Store>) {
+        let limits = env.plan.overload.admission();
         let crowd = node.crowd();
         let calls = &mut self.members[at].calls;
         let open = calls.open.len();
@@ -160,11 +151,11 @@ impl World {
         calls.before = Some(crowd);
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
-            self.fail(Violation::new(GIVEN_BACK, message));
+            env.fail(Violation::new(GIVEN_BACK, message));
         }
         if others > limits.calls_max + crowd.refused {
             let message = format!("m{at} has taken {others} calls with {limits:?}");
-            self.fail(Violation::new(CALLS_STAY_WITHIN_LIMITS, message));
+            env.fail(Violation::new(CALLS_STAY_WITHIN_LIMITS, message));
         }
     }
 
@@ -185,18 +176,9 @@ impl World {
         members.filter_map(|(at, member)| Some((at, member.calls.before?)))
     }
 
-    /// Returns the highest term of the running members.
-    pub fn term(&self) -> u64 {
-        let alive = self.members.iter().filter(|member| member.up);
-        alive
-            .map(|member| member.view.term.get())
-            .max()
-            .unwrap_or(0)
-    }
-
     /// Counts the calls that arrive at an overloaded member.
-    pub(super) fn count_crowd(&mut self, at: usize) {
-        let limits = self.plan.overload.admission();
+    pub(super) fn count_crowd(&self, env: &mut Environment, at: usize) {
+        let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
         let Some(before) = calls.before else { return };
         let crowded = before.calls >= limits.calls_max;
@@ -205,11 +187,20 @@ impl World {
             *kind == Kind::Vital && before.calls + place >= limits.calls_max
         });
         let vital = vital.count() as u64;
-        self.counters
+        env.counters
             .add("overload: a vital call found a full member", vital);
-        self.counters
+        env.counters
             .add("overload: a turn of a full member", u64::from(crowded));
     }
+}
+
+fn check_late(env: &mut Environment, at: usize, call: CallId, kind: Option<Kind>) {
+    let guarantee = match kind {
+        Some(Kind::Vital) => ALIVE,
+        Some(Kind::Read | Kind::Snapshot | Kind::Write(_)) | None => LIMITS,
+    };
+    let message = format!("m{at} first took call {} and then refused it", call.get());
+    env.fail(Violation::new(guarantee, message));
 }
 
 impl Kind {

@@ -25,7 +25,9 @@ use crate::{
     device::store::Store,
     observe::Violation,
     plan::faults::{Fault, FaultKind},
-    world::World,
+    world::{
+        client::Clients, env::Environment, hosts::Hosts, network::Network, operator::Operator,
+    },
 };
 
 const ENDED: &str = "a lease that is renewed stays while a majority works";
@@ -48,7 +50,7 @@ const FIRST_ID: i64 = 1 << 50;
 
 /// Sessions of a run, and the observed health of the cluster.
 #[derive(Default, Debug)]
-pub(super) struct Sessions {
+pub struct Sessions {
     sessions: Vec<Session>,
     granted: i64,
     /// Earliest time for a new session after one has ended.
@@ -98,33 +100,60 @@ struct Session {
 }
 
 impl Sessions {
-    /// Runs the checks and continues the sessions. Called after each turn of a member.
-    pub(super) fn on_turn(&mut self, world: &mut World, at: usize, node: &Node<Store>) {
-        if world.nemesis.over {
+    /// Checks the leases and the role of a member after its turn.
+    pub fn check_member(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        clients: &Clients,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        if env.faults_ended() {
             self.sessions.clear();
             return;
         }
-        self.check_lease_removals(world, at, node);
-        self.check_stalled_campaigns(world, at, node);
-        // Process responses immediately, because a single member may have no other turn for a long
-        // time.
-        let answers = &world.nemesis.answers;
-        let is_answered = |session: &Session| {
-            let open = session.open.as_ref();
-            open.is_some_and(|(call, _)| answers.contains_key(call))
-        };
-        if world.now < self.look_at && !self.sessions.iter().any(is_answered) {
+        self.check_lease_removals(env, hosts, clients, at, node);
+        self.check_stalled_campaigns(env, hosts, at, node);
+    }
+
+    /// Checks the cluster and continues the sessions. Called after each turn of a member.
+    pub fn poll_sessions(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &Network,
+        clients: &Clients,
+        operator: &Operator,
+    ) {
+        if env.faults_ended() {
             return;
         }
-        self.look_at = world.now + LOOK;
-        self.look_around(world);
-        self.check_stalled_leaders(world);
-        self.go_on(world);
+        // Process responses immediately, because a single member may have no other turn for a long
+        // time.
+        let is_answered = |session: &Session| {
+            let open = session.open.as_ref();
+            open.is_some_and(|(call, _)| hosts.has_response(*call))
+        };
+        if env.now() < self.look_at && !self.sessions.iter().any(is_answered) {
+            return;
+        }
+        self.look_at = env.now() + LOOK;
+        self.update_health(env, hosts, network, clients, operator);
+        self.check_stalled_leaders(env, hosts);
+        self.advance_sessions(env, hosts, network);
     }
 
     /// Detects leases that a member has removed, and reports those that must not have expired.
-    fn check_lease_removals(&mut self, world: &mut World, at: usize, node: &Node<Store>) {
-        let incarnation = (at, world.members[at].boot);
+    fn check_lease_removals(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        clients: &Clients,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        let incarnation = (at, hosts[at].boot);
         let lessor = node.machine().lessor();
         for session in &mut self.sessions {
             let mut gone = None;
@@ -146,13 +175,13 @@ impl Sessions {
             if nth >= session.asked {
                 continue;
             }
-            let grace = session.ttl + 6 * election(world) + 2 * SECOND;
+            let grace = session.ttl + 6 * election(env) + 2 * SECOND;
             // A clock may have jumped since the last check.
-            let jumped = world.clients.shared.jumps.len() != self.around.jumps;
+            let jumped = clients.shared.jumps.len() != self.around.jumps;
             if !jumped
                 && self
                     .majority_healthy_since
-                    .is_some_and(|since| world.now > since + grace)
+                    .is_some_and(|since| env.now() > since + grace)
             {
                 let message = format!(
                     "lease {lease} of {} s, renewed through m{}, is gone at m{at}; its client was \
@@ -163,76 +192,89 @@ impl Sessions {
                     session.open,
                     self.majority_healthy_since,
                 );
-                return world.fail(Violation::new(ENDED, message));
+                return env.fail(Violation::new(ENDED, message));
             }
         }
     }
 
     /// Checks that a member with a stalled log does not campaign, which would only disrupt the
     /// current leader.
-    fn check_stalled_campaigns(&mut self, world: &mut World, at: usize, node: &Node<Store>) {
+    fn check_stalled_campaigns(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        node: &Node<Store>,
+    ) {
         let campaigns = matches!(node.raft().role(), Role::PreCandidate | Role::Candidate);
         if !campaigns {
             self.campaigning.remove(&at);
             return;
         }
         let begins = self.campaigning.insert(at);
-        let timeout = 2 * election(world) + AFTERMATH;
+        let timeout = 2 * election(env) + AFTERMATH;
         // The stall may have ended since the last check.
         let held = self
             .log_stalled_since
             .get(&at)
-            .filter(|_| is_held(world, at));
-        if begins && held.is_some_and(|since| world.now > since + timeout) {
+            .filter(|_| is_held(env, hosts, at));
+        if begins && held.is_some_and(|since| env.now() > since + timeout) {
             let message = format!("m{at} campaigns, and its log waits since {held:?}");
-            world.fail(Violation::new(CAMPAIGNED, message));
+            env.fail(Violation::new(CAMPAIGNED, message));
         }
     }
 
-    fn look_around(&mut self, world: &World) {
-        let running = (0..world.members.len()).filter(|at| runs(world, *at));
+    fn update_health(
+        &mut self,
+        env: &Environment,
+        hosts: &Hosts,
+        network: &Network,
+        clients: &Clients,
+        operator: &Operator,
+    ) {
+        let running = (0..hosts.len()).filter(|at| runs(hosts, *at));
         let running: Vec<usize> = running.collect();
-        let voters = world.voters();
-        let works = |at: &usize| voters.contains(at) && has_working_disk(world, *at);
+        let voters = hosts.voters();
+        let works = |at: &usize| voters.contains(at) && has_working_disk(env, hosts, *at);
         let working: Vec<usize> = running.iter().copied().filter(works).collect();
-        let limit = world.now + AFTERMATH;
+        let limit = env.now() + AFTERMATH;
         let hears = |from: &usize| {
             let mut others = running.iter().filter(|to| *to != from);
-            others.all(|to| world.network.hears(*from, *to, limit))
+            others.all(|to| network.hears(*from, *to, limit))
         };
-        let well = working.len() >= world.core_size()
-            && !world.is_unsure()
-            && world.network.slow.is_empty()
-            && running.iter().all(|at| world.members[*at].paused == 0)
+        let well = working.len() >= operator.core_size(hosts)
+            && !operator.is_unsure(hosts)
+            && !network.is_throttled()
+            && running.iter().all(|at| hosts[*at].paused == 0)
             && running.iter().all(hears);
         let incarnations = running.iter().map(|at| {
-            let member = &world.members[*at];
+            let member = &hosts[*at];
             (*at, member.boot, member.paused_at)
         });
         let around = SessionConditions {
             incarnations: incarnations.collect(),
             voters,
-            jumps: world.clients.shared.jumps.len(),
+            jumps: clients.shared.jumps.len(),
         };
         if working != self.working {
             self.working = working;
-            self.working_set_unchanged_since = world.now;
+            self.working_set_unchanged_since = env.now();
         }
         if !well || around != self.around {
             self.around = around;
             self.majority_healthy_since = None;
         }
         if well {
-            self.majority_healthy_since.get_or_insert(world.now);
+            self.majority_healthy_since.get_or_insert(env.now());
         }
     }
 
     /// Checks that a leader with a stalled log steps down in time.
-    fn check_stalled_leaders(&mut self, world: &mut World) {
-        let now = world.now;
-        for at in 0..world.members.len() {
-            let member = &world.members[at];
-            if !is_held(world, at) {
+    fn check_stalled_leaders(&mut self, env: &mut Environment, hosts: &Hosts) {
+        let now = env.now();
+        for at in 0..hosts.len() {
+            let member = &hosts[at];
+            if !is_held(env, hosts, at) {
                 self.log_stalled_since.remove(&at);
                 self.stalled_leader_since.remove(&at);
                 continue;
@@ -241,57 +283,57 @@ impl Sessions {
             if !member.is_leader {
                 let led = self.stalled_leader_since.remove(&at).is_some();
                 let name = "stall: leadership left a member whose disk stands still";
-                world.counters.add(name, u64::from(led));
+                env.counters.add(name, u64::from(led));
                 continue;
             }
             let since = *self.stalled_leader_since.entry(at).or_insert(now);
             // Allow for lost messages and several elections for each transfer attempt.
-            let bound = 24 * election(world) + 2 * SECOND;
+            let bound = 24 * election(env) + 2 * SECOND;
             if self
                 .majority_healthy_since
                 .is_some_and(|well| now > since.max(well) + bound)
             {
                 let message = format!("m{at} leads, and its log was not written since {since}");
-                return world.fail(Violation::new(STAYED, message));
+                return env.fail(Violation::new(STAYED, message));
             }
         }
     }
 
-    fn go_on(&mut self, world: &mut World) {
-        for at in 0..world.plan.cluster.members.min(SESSIONS_MAX) {
+    fn advance_sessions(&mut self, env: &mut Environment, hosts: &mut Hosts, network: &Network) {
+        for at in 0..env.plan.cluster.members.min(SESSIONS_MAX) {
             let served = self.sessions.iter().any(|session| session.at == at);
-            let is_free = world.now >= self.begin_at && !served;
-            if is_free && world.members[at].serving && world.votes(at) {
-                self.begin(world, at);
+            let is_free = env.now() >= self.begin_at && !served;
+            if is_free && hosts[at].serving && hosts.votes(at) {
+                self.begin(env, hosts, network, at);
             }
         }
         let since = self
             .majority_healthy_since
             .map(|well| well.max(self.working_set_unchanged_since));
         for session in &mut self.sessions {
-            session.go_on(world);
+            session.renew(env, hosts);
             let renews = session.asked >= session.leases.len();
             let told_at = session.told_at.filter(|_| renews && !session.is_over);
             if let (Some(told), Some(since)) = (told_at, since)
-                && session.ttl >= long_ttl(world).cast_unsigned() * SECOND
-                && world.now > told.max(since) + session.ttl
+                && session.ttl >= long_ttl(env).cast_unsigned() * SECOND
+                && env.now() > told.max(since) + session.ttl
             {
                 let message = format!(
                     "m{} answers nothing since {told} to what was asked then: {:?}",
                     session.at, session.open
                 );
-                return world.fail(Violation::new(UNANSWERED, message));
+                return env.fail(Violation::new(UNANSWERED, message));
             }
         }
         // Replace sessions that have lost their member or lease, after a pause.
         let sessions = self.sessions.len();
         self.sessions.retain(|session| !session.is_over);
         if self.sessions.len() < sessions {
-            self.begin_at = world.now + 5 * LOOK;
+            self.begin_at = env.now() + 5 * LOOK;
         }
     }
 
-    fn begin(&mut self, world: &mut World, at: usize) {
+    fn begin(&mut self, env: &Environment, hosts: &Hosts, network: &Network, at: usize) {
         // This client renews late and has a single lease, because another renewal ahead of it would
         // delay it too much.
         let count = if at == 1 { 1 } else { 2 };
@@ -299,18 +341,17 @@ impl Sessions {
         self.granted += count;
         // A lease of one second outlives a change of leader only without lost messages and slow
         // writes that delay renewals.
-        let quality = &world.network.quality;
+        let quality = network.quality();
         let slow = |fault: &Fault| matches!(fault.kind, FaultKind::SlowDisk { .. });
-        let clean = quality.loss_ppm == 0
-            && quality.corrupt_ppm == 0
-            && !world.plan.faults.iter().any(slow);
+        let clean =
+            quality.loss_ppm == 0 && quality.corrupt_ppm == 0 && !env.plan.faults.iter().any(slow);
         let ttl = match clean && at > 0 {
             true => 1,
-            false => long_ttl(world),
+            false => long_ttl(env),
         };
         self.sessions.push(Session {
             at,
-            boot: world.members[at].boot,
+            boot: hosts[at].boot,
             leases: (first..first + count).collect(),
             asked: 0,
             ttl: ttl.cast_unsigned() * SECOND,
@@ -324,24 +365,24 @@ impl Sessions {
 }
 
 impl Session {
-    fn go_on(&mut self, world: &mut World) {
-        let member = &world.members[self.at];
-        if !member.serving || member.boot != self.boot || !world.votes(self.at) {
+    fn renew(&mut self, env: &mut Environment, hosts: &mut Hosts) {
+        let member = &hosts[self.at];
+        if !member.serving || member.boot != self.boot || !hosts.votes(self.at) {
             self.is_over = true;
             return;
         }
-        let mut ask_at = world.now;
+        let mut ask_at = env.now();
         if let Some((call, asked_at)) = self.open {
-            let Some(answer) = world.nemesis.answers.remove(&call) else {
+            let Some(answer) = hosts.take_response(call) else {
                 return;
             };
             self.open = None;
-            match self.hear(&answer, world) {
+            match self.remaining_ttl(env, hosts, &answer) {
                 Some(ttl) if ttl > 0 => {
                     self.ttl = ttl.cast_unsigned() * SECOND;
-                    self.told_at = Some(world.now);
+                    self.told_at = Some(env.now());
                     self.asked += 1;
-                    ask_at = world.now.max(asked_at + self.pause());
+                    ask_at = env.now().max(asked_at + self.pause());
                 }
                 // The lease has expired. `check_lease_removals` checks whether that was permitted.
                 Some(_) => {
@@ -359,17 +400,22 @@ impl Session {
             }),
             false => Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id }),
         };
-        self.open = Some((world.own_call_at(ask_at, self.at, request), ask_at));
+        self.open = Some((hosts.own_call_at(env, ask_at, self.at, request), ask_at));
     }
 
     /// Returns the remaining TTL from a response, or `None` to retry the renewal.
-    fn hear(&self, answer: &Result<Response, ApiError>, world: &mut World) -> Option<i64> {
+    fn remaining_ttl(
+        &self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        answer: &Result<Response, ApiError>,
+    ) -> Option<i64> {
         match answer {
             Ok(Response::LeaseGrant(lease)) => Some(lease.ttl),
             Ok(Response::LeaseKeepAlive(lease)) => {
-                let stalled = !has_working_disk(world, self.at);
+                let stalled = !has_working_disk(env, hosts, self.at);
                 let name = "stall: renewed through a member whose disk stands still";
-                world.counters.add(name, u64::from(stalled));
+                env.counters.add(name, u64::from(stalled));
                 Some(lease.ttl)
             }
             Err(_) if self.asked >= self.leases.len() => None,
@@ -392,31 +438,31 @@ impl Session {
 /// Returns a TTL in seconds that outlives a stalled leader: its election timeout, and as much again
 /// for the election of the next leader and lost renewals. With high latency, several elections may
 /// fail first.
-fn long_ttl(world: &World) -> i64 {
-    let elections = if world.plan.network.is_long() { 8 } else { 3 };
-    let elections_ms = elections * world.plan.cluster.election_ms;
+fn long_ttl(env: &Environment) -> i64 {
+    let elections = if env.plan.network.is_long() { 8 } else { 3 };
+    let elections_ms = elections * env.plan.cluster.election_ms;
     LONG_SECONDS.max(elections_ms.div_ceil(1000).cast_signed())
 }
 
-fn election(world: &World) -> u64 {
-    world.plan.cluster.election_ms * 1_000_000
+fn election(env: &Environment) -> u64 {
+    env.plan.cluster.election_ms * 1_000_000
 }
 
 /// Returns true if log writes of a member are stalled.
-fn is_held(world: &World, at: usize) -> bool {
-    let queue = world.members[at].io_queues.get(&IoQueue::Wal);
-    queue.is_some_and(|queue| queue.is_held(world.now))
+fn is_held(env: &Environment, hosts: &Hosts, at: usize) -> bool {
+    let queue = hosts[at].io_queues.get(&IoQueue::Wal);
+    queue.is_some_and(|queue| queue.is_held(env.now()))
 }
 
 /// Returns true if a member is running and belongs to the cluster.
-fn runs(world: &World, at: usize) -> bool {
-    world.members[at].up && world.belongs(at)
+fn runs(hosts: &Hosts, at: usize) -> bool {
+    hosts[at].up && hosts.belongs(at)
 }
 
 /// Returns true if a member serves, and its disk completes writes well within an election timeout.
-fn has_working_disk(world: &World, at: usize) -> bool {
-    let member = &world.members[at];
-    let plan = &world.plan;
+fn has_working_disk(env: &Environment, hosts: &Hosts, at: usize) -> bool {
+    let member = &hosts[at];
+    let plan = &env.plan;
     let slowest_us = 8 * (plan.disks.write_us + plan.disks.sync_us) * member.slow_times;
     let mut io_queues = member.io_queues.values();
     4 * slowest_us <= plan.cluster.election_ms * 1000
@@ -426,5 +472,5 @@ fn has_working_disk(world: &World, at: usize) -> bool {
         && member.failing.is_none()
         && member.disk.capacity.is_none()
         && !member.expects_halt
-        && io_queues.all(|queue| queue.stalled_until.max(queue.busy_until) <= world.now + LOOK)
+        && io_queues.all(|queue| queue.stalled_until.max(queue.busy_until) <= env.now() + LOOK)
 }

@@ -9,9 +9,10 @@ use fated_core::{
     backend::{Backend, ReadSnapshot},
     host::executor::Executor,
     kernel::{BackendSize, ClusterId, Entropy, Event, Instant, IoQueue, MemberId, SegmentId},
+    node::InitialMember,
 };
 
-use super::crowd::Calls;
+use super::{admission::Calls, io_queues::IoQueueState};
 use crate::{
     device::{
         clock::Clock,
@@ -23,11 +24,40 @@ use crate::{
         Plan,
         faults::{DiskFault, Point},
     },
-    world::{
-        io_queues::IoQueueState,
-        operator::{self, Standing},
-    },
 };
+
+/// Use of a slot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// Unused slot.
+    Free,
+    /// Reserved for a member that the cluster has not added yet.
+    Awaited,
+    /// Slot of an initial member.
+    Initial,
+    /// Slot of an added member, with the member list it was started with.
+    Joined(Vec<InitialMember>),
+    /// Slot whose disk was lost. Its member never returns.
+    Lost,
+}
+
+impl Standing {
+    /// Returns true if a process may run in this slot.
+    pub fn runs(&self) -> bool {
+        match self {
+            Self::Initial | Self::Joined(_) => true,
+            Self::Free | Self::Awaited | Self::Lost => false,
+        }
+    }
+}
+
+/// Returns the peer URL of a slot. The slot number comes first, so that a dial can be routed by it.
+pub fn url_of(slot: usize, serial: u64) -> String {
+    match serial {
+        0 => format!("http://m{slot}:2380"),
+        serial => format!("http://m{slot}.{serial}:2380"),
+    }
+}
 
 /// Member and the machine it runs on.
 pub struct Member {
@@ -115,7 +145,7 @@ pub struct Member {
 
 impl Member {
     /// Tracks snapshot transfers by their log messages.
-    pub(super) fn on_log(&mut self, message: &str) {
+    pub fn on_log(&mut self, message: &str) {
         match message {
             "sending database snapshot" => self.sends_snapshot = true,
             "sent database snapshot" => self.sends_snapshot = false,
@@ -153,6 +183,7 @@ impl Member {
     }
 }
 
+/// Returns the contents of a disk that would survive the worst power cut.
 pub fn disk_image(member: &Member) -> DiskImage<'_> {
     let live = member.store.contents().consistent();
     let sealed = member.store.sealed().expect("a whole store");
@@ -182,7 +213,7 @@ pub(super) fn new_member(plan: &Plan, at: usize, root: &Entropy, home: Option<&H
             true => Standing::Initial,
             false => Standing::Free,
         },
-        url: operator::url_of(at, 0),
+        url: url_of(at, 0),
         knows: Vec::new(),
         joins: false,
         forces_new_cluster: false,

@@ -6,12 +6,12 @@ use fated_core::node::{
     DefragmentRules, InitialMember, Node, NodeConfig, maintenance::AutoCompaction,
 };
 
-use super::{World, member::initial_id};
+use super::{
+    Hosts,
+    member::{Standing, initial_id, url_of},
+};
 use crate::{
-    device::store::Store,
-    observe::Violation,
-    plan::MaintenancePlan,
-    world::operator::{self, Standing},
+    device::store::Store, observe::Violation, plan::MaintenancePlan, world::env::Environment,
 };
 
 /// Rules for small stores: defragmentation runs often and in many parts, so that it overlaps with
@@ -27,11 +27,11 @@ const DEFRAGMENT: DefragmentRules = DefragmentRules {
 /// Lifetime of auth tokens. Short enough that unused tokens expire within a run.
 const TOKENS_LIVE: Duration = Duration::from_secs(8);
 
-impl World {
+impl Hosts {
     /// Returns the configuration with which a member starts.
-    pub fn node_config(&self, at: usize) -> NodeConfig {
-        let cluster = &self.plan.cluster;
-        let changes = &self.plan.membership;
+    pub fn node_config(&self, env: &Environment, at: usize) -> NodeConfig {
+        let cluster = &env.plan.cluster;
+        let changes = &env.plan.membership;
         let joined = match &self.members[at].standing {
             Standing::Joined(told) => Some(told.clone()),
             Standing::Initial | Standing::Free | Standing::Awaited | Standing::Lost => None,
@@ -40,7 +40,7 @@ impl World {
         let initial = |other| InitialMember {
             id: initial_id(other),
             name: format!("m{other} as m{at} calls it"),
-            peer_urls: vec![operator::url_of(other, 0)],
+            peer_urls: vec![url_of(other, 0)],
         };
         let mut config = NodeConfig {
             cluster: self.cluster_of(at),
@@ -75,29 +75,29 @@ impl World {
             auto_compaction: auto_compaction(&cluster.maintenance),
             defragment: DEFRAGMENT,
             keeps_writers: cluster.writers >> at & 1 == 1,
-            lease_checkpoints: self.records_leases(at),
+            lease_checkpoints: records_leases(env, at),
             token_time_to_live: TOKENS_LIVE,
             ..NodeConfig::default()
         };
-        self.plan.overload.settle(&mut config);
+        env.plan.overload.settle(&mut config);
         config
     }
+}
 
-    /// Returns true if the member is configured to checkpoint leases.
-    fn records_leases(&self, at: usize) -> bool {
-        self.plan.cluster.checkpoints >> at & 1 == 1
-    }
+/// Returns true if the member is configured to checkpoint leases.
+fn records_leases(env: &Environment, at: usize) -> bool {
+    env.plan.cluster.checkpoints >> at & 1 == 1
+}
 
-    /// Checks that a member without lease checkpoints does not schedule one.
-    pub fn check_checkpoints(&mut self, at: usize, node: &Node<Store>) {
-        let planned = node.machine().lessor().next_checkpoint();
-        if let Some(due) = planned.filter(|_| !self.records_leases(at)) {
-            let message = format!("m{at} plans a checkpoint for {due:?}");
-            self.fail(Violation::new(
-                "only members with LeaseCheckpoint record leases",
-                message,
-            ));
-        }
+/// Checks that a member without lease checkpoints does not schedule one.
+pub fn check_checkpoints(env: &mut Environment, at: usize, node: &Node<Store>) {
+    let planned = node.machine().lessor().next_checkpoint();
+    if let Some(due) = planned.filter(|_| !records_leases(env, at)) {
+        let message = format!("m{at} plans a checkpoint for {due:?}");
+        env.fail(Violation::new(
+            "only members with LeaseCheckpoint record leases",
+            message,
+        ));
     }
 }
 

@@ -23,10 +23,14 @@ use fated_core::{
 };
 use fated_proto::fated::peer::peer_message::Body;
 
+use super::Network;
 use crate::{
     device::store::Store,
     observe::Violation,
-    world::{Member, World},
+    world::{
+        env::Environment,
+        hosts::{Hosts, member::Member},
+    },
 };
 
 /// Maximum time without progress, in nanoseconds. Allows ten retransmissions.
@@ -53,32 +57,36 @@ struct Wait {
     acknowledged: Place,
 }
 
-impl Transfers {
+impl Network {
     /// Restarts the timeouts of a leader that was paused. Transfers are checked after its turns,
     /// and it had none meanwhile.
     pub fn restart_transfer_timeouts(&mut self, leader: usize, now: u64) {
         let of_leader = |((from, _), wait): (&(usize, usize), _)| (*from == leader).then_some(wait);
-        for wait in self.waits.iter_mut().filter_map(of_leader) {
+        for wait in self.transfers.waits.iter_mut().filter_map(of_leader) {
             wait.since = now;
         }
     }
-}
 
-impl World {
     /// Checks the transfers of a leader after its turn.
-    pub fn check_transfers(&mut self, at: usize, node: &Node<Store>) {
+    pub fn check_transfers(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        node: &Node<Store>,
+    ) {
         let leads = node.raft().role() == Role::Leader;
         let needs = |view: &ProgressView| leads && view.state == ProgressState::Snapshot;
-        let place = |id: MemberId| self.members.iter().position(|member| member.id == id);
+        let place = |id: MemberId| hosts.iter().position(|member| member.id == id);
         let progress = node.raft().progress();
         let waiting = progress.filter(|(_, view)| needs(view));
         let waiting: Vec<usize> = waiting.filter_map(|(id, _)| place(id)).collect();
-        let now = self.now;
+        let now = env.now();
         let waits = &mut self.transfers.waits;
         waits.retain(|(from, to), _| *from != at || waiting.contains(to));
         for to in waiting {
-            let incarnations = (self.members[at].boot, self.members[to].boot);
-            let well = self.may_transfer(at, to);
+            let incarnations = (hosts[at].boot, hosts[to].boot);
+            let well = self.may_transfer(env, hosts, at, to);
             let wait = self.transfers.waits.entry((at, to)).or_insert(Wait {
                 since: now,
                 incarnations,
@@ -92,19 +100,15 @@ impl World {
                 let message = format!(
                     "{:x?} needs a snapshot from {:x?}, and nothing moves since {} (sent {:?}, \
                      acknowledged {:?})",
-                    self.members[to].id,
-                    self.members[at].id,
-                    wait.since,
-                    wait.sent,
-                    wait.acknowledged,
+                    hosts[to].id, hosts[at].id, wait.since, wait.sent, wait.acknowledged,
                 );
-                return self.fail(Violation::new("a snapshot on its way gets on", message));
+                return env.fail(Violation::new("a snapshot on its way gets on", message));
             }
         }
     }
 
     /// Records progress from a snapshot frame that a member sends.
-    pub fn follow_transfers(&mut self, from: usize, to: usize, bytes: &Bytes) {
+    pub fn follow_transfers(&mut self, env: &Environment, from: usize, to: usize, bytes: &Bytes) {
         let waits = &mut self.transfers.waits;
         if !waits.contains_key(&(from, to)) && !waits.contains_key(&(to, from)) {
             return;
@@ -132,25 +136,28 @@ impl World {
         };
         if place > *farthest {
             *farthest = place;
-            wait.since = self.now;
+            wait.since = env.now();
         }
     }
 
     /// Returns true if both members work normally and reach each other without backlog.
-    fn may_transfer(&self, one: usize, other: usize) -> bool {
-        let limit = self.now + AFTERMATH;
-        let hears = |from, to| self.network.hears(from, to, limit);
-        self.works(one) && self.works(other) && hears(one, other) && hears(other, one)
+    fn may_transfer(&self, env: &Environment, hosts: &Hosts, one: usize, other: usize) -> bool {
+        let limit = env.now() + AFTERMATH;
+        let hears = |from, to| self.hears(from, to, limit);
+        self.works(env, hosts, one)
+            && self.works(env, hosts, other)
+            && hears(one, other)
+            && hears(other, one)
     }
 
     /// Returns true if a member is running, and neither its disk nor its network is impaired.
-    pub fn works(&self, at: usize) -> bool {
-        let member = &self.members[at];
+    pub fn works(&self, env: &Environment, hosts: &Hosts, at: usize) -> bool {
+        let member = &hosts[at];
         member.up
             && member.paused == 0
             && !member.terminating
-            && !self.network.slow.contains_key(&at)
-            && has_working_disk(member, self.now)
+            && !self.slow.contains_key(&at)
+            && has_working_disk(member, env.now())
     }
 }
 

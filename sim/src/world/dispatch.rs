@@ -1,0 +1,206 @@
+//! Passes queued events and the effects of members to the parts of the world that handle them.
+
+use fated_core::{
+    kernel::{ApiError, Effect, IoQueue},
+    node::Node,
+};
+
+use crate::{
+    device::store::Store,
+    observe::trace,
+    plan::faults::Point,
+    world::{World, event::Item, hosts::config, operator::machines::on_switch_off},
+};
+
+impl World {
+    /// Advances the time to the next event and processes it.
+    pub fn advance(&mut self) {
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        let Some(item) = env.pop_event() else {
+            return;
+        };
+        match item {
+            Item::Event { at, boot, event } => {
+                if hosts[at].boot == boot {
+                    hosts.event_now(env, at, event);
+                }
+            }
+            Item::OwnCall { at, boot, event } => {
+                if hosts[at].boot == boot && !env.faults_ended() {
+                    hosts.event_now(env, at, event);
+                }
+            }
+            Item::Wake { at, boot } => hosts.on_wake(env, at, boot),
+            Item::Io { at, boot, queue } => self.on_io(at, boot, queue),
+            Item::Dial(dial) => network.on_dial(env, hosts, dial),
+            Item::Frame(flight) => network.deliver_frame(env, hosts, flight),
+            Item::Replay(replay) => network.on_replay(env, hosts, replay),
+            Item::Reset { at, link } => network.on_reset(env, hosts, at, link),
+            Item::Boot { at } => hosts.on_boot(env, at),
+            Item::Change(number) => self
+                .operator
+                .on_change(env, hosts, network, workload, number),
+            Item::Look => self.operator.on_look(env, hosts),
+            Item::SwitchOff { at, boot } => on_switch_off(env, hosts, network, workload, at, boot),
+            Item::At { at, boot, point } => {
+                if hosts[at].boot == boot && hosts[at].up {
+                    self.nemesis
+                        .maybe_crash(env, hosts, network, workload, at, &[point]);
+                }
+            }
+            Item::FaultBegins(number) => {
+                self.nemesis
+                    .on_fault(env, hosts, network, workload, &self.operator, number)
+            }
+            Item::FaultEnds(number) => self.nemesis.on_fault_end(env, hosts, network, number),
+            Item::LookAround => {
+                self.probes
+                    .presence
+                    .look_around(env, hosts, network, &self.operator)
+            }
+            Item::Client(item) => workload.on_client_event(env, hosts, network, item),
+            Item::Watch(item) => workload.on_watcher_event(env, hosts, item),
+            Item::Proxy(item) => workload.on_proxy_event(env, hosts, network, item),
+        }
+    }
+
+    /// Executes the next step of an I/O queue. The member may crash before or after it.
+    fn on_io(&mut self, at: usize, boot: u64, queue: IoQueue) {
+        if self.hosts[at].boot != boot
+            || !self.hosts[at].up
+            || self.hosts.defer_stalled_io(&mut self.env, at, queue)
+        {
+            return;
+        }
+        if let Some(point) = self.hosts.crash_point_before_io(at, queue)
+            && !self.survives(at, &[point])
+        {
+            return;
+        }
+        let step = self.hosts.begin_io_step(&mut self.env, at, queue);
+        if self.survives(at, &step.crash_points()) {
+            self.hosts.finish_io_step(&mut self.env, at, queue, step);
+        }
+    }
+
+    /// Crashes a member if a crash is armed for one of these points. Returns true if it still runs.
+    pub(super) fn survives(&mut self, at: usize, points: &[Point]) -> bool {
+        self.nemesis.maybe_crash(
+            &mut self.env,
+            &mut self.hosts,
+            &mut self.network,
+            &mut self.workload,
+            at,
+            points,
+        );
+        self.hosts[at].up
+    }
+
+    /// Executes one effect of a member.
+    pub fn execute(&mut self, at: usize, effect: Effect) {
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        let digest = trace::digest_effect(&effect);
+        env.trace.note(env.now(), at as u64, digest);
+        if env.trace.has_lines() {
+            hosts.line(env, at, &trace::show_effect(&effect));
+        }
+        match effect {
+            Effect::Disk { ticket, op } => hosts.execute_disk(env, at, ticket, op),
+            Effect::Link(op) => network.execute_link(env, hosts, at, op),
+            Effect::Reply { call, result } => {
+                if result == Err(ApiError::TooManyRequests) {
+                    hosts.check_overload_rejection(env, at, call);
+                }
+                hosts[at].calls.on_reply(call);
+                workload.route_reply(env, hosts, network, at, call, result);
+            }
+            Effect::Stream { stream, item } => {
+                workload.route_stream_item(env, hosts, network, stream, item)
+            }
+            Effect::Log(line) => {
+                hosts[at].on_log(&line.message);
+                hosts.check_clock_report(env, at, &line);
+                if let Some(counter) = log_counter(&line.message) {
+                    env.counters.hit(counter);
+                }
+            }
+            Effect::Ready => hosts[at].serving = true,
+            Effect::Halt(fault) => unreachable!("the event loop keeps {fault} to itself"),
+        }
+    }
+
+    /// Checks the invariants of a member after its turn.
+    pub fn observe(&mut self, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        node.check();
+        hosts.observe_turn(env, at, node);
+        // The client history of the old cluster does not apply to a restored member.
+        if hosts[at].restored.is_some() {
+            return;
+        }
+        workload.clients.check_permissions(env, hosts);
+        workload.clients.check_refusals(env, hosts, at, node);
+        self.operator.maybe_disrupt_change(env, hosts, at, node);
+        hosts.check_call_counts(env, at, node);
+        network.check_transfers(env, hosts, at, node);
+        workload
+            .watchers
+            .record_leader_presence(env, hosts, at, node.raft().leader().is_some());
+        config::check_checkpoints(env, at, node);
+        self.apply_membership(at, node);
+        self.run_probes(at, node);
+    }
+
+    fn run_probes(&mut self, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let clients = &self.workload.clients;
+        self.probes
+            .sessions
+            .check_member(env, hosts, clients, at, node);
+        self.probes
+            .sessions
+            .poll_sessions(env, hosts, &self.network, clients, &self.operator);
+        self.probes
+            .newcomers
+            .poll_member(env, hosts, clients, at, node);
+    }
+
+    /// Applies membership changes to the simulated machines after a turn.
+    fn apply_membership(&mut self, at: usize, node: &Node<Store>) {
+        if self.env.plan.membership.has_fixed_members() {
+            return;
+        }
+        if self.hosts[at].knows.is_empty() || self.hosts.observer().change_applied {
+            self.hosts[at].knows = node.machine().addresses();
+        }
+        if self.hosts.observer().change_applied {
+            let (boot, point) = (self.hosts[at].boot, Point::ChangeApplied);
+            self.env.after(0, Item::At { at, boot, point });
+        }
+        self.operator.update_machines(
+            &mut self.env,
+            &mut self.hosts,
+            &mut self.network,
+            &mut self.workload,
+        );
+    }
+}
+
+/// Returns the counter that belongs to a log message, if any.
+fn log_counter(message: &str) -> Option<&'static str> {
+    Some(match message {
+        "sending database snapshot" => "snapshot: sending begun",
+        "sent database snapshot" => "snapshot: sent",
+        "receiving database snapshot" => "snapshot: receiving begun",
+        "applied snapshot" => "snapshot: installed",
+        "refused a damaged snapshot" => "snapshot: refused as damaged",
+        "finished scheduled compaction" => "compaction: finished",
+        "starting auto compaction" => "compaction: begun by the clock",
+        "raising alarm" => "space: alarm proposed",
+        "clearing alarm" => "space: its end proposed",
+        _ => return None,
+    })
+}

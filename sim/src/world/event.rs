@@ -1,0 +1,148 @@
+//! Events in the queue of the simulation. They are plain data, so that every part can schedule
+//! events for any other without depending on it.
+
+use bytes::Bytes;
+use fated_core::kernel::{
+    ApiError, CallId, Event, IoQueue, LinkId, MemberId, Response, StreamId, StreamItem,
+};
+use fated_proxy::ProxyEvent;
+
+use crate::plan::faults::Point;
+
+/// Event in the queue of the world.
+#[derive(Debug)]
+pub enum Item {
+    /// Input event for one run of a member.
+    Event { at: usize, boot: u64, event: Event },
+    /// Call that is not part of the history. Dropped if the fault phase has ended by then.
+    OwnCall { at: usize, boot: u64, event: Event },
+    /// Timer that lets a member run if it is due.
+    Wake { at: usize, boot: u64 },
+    /// Progress of an I/O queue.
+    Io {
+        at: usize,
+        boot: u64,
+        queue: IoQueue,
+    },
+    /// Arrival of a dial at its member.
+    Dial(Dial),
+    /// Arrival of a frame at its member.
+    Frame(FrameInTransit),
+    /// Repeated arrival of an old frame, on any link that is open then.
+    Replay(Replay),
+    /// Notification of one end of a link that the link was reset.
+    Reset { at: usize, link: LinkId },
+    /// Start of a member, if nothing forbids it.
+    Boot { at: usize },
+    /// Start of a membership step of the plan.
+    Change(usize),
+    /// Periodic check of the operator's progress.
+    Look,
+    /// Shutdown of a removed member's machine.
+    SwitchOff { at: usize, boot: u64 },
+    /// Crash point that a member reached within its turn.
+    At { at: usize, boot: u64, point: Point },
+    /// Start of a planned fault.
+    FaultBegins(usize),
+    /// End of a planned fault.
+    FaultEnds(usize),
+    /// Periodic check for members that returned or disappeared.
+    LookAround,
+    /// Event between a client and a member.
+    Client(ClientItem),
+    /// Event between a watcher and a member.
+    Watch(WatchItem),
+    /// Event of the proxy, or between the proxy and a member.
+    Proxy(ProxyItem),
+}
+
+/// Connection attempt of a member.
+#[derive(Clone, Debug)]
+pub struct Dial {
+    pub from: usize,
+    pub boot: u64,
+    pub link: LinkId,
+    pub peer: MemberId,
+    pub url: String,
+    /// Time at which the attempt fails.
+    pub until: u64,
+}
+
+/// Frame in transit.
+#[derive(Clone, Debug)]
+pub struct FrameInTransit {
+    pub from: usize,
+    pub to: usize,
+    pub link: LinkId,
+    pub bytes: Bytes,
+    pub number: u64,
+    pub again: bool,
+}
+
+/// Old frame to be delivered again.
+#[derive(Clone, Debug)]
+pub struct Replay {
+    pub from: usize,
+    pub to: usize,
+    /// Run numbers of sender and receiver when it was sent.
+    pub incarnations: [u64; 2],
+    /// IDs of sender and receiver when it was sent.
+    pub ids: [MemberId; 2],
+    pub bytes: Bytes,
+}
+
+/// Event between a client and a member.
+#[derive(Debug)]
+pub enum ClientItem {
+    /// Next step of a client.
+    Think { client: usize },
+    /// Arrival of a request at its member.
+    Arrive { call: CallId },
+    /// Arrival of a response, or of a connection error, at the client.
+    Answer { call: CallId, answer: Box<Answer> },
+    /// Expiry of the request timeout.
+    Timeout { call: CallId },
+}
+
+/// Result of a call as seen by the client.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly all are answers")]
+pub enum Answer {
+    /// Response or error of the member.
+    Said(Result<Response, ApiError>),
+    /// The connection was refused.
+    Refused,
+    /// The connection broke before a response arrived.
+    Lost,
+}
+
+/// Event between a watcher and a member.
+#[derive(Debug)]
+pub enum WatchItem {
+    /// A watcher opens a stream.
+    Open { watcher: usize },
+    /// The watcher reads an item from the stream.
+    Got {
+        stream: StreamId,
+        item: Box<StreamItem>,
+    },
+    /// The connection to the member is lost.
+    Lost { stream: StreamId },
+    /// The watcher requests progress.
+    Progress { stream: StreamId },
+    /// The watcher cancels an additional watch in order to create it again.
+    Swap { stream: StreamId },
+    /// The watcher ends its stream.
+    End { stream: StreamId },
+}
+
+/// Event between the proxy and its clients or members.
+#[derive(Debug)]
+pub enum ProxyItem {
+    /// Timer that lets the proxy run if it is due.
+    Turn,
+    /// Arrival of an event at a member.
+    Arrive { at: usize, event: Box<Event> },
+    /// Arrival of an event at the proxy.
+    Event(Box<ProxyEvent>),
+}

@@ -1,0 +1,136 @@
+//! Relates the slots to the newest member list that the observer has recorded.
+
+use fated_core::{kernel::MemberId, membership::Member as Listed};
+
+use super::{
+    Hosts,
+    member::{Standing, disk_image},
+};
+
+impl Hosts {
+    /// Returns the member that considers itself leader. If there are several, returns the one with
+    /// the highest term.
+    pub fn leader(&self) -> Option<usize> {
+        let members = self.members.iter().enumerate();
+        let leading = members.filter(|(_, member)| member.up && member.is_leader);
+        leading
+            .max_by_key(|(_, member)| member.view.term)
+            .map(|(at, _)| at)
+    }
+
+    /// Returns the highest term of the running members.
+    pub fn term(&self) -> u64 {
+        let alive = self.members.iter().filter(|member| member.up);
+        alive
+            .map(|member| member.view.term.get())
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the entry of a slot's member in the newest member list.
+    pub fn listed(&self, at: usize) -> Option<&Listed> {
+        self.observer.roster.cluster().get(self.members[at].id)
+    }
+
+    /// Returns true if the slot's member is part of the cluster, may run and has an intact disk.
+    pub fn belongs(&self, at: usize) -> bool {
+        let member = &self.members[at];
+        let founding = self.observer.roster.version() == 0;
+        let is_listed = founding || self.listed(at).is_some();
+        is_listed && member.standing.runs() && !member.rotten
+    }
+
+    /// Returns true if the member also is a voter.
+    pub fn votes(&self, at: usize) -> bool {
+        self.belongs(at) && self.listed(at).is_none_or(|listed| !listed.learner)
+    }
+
+    /// Returns the slots of all usable voters.
+    pub fn voters(&self) -> Vec<usize> {
+        (0..self.members.len())
+            .filter(|at| self.votes(*at))
+            .collect()
+    }
+
+    /// Returns true if a member started with `--join` is not a voter yet.
+    pub fn awaits_promotion(&self, at: usize) -> bool {
+        let waits = self.members[at].standing == Standing::Awaited;
+        self.members[at].joins && (waits || (self.belongs(at) && !self.votes(at)))
+    }
+
+    /// Returns the number of voters in the member list, healthy or not.
+    pub fn voters_counted(&self) -> usize {
+        let members = self.observer.roster.cluster().members();
+        members.filter(|member| !member.learner).count()
+    }
+
+    /// Returns the next slot to which a client may connect.
+    pub fn next_slot(&self, at: usize) -> usize {
+        let count = self.members.len();
+        let mut next = (at + 1) % count;
+        while next != at && !self.members[next].standing.runs() {
+            next = (next + 1) % count;
+        }
+        next
+    }
+
+    /// Returns the `nth` slot that fits, wrapping around.
+    pub fn nth(&self, nth: usize, fits: impl Fn(&usize) -> bool) -> Option<usize> {
+        let found: Vec<usize> = (0..self.members.len()).filter(fits).collect();
+        (!found.is_empty()).then(|| found[nth % found.len()])
+    }
+
+    /// Returns true if the slot's member was removed and its disk still exists.
+    pub fn is_removed(&self, at: usize) -> bool {
+        let member = &self.members[at];
+        member.standing.runs() && self.observer.roster.cluster().is_removed(member.id)
+    }
+
+    /// Returns true if a quorum has acknowledged the removal. Before that, the removed member may
+    /// be the only one that has the entry.
+    pub fn is_known_removed(&self, at: usize) -> bool {
+        let mut acknowledged = self.observer.roster.cluster().acknowledged();
+        acknowledged.any(|id| id == self.members[at].id)
+    }
+
+    /// Returns the members that have not completed a membership change: leaders that remain in a
+    /// joint configuration, and removed members that still run although a running member could
+    /// inform them.
+    pub fn lingering(&self) -> Vec<usize> {
+        let cluster = self.observer.roster.cluster();
+        // A joint configuration that is never left blocks its leader.
+        if !cluster.conf_state().voters_outgoing.is_empty() {
+            return self.leader().into_iter().collect();
+        }
+        let slots = 0..self.members.len();
+        let removed = slots.filter(|at| self.is_removed(*at) && self.members[*at].up);
+        let knows = |at: &usize| {
+            let mut known = self.members[*at].knows.iter();
+            known.any(|(id, urls)| {
+                cluster
+                    .get(*id)
+                    .is_some_and(|listed| listed.peer_urls == *urls)
+                    && (0..self.members.len())
+                        .any(|other| self.members[other].id == *id && self.belongs(other))
+            })
+        };
+        removed.filter(knows).collect()
+    }
+
+    /// Returns the members that were promoted since the last call.
+    pub fn take_promotions(&mut self) -> impl IntoIterator<Item = MemberId> + use<> {
+        std::mem::take(&mut self.observer.roster.promoted)
+    }
+
+    /// Wipes all machines but one. The observer continues with the log of that member.
+    pub fn keep_only(&mut self, at: usize) {
+        self.observer.begin_anew(&disk_image(&self.members[at]));
+        for other in (0..self.members.len()).filter(|other| *other != at) {
+            let member = &mut self.members[other];
+            if member.standing.runs() {
+                member.wipe();
+                member.standing = Standing::Lost;
+            }
+        }
+    }
+}

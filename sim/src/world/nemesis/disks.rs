@@ -1,0 +1,143 @@
+//! Injects faults of disks: delays, errors, lack of space, corruption and loss.
+
+use fated_core::{backend::ReadSnapshot, kernel::EntryId};
+
+use super::{Undo, forbid, kill_temporarily, resolve_target};
+use crate::{
+    device::disk::Disk,
+    plan::faults::{DiskFault, Fault, FaultKind, Part},
+    world::{
+        crash,
+        env::Environment,
+        hosts::{Hosts, io_queues::IO_QUEUES},
+        network::Network,
+        operator::Operator,
+        workload::Workload,
+    },
+};
+
+pub(super) fn strike_disk(
+    env: &mut Environment,
+    hosts: &mut Hosts,
+    network: &mut Network,
+    workload: &mut Workload,
+    operator: &Operator,
+    fault: &Fault,
+) -> Option<Undo> {
+    let kind = &fault.kind;
+    match kind {
+        FaultKind::SlowDisk { target, times } => {
+            let at = resolve_target(hosts, *target)?;
+            hosts[at].slow_times = *times;
+            Some(Undo::Quick(at))
+        }
+        FaultKind::StalledDisk { target } => {
+            let at = resolve_target(hosts, *target)?;
+            let until = env.now() + fault.for_ms * 1_000_000;
+            for queue in IO_QUEUES {
+                let state = hosts[at].io_queues.entry(queue).or_default();
+                state.stalled_until = until;
+            }
+            None
+        }
+        FaultKind::DiskError { target, on } => {
+            let at = resolve_target(hosts, *target)?;
+            hosts[at].failing = Some(*on);
+            (*on == DiskFault::Read).then(|| kill_temporarily(env, hosts, network, workload, at))
+        }
+        FaultKind::FullDisk { target } => {
+            let at = resolve_target(hosts, *target)?;
+            let disk = &mut hosts[at].disk;
+            disk.capacity = Some(disk.used_bytes());
+            Some(Undo::Capacity(at))
+        }
+        FaultKind::Miswrite { member }
+        | FaultKind::Misread { member }
+        | FaultKind::LostDisk { member, .. }
+        | FaultKind::Rot { member }
+            if !operator.may_damage_disk(env, hosts, *member) =>
+        {
+            None
+        }
+        FaultKind::Miswrite { member } => {
+            hosts[*member].miswrites = true;
+            None
+        }
+        FaultKind::Misread { member } => {
+            hosts[*member].misreads = true;
+            Some(kill_temporarily(env, hosts, network, workload, *member))
+        }
+        FaultKind::LostDisk { member, part } => {
+            Some(lose_disk(env, hosts, network, workload, *member, *part))
+        }
+        FaultKind::Rot { member } => {
+            let at = *member;
+            crash::kill(env, hosts, network, workload, at);
+            let member = &mut hosts[at];
+            if let Some((name, offset)) = member.disk.rot(&mut member.entropy) {
+                member.rotten = true;
+                env.counters.hit("fault: a bit of the log flipped");
+                env.note(&format!("a bit flips in {name} at {offset} of member {at}"));
+            }
+            Some(forbid(hosts, vec![at]))
+        }
+        FaultKind::Kill { .. }
+        | FaultKind::PowerCut { .. }
+        | FaultKind::PowerCutAll
+        | FaultKind::Pause { .. }
+        | FaultKind::Terminate { .. }
+        | FaultKind::Block { .. }
+        | FaultKind::Isolate { .. }
+        | FaultKind::Reset { .. }
+        | FaultKind::ResetSnapshot { .. }
+        | FaultKind::SlowLinks { .. }
+        | FaultKind::ClockJump { .. }
+        | FaultKind::WallJump { .. }
+        | FaultKind::ClockRate { .. }
+        | FaultKind::CrashAt { .. }
+        | FaultKind::CrashFirst { .. }
+        | FaultKind::MoveLeader { .. } => unreachable!("no fault of a disk: {kind:?}"),
+    }
+}
+
+/// Deletes a part of a data directory, or all of it. A member that finds only the other part
+/// refuses to start. A member with an empty directory cannot detect that it has voted before,
+/// so it must not start with its old ID: it stays down until the operator replaces it.
+fn lose_disk(
+    env: &mut Environment,
+    hosts: &mut Hosts,
+    network: &mut Network,
+    workload: &mut Workload,
+    at: usize,
+    part: Part,
+) -> Undo {
+    let undo = kill_temporarily(env, hosts, network, workload, at);
+    let member = &mut hosts[at];
+    member.rotten = true;
+    let applied = member.store.contents().consistent();
+    let applied = applied.expect("a snapshot does not fail") != EntryId::ZERO;
+    let logged = !member.disk.names().is_empty();
+    if part != Part::Store {
+        member.disk = Disk::default();
+    }
+    if part != Part::Log {
+        member.store = member.store.after_loss();
+    }
+    let left = match part {
+        Part::Log => applied,
+        Part::Store => logged,
+        Part::All => false,
+    };
+    member.must_refuse = left;
+    member.halved = left;
+    if !left {
+        member.given_up = true;
+    }
+    env.counters.hit(match part {
+        _ if !left => "fault: whole data directory lost",
+        Part::Log => "fault: log lost",
+        Part::Store | Part::All => "fault: store lost",
+    });
+    env.note(&format!("member {at} loses {part:?} of its disk"));
+    undo
+}

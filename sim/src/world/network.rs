@@ -1,0 +1,579 @@
+//! Simulates the network between members at the level of frames: loss, delay, duplication,
+//! reordering, corruption and partitions.
+//!
+//! A link has two ends. If one end disappears, the link is half open until the machine of the peer
+//! resets it: immediately after a kill, at the next frame after a reboot, and never across a
+//! partition.
+//!
+//! A silenced link drops all frames in both directions and is never reset, neither while the peer's
+//! machine is down nor after it has returned to the same address.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use fated_core::{
+    kernel::{CallId, Entropy, Event, LinkId, LinkOp},
+    node::wire as frames,
+};
+use fated_proto::fated::peer::peer_message::Body;
+
+use self::{dials::OutdatedDials, transfers::Transfers};
+use crate::{
+    plan::{HostilePlan, NetworkPlan, draw},
+    world::{
+        env::Environment,
+        event::{Answer, ClientItem, Dial, FrameInTransit, Item},
+        hosts::{Hosts, member::Member},
+    },
+};
+
+mod dials;
+mod malformed;
+mod transfers;
+
+/// Arrival delay above which a link counts as congested.
+const BEHIND_NANOS: u64 = 1_000_000_000;
+/// Maximum queueing delay of a link. Frames that would arrive later are dropped.
+const QUEUE_NANOS_MAX: u64 = 5_000_000_000;
+
+/// Partition between two members, in one direction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Barrier {
+    /// Counter of the frames it stops.
+    pub kind: &'static str,
+    /// Whether stopped frames are delivered after the partition ends. Otherwise they are dropped.
+    pub hold: bool,
+}
+
+/// State of the network.
+#[derive(Debug)]
+pub struct Network {
+    /// Current network settings.
+    quality: NetworkPlan,
+    entropy: Entropy,
+    /// Active partitions by sender and receiver.
+    blocked: BTreeMap<(usize, usize), Vec<Barrier>>,
+    /// Bandwidth limits towards members, in bytes per millisecond.
+    slow: BTreeMap<usize, u64>,
+    /// Members whose link is reset at the next snapshot chunk.
+    break_snapshot: BTreeSet<usize>,
+    ends: BTreeMap<(usize, LinkId), End>,
+    held: Vec<FrameInTransit>,
+    accepted: u64,
+    /// Time at which a member last received a frame from another, including replayed frames.
+    last_received: BTreeMap<(usize, usize), u64>,
+    transfers: Transfers,
+    outdated_dials: OutdatedDials,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct End {
+    peer: usize,
+    link: LinkId,
+    /// Arrival time of the last frame that was sent in order.
+    last_arrival: u64,
+    /// Number of frames sent from this end.
+    sent: u64,
+    /// Highest number of a frame that arrived at this end.
+    arrived: u64,
+    /// Whether the link silently drops all frames.
+    silent: bool,
+}
+
+impl Network {
+    /// Creates a network without links.
+    pub fn new(quality: NetworkPlan, entropy: Entropy) -> Self {
+        Self {
+            quality,
+            entropy,
+            blocked: BTreeMap::new(),
+            slow: BTreeMap::new(),
+            break_snapshot: BTreeSet::new(),
+            ends: BTreeMap::new(),
+            held: Vec::new(),
+            accepted: 0,
+            last_received: BTreeMap::new(),
+            transfers: Transfers::default(),
+            outdated_dials: OutdatedDials::default(),
+        }
+    }
+
+    fn is_blocked(&self, from: usize, to: usize) -> bool {
+        self.blocked.contains_key(&(from, to))
+    }
+
+    /// Returns true if frames from one member reach another: both ends of a link exist, no
+    /// partition blocks it, and all queued frames arrive by `limit`.
+    pub fn hears(&self, from: usize, to: usize, limit: u64) -> bool {
+        let first = (from, LinkId::ZERO);
+        let last = (from, LinkId::new(u64::MAX));
+        let mut ends = self.ends.range(first..=last);
+        let whole = ends.any(|(_, end)| {
+            let reaches = end.peer == to && !end.silent && self.ends.contains_key(&(to, end.link));
+            reaches && end.last_arrival <= limit
+        });
+        whole && !self.is_blocked(from, to)
+    }
+
+    /// Returns true if a link is congested.
+    pub fn is_behind(&self, now: u64) -> bool {
+        let mut ends = self.ends.values();
+        ends.any(|end| end.last_arrival > now + BEHIND_NANOS)
+    }
+
+    fn holds(&self, from: usize, to: usize) -> bool {
+        self.blocked
+            .get(&(from, to))
+            .is_some_and(|barriers| barriers.iter().all(|barrier| barrier.hold))
+    }
+
+    fn delay(&mut self) -> u64 {
+        let quality = &self.quality;
+        (quality.delay_us + self.entropy.below(quality.jitter_us + 1)) * 1000
+    }
+
+    /// Draws the network delay between a member and a client, in nanoseconds.
+    pub fn client_delay(&mut self) -> u64 {
+        self.delay()
+    }
+
+    /// Returns true if the next message between a client and a member is lost.
+    pub fn loses_client(&mut self) -> bool {
+        draw::chance(self.quality.client_loss_ppm, &mut self.entropy)
+    }
+
+    /// Returns the current network settings.
+    pub fn quality(&self) -> &NetworkPlan {
+        &self.quality
+    }
+
+    /// Returns the time at which `receiver` last received a frame from `sender`.
+    pub fn last_received(&self, receiver: usize, sender: usize) -> Option<u64> {
+        self.last_received.get(&(receiver, sender)).copied()
+    }
+
+    /// Limits the bandwidth towards a member.
+    pub fn throttle(&mut self, at: usize, bytes_per_ms: u64) {
+        self.slow.insert(at, bytes_per_ms);
+    }
+
+    /// Removes the bandwidth limit of a member.
+    pub fn unthrottle(&mut self, at: usize) {
+        self.slow.remove(&at);
+    }
+
+    /// Returns true if any member has a bandwidth limit.
+    pub fn is_throttled(&self) -> bool {
+        !self.slow.is_empty()
+    }
+
+    /// Resets the link that carries the next snapshot chunk from or to a member.
+    pub fn break_next_snapshot(&mut self, at: usize) {
+        self.break_snapshot.insert(at);
+    }
+
+    /// Ends loss, corruption and injected resets. Delay, duplication and reordering continue.
+    pub fn stop_dropping(&mut self) {
+        self.break_snapshot.clear();
+        self.quality.hostile = HostilePlan::default();
+        self.quality.loss_ppm = 0;
+        self.quality.corrupt_ppm = 0;
+        self.quality.client_loss_ppm = 0;
+    }
+
+    /// Returns true if no partition blocks frames from one member to another.
+    pub fn is_passable(&self, from: usize, to: usize) -> bool {
+        !self.is_blocked(from, to)
+    }
+
+    /// Adds a partition between two members, in one direction.
+    pub fn block(&mut self, from: usize, to: usize, barrier: Barrier) {
+        let barriers = self.blocked.entry((from, to)).or_default();
+        barriers.push(barrier);
+    }
+
+    /// Removes a partition. Delivers the frames it held once no other partition remains.
+    pub fn unblock(&mut self, env: &mut Environment, from: usize, to: usize, barrier: Barrier) {
+        if let Some(barriers) = self.blocked.get_mut(&(from, to)) {
+            let place = barriers.iter().position(|other| *other == barrier);
+            barriers.swap_remove(place.expect("it was put there"));
+            if barriers.is_empty() {
+                self.blocked.remove(&(from, to));
+                self.release(env, from, to);
+            }
+        }
+    }
+
+    fn release(&mut self, env: &mut Environment, from: usize, to: usize) {
+        let held = std::mem::take(&mut self.held);
+        let (gone, kept) = held
+            .into_iter()
+            .partition(|flight| (flight.from, flight.to) == (from, to));
+        self.held = kept;
+        for flight in gone {
+            env.counters.hit("network: held frame delivered late");
+            let delay = self.delay();
+            env.after(delay, Item::Frame(flight));
+        }
+    }
+
+    /// Executes a link operation of a member.
+    pub fn execute_link(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        at: usize,
+        op: LinkOp,
+    ) {
+        match op {
+            LinkOp::Dial {
+                link, peer, urls, ..
+            } => {
+                let url = urls.into_iter().next().unwrap_or_default();
+                let boot = hosts[at].boot;
+                let delay = self.delay();
+                let until = env.now() + env.plan.cluster.election_ms * 1_000_000;
+                let dial = Dial {
+                    from: at,
+                    boot,
+                    link,
+                    peer,
+                    url,
+                    until,
+                };
+                env.after(delay, Item::Dial(dial));
+            }
+            LinkOp::Send { link, bytes } => self.send(env, hosts, at, link, bytes),
+            LinkOp::Close { link } => {
+                if let Some(end) = self.ends.remove(&(at, link)) {
+                    self.send_link_reset(env, at, end);
+                }
+            }
+        }
+    }
+
+    /// Handles the arrival of a connection attempt.
+    pub fn on_dial(&mut self, env: &mut Environment, hosts: &Hosts, dial: Dial) {
+        let Dial {
+            from, link, peer, ..
+        } = dial;
+        if hosts[from].boot != dial.boot || !hosts[from].up {
+            return;
+        }
+        self.outdated_dials
+            .check_dial(env, hosts, from, peer, &dial.url);
+        let back = self.delay();
+        let answers = |member: &Member| member.url == dial.url && member.standing.runs();
+        let Some(to) = hosts.iter().position(answers) else {
+            hosts.event_after(env, back, from, link_down(link, "nobody listens there"));
+            return;
+        };
+        if hosts[to].id != peer && hosts[to].up {
+            hosts.event_after(env, back, from, link_down(link, "another member answers"));
+            return;
+        }
+        let blocked = self.is_blocked(from, to) || self.is_blocked(to, from);
+        if blocked || !hosts[to].powered {
+            return dial_again(env, hosts, dial);
+        }
+        if !hosts[to].up {
+            hosts.event_after(env, back, from, link_down(link, "refused"));
+            return;
+        }
+        if let Some(refusal) = self.shake_hands(env, hosts, from, to) {
+            hosts.event_after(env, 2 * back, from, link_down(link, refusal));
+            return;
+        }
+        self.accepted += 1;
+        // Dialled links have even IDs and accepted links odd ones.
+        let other = LinkId::new(self.accepted * 2 + 1);
+        let end = |peer, link| End {
+            peer,
+            link,
+            last_arrival: 0,
+            sent: 0,
+            arrived: 0,
+            silent: false,
+        };
+        self.ends.insert((from, link), end(to, other));
+        self.ends.insert((to, other), end(from, link));
+        let (ours, theirs) = (hosts[from].id, hosts[to].id);
+        let (up_from, up_to) = (
+            Event::LinkUp {
+                link,
+                peer: theirs,
+                outgoing: true,
+            },
+            Event::LinkUp {
+                link: other,
+                peer: ours,
+                outgoing: false,
+            },
+        );
+        hosts.event_after(env, 0, to, up_to);
+        hosts.event_after(env, back, from, up_from);
+    }
+
+    /// Silences all links between two members permanently.
+    pub fn silence_links(&mut self, env: &mut Environment, from: usize, to: usize) {
+        for link in self.links_of(from) {
+            let Some(end) = self.ends.get_mut(&(from, link)) else {
+                continue;
+            };
+            if end.peer != to || end.silent {
+                continue;
+            }
+            end.silent = true;
+            let other = (to, end.link);
+            if let Some(other) = self.ends.get_mut(&other) {
+                other.silent = true;
+            }
+            env.counters.hit("network: link fell silent for ever");
+        }
+    }
+
+    fn send(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        from: usize,
+        link: LinkId,
+        bytes: Bytes,
+    ) {
+        let Some(end) = self.ends.get(&(from, link)).copied() else {
+            return;
+        };
+        let observer = hosts.observer_of(from);
+        if let Err(violation) = observer.on_frame(&bytes, &mut env.counters) {
+            env.fail(violation);
+        }
+        let to = end.peer;
+        self.follow_transfers(env, from, to, &bytes);
+        let flight = FrameInTransit {
+            from,
+            to,
+            link: end.link,
+            bytes,
+            number: end.sent + 1,
+            again: false,
+        };
+        if let Some(end) = self.ends.get_mut(&(from, link)) {
+            end.sent += 1;
+        }
+        if end.silent {
+            return env.counters.hit("network: frame lost on a silent link");
+        }
+        if self.is_blocked(from, to) {
+            return self.stop(env, flight);
+        }
+        if self.breaks_snapshot(env, &flight) {
+            return self.break_link(env, from, link);
+        }
+        if !self.ends.contains_key(&(to, end.link)) {
+            // The link is half open: the peer's machine resets it, if it can.
+            if hosts[to].powered && !self.is_blocked(to, from) {
+                let delay = 2 * self.delay();
+                env.after(delay, Item::Reset { at: from, link });
+            }
+            return;
+        }
+        self.fly(env, hosts, end, (from, link), flight);
+    }
+
+    /// Drops or holds a frame that a partition blocks.
+    fn stop(&mut self, env: &mut Environment, flight: FrameInTransit) {
+        let (from, to) = (flight.from, flight.to);
+        for barrier in &self.blocked[&(from, to)] {
+            env.counters.hit(barrier.kind);
+        }
+        if !self.is_blocked(to, from) {
+            env.counters.hit("network: frame blocked one way only");
+        }
+        if self.holds(from, to) {
+            env.counters.hit("network: frame held by a partition");
+            self.held.push(flight);
+        } else {
+            env.counters.hit("network: frame blocked by a partition");
+        }
+    }
+
+    /// Returns true if a frame is a snapshot chunk on a link that is set to break there.
+    fn breaks_snapshot(&mut self, env: &mut Environment, flight: &FrameInTransit) -> bool {
+        let armed = &mut self.break_snapshot;
+        let hit = [flight.from, flight.to]
+            .into_iter()
+            .find(|at| armed.contains(at));
+        let Some(at) = hit else {
+            return false;
+        };
+        let Some(frames::Frame::Peer(message)) = frames::decode(flight.bytes.clone()) else {
+            return false;
+        };
+        let hit = matches!(message.body, Some(Body::SnapshotChunk(_)));
+        if hit {
+            armed.remove(&at);
+            env.counters.hit("network: link reset within a snapshot");
+        }
+        hit
+    }
+
+    fn fly(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        end: End,
+        own: (usize, LinkId),
+        flight: FrameInTransit,
+    ) {
+        let quality = self.quality.clone();
+        if self.harm(env, hosts, &flight) {
+            return self.break_link(env, own.0, own.1);
+        }
+        let entropy = &mut self.entropy;
+        if draw::chance(quality.loss_ppm, entropy) {
+            env.counters.hit("network: frame lost");
+            return;
+        }
+        if draw::chance(quality.duplicate_ppm, entropy) {
+            let again = self.delay() * self.entropy.between(1, 50);
+            let twin = FrameInTransit {
+                again: true,
+                ..flight.clone()
+            };
+            env.after(again, Item::Frame(twin));
+        }
+        let overtaken = draw::chance(quality.reorder_ppm, &mut self.entropy);
+        let mut arrival = env.now() + self.delay();
+        if overtaken {
+            arrival += self.delay() * self.entropy.between(1, 10);
+        } else {
+            arrival = arrival.max(end.last_arrival);
+            if let Some(rate) = self.slow.get(&flight.to) {
+                arrival += flight.bytes.len() as u64 * 1_000_000 / rate;
+                env.counters.hit("network: frame slowed down");
+            }
+            if arrival > env.now() + QUEUE_NANOS_MAX {
+                env.counters.hit("network: frame dropped by a full queue");
+                return;
+            }
+            if let Some(end) = self.ends.get_mut(&own) {
+                end.last_arrival = arrival;
+            }
+        }
+        env.at(arrival, Item::Frame(flight));
+    }
+
+    /// Delivers a frame to its member.
+    pub fn deliver_frame(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        flight: FrameInTransit,
+    ) {
+        let FrameInTransit {
+            from,
+            to,
+            link,
+            bytes,
+            ..
+        } = flight;
+        let end = self.ends.get_mut(&(to, link));
+        if let Some(end) = end.filter(|end| !end.silent) {
+            if flight.again {
+                env.counters.hit("network: frame delivered twice");
+            } else if flight.number < end.arrived {
+                env.counters.hit("network: frame overtaken");
+            }
+            end.arrived = end.arrived.max(flight.number);
+            self.last_received.insert((to, from), env.now());
+            hosts.event_now(env, to, Event::Frame { link, bytes });
+        }
+    }
+
+    /// Handles the notification that a link was reset.
+    pub fn on_reset(&mut self, env: &mut Environment, hosts: &mut Hosts, at: usize, link: LinkId) {
+        let end = self.ends.get(&(at, link));
+        if end.is_some_and(|end| !end.silent) {
+            self.ends.remove(&(at, link));
+            hosts.event_now(env, at, link_down(link, "reset by the peer"));
+        }
+    }
+
+    /// Resets a link at both ends.
+    fn break_link(&mut self, env: &mut Environment, at: usize, link: LinkId) {
+        if let Some(end) = self.ends.get(&(at, link)).copied() {
+            let delay = self.delay();
+            env.after(delay, Item::Reset { at, link });
+            env.after(
+                delay,
+                Item::Reset {
+                    at: end.peer,
+                    link: end.link,
+                },
+            );
+        }
+    }
+
+    /// Breaks every link of a member.
+    pub fn reset_links(&mut self, env: &mut Environment, at: usize) {
+        for link in self.links_of(at) {
+            env.counters.hit("network: link reset");
+            self.break_link(env, at, link);
+        }
+    }
+
+    /// Removes the link ends of a member that stopped. Peers receive a reset if its machine has
+    /// power.
+    pub fn drop_links(&mut self, env: &mut Environment, hosts: &Hosts, at: usize) {
+        for link in self.links_of(at) {
+            let end = self.ends.remove(&(at, link)).expect("just listed");
+            if hosts[at].powered {
+                self.send_link_reset(env, at, end);
+            }
+        }
+        self.held.retain(|flight| flight.to != at);
+    }
+
+    fn links_of(&self, at: usize) -> Vec<LinkId> {
+        let first = (at, LinkId::ZERO);
+        let last = (at, LinkId::new(u64::MAX));
+        let range = self.ends.range(first..=last);
+        range.map(|((_, link), _)| *link).collect()
+    }
+
+    fn send_link_reset(&mut self, env: &mut Environment, from: usize, end: End) {
+        if !end.silent && !self.is_blocked(from, end.peer) {
+            let delay = self.delay();
+            let (at, link) = (end.peer, end.link);
+            env.after(delay, Item::Reset { at, link });
+        }
+    }
+
+    /// Sends the result of a call to its client.
+    pub fn answer(&mut self, env: &mut Environment, call: CallId, answer: Answer) {
+        let delay = self.client_delay();
+        let answer = Box::new(answer);
+        env.after(delay, Item::Client(ClientItem::Answer { call, answer }));
+    }
+}
+
+/// Retries a dial that got no response. Like the production host, it makes four attempts within
+/// the timeout.
+fn dial_again(env: &mut Environment, hosts: &Hosts, dial: Dial) {
+    let next = env.now() + env.plan.cluster.election_ms * 1_000_000 / 4;
+    if next < dial.until {
+        return env.at(next, Item::Dial(dial));
+    }
+    let left = dial.until.saturating_sub(env.now());
+    hosts.event_after(
+        env,
+        left,
+        dial.from,
+        link_down(dial.link, "no answer in time"),
+    );
+}
+
+fn link_down(link: LinkId, reason: &str) -> Event {
+    let reason = reason.to_owned();
+    Event::LinkDown { link, reason }
+}

@@ -1,0 +1,59 @@
+//! Checks the addresses that members dial.
+
+use std::collections::BTreeMap;
+
+use fated_core::kernel::MemberId;
+
+use crate::{
+    observe::Violation,
+    world::{env::Environment, hosts::Hosts},
+};
+
+/// Maximum time for which a member may dial an outdated address, in nanoseconds.
+const OLD_NANOS: u64 = 2_000_000_000;
+
+/// Outdated addresses that members dial, by dialling slot and peer: the run of the dialling member,
+/// the address, and the time of the first such dial.
+#[derive(Default, Debug)]
+pub(super) struct OutdatedDials(BTreeMap<(usize, MemberId), (u64, String, u64)>);
+
+impl OutdatedDials {
+    /// Checks that a member stops dialling an old address of a peer after it has applied the change
+    /// of the peer's URLs.
+    pub fn check_dial(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        from: usize,
+        peer: MemberId,
+        url: &str,
+    ) {
+        let (id, boot) = (hosts[from].id, hosts[from].boot);
+        let known = hosts.observer().roster.known_to(id);
+        let listed = known.and_then(|cluster| cluster.get(peer));
+        let Some(listed) =
+            listed.filter(|listed| !listed.peer_urls.iter().any(|known| known == url))
+        else {
+            self.0.remove(&(from, peer));
+            return;
+        };
+        let lives_at = listed.peer_urls.clone();
+        let now = env.now();
+        let entry = self.0.entry((from, peer));
+        let first = (boot, url.to_owned(), now);
+        let first = entry.or_insert_with(|| first.clone());
+        if first.0 != boot || first.1 != url {
+            *first = (boot, url.to_owned(), now);
+        }
+        if now > first.2 + OLD_NANOS {
+            let message = format!(
+                "{id:x?} looks for {peer:x?} at {url} since {}, and knows that it is at {lives_at:?}",
+                first.2
+            );
+            env.fail(Violation::new(
+                "a peer is dialled where it listens",
+                message,
+            ));
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Reserves, starts, moves and stops machines as the member list changes.
+
+use fated_core::{kernel::MemberId, membership::Member as Listed, node::InitialMember};
+
+use super::{Operator, validation};
+use crate::world::{
+    crash,
+    env::Environment,
+    event::Item,
+    hosts::{
+        Hosts,
+        member::{Standing, url_of},
+    },
+    network::Network,
+    workload::Workload,
+};
+
+impl Operator {
+    /// Reserves a machine with an empty disk for a new member: an unused one, or that of a removed
+    /// member.
+    pub(super) fn take_slot(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        workload: &mut Workload,
+    ) -> Option<usize> {
+        let members = 0..hosts.len();
+        let cluster = hosts.observer().roster.cluster();
+        let gone = |at: &usize| cluster.is_removed(hosts[*at].id) && hosts.is_known_removed(*at);
+        let free = |at: &usize| hosts[*at].standing == Standing::Free;
+        let at = members
+            .clone()
+            .find(free)
+            .or_else(|| members.clone().find(gone))?;
+        crash::kill(env, hosts, network, workload, at);
+        let entropy = &mut self.entropy;
+        let serial = match hosts[at].boot {
+            0 => 0,
+            // Sometimes reuse the address of the previous member.
+            _ if entropy.one_in(3) => 0,
+            _ => {
+                self.moves += 1;
+                self.moves
+            }
+        };
+        let url = url_of(at, serial);
+        let member = &mut hosts[at];
+        member.wipe();
+        member.standing = Standing::Awaited;
+        member.id = MemberId::ZERO;
+        member.url = url;
+        Some(at)
+    }
+
+    /// Starts, moves and stops machines after a change of the member list.
+    pub fn update_machines(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        workload: &mut Workload,
+    ) {
+        let version = hosts.observer().roster.version();
+        if std::mem::replace(&mut self.version, version) == version {
+            return;
+        }
+        self.check_member_list(env, hosts);
+        validation::check_promotions(env, hosts);
+        let cluster = hosts.observer().roster.cluster();
+        let all: Vec<Listed> = cluster.members().cloned().collect();
+        for listed in &all {
+            let of_id = |at: &usize| hosts[*at].id == listed.id;
+            match (0..hosts.len()).find(of_id) {
+                Some(at) if hosts[at].url == listed.peer_urls[0] => {}
+                Some(at) => self.restart_at_new_address(
+                    env,
+                    hosts,
+                    network,
+                    workload,
+                    at,
+                    &listed.peer_urls[0],
+                ),
+                None => self.install(env, hosts, listed, &all),
+            }
+        }
+        for at in 0..hosts.len() {
+            if hosts[at].joins && hosts.votes(at) {
+                hosts[at].joins = false;
+                env.counters
+                    .hit("members: joined with one flag and came to vote");
+            }
+            if hosts.is_removed(at) && hosts[at].up && self.entropy.one_in(3) {
+                // Sometimes switch off the machine soon after its member is removed.
+                let pause = self.entropy.below(500_000_000);
+                let boot = hosts[at].boot;
+                env.after(pause, Item::SwitchOff { at, boot });
+            }
+        }
+    }
+
+    /// Starts an added member on its machine.
+    fn install(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        listed: &Listed,
+        all: &[Listed],
+    ) {
+        let awaited = |at: &usize| {
+            let member = &hosts[*at];
+            member.standing == Standing::Awaited && member.url == listed.peer_urls[0]
+        };
+        let Some(at) = (0..hosts.len()).find(awaited) else {
+            return;
+        };
+        let told = all.iter().map(|listed| InitialMember {
+            id: listed.id,
+            name: listed.name.clone(),
+            peer_urls: listed.peer_urls.clone(),
+        });
+        let standing = Standing::Joined(told.collect());
+        let member = &mut hosts[at];
+        member.id = listed.id;
+        member.standing = standing;
+        let pause = self.entropy.below(1_000_000_000);
+        env.after(pause, Item::Boot { at });
+    }
+
+    /// Restarts a member at its new address.
+    fn restart_at_new_address(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        workload: &mut Workload,
+        at: usize,
+        url: &str,
+    ) {
+        crash::kill(env, hosts, network, workload, at);
+        hosts[at].url = url.to_owned();
+        let pause = self.entropy.below(300_000_000);
+        env.after(pause, Item::Boot { at });
+    }
+}
+
+pub(super) fn lose_machine(
+    env: &mut Environment,
+    hosts: &mut Hosts,
+    network: &mut Network,
+    workload: &mut Workload,
+    at: usize,
+) {
+    env.counters.hit("members: machine lost for good");
+    env.note(&format!("member {at} loses its disk"));
+    crash::kill(env, hosts, network, workload, at);
+    let member = &mut hosts[at];
+    member.wipe();
+    member.standing = Standing::Lost;
+}
+
+/// Switches off the machine of a removed member once a quorum has acknowledged the removal.
+pub fn on_switch_off(
+    env: &mut Environment,
+    hosts: &mut Hosts,
+    network: &mut Network,
+    workload: &mut Workload,
+    at: usize,
+    boot: u64,
+) {
+    if hosts[at].boot != boot {
+        return;
+    }
+    if hosts.is_known_removed(at) {
+        crash::kill(env, hosts, network, workload, at);
+    } else {
+        env.after(100_000_000, Item::SwitchOff { at, boot });
+    }
+}

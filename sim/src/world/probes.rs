@@ -1,0 +1,17 @@
+//! Checks that send their own requests to members, in addition to the workload of the plan.
+//!
+//! Invariant: these requests are not part of the history. Each probe checks its own responses.
+
+mod newcomers;
+mod presence;
+mod sessions;
+
+use self::{newcomers::Newcomers, presence::Presence, sessions::Sessions};
+
+/// State of the probes, which are independent of each other.
+#[derive(Default)]
+pub struct Probes {
+    pub presence: Presence,
+    pub sessions: Sessions,
+    pub newcomers: Newcomers,
+}

@@ -1,0 +1,311 @@
+//! Checks that recovered members serve again and that lost members are detected.
+//!
+//! - A running, reachable voter with a working disk must answer a linearizable read within a time
+//!   limit.
+//! - After a time limit, a lost machine must not count as connected, nor as a healthy member when a
+//!   member is added.
+//!
+//! The number of elections until a leader emerges is random, so each election restarts the time
+//! limit. A starting member is ready only after the cluster has committed its name. It retries that
+//! with growing intervals, so its limit is longer than that of a member that has served before.
+//!
+//! Invariants:
+//! - Any fault of a running voter, or between two of them, restarts the time limit. An injected
+//!   fault is therefore never attributed to the members.
+//! - A machine counts as lost only by the faults that the plan injected, never by reports of
+//!   members.
+
+use std::collections::BTreeMap;
+
+use fated_core::kernel::{
+    ApiError, CallId, MemberId, Request, Response,
+    metric::{Metric, MetricValue},
+};
+use fated_proto::etcdserverpb as rpc;
+
+use crate::{
+    observe::Violation,
+    plan::{HostilePlan, overload::OverloadPlan},
+    world::{env::Environment, event::Item, hosts::Hosts, network::Network, operator::Operator},
+};
+
+/// Interval between checks.
+const LOOK_NANOS: u64 = 50_000_000;
+/// Time limit until a recovered member serves, in election timeouts of at least one second.
+const RETURN_MAX: u64 = 3;
+/// Same limit on networks that lose or corrupt frames permanently, unlike production connections.
+/// Members resend lost data only after a delay.
+const LOSSY_NETWORK_TIMEOUTS_MAX: u64 = 10;
+/// Same limit for a member that has not been ready since its start.
+const START_MAX: u64 = 35;
+/// Time limit until a lost machine is detected, in the same unit.
+const NOTICED_MAX: u64 = 5;
+/// Minimum election timeout for these limits. Shorter timeouts do not speed up recovery.
+const ELECTION_NANOS_MIN: u64 = 1_000_000_000;
+
+/// Progress of the checks for recovered and lost members.
+#[derive(Default, Debug)]
+pub struct Presence {
+    /// Members that may have been unavailable.
+    returns: BTreeMap<usize, Return>,
+    /// Lost machines, by observing and lost member.
+    gone: BTreeMap<(usize, usize), Loss>,
+}
+
+#[derive(Debug)]
+struct Return {
+    /// Start of the current time limit.
+    since: u64,
+    /// Values that restart the time limit when they change: run of the member, whether it is ready,
+    /// highest term, and a checksum of the runs of all members.
+    stage: (u64, bool, u64, u64),
+    asked: Option<CallId>,
+}
+
+#[derive(Debug)]
+struct Loss {
+    since: u64,
+    incarnations: (u64, u64),
+    asked: Asked,
+}
+
+/// Requests sent to the member that must have detected the loss.
+#[derive(Clone, Copy, Debug)]
+enum Asked {
+    Nothing,
+    /// Metrics request, and a request to add a member if it must be rejected.
+    Both(CallId, Option<CallId>),
+    Answered,
+}
+
+impl Presence {
+    /// Checks all members and schedules the next check.
+    pub fn look_around(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &Network,
+        operator: &Operator,
+    ) {
+        if env.faults_ended() || env.plan.overload != OverloadPlan::default() {
+            return;
+        }
+        for at in 0..hosts.len() {
+            self.check_recovered_member(env, hosts, network, operator, at);
+        }
+        for pair in pairs(hosts) {
+            self.check_lost_member(env, hosts, network, pair);
+        }
+        env.after(LOOK_NANOS, Item::LookAround);
+    }
+
+    fn check_recovered_member(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &Network,
+        operator: &Operator,
+        at: usize,
+    ) {
+        let (incarnation, ready) = (hosts[at].boot, hosts[at].serving);
+        let others = hosts.iter();
+        let others = others.map(|member| 2 * member.boot + u64::from(member.up));
+        let stage = (incarnation, ready, hosts.term(), others.sum::<u64>());
+        let is_free = may_serve(env, hosts, network, operator, at);
+        let now = env.now();
+        let begin = |asked| Return {
+            since: now,
+            stage,
+            asked,
+        };
+        let wait = match self.returns.get_mut(&at) {
+            Some(wait) if is_free && wait.stage == stage => wait,
+            Some(wait) if is_free && wait.stage.0 == incarnation => {
+                *wait = begin(wait.asked);
+                wait
+            }
+            None if is_free => return,
+            Some(_) | None => {
+                self.returns.insert(at, begin(None));
+                return;
+            }
+        };
+        let (since, asked) = (wait.since, wait.asked);
+        let answer = asked.and_then(|call| hosts.take_response(call));
+        if let Some(Ok(_)) = answer {
+            self.returns.remove(&at);
+            return env.counters.hit("presence: a member served again");
+        }
+        let times = match ready {
+            true if is_reliable_network(env) => RETURN_MAX,
+            true => LOSSY_NETWORK_TIMEOUTS_MAX,
+            false => START_MAX,
+        };
+        if env.now() > since + timeout_of(env, times) {
+            // Frames sent while a link was slow are still queued and delay all later ones.
+            if network.is_behind(env.now()) {
+                self.returns.insert(at, begin(asked));
+                return;
+            }
+            let message = format!("member {at} is up and reached since {since} and serves nobody");
+            return env.fail(Violation::new("a member that is back serves soon", message));
+        }
+        if (asked.is_none() || answer.is_some()) && ready {
+            let read = Request::Range(rpc::RangeRequest {
+                key: b"a".to_vec().into(),
+                ..Default::default()
+            });
+            let call = hosts.own_call(env, at, read);
+            if let Some(wait) = self.returns.get_mut(&at) {
+                wait.asked = Some(call);
+            }
+        }
+    }
+
+    fn check_lost_member(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &Network,
+        (from, to): (usize, usize),
+    ) {
+        let member = &hosts[to];
+        let incarnations = (hosts[from].boot, member.boot);
+        let cut_off = !network.is_passable(to, from) && !network.is_passable(from, to);
+        let is_gone = hosts.listed(to).is_some() && (!member.up || cut_off);
+        let could_tell = hosts[from].serving && network.works(env, hosts, from);
+        let known = self.gone.get(&(from, to));
+        if !is_gone || !could_tell || known.is_some_and(|loss| loss.incarnations != incarnations) {
+            self.gone.remove(&(from, to));
+            return;
+        }
+        let (now, noticed) = (env.now(), timeout_of(env, NOTICED_MAX));
+        let loss = self.gone.entry((from, to)).or_insert(Loss {
+            since: now,
+            incarnations,
+            asked: Asked::Nothing,
+        });
+        if now <= loss.since + noticed {
+            return;
+        }
+        let asked = loss.asked;
+        let asked = match asked {
+            Asked::Nothing => {
+                let metrics = hosts.own_call(env, from, Request::Metrics);
+                let add = self.must_reject_new_voter(env, hosts, from).then(|| {
+                    let peer_ur_ls = vec!["http://nobody:2380".to_owned()];
+                    let request = rpc::MemberAddRequest {
+                        peer_ur_ls,
+                        is_learner: false,
+                    };
+                    hosts.own_call(env, from, Request::MemberAdd(request))
+                });
+                Asked::Both(metrics, add)
+            }
+            Asked::Both(metrics, add) => check_loss(env, hosts, network, (from, to), metrics, add),
+            Asked::Answered => return,
+        };
+        if let Some(loss) = self.gone.get_mut(&(from, to)) {
+            loss.asked = asked;
+        }
+    }
+
+    /// Returns true if this member must reject another voter for lack of healthy members. Like
+    /// etcd, it counts the new voter as down.
+    fn must_reject_new_voter(&self, env: &Environment, hosts: &Hosts, from: usize) -> bool {
+        let cluster = hosts.observer().roster.cluster();
+        let votes = |id: &MemberId| cluster.get(*id).is_some_and(|listed| !listed.learner);
+        let voters = cluster.members().filter(|listed| votes(&listed.id)).count();
+        let noticed = timeout_of(env, NOTICED_MAX);
+        let lost = self.gone.iter();
+        let lost = lost.filter(|((one, other), loss)| {
+            let long = env.now() > loss.since + noticed;
+            *one == from && long && votes(&hosts[*other].id)
+        });
+        let quorum = voters.div_ceil(2) + 1;
+        env.plan.membership.has_fixed_members() && voters > 1 && voters - lost.count() < quorum
+    }
+}
+
+fn pairs(hosts: &Hosts) -> Vec<(usize, usize)> {
+    let members = 0..hosts.len();
+    let pairs = members.flat_map(|one| (0..hosts.len()).map(move |other| (one, other)));
+    pairs.filter(|(one, other)| one != other).collect()
+}
+
+fn timeout_of(env: &Environment, times: u64) -> u64 {
+    let election = env.plan.cluster.election_ms * 1_000_000;
+    times * election.max(ELECTION_NANOS_MIN)
+}
+
+/// Returns true if the network loses, corrupts and manipulates no frames.
+fn is_reliable_network(env: &Environment) -> bool {
+    let network = &env.plan.network;
+    let calm = network.hostile == HostilePlan::default();
+    calm && (network.loss_ppm, network.corrupt_ppm) == (0, 0)
+}
+
+/// Returns true if a voter must be able to serve: all running voters have working disks, reach
+/// each other, and form a majority.
+fn may_serve(
+    env: &Environment,
+    hosts: &Hosts,
+    network: &Network,
+    operator: &Operator,
+    at: usize,
+) -> bool {
+    let voters = hosts.voters();
+    let running: Vec<usize> = voters.into_iter().filter(|at| hosts[*at].up).collect();
+    let reached = |one: usize| {
+        let mut others = running.iter().filter(|other| **other != one);
+        others.all(|other| network.is_passable(one, *other))
+    };
+    let well = |one: &usize| network.works(env, hosts, *one) && reached(*one);
+    !operator.is_unsure(hosts)
+        && running.contains(&at)
+        && running.len() >= operator.core_size(hosts)
+        && running.iter().all(well)
+}
+
+fn check_loss(
+    env: &mut Environment,
+    hosts: &mut Hosts,
+    network: &Network,
+    (from, to): (usize, usize),
+    metrics: CallId,
+    add: Option<CallId>,
+) -> Asked {
+    if add.is_some_and(|call| !hosts.has_response(call)) {
+        return Asked::Both(metrics, add);
+    }
+    let added = add.and_then(|call| hosts.take_response(call));
+    if let Some(Ok(_)) = &added {
+        let message = format!("member {from} lets another in while member {to} is gone");
+        let guarantee = "a machine that is gone is no healthy member";
+        env.fail(Violation::new(guarantee, message));
+    }
+    let refused = matches!(added, Some(Err(ApiError::Unhealthy)));
+    let name = "presence: another member refused while one is gone";
+    env.counters.add(name, u64::from(refused));
+    let Some(Ok(Response::Metrics(metrics))) = hosts.take_response(metrics) else {
+        return Asked::Both(metrics, None);
+    };
+    let remote = format!("{:x}", hosts[to].id.get());
+    let counts = |metric: &Metric| {
+        let is_it = |(name, value): &(&str, String)| *name == "Remote" && *value == remote;
+        metric.name == "etcd_network_active_peers"
+            && metric.labels.iter().any(is_it)
+            && metric.value != MetricValue::Gauge(0)
+    };
+    // Every received frame marks its sender as connected.
+    let heard = network.last_received(from, to);
+    let has_heard = heard.is_some_and(|at| env.now() <= at + timeout_of(env, NOTICED_MAX));
+    if metrics.iter().any(counts) && !has_heard {
+        let message = format!("member {from} counts member {to} as connected");
+        let guarantee = "a machine that is gone is not connected";
+        env.fail(Violation::new(guarantee, message));
+    }
+    env.counters
+        .hit("presence: a machine that is gone was noticed");
+    Asked::Answered
+}

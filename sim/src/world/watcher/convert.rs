@@ -1,0 +1,98 @@
+//! Converts watch requests and responses between the plan, the wire and the history.
+
+use fated_proto::{etcdserverpb as rpc, mvccpb};
+
+use super::Watch;
+use crate::{
+    check::history as h,
+    plan::watching::{Scope, WatchPlan},
+    world::{
+        record,
+        work::requests::{OBJECTS, name, prefix_range_end},
+    },
+};
+
+/// Builds a watch request that resumes at `next`, or else starts where the plan specifies.
+pub(super) fn request(plan: &WatchPlan, next: i64, revision: i64, listed: i64) -> h::WatchRequest {
+    let (key, range_end) = match plan.scope {
+        Scope::Keys => (name(plan.from).into_bytes(), name(plan.to).into_bytes()),
+        Scope::Everything => (b"\0".to_vec(), b"\0".to_vec()),
+        Scope::Objects => (OBJECTS.as_bytes().to_vec(), prefix_range_end(OBJECTS)),
+    };
+    let start_revision = match (plan.scope, plan.start) {
+        _ if next > 0 => next,
+        (Scope::Objects, _) if listed > 0 => listed + 1,
+        (_, None) => 0,
+        (_, Some(distance)) => (revision + distance).max(1),
+    };
+    h::WatchRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        start_revision,
+        no_put: plan.no_put,
+        no_delete: plan.no_delete,
+        prev_kv: plan.prev_kv,
+        progress_notify: plan.progress,
+        fragment: plan.fragment,
+    }
+}
+
+pub(super) fn create_request(request: &h::WatchRequest) -> rpc::WatchCreateRequest {
+    use rpc::watch_create_request::FilterType;
+    let mut filters = Vec::new();
+    filters.extend(request.no_put.then_some(FilterType::Noput as i32));
+    filters.extend(request.no_delete.then_some(FilterType::Nodelete as i32));
+    rpc::WatchCreateRequest {
+        key: request.key.bytes().to_vec().into(),
+        range_end: request.range_end.bytes().to_vec().into(),
+        start_revision: request.start_revision,
+        progress_notify: request.progress_notify,
+        filters,
+        prev_kv: request.prev_kv,
+        fragment: request.fragment,
+        ..Default::default()
+    }
+}
+
+pub(super) fn show(
+    response: &rpc::WatchResponse,
+    revision: i64,
+    watch: Option<&Watch>,
+) -> h::WatchItem {
+    if response.created {
+        return h::WatchItem::Created(h::WatchCreated {
+            call: watch.map_or(0, |watch| watch.called),
+            watch_id: response.watch_id,
+            revision,
+            request: watch.map(|watch| watch.request.clone()).unwrap_or_default(),
+            canceled: response.canceled,
+            cancel_reason: response.cancel_reason.clone(),
+            compact_revision: response.compact_revision,
+        });
+    }
+    if response.canceled {
+        return h::WatchItem::Canceled(h::WatchCanceled {
+            watch_id: response.watch_id,
+            revision,
+            compact_revision: response.compact_revision,
+            cancel_reason: response.cancel_reason.clone(),
+        });
+    }
+    h::WatchItem::Response(h::WatchResponse {
+        watch_id: response.watch_id,
+        revision,
+        fragment: response.fragment,
+        events: response.events.iter().filter_map(event).collect(),
+    })
+}
+
+fn event(event: &mvccpb::Event) -> Option<h::WatchEvent> {
+    Some(h::WatchEvent {
+        kind: match event.r#type() {
+            mvccpb::event::EventType::Put => h::EventKind::Put,
+            mvccpb::event::EventType::Delete => h::EventKind::Delete,
+        },
+        kv: record::pair(event.kv.as_ref()?),
+        prev_kv: event.prev_kv.as_ref().map(record::pair),
+    })
+}
