@@ -33,7 +33,7 @@ use crate::{
         World,
         hosts::{Action, member::Member},
         record, tally,
-        task::{Shared, run_member},
+        task::{WorldHandle, run_member},
     },
 };
 
@@ -109,17 +109,17 @@ fn on_thread(plan: Plan, keep: Keep, runtime_seed: u64) -> Report {
     let thread = thread::Builder::new()
         .name(format!("seed {}", plan.seed))
         .stack_size(16 << 20)
-        .spawn(move || run_here(plan, &keep, runtime_seed))
+        .spawn(move || run_on_this_thread(plan, &keep, runtime_seed))
         .expect("the system gives a thread");
     thread.join().expect("a run catches its own panics")
 }
 
-fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
+fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     let began = RealInstant::now();
     let seed = plan.seed;
-    mutant::plant(plan.planted.as_deref().map(lasting));
+    mutant::plant(plan.planted.as_deref().map(intern));
     let trace = Trace::new(keep).expect("the trace file can be written");
-    let shared = Shared::new(World::new(Arc::new(plan), trace));
+    let shared = WorldHandle::new(World::new(Arc::new(plan), trace));
     let runtime = Runtime::with_seed_and_config(runtime_seed, madsim::Config::default());
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(
@@ -135,18 +135,18 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
         let text = PANIC.with(|panic| panic.borrow_mut().take());
         Violation::new("no assertion fails", text.unwrap_or_default())
     });
-    let beside = world.env.unexpected_violation().cloned();
+    let unexpected = world.env.unexpected_violation().cloned();
     // An unexpected violation may cause a panic later. Such a panic is not reported.
-    let panicked = panicked.filter(|panic| beside.is_none() || world.env.ends_run(panic));
+    let panicked = panicked.filter(|panic| unexpected.is_none() || world.env.ends_run(panic));
     let mut violation = world.env.violation().cloned().or(panicked);
-    let told = world.history_end.take();
-    let told = told.unwrap_or_else(|| world.current_history_end());
+    let end = world.history_end.take();
+    let end = end.unwrap_or_else(|| world.current_history_end());
     let mut history = record::history(
-        &world.workload.clients.history()[..told.operations],
-        &world.workload.watchers.history()[..told.watched],
+        &world.workload.clients.history()[..end.operations],
+        &world.workload.watchers.history()[..end.watched],
     );
-    let own = record::by_the_clock(told.log.iter(), &mut history.ops);
-    let (commits, refused) = record::commits(told.log.iter(), &history.ops, &own);
+    let automatic = record::automatic_compactions(end.log.iter(), &mut history.ops);
+    let (commits, refused) = record::commits(end.log.iter(), &history.ops, &automatic);
     history.commits = commits;
     world
         .env
@@ -154,11 +154,11 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
         .add("space: refused when applied", refused);
     record::count_unknown(&history, &mut world.env.counters);
     history.meta = meta(&world);
-    let here = &mut *world;
+    let parts = &mut *world;
     tally::count(
         &history,
-        here.hosts.observer().log.values(),
-        &mut here.env.counters,
+        parts.hosts.observer().log.values(),
+        &mut parts.env.counters,
     );
     if violation.is_none() {
         let options = check::Options {
@@ -173,16 +173,18 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
         });
         // Report the first violation. Report an undecided check only if there is no other.
         let mut found = verdict.violations;
-        found.sort_by_key(|broken| broken.guarantee == check::Guarantee::Undecided);
-        let mut found: VecDeque<Violation> = found.iter().map(shown).collect();
-        let wanted = found.iter().position(|broken| world.env.ends_run(broken));
-        violation = found.remove(wanted.unwrap_or(0));
+        found.sort_by_key(|violation| violation.guarantee == check::Guarantee::Undecided);
+        let mut found: VecDeque<Violation> = found.iter().map(convert_violation).collect();
+        let target = found
+            .iter()
+            .position(|violation| world.env.ends_run(violation));
+        violation = found.remove(target.unwrap_or(0));
     }
     if !violation
         .as_ref()
-        .is_some_and(|broken| world.env.ends_run(broken))
+        .is_some_and(|violation| world.env.ends_run(violation))
     {
-        violation = beside.or(violation);
+        violation = unexpected.or(violation);
     }
     let report = Report {
         seed,
@@ -212,9 +214,9 @@ fn run_here(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
 }
 
 /// Converts a violation found by the history checkers.
-fn shown(broken: &check::Violation) -> Violation {
-    let guarantee = format!("{:?}", broken.guarantee);
-    Violation::new(guarantee, broken.to_string()).shown_at(broken.time)
+fn convert_violation(violation: &check::Violation) -> Violation {
+    let guarantee = format!("{:?}", violation.guarantee);
+    Violation::new(guarantee, violation.to_string()).shown_at(violation.time)
 }
 
 /// Returns the cluster properties that the history checkers need.
@@ -225,13 +227,13 @@ fn meta(world: &World) -> Meta {
         lease_ttl_min: cluster.lease_ttl_min(),
         drift_ppm: shared.drift_ppm,
         lease_late_max: world.env.plan.lease_late_ms.map(|late| late * 1_000_000),
-        clock_jumps: shared.jumps.clone(),
+        clock_jumps: shared.clock_jumps.clone(),
         ..Meta::default()
     }
 }
 
 /// Returns the name of a mutant with static lifetime. Leaks each name once.
-fn lasting(name: &str) -> &'static str {
+fn intern(name: &str) -> &'static str {
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut names = NAMES.lock().expect("no holder panics");
     if let Some(known) = names.get(name) {
@@ -242,21 +244,21 @@ fn lasting(name: &str) -> &'static str {
     new
 }
 
-type Answer = Result<Response, ApiError>;
+type CallResult = Result<Response, ApiError>;
 
 /// Result of a repeated request to all voters.
-enum Asked {
+enum PollOutcome {
     /// The responses are as expected.
-    Wanted(Vec<Answer>),
+    Matched(Vec<CallResult>),
     /// The responses did not become as expected in time. Contains the last ones.
-    Other(Vec<Answer>),
+    Mismatched(Vec<CallResult>),
     /// A voter did not respond.
-    Nothing,
+    TimedOut,
 }
 
 /// Executes the events of the world one at a time.
 struct Runner {
-    shared: Shared,
+    shared: WorldHandle,
     handle: Handle,
     time: TimeHandle,
     nodes: Vec<NodeId>,
@@ -265,7 +267,7 @@ struct Runner {
 impl Runner {
     /// Runs until `done` returns true or a violation is found. Returns false if `nanos` pass
     /// before.
-    async fn until(&self, nanos: u64, done: impl Fn(&World) -> bool) -> bool {
+    async fn run_until(&self, nanos: u64, done: impl Fn(&World) -> bool) -> bool {
         let limit = self.shared.world().env.now() + nanos;
         loop {
             let next = {
@@ -282,25 +284,25 @@ impl Runner {
             let Some(next) = next.filter(|next| *next <= limit) else {
                 let mut world = self.shared.world();
                 world.env.skip_to(limit);
-                self.follow(world.env.now());
+                self.sync_clock(world.env.now());
                 return false;
             };
-            self.follow(next);
+            self.sync_clock(next);
             self.shared.world().advance();
-            self.act().await;
+            self.execute_actions().await;
         }
     }
 
     /// Sets the runtime's clock to the time of the world. The runtime also advances it by a small
     /// random amount for each task, so no event may depend on it.
-    fn follow(&self, now: u64) {
+    fn sync_clock(&self, now: u64) {
         let left = Duration::from_nanos(now).saturating_sub(self.time.elapsed());
         if !left.is_zero() {
             self.time.advance(left);
         }
     }
 
-    async fn act(&self) {
+    async fn execute_actions(&self) {
         loop {
             let action = self.shared.world().hosts.pop_action();
             match action {
@@ -346,7 +348,7 @@ impl Runner {
         TIMEOUT_NANOS + 30 * 1_000_000 * self.shared.world().env.plan.cluster.election_ms
     }
 
-    async fn phases(&self) {
+    async fn run_phases(&self) {
         let plan = self.shared.world().env.plan.clone();
         self.shared.world().start_members();
         let initial = plan.cluster.members;
@@ -354,18 +356,18 @@ impl Runner {
             let mut initial = world.hosts[..initial].iter();
             initial.all(|member| member.serving)
         };
-        if !self.until(self.timeout(), serving).await {
-            return self.fail("a new cluster comes to serve", self.message());
+        if !self.run_until(self.timeout(), serving).await {
+            return self.fail("a new cluster comes to serve", self.cluster_summary());
         }
         self.shared.world().start_fault_phase();
         let term = self.shared.world().hosts.term();
-        self.until(plan.faults_ms * 1_000_000, |_| false).await;
-        self.check_calm(&plan, term);
+        self.run_until(plan.faults_ms * 1_000_000, |_| false).await;
+        self.check_stable_leader(&plan, term);
         if plan.ends_early {
             self.shared.world().workload.clients.stop();
-            return self.await_answers().await;
+            return self.await_responses().await;
         }
-        self.liveness(&plan).await;
+        self.check_liveness(&plan).await;
         self.heal().await;
         if plan.last_cut {
             self.shared.world().power_cycle();
@@ -382,13 +384,13 @@ impl Runner {
     }
 
     /// Checks that load alone causes no election.
-    fn check_calm(&self, plan: &Plan, before: u64) {
+    fn check_stable_leader(&self, plan: &Plan, before: u64) {
         if !plan.overload.calm {
             return;
         }
         let after = self.shared.world().hosts.term();
         if after != before {
-            let message = format!("term {before} became {after}: {}", self.message());
+            let message = format!("term {before} became {after}: {}", self.cluster_summary());
             self.fail("load alone changes no leader", message);
         }
         self.shared
@@ -399,21 +401,21 @@ impl Runner {
     }
 
     /// Checks that no request occupies space after all clients have stopped.
-    async fn check_quiet(&self) {
+    async fn check_idle(&self) {
         if !self
-            .until(self.timeout(), |world| world.hosts.is_quiet())
+            .run_until(self.timeout(), |world| world.hosts.is_idle())
             .await
         {
             let world = self.shared.world();
-            let crowds: Vec<_> = world.hosts.crowds().collect();
+            let loads: Vec<_> = world.hosts.loads().collect();
             drop(world);
-            let message = format!("nothing is asked, and members count {crowds:?}");
+            let message = format!("nothing is asked, and members count {loads:?}");
             self.fail("a call counts until it ends and no longer", message);
         }
     }
 
     /// Checks that a healthy majority serves while faults of the other members persist.
-    async fn liveness(&self, plan: &Plan) {
+    async fn check_liveness(&self, plan: &Plan) {
         let core = {
             let mut world = self.shared.world();
             world.end_fault_phase();
@@ -422,7 +424,7 @@ impl Runner {
             let mut candidates = world.hosts.voters();
             candidates.sort_by_key(|at| !plan.core.contains(at));
             candidates.truncate(world.operator.core_size(&world.hosts));
-            if world.operator.is_unsure(&world.hosts) {
+            if world.operator.voters_may_change(&world.hosts) {
                 // Every member that may become a voter is needed.
                 world
                     .env
@@ -437,13 +439,16 @@ impl Runner {
             candidates
         };
         if !self
-            .until(self.timeout(), |world| {
+            .run_until(self.timeout(), |world| {
                 world.workload.clients.probes_done(&world.hosts)
             })
             .await
         {
             let open = self.shared.world().workload.clients.probes_open();
-            let message = format!("core {core:?}, not served at {open:?}: {}", self.message());
+            let message = format!(
+                "core {core:?}, not served at {open:?}: {}",
+                self.cluster_summary()
+            );
             self.fail("a healthy majority serves", message);
         }
     }
@@ -452,7 +457,7 @@ impl Runner {
         self.shared.world().heal_and_restart();
         self.finish_scripts().await;
         self.shared.world().workload.clients.stop();
-        self.await_answers().await;
+        self.await_responses().await;
         self.converge().await;
         self.await_votes().await;
         self.probe_all().await;
@@ -463,13 +468,13 @@ impl Runner {
         self.check_work().await;
         self.check_recipes().await;
         self.settle_versions().await;
-        self.check_quiet().await;
+        self.check_idle().await;
         self.free_space().await;
     }
 
     async fn converge(&self) {
         let done = |world: &World| {
-            let mut alive = (0..world.hosts.len()).filter(|at| world.hosts.belongs(*at));
+            let mut alive = (0..world.hosts.len()).filter(|at| world.hosts.is_active(*at));
             let committed = world.hosts.observer().committed();
             let equal = |at| {
                 let member: &Member = &world.hosts[at];
@@ -484,11 +489,11 @@ impl Runner {
                 .is_none();
             alive.all(equal)
                 && world.hosts.leader().is_some()
-                && world.hosts.lingering().is_empty()
+                && world.hosts.slots_with_unfinished_change().is_empty()
                 && acknowledged
         };
-        if !self.until(self.timeout(), done).await {
-            self.fail("healed members become equal", self.message());
+        if !self.run_until(self.timeout(), done).await {
+            self.fail("healed members become equal", self.cluster_summary());
         }
     }
 
@@ -500,75 +505,83 @@ impl Runner {
             }
         }
         if !self
-            .until(self.timeout(), |world| {
+            .run_until(self.timeout(), |world| {
                 world.workload.clients.probes_done(&world.hosts)
             })
             .await
         {
             let open = self.shared.world().workload.clients.probes_open();
-            let message = format!("not served at {open:?}: {}", self.message());
+            let message = format!("not served at {open:?}: {}", self.cluster_summary());
             self.fail("a healed cluster serves", message);
         }
     }
 
     /// Sends a request to every voter. Returns `None` if one does not respond.
-    async fn ask_voters(&self, request: &Request) -> Option<Vec<Answer>> {
+    async fn request_from_voters(&self, request: &Request) -> Option<Vec<CallResult>> {
         let voters = self.shared.world().hosts.voters();
         self.request_from_each(&voters, request).await
     }
 
     /// Sends a request to several members. Returns `None` if one of them does not respond.
-    async fn request_from_each(&self, members: &[usize], request: &Request) -> Option<Vec<Answer>> {
+    async fn request_from_each(
+        &self,
+        members: &[usize],
+        request: &Request,
+    ) -> Option<Vec<CallResult>> {
         let calls: Vec<_> = {
             let mut world = self.shared.world();
-            let ask = |at: &usize| world.send_call(*at, request.clone());
-            members.iter().map(ask).collect()
+            let send = |at: &usize| world.send_call(*at, request.clone());
+            members.iter().map(send).collect()
         };
         let answered = |world: &World| {
             let mut calls = calls.iter();
             calls.all(|call| world.hosts.has_response(*call))
         };
-        if !self.until(self.timeout(), answered).await {
+        if !self.run_until(self.timeout(), answered).await {
             return None;
         }
         let world = self.shared.world();
-        let answers = calls.iter();
-        answers
+        let responses = calls.iter();
+        responses
             .map(|call| world.hosts.response(*call).cloned())
             .collect()
     }
 
     /// Repeats a request to all voters until the responses are as expected or the time is over.
-    async fn ask_until(&self, request: &Request, wanted: impl Fn(&[Answer]) -> bool) -> Asked {
+    async fn request_until(
+        &self,
+        request: &Request,
+        target: impl Fn(&[CallResult]) -> bool,
+    ) -> PollOutcome {
         let timeout = self.timeout();
         let limit = self.shared.world().env.now() + timeout;
         loop {
-            let Some(answers) = self.ask_voters(request).await else {
-                return Asked::Nothing;
+            let Some(responses) = self.request_from_voters(request).await else {
+                return PollOutcome::TimedOut;
             };
-            if wanted(&answers) {
-                return Asked::Wanted(answers);
+            if target(&responses) {
+                return PollOutcome::Matched(responses);
             }
             let is_over = {
                 let world = self.shared.world();
                 world.env.now() >= limit || world.env.violation().is_some()
             };
             if is_over {
-                return Asked::Other(answers);
+                return PollOutcome::Mismatched(responses);
             }
-            self.until(100_000_000, |_| false).await;
+            self.run_until(100_000_000, |_| false).await;
         }
     }
 
-    fn message(&self) -> String {
+    fn cluster_summary(&self) -> String {
         let world = self.shared.world();
         let mut message = format!("committed {}", world.hosts.observer().committed());
         if let Some(removal) = world.hosts.observer().roster.cluster().unacknowledged() {
             message += &format!(", the removal at {removal} not acknowledged by a quorum");
         }
         for (at, member) in world.hosts.iter().enumerate() {
-            if !member.standing.runs() {
-                message += &format!("; m{at} {:?}", member.standing);
+            if !member.slot_state.may_run() {
+                message += &format!("; m{at} {:?}", member.slot_state);
                 continue;
             }
             let view = &member.view;
@@ -584,14 +597,14 @@ impl Runner {
                 view.commit.get(),
                 view.applied.get(),
                 view.durable.get(),
-                if member.rotten { " rotten" } else { "" },
+                if member.disk_damaged { " rotten" } else { "" },
                 if member.paused > 0 { " paused" } else { "" },
             );
             if world.hosts.is_removed(at) {
                 message += " removed";
-            } else if world.hosts.listed(at).is_none() {
+            } else if world.hosts.list_entry(at).is_none() {
                 message += " stranger";
-            } else if !world.hosts.votes(at) {
+            } else if !world.hosts.is_voter(at) {
                 message += " learner";
             }
         }
@@ -601,7 +614,7 @@ impl Runner {
 
 /// State that is created before the runtime.
 struct Setup {
-    shared: Shared,
+    shared: WorldHandle,
 }
 
 impl Setup {
@@ -617,7 +630,7 @@ impl Setup {
             nodes,
             handle,
         };
-        runner.phases().await;
+        runner.run_phases().await;
         runner.kill_all_nodes().await;
     }
 }

@@ -53,14 +53,14 @@ use fated_core::{
 };
 
 use self::{
-    env::Environment, event::Item, hosts::Hosts, nemesis::Nemesis, network::Network,
+    env::Environment, event::WorldEvent, hosts::Hosts, nemesis::Nemesis, network::Network,
     operator::Operator, probes::Probes, workload::Workload,
 };
 use crate::{observe::trace::Trace, plan::Plan};
 
 /// End of the checked history, recorded if the run continues after it.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
+pub(crate) struct HistoryEnd {
     /// Number of client operations.
     pub operations: usize,
     /// Number of recorded watch items.
@@ -79,7 +79,7 @@ pub(crate) struct World {
     nemesis: Nemesis,
     probes: Probes,
     /// End of the checked client history, if the run continues after it.
-    pub history_end: Option<Told>,
+    pub history_end: Option<HistoryEnd>,
 }
 
 impl World {
@@ -92,7 +92,7 @@ impl World {
             .add("lmdb: run beside memory", u64::from(plan.disks.lmdb));
         Self {
             env,
-            hosts: Hosts::new(&plan, &root, workload.clients.own_credentials()),
+            hosts: Hosts::new(&plan, &root, workload.clients.direct_credentials()),
             network: Network::new(plan.network.clone(), root.fork("network")),
             workload,
             operator: Operator::new(root.fork("operator")),
@@ -106,7 +106,8 @@ impl World {
     pub fn start_members(&mut self) {
         nemesis::arm_initial_members(&self.env, &mut self.hosts);
         for at in 0..self.env.plan.cluster.members {
-            self.env.after(at as u64 * 1000, Item::Boot { at });
+            self.env
+                .schedule_after(at as u64 * 1000, WorldEvent::Boot { at });
         }
     }
 
@@ -148,13 +149,13 @@ impl World {
             &mut self.workload.clients,
         );
         for at in 0..self.hosts.len() {
-            self.env.after(0, Item::Boot { at });
+            self.env.schedule_after(0, WorldEvent::Boot { at });
         }
     }
 
     /// Cuts the power of all machines and restarts them.
     pub fn power_cycle(&mut self) {
-        nemesis::cut_all_and_boot(
+        nemesis::power_cycle(
             &mut self.env,
             &mut self.hosts,
             &mut self.network,
@@ -191,7 +192,7 @@ impl World {
 
     /// Sends a call that is not part of the history.
     pub fn send_call(&mut self, at: usize, request: Request) -> CallId {
-        self.hosts.own_call(&mut self.env, at, request)
+        self.hosts.call(&mut self.env, at, request)
     }
 
     /// Restores a majority of the members from a backup, beginning with slot `nth`, and starts
@@ -212,8 +213,8 @@ impl World {
     }
 
     /// Returns the current end of the client history and the committed log.
-    pub fn current_history_end(&self) -> Told {
-        Told {
+    pub fn current_history_end(&self) -> HistoryEnd {
+        HistoryEnd {
             operations: self.workload.clients.history().len(),
             watched: self.workload.watchers.history().len(),
             log: self.hosts.observer().log.values().cloned().collect(),

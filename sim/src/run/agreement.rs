@@ -5,12 +5,12 @@ use std::fmt::Debug;
 use fated_core::kernel::{Request, Response};
 use fated_proto::etcdserverpb as rpc;
 
-use super::{Answer, Asked, Runner};
+use super::{CallResult, PollOutcome, Runner};
 
 impl Runner {
     /// Compares the `HashKV` hashes of the whole history.
     pub(super) async fn compare_hashes(&self) {
-        let hash = |answer: &Answer| match answer {
+        let hash = |response: &CallResult| match response {
             Ok(Response::HashKv(hash)) => Some((
                 hash.header.as_ref().map(|header| header.revision),
                 hash.compact_revision,
@@ -27,7 +27,7 @@ impl Runner {
     pub(super) async fn compare_members(&self) {
         for linearizable in [true, false] {
             let request = Request::MemberList(rpc::MemberListRequest { linearizable });
-            let Some(answers) = self.ask_voters(&request).await else {
+            let Some(responses) = self.request_from_voters(&request).await else {
                 let message = "no answer to MemberList".to_owned();
                 return self.fail("a healed cluster serves", message);
             };
@@ -35,11 +35,11 @@ impl Runner {
             let cluster = world.hosts.observer().roster.cluster();
             let applied: Vec<_> = cluster.members().map(|member| member.to_wire()).collect();
             drop(world);
-            let agrees = |answer: &Answer| match answer {
+            let agrees = |response: &CallResult| match response {
                 Ok(Response::MemberList(list)) => list.members == applied,
                 _ => false,
             };
-            if let Some(other) = answers.iter().find(|answer| !agrees(answer)) {
+            if let Some(other) = responses.iter().find(|response| !agrees(response)) {
                 let message = format!("applied is {applied:?}, a member says {other:?}");
                 self.fail("every member lists the members that were applied", message);
             }
@@ -49,7 +49,7 @@ impl Runner {
     /// Compares the `Hash` responses of all voters, to detect records that a finished compaction
     /// has not removed everywhere.
     pub(super) async fn compare_contents(&self) {
-        let hash = |answer: &Answer| match answer {
+        let hash = |response: &CallResult| match response {
             Ok(Response::Hash(hash)) => Some((
                 hash.header.as_ref().map(|header| header.revision),
                 hash.hash,
@@ -66,19 +66,24 @@ impl Runner {
         &self,
         request: &Request,
         name: &str,
-        told: impl Fn(&Answer) -> Option<T>,
+        extract: impl Fn(&CallResult) -> Option<T>,
     ) {
-        let equal = |answers: &[Answer]| {
-            let first = answers.first().and_then(&told);
-            first.is_some() && answers.iter().all(|answer| told(answer) == first)
+        let equal = |responses: &[CallResult]| {
+            let first = responses.first().and_then(&extract);
+            first.is_some() && responses.iter().all(|response| extract(response) == first)
         };
-        match self.ask_until(request, equal).await {
-            Asked::Wanted(_) => {}
-            Asked::Other(answers) => {
-                let told: Vec<_> = answers.iter().map(&told).collect();
-                self.fail("healed members become equal", format!("{name}: {told:?}"));
+        match self.request_until(request, equal).await {
+            PollOutcome::Matched(_) => {}
+            PollOutcome::Mismatched(responses) => {
+                let extract: Vec<_> = responses.iter().map(&extract).collect();
+                self.fail(
+                    "healed members become equal",
+                    format!("{name}: {extract:?}"),
+                );
             }
-            Asked::Nothing => self.fail("a healed cluster serves", format!("no answer to {name}")),
+            PollOutcome::TimedOut => {
+                self.fail("a healed cluster serves", format!("no answer to {name}"))
+            }
         }
     }
 }

@@ -15,11 +15,11 @@ use fated_proto::{
 };
 use prost::Message as _;
 
-use super::{Answer, Asked, Runner};
+use super::{CallResult, PollOutcome, Runner};
 use crate::{
     observe::Observer,
     plan::membership::ForceNewCluster,
-    world::{World, event::Item},
+    world::{World, event::WorldEvent},
 };
 
 /// Key prefix of the last writes.
@@ -30,10 +30,10 @@ impl Runner {
     pub(super) async fn await_votes(&self) {
         let all = |world: &World| {
             let mut slots = 0..world.hosts.len();
-            slots.all(|at| !world.hosts.belongs(at) || !world.hosts.awaits_promotion(at))
+            slots.all(|at| !world.hosts.is_active(at) || !world.hosts.awaits_promotion(at))
         };
-        if !self.until(self.timeout(), all).await {
-            self.fail("a member that joins comes to vote", self.message());
+        if !self.run_until(self.timeout(), all).await {
+            self.fail("a member that joins comes to vote", self.cluster_summary());
         }
     }
 
@@ -58,7 +58,7 @@ impl Runner {
             let calls: Vec<CallId> = (0..force.writes).map(&mut put).collect();
             (voters[force.nth % voters.len()], calls)
         };
-        self.until(force.in_flight_us * 1000, |_| false).await;
+        self.run_until(force.in_flight_us * 1000, |_| false).await;
         let kept = self.destroy_all_but(at, &calls);
         self.force(at, force).await;
         self.check_is_only_member(at, &kept).await;
@@ -67,7 +67,7 @@ impl Runner {
             let mut world = self.shared.world();
             world.hosts[at].forces_new_cluster = false;
             world.cut_power(at);
-            world.env.after(0, Item::Boot { at });
+            world.env.schedule_after(0, WorldEvent::Boot { at });
         }
         self.expect_serving(at).await;
         self.check_is_only_member(at, &kept).await;
@@ -78,10 +78,10 @@ impl Runner {
         {
             let mut world = self.shared.world();
             world.hosts[at].forces_new_cluster = true;
-            world.env.after(0, Item::Boot { at });
+            world.env.schedule_after(0, WorldEvent::Boot { at });
         }
         if let Some((after_us, power)) = force.dies {
-            self.until(after_us * 1000, |_| false).await;
+            self.run_until(after_us * 1000, |_| false).await;
             let mut world = self.shared.world();
             let serves = world.hosts[at].serving;
             world.env.counters.hit(match serves {
@@ -92,15 +92,18 @@ impl Runner {
                 true => world.cut_power(at),
                 false => world.kill_member(at),
             }
-            world.env.after(0, Item::Boot { at });
+            world.env.schedule_after(0, WorldEvent::Boot { at });
         }
         self.expect_serving(at).await;
     }
 
     async fn expect_serving(&self, at: usize) {
         let serving = move |world: &World| world.hosts[at].serving;
-        if !self.until(self.timeout(), serving).await {
-            self.fail("a member that forces a new cluster serves", self.message());
+        if !self.run_until(self.timeout(), serving).await {
+            self.fail(
+                "a member that forces a new cluster serves",
+                self.cluster_summary(),
+            );
         }
     }
 
@@ -125,15 +128,15 @@ impl Runner {
             range_end: "forced0".into(),
             ..rpc::RangeRequest::default()
         };
-        let Some(answers) = self.ask_voters(&Request::Range(range)).await else {
+        let Some(responses) = self.request_from_voters(&Request::Range(range)).await else {
             return self.fail(
                 "a member that forces a new cluster serves",
                 "no answer to a read".to_owned(),
             );
         };
-        let found: Vec<_> = answers
+        let found: Vec<_> = responses
             .iter()
-            .filter_map(|answer| match answer {
+            .filter_map(|response| match response {
                 Ok(Response::Range(range)) => Some(&range.kvs),
                 _ => None,
             })
@@ -153,22 +156,23 @@ impl Runner {
             ..rpc::PutRequest::default()
         };
         // After the start, admission may reject writes until pending entries are stored.
-        let has_room = |answers: &[Answer]| !matches!(answers, [Err(ApiError::TooManyRequests)]);
-        let written = match self.ask_until(&Request::Put(put), has_room).await {
-            Asked::Wanted(answers) | Asked::Other(answers) => Some(answers),
-            Asked::Nothing => None,
+        let has_space =
+            |responses: &[CallResult]| !matches!(responses, [Err(ApiError::TooManyRequests)]);
+        let written = match self.request_until(&Request::Put(put), has_space).await {
+            PollOutcome::Matched(responses) | PollOutcome::Mismatched(responses) => Some(responses),
+            PollOutcome::TimedOut => None,
         };
         let may_be_full = {
             let world = self.shared.world();
             world.env.plan.cluster.maintenance.quota_bytes > 0
                 && !world.workload.clients.requires_free_space()
         };
-        let is_well = match written.as_deref() {
+        let is_valid = match written.as_deref() {
             Some([Ok(Response::Put(_))]) => true,
             Some([Err(ApiError::NoSpace)]) => may_be_full,
             _ => false,
         };
-        if !is_well {
+        if !is_valid {
             let message = format!("a write came to {written:?}");
             self.fail("a member that forces a new cluster serves", message);
         }

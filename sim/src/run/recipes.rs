@@ -24,7 +24,7 @@ impl Runner {
             world.send_call(leader, everything)
         };
         let answered = |world: &World| world.hosts.has_response(call);
-        self.until(self.timeout(), answered).await;
+        self.run_until(self.timeout(), answered).await;
         let mut world = self.shared.world();
         let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
             return;

@@ -11,7 +11,7 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb as rpc;
 
-use super::{Answer, Runner};
+use super::{CallResult, Runner};
 use crate::{plan::restoring::RestoreMajority, world::World};
 
 const GUARANTEE: &str = "a restored cluster keeps the state of its backup";
@@ -40,7 +40,7 @@ impl Runner {
             let stored = member.store.contents().consistent();
             stored.is_ok_and(|stored| stored.index == member.view.applied)
         };
-        if !self.until(self.timeout(), is_stored).await {
+        if !self.run_until(self.timeout(), is_stored).await {
             return;
         }
         let backup = self.shared.world().hosts[leader].store.contents();
@@ -57,20 +57,20 @@ impl Runner {
             key: key.into(),
             ..rpc::PutRequest::default()
         };
-        let answers = self.request_from_each(&[at], &Request::Put(put)).await;
-        answers.is_some_and(|answers| answers.iter().all(Result::is_ok))
+        let responses = self.request_from_each(&[at], &Request::Put(put)).await;
+        responses.is_some_and(|responses| responses.iter().all(Result::is_ok))
     }
 
     async fn check_restored(&self, restored: &[usize], old: &[usize]) {
         let serve = |world: &World| restored.iter().all(|at| world.hosts[*at].serving);
-        if !self.until(self.timeout(), serve).await {
-            return self.fail(GUARANTEE, format!("no service: {}", self.message()));
+        if !self.run_until(self.timeout(), serve).await {
+            return self.fail(GUARANTEE, format!("no service: {}", self.cluster_summary()));
         }
-        let together = {
+        let overlap_nanos = {
             let world = self.shared.world();
             ELECTIONS * 1_000_000 * world.env.plan.cluster.election_ms
         };
-        self.until(together, |_| false).await;
+        self.run_until(overlap_nanos, |_| false).await;
         let first = restored[0];
         let timeout = self.timeout();
         let limit = self.shared.world().env.now() + timeout;
@@ -80,9 +80,9 @@ impl Runner {
                 (world.env.now(), world.env.violation().is_some())
             };
             if is_broken || now > limit {
-                return self.fail(GUARANTEE, format!("no write: {}", self.message()));
+                return self.fail(GUARANTEE, format!("no write: {}", self.cluster_summary()));
             }
-            self.until(100_000_000, |_| false).await;
+            self.run_until(100_000_000, |_| false).await;
         }
         let expected = vec![BEFORE.to_owned(), format!("{PREFIX}new")];
         for (members, serializable) in [(restored, false), (old, true)] {
@@ -92,17 +92,20 @@ impl Runner {
                 serializable,
                 ..rpc::RangeRequest::default()
             };
-            let answers = self
+            let responses = self
                 .request_from_each(members, &Request::Range(range))
                 .await;
-            let found: Vec<_> = answers.iter().flatten().map(keys).collect();
-            let is_right = |keys: &Option<Vec<String>>| match (keys, serializable) {
+            let found: Vec<_> = responses.iter().flatten().map(keys).collect();
+            let is_valid = |keys: &Option<Vec<String>>| match (keys, serializable) {
                 (Some(keys), false) => *keys == expected,
                 (Some(keys), true) => !keys.contains(&expected[1]),
                 (None, _) => false,
             };
-            if found.len() != members.len() || !found.iter().all(is_right) {
-                let message = format!("members {members:?} hold {found:?}: {}", self.message());
+            if found.len() != members.len() || !found.iter().all(is_valid) {
+                let message = format!(
+                    "members {members:?} hold {found:?}: {}",
+                    self.cluster_summary()
+                );
                 return self.fail(GUARANTEE, message);
             }
         }
@@ -112,8 +115,8 @@ impl Runner {
     }
 }
 
-fn keys(answer: &Answer) -> Option<Vec<String>> {
-    let Ok(Response::Range(range)) = answer else {
+fn keys(response: &CallResult) -> Option<Vec<String>> {
+    let Ok(Response::Range(range)) = response else {
         return None;
     };
     let keys = range.kvs.iter();

@@ -33,11 +33,11 @@ impl Runner {
             quota
         };
         let free = quota - quota * FREE_PERCENT / 100;
-        let has_room = move |world: &World| {
+        let has_space = move |world: &World| {
             let mut voters = world.hosts.voters().into_iter();
             voters.all(|at| world.hosts[at].space.1 < free)
         };
-        if !self.until(self.timeout(), has_room).await {
+        if !self.run_until(self.timeout(), has_space).await {
             return; // all remaining data is in use
         }
         self.shared.world().workload.clients.require_free_space();

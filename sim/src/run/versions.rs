@@ -4,8 +4,8 @@
 use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
-use super::{Answer, Asked, Runner};
-use crate::world::work::downgrades::{GUARANTEE, levels};
+use super::{CallResult, PollOutcome, Runner};
+use crate::world::work::downgrades::{GUARANTEE, cluster_versions};
 
 impl Runner {
     /// Waits for the target version of the active downgrade, cancels it, and waits for the server
@@ -39,20 +39,24 @@ impl Runner {
 
     /// Waits until all voters report the correct version and the expected downgrade state. Returns
     /// whether a downgrade is active.
-    async fn await_version(&self, wanted: Option<bool>) -> Option<bool> {
+    async fn await_version(&self, target: Option<bool>) -> Option<bool> {
         let request = Request::Status(rpc::StatusRequest::default());
-        let lowered = |answers: &[Answer]| wanted.or(answers.first().and_then(stands));
-        let agreed = |answers: &[Answer]| {
-            let lowered = lowered(answers);
-            lowered.is_some() && answers.iter().all(|answer| stands(answer) == lowered)
+        let is_downgraded =
+            |responses: &[CallResult]| target.or(responses.first().and_then(downgrade_state));
+        let agreed = |responses: &[CallResult]| {
+            let is_downgraded = is_downgraded(responses);
+            is_downgraded.is_some()
+                && responses
+                    .iter()
+                    .all(|response| downgrade_state(response) == is_downgraded)
         };
-        match self.ask_until(&request, agreed).await {
-            Asked::Wanted(answers) => lowered(&answers),
-            Asked::Other(answers) => {
-                self.fail(GUARANTEE, format!("at the end: {answers:?}"));
+        match self.request_until(&request, agreed).await {
+            PollOutcome::Matched(responses) => is_downgraded(&responses),
+            PollOutcome::Mismatched(responses) => {
+                self.fail(GUARANTEE, format!("at the end: {responses:?}"));
                 None
             }
-            Asked::Nothing => {
+            PollOutcome::TimedOut => {
                 self.fail("a healed cluster serves", "no answer to Status".to_owned());
                 None
             }
@@ -61,18 +65,18 @@ impl Runner {
 }
 
 /// Returns whether a downgrade is active, or `None` if the cluster version does not match it.
-fn stands(answer: &Answer) -> Option<bool> {
-    let Ok(Response::Status(status)) = answer else {
+fn downgrade_state(response: &CallResult) -> Option<bool> {
+    let Ok(Response::Status(status)) = response else {
         return None;
     };
-    let [own, below] = levels(&status.version)?;
+    let [own, below] = cluster_versions(&status.version)?;
     let downgrade = status
         .downgrade_info
         .as_ref()
         .is_some_and(|info| info.enabled);
-    let wanted = match downgrade {
+    let target = match downgrade {
         true => below,
         false => own,
     };
-    (status.storage_version == wanted).then_some(downgrade)
+    (status.storage_version == target).then_some(downgrade)
 }

@@ -12,17 +12,17 @@ impl Runner {
     /// Lets clients continue without faults until the minimum number of requests of the plan is
     /// reached.
     pub(super) async fn finish_scripts(&self) {
-        let least = {
+        let minimum = {
             let mut world = self.shared.world();
             world.workload.clients.skip_pauses();
             world.env.plan.operations_min
         };
         let enough = |world: &World| {
-            world.workload.clients.history().len() as u64 >= least
+            world.workload.clients.history().len() as u64 >= minimum
                 || world.workload.clients.are_done()
         };
         // The time limit includes the election timeout, which is longer in plans with high latency.
-        if least > 0 && !self.until(4 * self.timeout(), enough).await {
+        if minimum > 0 && !self.run_until(4 * self.timeout(), enough).await {
             self.fail(
                 "a healed cluster serves",
                 "clients do not come to an end".to_owned(),
@@ -31,11 +31,11 @@ impl Runner {
     }
 
     /// Waits until all pending requests are answered or timed out, so that the outcomes are final.
-    pub(super) async fn await_answers(&self) {
+    pub(super) async fn await_responses(&self) {
         let timeout = self.shared.world().env.plan.timeout_ms * 1_000_000;
         let none_open = |world: &World| world.workload.clients.calls_open() == 0;
         assert!(
-            self.until(timeout + TIMEOUT_NANOS, none_open).await,
+            self.run_until(timeout + TIMEOUT_NANOS, none_open).await,
             "the timeout of every client ends"
         );
     }
@@ -45,11 +45,11 @@ impl Runner {
     pub(super) async fn check_work(&self) {
         if self.shared.world().workload.clients.shared.has_leases() {
             let over = |world: &World| {
-                let mut members = (0..world.hosts.len()).filter(|at| world.hosts.belongs(*at));
+                let mut members = (0..world.hosts.len()).filter(|at| world.hosts.is_active(*at));
                 members.all(|at| world.hosts[at].leases == 0)
             };
-            if !self.until(2 * self.timeout(), over).await {
-                self.fail("a lease that nobody renews ends", self.message());
+            if !self.run_until(2 * self.timeout(), over).await {
+                self.fail("a lease that nobody renews ends", self.cluster_summary());
             }
         }
         if self.check_locks() {
@@ -62,15 +62,15 @@ impl Runner {
         let world = &mut *self.shared.world();
         world.workload.clients.shared.check_locks();
         for (index, hash) in std::mem::take(&mut world.workload.clients.shared.snapshots) {
-            let Some(right) = world.hosts.observer().state_at(LogIndex::new(index)) else {
+            let Some(expected) = world.hosts.observer().state_at(LogIndex::new(index)) else {
                 continue;
             };
             world
                 .env
                 .counters
                 .hit("work: snapshot compared with its state");
-            if right != hash {
-                let message = format!("the state at {index} is {right:016x}, not {hash:016x}");
+            if expected != hash {
+                let message = format!("the state at {index} is {expected:016x}, not {hash:016x}");
                 world.env.fail(Violation::new(
                     "a snapshot is the whole of a state that was",
                     message,
@@ -81,8 +81,8 @@ impl Runner {
             .workload
             .clients
             .check_trees(&mut world.env, &world.hosts);
-        let broken = world.workload.clients.shared.broken.take();
-        if let Some(violation) = broken {
+        let violation = world.workload.clients.shared.violation.take();
+        if let Some(violation) = violation {
             world.env.fail(violation);
         }
         world.workload.clients.shared.has_items()
@@ -100,16 +100,16 @@ impl Runner {
             (world.send_call(leader, request), leader)
         };
         let answered = |world: &World| world.hosts.has_response(call);
-        let in_time = self.until(self.timeout(), answered).await;
+        let in_time = self.run_until(self.timeout(), answered).await;
         let mut world = self.shared.world();
         let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
             let message = format!("no answer about queues from m{leader} ({in_time})");
             drop(world);
             return self.fail("a healed cluster serves", message);
         };
-        let there: Vec<Vec<u8>> = range.kvs.iter().map(|pair| pair.key.to_vec()).collect();
-        world.workload.clients.shared.check_queues(&there);
-        if let Some(violation) = world.workload.clients.shared.broken.take() {
+        let keys: Vec<Vec<u8>> = range.kvs.iter().map(|pair| pair.key.to_vec()).collect();
+        world.workload.clients.shared.check_queues(&keys);
+        if let Some(violation) = world.workload.clients.shared.violation.take() {
             world.env.fail(violation);
         }
     }

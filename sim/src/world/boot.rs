@@ -19,42 +19,42 @@ use crate::{
     device::{disk::Disk, store::Store},
     observe::Violation,
     plan::faults::Point,
-    world::{World, crash, event::Item},
+    world::{World, crash, event::WorldEvent},
 };
 
 /// Reason why a boot was aborted.
-enum Stop {
+enum BootAbort {
     /// The member reported a fault.
     Fault(Fault),
     /// The member crashed during the boot.
-    Died,
+    Crashed,
 }
 
-impl From<Fault> for Stop {
+impl From<Fault> for BootAbort {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)
     }
 }
 
-impl From<DiskError> for Stop {
+impl From<DiskError> for BootAbort {
     fn from(error: DiskError) -> Self {
         Self::Fault(error.into())
     }
 }
 
-impl From<LogFault> for Stop {
+impl From<LogFault> for BootAbort {
     fn from(fault: LogFault) -> Self {
         Self::Fault(fault.into())
     }
 }
 
 /// Log directory of a starting member.
-struct Files<'a> {
+struct BootFiles<'a> {
     world: &'a mut World,
     at: usize,
 }
 
-impl Files<'_> {
+impl BootFiles<'_> {
     fn disk(&mut self) -> &mut Disk {
         &mut self.world.hosts[self.at].disk
     }
@@ -62,22 +62,22 @@ impl Files<'_> {
     /// Requires the member to reject its log if a read returned the wrong sector.
     fn require_log_rejection(&mut self) {
         let member = &mut self.world.hosts[self.at];
-        member.must_refuse |= std::mem::take(&mut member.misplaced);
+        member.must_reject_log |= std::mem::take(&mut member.io_misdirected);
     }
 }
 
-impl LogFiles for Files<'_> {
-    type Stop = Stop;
+impl LogFiles for BootFiles<'_> {
+    type Stop = BootAbort;
 
-    fn names(&mut self) -> Result<Vec<String>, Stop> {
+    fn names(&mut self) -> Result<Vec<String>, BootAbort> {
         Ok(self.disk().names())
     }
 
-    fn remove(&mut self, name: &str) -> Result<(), Stop> {
+    fn remove(&mut self, name: &str) -> Result<(), BootAbort> {
         Ok(self.disk().unlink(name)?)
     }
 
-    fn sync_names(&mut self) -> Result<(), Stop> {
+    fn sync_names(&mut self) -> Result<(), BootAbort> {
         self.world.boot_point(self.at, Point::BootBegun)?;
         if !mutant!("boot-trusts-names") {
             self.disk().sync_names();
@@ -85,7 +85,7 @@ impl LogFiles for Files<'_> {
         Ok(())
     }
 
-    fn is_begun(&mut self, segment: SegmentId) -> Result<bool, Stop> {
+    fn is_begun(&mut self, segment: SegmentId) -> Result<bool, BootAbort> {
         let content = self.disk().read(&segment_name(segment))?;
         let mut start = content.iter().take(SECTOR_BYTES as usize);
         Ok(start.any(|byte| *byte != 0))
@@ -94,27 +94,27 @@ impl LogFiles for Files<'_> {
     /// Reads a segment whose content must be durable. A production server syncs it first, because
     /// it may have run without fsync. The simulation has no such runs, so the order of the journal
     /// guarantees durability.
-    fn read_durable(&mut self, segment: SegmentId) -> Result<Vec<u8>, Stop> {
+    fn read_durable(&mut self, segment: SegmentId) -> Result<Vec<u8>, BootAbort> {
         let content = self.read(segment)?;
         self.require_log_rejection();
         Ok(content)
     }
 
-    fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, Stop> {
+    fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, BootAbort> {
         Ok(self
             .world
             .hosts
             .read_segment(&mut self.world.env, self.at, segment)?)
     }
 
-    fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), Stop> {
+    fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), BootAbort> {
         if !mutant!("boot-trusts-the-cache") {
             self.disk().write(&segment_name(segment), 0, content)?;
         }
         self.world.boot_point(self.at, Point::BootLogWritten)
     }
 
-    fn sync(&mut self, segment: SegmentId) -> Result<(), Stop> {
+    fn sync(&mut self, segment: SegmentId) -> Result<(), BootAbort> {
         if !mutant!("boot-trusts-the-cache") {
             self.disk().sync(&segment_name(segment))?;
         }
@@ -128,19 +128,19 @@ impl World {
     pub fn boot_node(&mut self, at: usize) -> Result<Option<Node<Store>>, Fault> {
         match self.try_boot(at) {
             Ok(node) => Ok(Some(node)),
-            Err(Stop::Fault(fault)) => Err(fault),
-            Err(Stop::Died) => Ok(None),
+            Err(BootAbort::Fault(fault)) => Err(fault),
+            Err(BootAbort::Crashed) => Ok(None),
         }
     }
 
-    fn try_boot(&mut self, at: usize) -> Result<Node<Store>, Stop> {
+    fn try_boot(&mut self, at: usize) -> Result<Node<Store>, BootAbort> {
         let id = self.hosts[at].id;
-        self.hosts.observer_of(at).on_boot(id);
+        self.hosts.observer_mut(at).on_boot(id);
         let config = self.hosts.node_config(&self.env, at);
         let member = &mut self.hosts[at];
         member.store = member.store.after_crash();
         let backend = member.store.clone();
-        let mut files = Files { world: self, at };
+        let mut files = BootFiles { world: self, at };
         remove_unfinished(&mut files)?;
         let log = recover(&mut files, &backend)?;
         self.boot_point(at, Point::BootSnapshotSettled)?;
@@ -149,29 +149,29 @@ impl World {
         }
         self.boot_point(at, Point::BootLogRead)?;
         let member = &mut self.hosts[at];
-        member.vault = Some(Executor::new(member.store.clone()));
+        member.executor = Some(Executor::new(member.store.clone()));
         let seed = member.entropy.next_u64();
         let founded = log.is_none();
         let node = Node::boot(&config, log, backend, Entropy::from_seed(seed))?;
         if founded {
             self.boot_point(at, Point::BootFounded)?;
         }
-        if self.hosts[at].must_refuse {
+        if self.hosts[at].must_reject_log {
             let message = format!("{:x?} starts from it", self.hosts[at].id);
             let guarantee = "a damaged log is never accepted";
             self.env.fail(Violation::new(guarantee, message));
         }
-        if let Err(violation) = self.hosts.observer_of(at).on_booted(&node) {
+        if let Err(violation) = self.hosts.observer_mut(at).on_booted(&node) {
             self.env.fail(violation);
         }
         self.env.counters.hit("boot: member started");
         Ok(node)
     }
 
-    fn boot_point(&mut self, at: usize, point: Point) -> Result<(), Stop> {
+    fn boot_point(&mut self, at: usize, point: Point) -> Result<(), BootAbort> {
         match self.survives(at, &[point]) {
             true => Ok(()),
-            false => Err(Stop::Died),
+            false => Err(BootAbort::Crashed),
         }
     }
 
@@ -179,11 +179,11 @@ impl World {
     /// it.
     pub fn on_halt(&mut self, at: usize, fault: &Fault) {
         self.hosts
-            .line(&mut self.env, at, &format!("halts: {fault}"));
+            .trace_line(&mut self.env, at, &format!("halts: {fault}"));
         let member = &self.hosts[at];
         let expected = match fault {
             Fault::Disk(_) => member.expects_halt,
-            Fault::Log(_) | Fault::State(_) => member.rotten,
+            Fault::Log(_) | Fault::State(_) => member.disk_damaged,
             Fault::Stopped => member.terminating,
             Fault::Removed => self.hosts.observer().roster.has_left(member.id),
         };
@@ -193,17 +193,17 @@ impl World {
             self.env.fail(Violation::new(guarantee, message));
         }
         let pause = self.hosts[at].entropy.between(50_000_000, 2_000_000_000);
-        if self.hosts[at].rotten && matches!(fault, Fault::Log(_) | Fault::State(_)) {
-            let halved = std::mem::take(&mut self.hosts[at].halved);
-            self.env.counters.hit(match halved {
+        if self.hosts[at].disk_damaged && matches!(fault, Fault::Log(_) | Fault::State(_)) {
+            let partial_data_loss = std::mem::take(&mut self.hosts[at].partial_data_loss);
+            self.env.counters.hit(match partial_data_loss {
                 true => "boot: half a data directory refused",
                 false => "boot: damaged log refused",
             });
-            self.hosts[at].must_refuse = false;
-            self.hosts[at].given_up = true;
+            self.hosts[at].must_reject_log = false;
+            self.hosts[at].retired = true;
         }
         self.env.counters.hit("member halted by itself");
-        crash::end_run(
+        crash::end_process(
             &mut self.env,
             &mut self.hosts,
             &mut self.network,
@@ -213,7 +213,7 @@ impl World {
         if *fault == Fault::Removed {
             self.env.counters.hit("members: removed member stopped");
         } else {
-            self.env.after(pause, Item::Boot { at });
+            self.env.schedule_after(pause, WorldEvent::Boot { at });
         }
         self.hosts.end_turn();
     }

@@ -9,28 +9,28 @@ use std::collections::BTreeMap;
 use fated_core::kernel::{ApiError, CallId, Credentials, Event, Identity, Request, Response};
 use fated_proxy::ProxyEvent;
 
-use self::gateway::Gateways;
+use self::gateway::GatewayHost;
 use crate::{
     counters::Counters,
     plan::{Plan, script::Step},
     world::{
         env::Environment,
-        event::{Answer, ClientItem, Item},
+        event::{ClientEvent, ClientReply, WorldEvent},
         hosts::Hosts,
         network::Network,
-        operation::{Operation, Outcome, changes_nothing},
-        proxies::{Proxies, is_request_proxied},
+        operation::{Operation, Outcome, is_definite_failure},
+        proxies::{ProxyHost, is_request_proxied},
         record,
         work::{
-            self, Context, Job, Shared, Turn,
-            requests::{Author, over_the_wire, read, write},
+            self, Job, JobAction, JobContext, JobState,
+            requests::{WriteId, read, round_trip, write},
         },
     },
 };
 use steps::{branch_counter, validate_like_api};
 
 /// Maximum pause between steps in hurry mode, in nanoseconds.
-const HURRIED_WAIT: u64 = 10_000_000;
+const SHORT_PAUSE_NANOS: u64 = 10_000_000;
 
 mod background;
 mod gateway;
@@ -50,26 +50,26 @@ pub struct Clients {
     /// Whether scripts have stopped. No further steps start.
     stopped: bool,
     /// Whether clients skip their pauses to finish their scripts quickly.
-    hurry: bool,
+    skips_pauses: bool,
     /// State shared by the jobs of all clients.
-    pub shared: Shared,
+    pub shared: JobState,
     /// NOSPACE errors returned in the current turn.
-    refused: Vec<space::Refused>,
-    refusals: space::Refusals,
-    terms: responses::Terms,
-    undone: background::PendingBackgroundWork,
+    refused: Vec<space::NoSpaceError>,
+    quota_tracker: space::QuotaTracker,
+    reports: responses::ReportedStates,
+    background: background::PendingBackgroundWork,
     /// State computed from the committed log.
-    replica: record::Replica,
+    replica: record::ExpectedState,
     /// Whether a member has ever returned NOSPACE.
     was_full: bool,
     /// Whether every member must have free space by now.
     has_space: bool,
-    /// Whether the plan has auth users. `speaker` is the identity of the next request, if a job set
+    /// Whether the plan has auth users. `next_identity` is the identity of the next request, if a job set
     /// one.
     has_users: bool,
-    speaker: Option<Identity>,
-    identities: users::Asked,
-    gateway: Gateways,
+    next_identity: Option<Identity>,
+    identities: users::AuthTracker,
+    gateway: GatewayHost,
 }
 
 #[derive(Debug)]
@@ -78,12 +78,12 @@ struct Client {
     /// Member for its next request.
     member: usize,
     /// Whether it switched members after a request failed.
-    moved: bool,
+    failed_over: bool,
     open: Option<CallId>,
     /// Current job, if the step consists of several requests.
     job: Option<Box<dyn Job>>,
     /// Time of its last request. `failed_at` is the member that did not answer it.
-    called: u64,
+    sent_at: u64,
     failed_at: Option<usize>,
     serial: u64,
     revision: i64,
@@ -113,7 +113,7 @@ impl Clients {
             };
             Client::new(script, number % plan.cluster.members)
         };
-        let mut shared = Shared::new(plan.drift_ppm());
+        let mut shared = JobState::new(plan.drift_ppm());
         shared.movers = plan.overload.movers;
         Self {
             shared,
@@ -122,18 +122,18 @@ impl Clients {
             calls: 0,
             history: Vec::new(),
             stopped: false,
-            hurry: false,
+            skips_pauses: false,
             refused: Vec::new(),
-            refusals: space::Refusals::default(),
-            terms: responses::Terms::default(),
-            undone: background::PendingBackgroundWork::default(),
-            replica: record::Replica::default(),
+            quota_tracker: space::QuotaTracker::default(),
+            reports: responses::ReportedStates::default(),
+            background: background::PendingBackgroundWork::default(),
+            replica: record::ExpectedState::default(),
             was_full: false,
             has_space: false,
             has_users: users::uses_authentication(plan),
-            speaker: None,
-            identities: users::Asked::default(),
-            gateway: Gateways::new(plan),
+            next_identity: None,
+            identities: users::AuthTracker::default(),
+            gateway: GatewayHost::new(plan),
         }
     }
 
@@ -171,7 +171,7 @@ impl Clients {
 
     /// Shortens all further pauses, so that the scripts finish quickly.
     pub fn skip_pauses(&mut self) {
-        self.hurry = true;
+        self.skips_pauses = true;
     }
 
     /// Makes probes treat NOSPACE as a failure from now on.
@@ -192,7 +192,7 @@ impl Clients {
     /// Returns true if every probe has succeeded, except those of members removed meanwhile.
     pub fn probes_done(&self, hosts: &Hosts) -> bool {
         let open = self.probes_open();
-        open.into_iter().all(|at| !hosts.belongs(at))
+        open.into_iter().all(|at| !hosts.is_active(at))
     }
 
     /// Starts the scripts of all clients.
@@ -202,7 +202,7 @@ impl Clients {
                 true => self.clients[client].next_wait(),
                 false => 0,
             };
-            env.after(wait, Item::Client(ClientItem::Think { client }));
+            env.schedule_after(wait, WorldEvent::Client(ClientEvent::NextStep { client }));
         }
     }
 
@@ -211,7 +211,7 @@ impl Clients {
         let client = self.clients.len();
         let probe = Client::new(Script::Probe { left: 2 }, member);
         self.clients.push(probe);
-        env.after(0, Item::Client(ClientItem::Think { client }));
+        env.schedule_after(0, WorldEvent::Client(ClientEvent::NextStep { client }));
     }
 
     /// Handles an event between a client and a member.
@@ -220,16 +220,18 @@ impl Clients {
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        proxies: &mut Proxies,
-        item: ClientItem,
+        proxies: &mut ProxyHost,
+        item: ClientEvent,
     ) {
         match item {
-            ClientItem::Think { client } => self.advance_script(env, hosts, network, client),
-            ClientItem::Arrive { call } => self.on_arrive(env, hosts, network, proxies, call),
-            ClientItem::Answer { call, answer } => {
-                self.on_answer(env, hosts, network, proxies, call, *answer)
+            ClientEvent::NextStep { client } => self.advance_script(env, hosts, network, client),
+            ClientEvent::Request { call } => {
+                self.on_request_arrival(env, hosts, network, proxies, call)
             }
-            ClientItem::Timeout { call } => {
+            ClientEvent::Response { call, answer } => {
+                self.complete_call(env, hosts, network, proxies, call, *answer)
+            }
+            ClientEvent::Timeout { call } => {
                 if self.open.contains_key(&call) {
                     env.counters.hit("client: gave up waiting");
                     self.check_failure_is_explained(env, call, responses::UNANSWERED);
@@ -238,9 +240,9 @@ impl Clients {
                     if proxied {
                         proxies.proxy_event(env, ProxyEvent::Client(Event::Cancel { call }));
                     } else if hosts[at].serving {
-                        hosts.event_now(env, at, Event::Cancel { call });
+                        hosts.deliver(env, at, Event::Cancel { call });
                     }
-                    self.on_answer(env, hosts, network, proxies, call, Answer::Lost);
+                    self.complete_call(env, hosts, network, proxies, call, ClientReply::Lost);
                 }
             }
         }
@@ -257,7 +259,7 @@ impl Clients {
         let client = &mut self.clients[number];
         client.serial += 1;
         if client.job.is_some() {
-            return self.go_on(env, hosts, network, number);
+            return self.advance_job(env, hosts, network, number);
         }
         let request = match &mut client.script {
             Script::Steps { steps, next } => {
@@ -269,7 +271,7 @@ impl Clients {
                 *next += 1;
                 if let Some(job) = work::job(&step.what) {
                     client.job = Some(job);
-                    return self.go_on(env, hosts, network, number);
+                    return self.advance_job(env, hosts, network, number);
                 }
                 client.request(number, &step.what)
             }
@@ -277,11 +279,11 @@ impl Clients {
             Script::Probe { left: 1 } => read("probe".into(), Vec::new()),
             Script::Probe { .. } => {
                 let serial = client.serial;
-                let author = Author {
+                let write_id = WriteId {
                     client: number,
                     serial,
                 };
-                write("probe".into(), author, 1)
+                write("probe".into(), write_id, 1)
             }
         };
         self.call(env, hosts, network, number, None, request);
@@ -289,7 +291,7 @@ impl Clients {
 
     /// Executes the next step of a client's job. Ends unfinished jobs when the scripts have
     /// stopped.
-    fn go_on(
+    fn advance_job(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
@@ -298,47 +300,58 @@ impl Clients {
     ) {
         let stopped = self.stopped;
         let turn = match stopped {
-            true => Turn::Done,
+            true => JobAction::Done,
             false => self.with_job(env, hosts, network, number, |job, context| {
                 job.next(context)
             }),
         };
         match turn {
-            Turn::Ask(request) => self.call(env, hosts, network, number, None, request),
-            Turn::AskAs(identity, request) => {
-                self.speaker = Some(identity);
+            JobAction::Send(request) => self.call(env, hosts, network, number, None, request),
+            JobAction::SendAs(identity, request) => {
+                self.next_identity = Some(identity);
                 self.call(env, hosts, network, number, None, request);
             }
             // A reduced plan may have fewer members than the one its steps were drawn for.
-            Turn::AskAt(member, request) if member < hosts.len() && hosts.belongs(member) => {
+            JobAction::SendTo(member, request)
+                if member < hosts.len() && hosts.is_active(member) =>
+            {
                 self.call(env, hosts, network, number, Some(member), request);
             }
             // The requested member no longer exists.
-            Turn::AskAt(..) => {
+            JobAction::SendTo(..) => {
                 self.with_job(env, hosts, network, number, |job, context| {
-                    job.hear(context, &Outcome::Refused)
+                    job.on_outcome(context, &Outcome::Refused)
                 });
-                let pause = self.pause_nanos(HURRIED_WAIT);
-                env.after(pause, Item::Client(ClientItem::Think { client: number }));
+                let pause = self.pause_nanos(SHORT_PAUSE_NANOS);
+                env.schedule_after(
+                    pause,
+                    WorldEvent::Client(ClientEvent::NextStep { client: number }),
+                );
             }
-            Turn::Pause(nanos) => {
+            JobAction::Pause(nanos) => {
                 let nanos = self.pause_nanos(nanos);
-                env.after(nanos, Item::Client(ClientItem::Think { client: number }));
+                env.schedule_after(
+                    nanos,
+                    WorldEvent::Client(ClientEvent::NextStep { client: number }),
+                );
             }
-            Turn::Done => {
+            JobAction::Done => {
                 let client = &mut self.clients[number];
                 client.job = None;
                 let pause = client.next_wait();
                 let pause = self.pause_nanos(pause);
-                env.after(pause, Item::Client(ClientItem::Think { client: number }));
+                env.schedule_after(
+                    pause,
+                    WorldEvent::Client(ClientEvent::NextStep { client: number }),
+                );
             }
         }
     }
 
     /// Returns the length of a pause, shortened in hurry mode.
     fn pause_nanos(&self, nanos: u64) -> u64 {
-        match self.hurry {
-            true => nanos.min(HURRIED_WAIT),
+        match self.skips_pauses {
+            true => nanos.min(SHORT_PAUSE_NANOS),
             false => nanos,
         }
     }
@@ -349,14 +362,14 @@ impl Clients {
         hosts: &mut Hosts,
         network: &mut Network,
         number: usize,
-        act: impl FnOnce(&mut dyn Job, &mut Context<'_>) -> R,
+        act: impl FnOnce(&mut dyn Job, &mut JobContext<'_>) -> R,
     ) -> R {
         let client = &mut self.clients[number];
         let mut job = client.job.take().expect("a client at work has a job");
-        let mut context = Context {
+        let mut context = JobContext {
             now: env.now(),
-            called: client.called,
-            author: Author {
+            sent_at: client.sent_at,
+            write_id: WriteId {
                 client: number,
                 serial: client.serial,
             },
@@ -369,29 +382,32 @@ impl Clients {
         let result = act(job.as_mut(), &mut context);
         client.job = Some(job);
         let shared = &mut self.shared;
-        let (broken, abandoned) = (shared.broken.take(), std::mem::take(&mut shared.abandoned));
+        let (violation, abandoned) = (
+            shared.violation.take(),
+            std::mem::take(&mut shared.abandoned),
+        );
         let streamed = std::mem::take(&mut shared.streamed);
-        let orders = std::mem::take(&mut shared.recipes.orders);
+        let stream_ops = std::mem::take(&mut shared.recipes.stream_ops);
         let member = self.clients[number].member;
         let lists = streamed.into_iter().map(|list| Operation {
             client: number,
             member,
             proxied: false,
-            call_at: list.called,
+            call_at: list.sent_at,
             return_at: Some(env.now()),
             request: Request::Range(list.request),
             outcome: Outcome::Ok(Response::Range(list.response)),
         });
         self.history.extend(lists);
-        if let Some(violation) = broken {
+        if let Some(violation) = violation {
             env.fail(violation);
         }
         for (at, id) in abandoned {
-            hosts.own_call(env, at, Request::SnapshotClose { id });
+            hosts.call(env, at, Request::SnapshotClose { id });
         }
         self.shared
             .recipes
-            .carry_out(env, hosts, network, orders, member);
+            .execute_stream_ops(env, hosts, network, stream_ops, member);
         self.check_backups(env, hosts);
         result
     }
@@ -410,17 +426,17 @@ impl Clients {
         let client = &self.clients[number];
         let (direct, has_failed) = (client.member, client.failed_at.is_some());
         // A probe always uses its own member.
-        let asked = match client.script {
+        let pinned = match client.script {
             Script::Probe { .. } => Some(direct),
             Script::Steps { .. } => member,
         };
         let member =
-            asked.unwrap_or_else(|| self.gateway.reached(env, hosts, number, direct, has_failed));
+            pinned.unwrap_or_else(|| self.gateway.route(env, hosts, number, direct, has_failed));
         self.calls += 1;
         let call = CallId::new(self.calls);
         let client = &mut self.clients[number];
         client.open = Some(call);
-        client.called = now;
+        client.sent_at = now;
         if client
             .failed_at
             .take()
@@ -429,10 +445,10 @@ impl Clients {
             env.counters.hit("work: went on at another member");
         }
         self.open.insert(call, self.history.len());
-        let proxied = asked.is_none() && is_request_proxied(&env.plan, number, &request);
-        let speaker = self.speaker.take();
+        let proxied = pinned.is_none() && is_request_proxied(&env.plan, number, &request);
+        let next_identity = self.next_identity.take();
         if self.has_users {
-            self.identities.on_call(call, speaker);
+            self.identities.on_call(call, next_identity);
         }
         self.history.push(Operation {
             client: number,
@@ -444,21 +460,21 @@ impl Clients {
             outcome: Outcome::Open,
         });
         let timeout = env.plan.timeout_ms * 1_000_000;
-        env.after(timeout, Item::Client(ClientItem::Timeout { call }));
+        env.schedule_after(timeout, WorldEvent::Client(ClientEvent::Timeout { call }));
         if network.loses_client() {
             env.counters.hit("client: request lost");
             return;
         }
         let delay = network.client_delay();
-        env.after(delay, Item::Client(ClientItem::Arrive { call }));
+        env.schedule_after(delay, WorldEvent::Client(ClientEvent::Request { call }));
     }
 
-    fn on_arrive(
+    fn on_request_arrival(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         call: CallId,
     ) {
         let Some(operation) = self.open.get(&call) else {
@@ -470,14 +486,14 @@ impl Clients {
         let member = &hosts[at];
         if !proxied && !member.serving {
             if member.powered {
-                network.answer(env, call, Answer::Refused);
+                network.reply_to_client(env, call, ClientReply::Refused);
             }
             return;
         }
-        let request = over_the_wire(&operation.request);
+        let request = round_trip(&operation.request);
         if let Err(error) = validate_like_api(&request) {
             env.counters.hit("client: refused at the API layer");
-            return network.answer(env, call, Answer::Said(Err(error)));
+            return network.reply_to_client(env, call, ClientReply::Reply(Err(error)));
         }
         if proxied {
             let credentials = Credentials::default();
@@ -493,13 +509,13 @@ impl Clients {
         let identity = self.record_auth_at_arrival(hosts, at, call, &request);
         // Other callers may first wait for authorization, before free space is checked.
         if users::has_all_permissions(&identity) {
-            self.refusals.record_space_request(at, call, &request);
+            self.quota_tracker.record_space_request(at, call, &request);
         }
         let credentials = Credentials {
             identity,
             ..Credentials::default()
         };
-        hosts.event_now(
+        hosts.deliver(
             env,
             at,
             Event::Call {
@@ -521,9 +537,9 @@ impl Clients {
         result: Result<Response, ApiError>,
     ) {
         let result = result.map(Response::joined);
-        self.check_answer(env, hosts, at, call, &result);
+        self.check_response(env, hosts, at, call, &result);
         self.check_permission(at, call, &result);
-        self.refusals.on_answered(call);
+        self.quota_tracker.on_answered(call);
         if result == Err(ApiError::NoSpace) {
             self.on_no_space(env, at, call);
         }
@@ -533,12 +549,12 @@ impl Clients {
         };
         let is_open = self.open.contains_key(&call);
         if is_open && !network.loses_client() {
-            network.answer(env, call, Answer::Said(result));
+            network.reply_to_client(env, call, ClientReply::Reply(result));
             return;
         }
         // The API layer closes a snapshot that it cannot hand to the client.
         if let Some(id) = opened {
-            hosts.own_call(env, at, Request::SnapshotClose { id });
+            hosts.call(env, at, Request::SnapshotClose { id });
         }
         if is_open {
             env.counters.hit("client: answer lost");
@@ -557,29 +573,29 @@ impl Clients {
     ) {
         let history = &self.history;
         let open = self.open.iter();
-        let gone = open.filter(|(_, operation)| {
+        let lost = open.filter(|(_, operation)| {
             let operation = &history[**operation];
             operation.member == at && !operation.proxied
         });
-        let gone: Vec<CallId> = gone.map(|(call, _)| *call).collect();
-        for call in gone {
+        let lost: Vec<CallId> = lost.map(|(call, _)| *call).collect();
+        for call in lost {
             if hosts[at].powered {
-                network.answer(env, call, Answer::Lost);
+                network.reply_to_client(env, call, ClientReply::Lost);
             }
         }
     }
 
-    fn on_answer(
+    fn complete_call(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         call: CallId,
-        answer: Answer,
+        answer: ClientReply,
     ) {
-        if let Answer::Said(Err(error)) = &answer
-            && !changes_nothing(*error)
+        if let ClientReply::Reply(Err(error)) = &answer
+            && !is_definite_failure(*error)
         {
             self.check_failure_is_explained(env, call, error.text());
         }
@@ -591,10 +607,10 @@ impl Clients {
         let number = operation.client;
         let client = &mut self.clients[number];
         operation.outcome = match answer {
-            Answer::Said(Ok(response)) => Outcome::Ok(response),
-            Answer::Said(Err(error)) if changes_nothing(error) => Outcome::Failed(error),
-            Answer::Said(Err(_)) | Answer::Lost => Outcome::Unknown,
-            Answer::Refused => Outcome::Refused,
+            ClientReply::Reply(Ok(response)) => Outcome::Ok(response),
+            ClientReply::Reply(Err(error)) if is_definite_failure(error) => Outcome::Failed(error),
+            ClientReply::Reply(Err(_)) | ClientReply::Lost => Outcome::Unknown,
+            ClientReply::Refused => Outcome::Refused,
         };
         client.open = None;
         let mut pause = 0;
@@ -603,16 +619,16 @@ impl Clients {
         match &operation.outcome {
             Outcome::Ok(response) => {
                 operation.return_at = Some(env.now());
-                client.learn(&operation.request, response);
+                client.record_response(&operation.request, response);
                 if operation.proxied {
                     proxies.on_written(&operation.request, response);
                 }
                 is_ok = true;
                 env.counters.hit("client: answered");
-                count_answer(operation, hosts.observer().elected_at, &mut env.counters);
-                let moved = std::mem::take(&mut client.moved);
+                count_response(operation, hosts.observer().elected_at, &mut env.counters);
+                let failed_over = std::mem::take(&mut client.failed_over);
                 let name = "client: answered by the next member";
-                env.counters.add(name, u64::from(moved));
+                env.counters.add(name, u64::from(failed_over));
                 if let Some(counter) = branch_counter(&operation.request, response) {
                     env.counters.hit(counter);
                 }
@@ -635,7 +651,7 @@ impl Clients {
                 pause = 20_000_000;
                 if let Script::Steps { .. } = client.script {
                     client.failed_at = Some(operation.member);
-                    client.moved = next_slot != client.member;
+                    client.failed_over = next_slot != client.member;
                     client.member = next_slot;
                 }
             }
@@ -651,18 +667,21 @@ impl Clients {
         if client.job.is_some() {
             let outcome = operation.outcome.clone();
             self.with_job(env, hosts, network, number, |job, context| {
-                job.hear(context, &outcome)
+                job.on_outcome(context, &outcome)
             });
         } else {
             let wait = client.next_wait();
             pause += self.pause_nanos(wait);
         }
-        env.after(pause, Item::Client(ClientItem::Think { client: number }));
+        env.schedule_after(
+            pause,
+            WorldEvent::Client(ClientEvent::NextStep { client: number }),
+        );
     }
 }
 
 /// Counts the code paths that a response reveals.
-fn count_answer(operation: &Operation, elected_at: u64, counters: &mut Counters) {
+fn count_response(operation: &Operation, elected_at: u64, counters: &mut Counters) {
     match (&operation.request, &operation.outcome) {
         (_, Outcome::Ok(Response::Txn(txn))) => counters.hit(match txn.succeeded {
             true => "client: txn took its first branch",

@@ -11,7 +11,7 @@ use crate::world::{
 };
 
 /// Clears the volatile state and the connections of a member whose process has ended.
-pub fn end_run(
+pub fn end_process(
     env: &mut Environment,
     hosts: &mut Hosts,
     network: &mut Network,
@@ -33,8 +33,8 @@ pub fn kill(
 ) {
     if hosts[at].up {
         env.counters.hit("fault: process killed");
-        hosts.line(env, at, "killed");
-        end_run(env, hosts, network, workload, at);
+        hosts.trace_line(env, at, "killed");
+        end_process(env, hosts, network, workload, at);
         hosts.abort_task(at);
     }
     hosts.check_disks(env);
@@ -50,10 +50,10 @@ pub fn power_cut(
 ) {
     let changes = hosts[at].up || hosts[at].disk.is_pending();
     env.counters.add("fault: power cut", u64::from(changes));
-    hosts.line(env, at, "loses power");
+    hosts.trace_line(env, at, "loses power");
     hosts[at].powered = false;
     if hosts[at].up {
-        end_run(env, hosts, network, workload, at);
+        end_process(env, hosts, network, workload, at);
         hosts.abort_task(at);
     }
     let member = &mut hosts[at];

@@ -9,7 +9,7 @@ use crate::{
     device::store::Store,
     observe::trace,
     plan::faults::Point,
-    world::{World, event::Item, hosts::config, operator::machines::on_switch_off},
+    world::{World, event::WorldEvent, hosts::config, operator::machines::on_switch_off},
 };
 
 impl World {
@@ -21,47 +21,49 @@ impl World {
             return;
         };
         match item {
-            Item::Event { at, boot, event } => {
+            WorldEvent::Event { at, boot, event } => {
                 if hosts[at].boot == boot {
-                    hosts.event_now(env, at, event);
+                    hosts.deliver(env, at, event);
                 }
             }
-            Item::OwnCall { at, boot, event } => {
+            WorldEvent::DirectCall { at, boot, event } => {
                 if hosts[at].boot == boot && !env.faults_ended() {
-                    hosts.event_now(env, at, event);
+                    hosts.deliver(env, at, event);
                 }
             }
-            Item::Wake { at, boot } => hosts.on_wake(env, at, boot),
-            Item::Io { at, boot, queue } => self.on_io(at, boot, queue),
-            Item::Dial(dial) => network.on_dial(env, hosts, dial),
-            Item::Frame(flight) => network.deliver_frame(env, hosts, flight),
-            Item::Replay(replay) => network.on_replay(env, hosts, replay),
-            Item::Reset { at, link } => network.on_reset(env, hosts, at, link),
-            Item::Boot { at } => hosts.on_boot(env, at),
-            Item::Change(number) => self
+            WorldEvent::Wake { at, boot } => hosts.on_wake(env, at, boot),
+            WorldEvent::Io { at, boot, queue } => self.on_io(at, boot, queue),
+            WorldEvent::Dial(dial) => network.on_dial(env, hosts, dial),
+            WorldEvent::Frame(frame) => network.deliver_frame(env, hosts, frame),
+            WorldEvent::Replay(replay) => network.on_replay(env, hosts, replay),
+            WorldEvent::Reset { at, link } => network.on_reset(env, hosts, at, link),
+            WorldEvent::Boot { at } => hosts.on_boot(env, at),
+            WorldEvent::MembershipStep(number) => self
                 .operator
                 .on_change(env, hosts, network, workload, number),
-            Item::Look => self.operator.on_look(env, hosts),
-            Item::SwitchOff { at, boot } => on_switch_off(env, hosts, network, workload, at, boot),
-            Item::At { at, boot, point } => {
+            WorldEvent::OperatorPoll => self.operator.poll(env, hosts),
+            WorldEvent::SwitchOff { at, boot } => {
+                on_switch_off(env, hosts, network, workload, at, boot)
+            }
+            WorldEvent::CrashPoint { at, boot, point } => {
                 if hosts[at].boot == boot && hosts[at].up {
                     self.nemesis
                         .maybe_crash(env, hosts, network, workload, at, &[point]);
                 }
             }
-            Item::FaultBegins(number) => {
+            WorldEvent::FaultStart(number) => {
                 self.nemesis
                     .on_fault(env, hosts, network, workload, &self.operator, number)
             }
-            Item::FaultEnds(number) => self.nemesis.on_fault_end(env, hosts, network, number),
-            Item::LookAround => {
+            WorldEvent::FaultEnd(number) => self.nemesis.on_fault_end(env, hosts, network, number),
+            WorldEvent::PresencePoll => {
                 self.probes
                     .presence
-                    .look_around(env, hosts, network, &self.operator)
+                    .poll(env, hosts, network, &self.operator)
             }
-            Item::Client(item) => workload.on_client_event(env, hosts, network, item),
-            Item::Watch(item) => workload.on_watcher_event(env, hosts, item),
-            Item::Proxy(item) => workload.on_proxy_event(env, hosts, network, item),
+            WorldEvent::Client(item) => workload.on_client_event(env, hosts, network, item),
+            WorldEvent::Watch(item) => workload.on_watcher_event(env, hosts, item),
+            WorldEvent::Proxy(item) => workload.on_proxy_event(env, hosts, network, item),
         }
     }
 
@@ -104,7 +106,7 @@ impl World {
         let digest = trace::digest_effect(&effect);
         env.trace.note(env.now(), at as u64, digest);
         if env.trace.has_lines() {
-            hosts.line(env, at, &trace::show_effect(&effect));
+            hosts.trace_line(env, at, &trace::show_effect(&effect));
         }
         match effect {
             Effect::Disk { ticket, op } => hosts.execute_disk(env, at, ticket, op),
@@ -142,7 +144,7 @@ impl World {
             return;
         }
         workload.clients.check_permissions(env, hosts);
-        workload.clients.check_refusals(env, hosts, at, node);
+        workload.clients.check_turn(env, hosts, at, node);
         self.operator.maybe_disrupt_change(env, hosts, at, node);
         hosts.check_call_counts(env, at, node);
         network.check_transfers(env, hosts, at, node);
@@ -173,12 +175,13 @@ impl World {
         if self.env.plan.membership.has_fixed_members() {
             return;
         }
-        if self.hosts[at].knows.is_empty() || self.hosts.observer().change_applied {
-            self.hosts[at].knows = node.machine().addresses();
+        if self.hosts[at].known_peers.is_empty() || self.hosts.observer().change_applied {
+            self.hosts[at].known_peers = node.machine().addresses();
         }
         if self.hosts.observer().change_applied {
             let (boot, point) = (self.hosts[at].boot, Point::ChangeApplied);
-            self.env.after(0, Item::At { at, boot, point });
+            self.env
+                .schedule_after(0, WorldEvent::CrashPoint { at, boot, point });
         }
         self.operator.update_machines(
             &mut self.env,

@@ -16,7 +16,7 @@ use crate::{
         trace::{Trace, View},
     },
     plan::Plan,
-    world::{event::Item, queue::Queue},
+    world::{event::WorldEvent, queue::Queue},
 };
 
 /// Plan, clock, event queue and results of a run.
@@ -25,7 +25,7 @@ pub struct Environment {
     pub counters: Counters,
     pub trace: Trace,
     now: u64,
-    queue: Queue<Item>,
+    queue: Queue<WorldEvent>,
     faults_ended: bool,
     violation: Option<Violation>,
     /// Enabled mutant, if it is registered together with its checks.
@@ -58,7 +58,7 @@ impl Environment {
     }
 
     /// Removes the next event and advances the time to it.
-    pub fn pop_event(&mut self) -> Option<Item> {
+    pub fn pop_event(&mut self) -> Option<WorldEvent> {
         let (when, item) = self.queue.take_next()?;
         self.now = when;
         Some(item)
@@ -90,13 +90,13 @@ impl Environment {
     }
 
     /// Schedules an event at an absolute virtual time, but not in the past.
-    pub fn at(&mut self, when: u64, item: Item) {
+    pub fn schedule_at(&mut self, when: u64, item: WorldEvent) {
         self.queue.enter(when.max(self.now), item);
     }
 
     /// Schedules an event after a delay in nanoseconds.
-    pub fn after(&mut self, nanos: u64, item: Item) {
-        self.at(self.now.saturating_add(nanos), item);
+    pub fn schedule_after(&mut self, nanos: u64, item: WorldEvent) {
+        self.schedule_at(self.now.saturating_add(nanos), item);
     }
 
     /// Returns the time of the next event.

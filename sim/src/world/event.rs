@@ -11,11 +11,11 @@ use crate::plan::faults::Point;
 
 /// Event in the queue of the world.
 #[derive(Debug)]
-pub enum Item {
+pub enum WorldEvent {
     /// Input event for one run of a member.
     Event { at: usize, boot: u64, event: Event },
     /// Call that is not part of the history. Dropped if the fault phase has ended by then.
-    OwnCall { at: usize, boot: u64, event: Event },
+    DirectCall { at: usize, boot: u64, event: Event },
     /// Timer that lets a member run if it is due.
     Wake { at: usize, boot: u64 },
     /// Progress of an I/O queue.
@@ -35,25 +35,25 @@ pub enum Item {
     /// Start of a member, if nothing forbids it.
     Boot { at: usize },
     /// Start of a membership step of the plan.
-    Change(usize),
+    MembershipStep(usize),
     /// Periodic check of the operator's progress.
-    Look,
+    OperatorPoll,
     /// Shutdown of a removed member's machine.
     SwitchOff { at: usize, boot: u64 },
     /// Crash point that a member reached within its turn.
-    At { at: usize, boot: u64, point: Point },
+    CrashPoint { at: usize, boot: u64, point: Point },
     /// Start of a planned fault.
-    FaultBegins(usize),
+    FaultStart(usize),
     /// End of a planned fault.
-    FaultEnds(usize),
+    FaultEnd(usize),
     /// Periodic check for members that returned or disappeared.
-    LookAround,
+    PresencePoll,
     /// Event between a client and a member.
-    Client(ClientItem),
+    Client(ClientEvent),
     /// Event between a watcher and a member.
-    Watch(WatchItem),
+    Watch(WatcherEvent),
     /// Event of the proxy, or between the proxy and a member.
-    Proxy(ProxyItem),
+    Proxy(ProxyHostEvent),
 }
 
 /// Connection attempt of a member.
@@ -76,7 +76,7 @@ pub struct FrameInTransit {
     pub link: LinkId,
     pub bytes: Bytes,
     pub number: u64,
-    pub again: bool,
+    pub duplicate: bool,
 }
 
 /// Old frame to be delivered again.
@@ -93,13 +93,16 @@ pub struct Replay {
 
 /// Event between a client and a member.
 #[derive(Debug)]
-pub enum ClientItem {
+pub enum ClientEvent {
     /// Next step of a client.
-    Think { client: usize },
+    NextStep { client: usize },
     /// Arrival of a request at its member.
-    Arrive { call: CallId },
+    Request { call: CallId },
     /// Arrival of a response, or of a connection error, at the client.
-    Answer { call: CallId, answer: Box<Answer> },
+    Response {
+        call: CallId,
+        answer: Box<ClientReply>,
+    },
     /// Expiry of the request timeout.
     Timeout { call: CallId },
 }
@@ -107,9 +110,9 @@ pub enum ClientItem {
 /// Result of a call as seen by the client.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are answers")]
-pub enum Answer {
+pub enum ClientReply {
     /// Response or error of the member.
-    Said(Result<Response, ApiError>),
+    Reply(Result<Response, ApiError>),
     /// The connection was refused.
     Refused,
     /// The connection broke before a response arrived.
@@ -118,11 +121,11 @@ pub enum Answer {
 
 /// Event between a watcher and a member.
 #[derive(Debug)]
-pub enum WatchItem {
+pub enum WatcherEvent {
     /// A watcher opens a stream.
     Open { watcher: usize },
     /// The watcher reads an item from the stream.
-    Got {
+    Receive {
         stream: StreamId,
         item: Box<StreamItem>,
     },
@@ -131,18 +134,18 @@ pub enum WatchItem {
     /// The watcher requests progress.
     Progress { stream: StreamId },
     /// The watcher cancels an additional watch in order to create it again.
-    Swap { stream: StreamId },
+    Recreate { stream: StreamId },
     /// The watcher ends its stream.
     End { stream: StreamId },
 }
 
 /// Event between the proxy and its clients or members.
 #[derive(Debug)]
-pub enum ProxyItem {
+pub enum ProxyHostEvent {
     /// Timer that lets the proxy run if it is due.
     Turn,
     /// Arrival of an event at a member.
-    Arrive { at: usize, event: Box<Event> },
+    ToMember { at: usize, event: Box<Event> },
     /// Arrival of an event at the proxy.
-    Event(Box<ProxyEvent>),
+    ToProxy(Box<ProxyEvent>),
 }

@@ -26,7 +26,7 @@ use fated_core::{
 };
 
 use self::{
-    admission::Calls,
+    admission::CallTracker,
     calls::DirectCalls,
     member::{Member, disk_image, new_member},
 };
@@ -37,7 +37,7 @@ use crate::{
         trace::{self, View},
     },
     plan::Plan,
-    world::{env::Environment, event::Item},
+    world::{env::Environment, event::WorldEvent},
 };
 
 /// Cluster ID of the simulated cluster.
@@ -134,33 +134,33 @@ impl Hosts {
     }
 
     /// Schedules an input event for the current run of a member, after a delay in nanoseconds.
-    pub fn event_after(&self, env: &mut Environment, nanos: u64, at: usize, event: Event) {
+    pub fn deliver_after(&self, env: &mut Environment, nanos: u64, at: usize, event: Event) {
         let boot = self.members[at].boot;
-        env.after(nanos, Item::Event { at, boot, event });
+        env.schedule_after(nanos, WorldEvent::Event { at, boot, event });
     }
 
     /// Delivers an event to a member immediately. Drops it if the member is down.
-    pub fn event_now(&mut self, env: &mut Environment, at: usize, event: Event) {
+    pub fn deliver(&mut self, env: &mut Environment, at: usize, event: Event) {
         if self.members[at].up {
             self.members[at].inbox.push_back(event);
-            self.consider(env, at);
+            self.schedule_turn(env, at);
         }
     }
 
     /// Grants a turn to a member that is due, or schedules a timer for the time when it will be.
-    pub fn consider(&mut self, env: &mut Environment, at: usize) {
+    pub fn schedule_turn(&mut self, env: &mut Environment, at: usize) {
         let now = env.now();
         let member = &mut self.members[at];
-        member.withheld |= member.up && member.paused > 0;
+        member.missed_turn |= member.up && member.paused > 0;
         if !member.up || member.paused > 0 || member.granted {
             return;
         }
-        let wanted = if member.inbox.is_empty() {
+        let ready_at = if member.inbox.is_empty() {
             member.until.map(|until| member.clock.virtual_at(until))
         } else {
             Some(now)
         };
-        let Some(due) = wanted.map(|when| when.max(member.busy_until)) else {
+        let Some(due) = ready_at.map(|when| when.max(member.busy_until)) else {
             return;
         };
         if due <= now {
@@ -169,7 +169,7 @@ impl Hosts {
         } else if member.wake_at.is_none_or(|wake| due < wake) {
             member.wake_at = Some(due);
             let boot = member.boot;
-            env.at(due, Item::Wake { at, boot });
+            env.schedule_at(due, WorldEvent::Wake { at, boot });
         }
     }
 
@@ -192,7 +192,7 @@ impl Hosts {
         let member = &mut self.members[at];
         member.busy_until = env.now() + 1000 + member.entropy.below(step_us * 1000);
         member.until = until;
-        self.consider(env, at);
+        self.schedule_turn(env, at);
         self.end_turn();
     }
 
@@ -225,27 +225,27 @@ impl Hosts {
             .min(fated_core::bound!(limits::EVENTS_PER_STEP_MAX));
         events.extend(member.inbox.drain(..count));
         member.calls.on_turn(events);
-        self.count_crowd(env, at);
+        self.count_overload(env, at);
         for event in &*events {
             env.trace
                 .note(env.now(), at as u64, trace::digest_event(event));
         }
         if env.trace.has_lines() {
             for event in &*events {
-                self.line(env, at, &trace::show_event(event));
+                self.trace_line(env, at, &trace::show_event(event));
             }
         }
         true
     }
 
     /// Writes a trace line for a member.
-    pub fn line(&self, env: &mut Environment, at: usize, what: &str) {
+    pub fn trace_line(&self, env: &mut Environment, at: usize, what: &str) {
         let member = &self.members[at];
         env.trace.line(env.now(), member.id, &member.view, what);
     }
 
     /// Returns the observer of the cluster that a member belongs to.
-    pub fn observer_of(&mut self, at: usize) -> &mut Observer {
+    pub fn observer_mut(&mut self, at: usize) -> &mut Observer {
         match self.members[at].restored {
             Some(_) => &mut self.restored,
             None => &mut self.observer,
@@ -253,14 +253,14 @@ impl Hosts {
     }
 
     /// Returns the id of the cluster that a member belongs to.
-    pub fn cluster_of(&self, at: usize) -> ClusterId {
+    pub fn cluster_id(&self, at: usize) -> ClusterId {
         self.members[at].restored.unwrap_or(CLUSTER)
     }
 
     /// Starts the process of a member, unless something keeps it down.
     pub fn on_boot(&mut self, env: &Environment, at: usize) {
         let member = &mut self.members[at];
-        if member.up || member.forbidden > 0 || member.given_up || !member.standing.runs() {
+        if member.up || member.start_blocks > 0 || member.retired || !member.slot_state.may_run() {
             return;
         }
         member.up = true;
@@ -268,7 +268,7 @@ impl Hosts {
         member.boot += 1;
         member.terminating = false;
         // Applied membership changes that were not durable must be observed again in the next run.
-        member.knows.clear();
+        member.known_peers.clear();
         member.clock.on_boot(env.now());
         self.actions.push_back(Action::Spawn(at));
     }
@@ -296,14 +296,14 @@ impl Hosts {
         member.is_leader = false;
         member.view = View::default();
         member.inbox.clear();
-        member.calls = Calls::default();
+        member.calls = CallTracker::default();
         member.granted = false;
         member.waker = None;
         member.wake_at = None;
         member.until = None;
         member.busy_until = 0;
-        member.vault = None;
-        member.misplaced = false;
+        member.executor = None;
+        member.io_misdirected = false;
     }
 
     /// Checks from the disk contents alone that every committed entry is on a quorum.
@@ -328,7 +328,7 @@ impl Hosts {
         // another.
         if member.boot == boot && member.wake_at == Some(env.now()) {
             member.wake_at = None;
-            self.consider(env, at);
+            self.schedule_turn(env, at);
         }
     }
 
@@ -347,7 +347,7 @@ impl Hosts {
             durable: line.durable,
             revision: line.revision,
         };
-        let observer = self.observer_of(at);
+        let observer = self.observer_mut(at);
         observer.now = env.now();
         if let Err(violation) = observer.on_turn(node, &mut env.counters) {
             env.fail(violation);

@@ -8,22 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use fated_core::kernel::{Event, MemberId, Request, Signal};
 use fated_proto::etcdserverpb as rpc;
 
-use self::disks::strike_disk;
+use self::disks::inject_disk_fault;
 use crate::{
     plan::faults::{Fault, FaultKind, Point, Shape, Target},
     world::{
         client::Clients,
         crash,
         env::Environment,
-        event::Item,
+        event::WorldEvent,
         hosts::Hosts,
-        network::{Barrier, Network},
+        network::{Network, Partition},
         operator::Operator,
         workload::Workload,
     },
 };
 
-const OUTSIDE_CORE: Barrier = Barrier {
+const OUTSIDE_CORE: Partition = Partition {
     kind: "blocked: left behind",
     hold: false,
 };
@@ -34,7 +34,7 @@ pub struct Nemesis {
     /// Revert action of each active fault.
     active: BTreeMap<usize, Undo>,
     /// Points at which the first member to arrive crashes, and whether by a power cut.
-    crash_first: Vec<(Point, bool)>,
+    armed_crashes: Vec<(Point, bool)>,
     /// Blocked directions between members in the liveness phase.
     cut_off: BTreeSet<(usize, usize)>,
 }
@@ -43,10 +43,10 @@ pub struct Nemesis {
 enum Undo {
     Boot(Vec<usize>),
     Resume(usize),
-    Unblock(Vec<(usize, usize)>, Barrier),
-    Quick(usize),
-    Capacity(usize),
-    Fast(usize),
+    Unblock(Vec<(usize, usize)>, Partition),
+    RestoreDiskSpeed(usize),
+    RestoreCapacity(usize),
+    Unthrottle(usize),
 }
 
 impl Nemesis {
@@ -69,9 +69,9 @@ impl Nemesis {
             "fault {number}: {:?} for {} ms",
             fault.kind, fault.for_ms
         ));
-        if let Some(undo) = self.strike(env, hosts, network, workload, operator, fault) {
+        if let Some(undo) = self.inject(env, hosts, network, workload, operator, fault) {
             self.active.insert(number, undo);
-            env.after(fault.for_ms * 1_000_000, Item::FaultEnds(number));
+            env.schedule_after(fault.for_ms * 1_000_000, WorldEvent::FaultEnd(number));
         }
     }
 
@@ -104,20 +104,20 @@ impl Nemesis {
             revert(env, hosts, network, undo);
         }
         for member in hosts.iter_mut() {
-            member.failing = None;
+            member.next_disk_fault = None;
             member.crash_at = None;
-            member.miswrites = false;
-            member.misreads = false;
+            member.misdirect_next_write = false;
+            member.misdirect_next_read = false;
             member
                 .io_queues
                 .values_mut()
                 .for_each(|queue| queue.stalled_until = 0);
         }
         network.stop_dropping();
-        self.crash_first.clear();
+        self.armed_crashes.clear();
     }
 
-    fn strike(
+    fn inject(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
@@ -131,12 +131,12 @@ impl Nemesis {
             FaultKind::Kill { target } => {
                 let at = resolve_target(hosts, *target)?;
                 crash::kill(env, hosts, network, workload, at);
-                Some(forbid(hosts, vec![at]))
+                Some(block_start(hosts, vec![at]))
             }
             FaultKind::PowerCut { target } => {
                 let at = resolve_target(hosts, *target)?;
                 crash::power_cut(env, hosts, network, workload, at);
-                Some(forbid(hosts, vec![at]))
+                Some(block_start(hosts, vec![at]))
             }
             FaultKind::PowerCutAll => Some(power_cut_all(env, hosts, network, workload)),
             FaultKind::Pause { target } => {
@@ -144,7 +144,7 @@ impl Nemesis {
                 let now = env.now();
                 let member = &mut hosts[at];
                 if member.paused == 0 {
-                    (member.paused_at, member.withheld) = (now, false);
+                    (member.paused_at, member.missed_turn) = (now, false);
                 }
                 member.paused += 1;
                 Some(Undo::Resume(at))
@@ -154,7 +154,7 @@ impl Nemesis {
                 if hosts[at].up {
                     env.counters.hit("fault: asked to stop");
                     hosts[at].terminating = true;
-                    hosts.event_now(env, at, Event::Signal(Signal::Terminate));
+                    hosts.deliver(env, at, Event::Signal(Signal::Terminate));
                 }
                 None
             }
@@ -168,7 +168,7 @@ impl Nemesis {
                 Some(block_all(
                     network,
                     pairs.clone(),
-                    Barrier { kind, hold: *hold },
+                    Partition { kind, hold: *hold },
                 ))
             }
             FaultKind::Isolate {
@@ -185,7 +185,7 @@ impl Nemesis {
                     pairs.extend(outbound.then_some((at, other)));
                 }
                 let kind = "blocked: one member isolated";
-                Some(block_all(network, pairs, Barrier { kind, hold: *hold }))
+                Some(block_all(network, pairs, Partition { kind, hold: *hold }))
             }
             FaultKind::Reset { target } => {
                 let at = resolve_target(hosts, *target)?;
@@ -211,7 +211,7 @@ impl Nemesis {
                     .then(|| kill_temporarily(env, hosts, network, workload, at))
             }
             FaultKind::CrashFirst { point, power } => {
-                self.crash_first.push((*point, *power));
+                self.armed_crashes.push((*point, *power));
                 None
             }
             FaultKind::ResetSnapshot { target } => {
@@ -225,7 +225,7 @@ impl Nemesis {
             } => {
                 let at = resolve_target(hosts, *target)?;
                 network.throttle(at, *bytes_per_ms);
-                Some(Undo::Fast(at))
+                Some(Undo::Unthrottle(at))
             }
             FaultKind::SlowDisk { .. }
             | FaultKind::StalledDisk { .. }
@@ -235,7 +235,7 @@ impl Nemesis {
             | FaultKind::Miswrite { .. }
             | FaultKind::Misread { .. }
             | FaultKind::LostDisk { .. } => {
-                strike_disk(env, hosts, network, workload, operator, fault)
+                inject_disk_fault(env, hosts, network, workload, operator, fault)
             }
             FaultKind::ClockJump { target, ms } => {
                 let at = resolve_target(hosts, *target)?;
@@ -247,10 +247,10 @@ impl Nemesis {
                     workload
                         .clients
                         .shared
-                        .jumps
+                        .clock_jumps
                         .push((now, forward * 1_000_000));
                 }
-                hosts.consider(env, at);
+                hosts.schedule_turn(env, at);
                 None
             }
             FaultKind::WallJump { member, ms } => {
@@ -266,7 +266,7 @@ impl Nemesis {
                     .add("fault: clock rate", u64::from(hosts[at].up));
                 let now = env.now();
                 hosts[at].clock.set_rate(now, *ppm);
-                hosts.consider(env, at);
+                hosts.schedule_turn(env, at);
                 None
             }
         }
@@ -282,12 +282,12 @@ impl Nemesis {
         at: usize,
         points: &[Point],
     ) {
-        let wanted = |armed: &mut (Point, bool)| points.contains(&armed.0);
-        let mut armed = hosts[at].crash_at.take_if(wanted);
+        let is_reached = |armed: &mut (Point, bool)| points.contains(&armed.0);
+        let mut armed = hosts[at].crash_at.take_if(is_reached);
         if armed.is_none() {
-            let mut first = self.crash_first.iter();
-            let place = first.position(|(point, _)| points.contains(point));
-            armed = place.map(|place| self.crash_first.remove(place));
+            let mut first = self.armed_crashes.iter();
+            let position = first.position(|(point, _)| points.contains(point));
+            armed = position.map(|position| self.armed_crashes.remove(position));
         }
         let Some((point, power)) = armed else {
             return;
@@ -299,7 +299,7 @@ impl Nemesis {
             false => crash::kill(env, hosts, network, workload, at),
         }
         let pause = hosts[at].entropy.between(1_000_000, 2_000_000_000);
-        env.after(pause, Item::Boot { at });
+        env.schedule_after(pause, WorldEvent::Boot { at });
     }
 
     /// Kills, isolates or slows down the members outside the core.
@@ -312,13 +312,13 @@ impl Nemesis {
         core: &[usize],
     ) {
         let others: Vec<usize> = (0..hosts.len())
-            .filter(|at| !core.contains(at) && hosts[*at].standing.runs())
+            .filter(|at| !core.contains(at) && hosts[*at].slot_state.may_run())
             .collect();
         for at in others {
             match hosts[at].entropy.below(3) {
                 0 => {
                     crash::kill(env, hosts, network, workload, at);
-                    hosts[at].forbidden += 1;
+                    hosts[at].start_blocks += 1;
                     self.active.insert(usize::MAX - at, Undo::Boot(vec![at]));
                 }
                 1 => {
@@ -332,8 +332,9 @@ impl Nemesis {
                     }
                 }
                 _ => {
-                    hosts[at].slow_times = 50;
-                    self.active.insert(usize::MAX - at, Undo::Quick(at));
+                    hosts[at].disk_slowdown = 50;
+                    self.active
+                        .insert(usize::MAX - at, Undo::RestoreDiskSpeed(at));
                 }
             }
         }
@@ -360,15 +361,15 @@ impl Nemesis {
 /// Schedules all faults of the plan.
 pub fn schedule_faults(env: &mut Environment) {
     let plan = env.plan.clone();
-    env.after(0, Item::LookAround);
+    env.schedule_after(0, WorldEvent::PresencePoll);
     for (number, fault) in plan.faults.iter().enumerate() {
-        env.after(fault.at_ms * 1_000_000, Item::FaultBegins(number));
+        env.schedule_after(fault.at_ms * 1_000_000, WorldEvent::FaultStart(number));
     }
 }
 
 fn resolve_target(hosts: &Hosts, target: Target) -> Option<usize> {
     match target {
-        Target::Member(at) => hosts[at].standing.runs().then_some(at),
+        Target::Member(at) => hosts[at].slot_state.may_run().then_some(at),
         Target::Leader => hosts.leader(),
     }
 }
@@ -400,7 +401,7 @@ fn kill_temporarily(
     at: usize,
 ) -> Undo {
     crash::kill(env, hosts, network, workload, at);
-    forbid(hosts, vec![at])
+    block_start(hosts, vec![at])
 }
 
 /// Cuts the power of all machines at the same time.
@@ -413,16 +414,16 @@ fn power_cut_all(
     let any = hosts.iter().any(|member| member.up);
     let name = "fault: power cut of all members";
     env.counters.add(name, u64::from(any));
-    let runs = |at: &usize| hosts[*at].standing.runs();
+    let runs = |at: &usize| hosts[*at].slot_state.may_run();
     let all: Vec<usize> = (0..hosts.len()).filter(runs).collect();
     for at in &all {
         crash::power_cut(env, hosts, network, workload, *at);
     }
-    forbid(hosts, all)
+    block_start(hosts, all)
 }
 
 /// Cuts the power of all machines and restarts them. Used after all other phases.
-pub fn cut_all_and_boot(
+pub fn power_cycle(
     env: &mut Environment,
     hosts: &mut Hosts,
     network: &mut Network,
@@ -432,27 +433,27 @@ pub fn cut_all_and_boot(
     revert(env, hosts, network, undo);
 }
 
-fn forbid(hosts: &mut Hosts, members: Vec<usize>) -> Undo {
+fn block_start(hosts: &mut Hosts, members: Vec<usize>) -> Undo {
     for at in &members {
-        hosts[*at].forbidden += 1;
+        hosts[*at].start_blocks += 1;
     }
     Undo::Boot(members)
 }
 
-fn block_all(network: &mut Network, pairs: Vec<(usize, usize)>, barrier: Barrier) -> Undo {
+fn block_all(network: &mut Network, pairs: Vec<(usize, usize)>, partition: Partition) -> Undo {
     for (from, to) in &pairs {
-        network.block(*from, *to, barrier);
+        network.block(*from, *to, partition);
     }
-    Undo::Unblock(pairs, barrier)
+    Undo::Unblock(pairs, partition)
 }
 
 fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo: Undo) {
     match undo {
         Undo::Boot(members) => {
             for at in members {
-                hosts[at].forbidden -= 1;
+                hosts[at].start_blocks -= 1;
                 let delay = hosts[at].entropy.below(50_000_000);
-                env.after(delay, Item::Boot { at });
+                env.schedule_after(delay, WorldEvent::Boot { at });
             }
         }
         Undo::Resume(at) => {
@@ -461,16 +462,16 @@ fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo:
                 count_pause(env, hosts, at);
                 network.restart_transfer_timeouts(at, env.now());
             }
-            hosts.consider(env, at);
+            hosts.schedule_turn(env, at);
         }
-        Undo::Unblock(pairs, barrier) => {
+        Undo::Unblock(pairs, partition) => {
             for (from, to) in pairs {
-                network.unblock(env, from, to, barrier);
+                network.unblock(env, from, to, partition);
             }
         }
-        Undo::Quick(at) => hosts[at].slow_times = 1,
-        Undo::Capacity(at) => hosts[at].disk.capacity = None,
-        Undo::Fast(at) => network.unthrottle(at),
+        Undo::RestoreDiskSpeed(at) => hosts[at].disk_slowdown = 1,
+        Undo::RestoreCapacity(at) => hosts[at].disk.capacity = None,
+        Undo::Unthrottle(at) => network.unthrottle(at),
     }
 }
 
@@ -478,7 +479,7 @@ fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo:
 /// separately.
 fn count_pause(env: &mut Environment, hosts: &mut Hosts, at: usize) {
     let member = &mut hosts[at];
-    if !std::mem::take(&mut member.withheld) || !member.up {
+    if !std::mem::take(&mut member.missed_turn) || !member.up {
         return;
     }
     env.counters.hit("fault: pause");
@@ -496,7 +497,7 @@ fn move_leader(env: &mut Environment, hosts: &mut Hosts, to: usize) {
     let request = Request::MoveLeader(rpc::MoveLeaderRequest {
         target_id: MemberId::get(hosts[to].id),
     });
-    hosts.own_call(env, at, request);
+    hosts.call(env, at, request);
 }
 
 fn shape_counter(shape: Shape) -> &'static str {

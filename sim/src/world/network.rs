@@ -22,7 +22,7 @@ use crate::{
     plan::{HostilePlan, NetworkPlan, draw},
     world::{
         env::Environment,
-        event::{Answer, ClientItem, Dial, FrameInTransit, Item},
+        event::{ClientEvent, ClientReply, Dial, FrameInTransit, WorldEvent},
         hosts::{Hosts, member::Member},
     },
 };
@@ -32,13 +32,13 @@ mod malformed;
 mod transfers;
 
 /// Arrival delay above which a link counts as congested.
-const BEHIND_NANOS: u64 = 1_000_000_000;
+const CONGESTION_NANOS: u64 = 1_000_000_000;
 /// Maximum queueing delay of a link. Frames that would arrive later are dropped.
 const QUEUE_NANOS_MAX: u64 = 5_000_000_000;
 
 /// Partition between two members, in one direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Barrier {
+pub struct Partition {
     /// Counter of the frames it stops.
     pub kind: &'static str,
     /// Whether stopped frames are delivered after the partition ends. Otherwise they are dropped.
@@ -52,12 +52,12 @@ pub struct Network {
     quality: NetworkPlan,
     entropy: Entropy,
     /// Active partitions by sender and receiver.
-    blocked: BTreeMap<(usize, usize), Vec<Barrier>>,
+    blocked: BTreeMap<(usize, usize), Vec<Partition>>,
     /// Bandwidth limits towards members, in bytes per millisecond.
-    slow: BTreeMap<usize, u64>,
+    bandwidth_limits: BTreeMap<usize, u64>,
     /// Members whose link is reset at the next snapshot chunk.
     break_snapshot: BTreeSet<usize>,
-    ends: BTreeMap<(usize, LinkId), End>,
+    ends: BTreeMap<(usize, LinkId), LinkEnd>,
     held: Vec<FrameInTransit>,
     accepted: u64,
     /// Time at which a member last received a frame from another, including replayed frames.
@@ -67,7 +67,7 @@ pub struct Network {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct End {
+struct LinkEnd {
     peer: usize,
     link: LinkId,
     /// Arrival time of the last frame that was sent in order.
@@ -87,7 +87,7 @@ impl Network {
             quality,
             entropy,
             blocked: BTreeMap::new(),
-            slow: BTreeMap::new(),
+            bandwidth_limits: BTreeMap::new(),
             break_snapshot: BTreeSet::new(),
             ends: BTreeMap::new(),
             held: Vec::new(),
@@ -104,7 +104,7 @@ impl Network {
 
     /// Returns true if frames from one member reach another: both ends of a link exist, no
     /// partition blocks it, and all queued frames arrive by `limit`.
-    pub fn hears(&self, from: usize, to: usize, limit: u64) -> bool {
+    pub fn is_reachable(&self, from: usize, to: usize, limit: u64) -> bool {
         let first = (from, LinkId::ZERO);
         let last = (from, LinkId::new(u64::MAX));
         let mut ends = self.ends.range(first..=last);
@@ -116,15 +116,15 @@ impl Network {
     }
 
     /// Returns true if a link is congested.
-    pub fn is_behind(&self, now: u64) -> bool {
+    pub fn is_congested(&self, now: u64) -> bool {
         let mut ends = self.ends.values();
-        ends.any(|end| end.last_arrival > now + BEHIND_NANOS)
+        ends.any(|end| end.last_arrival > now + CONGESTION_NANOS)
     }
 
     fn holds(&self, from: usize, to: usize) -> bool {
         self.blocked
             .get(&(from, to))
-            .is_some_and(|barriers| barriers.iter().all(|barrier| barrier.hold))
+            .is_some_and(|partitions| partitions.iter().all(|partition| partition.hold))
     }
 
     fn delay(&mut self) -> u64 {
@@ -154,17 +154,17 @@ impl Network {
 
     /// Limits the bandwidth towards a member.
     pub fn throttle(&mut self, at: usize, bytes_per_ms: u64) {
-        self.slow.insert(at, bytes_per_ms);
+        self.bandwidth_limits.insert(at, bytes_per_ms);
     }
 
     /// Removes the bandwidth limit of a member.
     pub fn unthrottle(&mut self, at: usize) {
-        self.slow.remove(&at);
+        self.bandwidth_limits.remove(&at);
     }
 
     /// Returns true if any member has a bandwidth limit.
     pub fn is_throttled(&self) -> bool {
-        !self.slow.is_empty()
+        !self.bandwidth_limits.is_empty()
     }
 
     /// Resets the link that carries the next snapshot chunk from or to a member.
@@ -182,22 +182,22 @@ impl Network {
     }
 
     /// Returns true if no partition blocks frames from one member to another.
-    pub fn is_passable(&self, from: usize, to: usize) -> bool {
+    pub fn is_unblocked(&self, from: usize, to: usize) -> bool {
         !self.is_blocked(from, to)
     }
 
     /// Adds a partition between two members, in one direction.
-    pub fn block(&mut self, from: usize, to: usize, barrier: Barrier) {
-        let barriers = self.blocked.entry((from, to)).or_default();
-        barriers.push(barrier);
+    pub fn block(&mut self, from: usize, to: usize, partition: Partition) {
+        let partitions = self.blocked.entry((from, to)).or_default();
+        partitions.push(partition);
     }
 
     /// Removes a partition. Delivers the frames it held once no other partition remains.
-    pub fn unblock(&mut self, env: &mut Environment, from: usize, to: usize, barrier: Barrier) {
-        if let Some(barriers) = self.blocked.get_mut(&(from, to)) {
-            let place = barriers.iter().position(|other| *other == barrier);
-            barriers.swap_remove(place.expect("it was put there"));
-            if barriers.is_empty() {
+    pub fn unblock(&mut self, env: &mut Environment, from: usize, to: usize, partition: Partition) {
+        if let Some(partitions) = self.blocked.get_mut(&(from, to)) {
+            let position = partitions.iter().position(|other| *other == partition);
+            partitions.swap_remove(position.expect("it was put there"));
+            if partitions.is_empty() {
                 self.blocked.remove(&(from, to));
                 self.release(env, from, to);
             }
@@ -206,14 +206,14 @@ impl Network {
 
     fn release(&mut self, env: &mut Environment, from: usize, to: usize) {
         let held = std::mem::take(&mut self.held);
-        let (gone, kept) = held
+        let (released, kept) = held
             .into_iter()
-            .partition(|flight| (flight.from, flight.to) == (from, to));
+            .partition(|frame| (frame.from, frame.to) == (from, to));
         self.held = kept;
-        for flight in gone {
+        for frame in released {
             env.counters.hit("network: held frame delivered late");
             let delay = self.delay();
-            env.after(delay, Item::Frame(flight));
+            env.schedule_after(delay, WorldEvent::Frame(frame));
         }
     }
 
@@ -241,7 +241,7 @@ impl Network {
                     url,
                     until,
                 };
-                env.after(delay, Item::Dial(dial));
+                env.schedule_after(delay, WorldEvent::Dial(dial));
             }
             LinkOp::Send { link, bytes } => self.send(env, hosts, at, link, bytes),
             LinkOp::Close { link } => {
@@ -263,31 +263,31 @@ impl Network {
         self.outdated_dials
             .check_dial(env, hosts, from, peer, &dial.url);
         let back = self.delay();
-        let answers = |member: &Member| member.url == dial.url && member.standing.runs();
-        let Some(to) = hosts.iter().position(answers) else {
-            hosts.event_after(env, back, from, link_down(link, "nobody listens there"));
+        let responder = |member: &Member| member.url == dial.url && member.slot_state.may_run();
+        let Some(to) = hosts.iter().position(responder) else {
+            hosts.deliver_after(env, back, from, link_down(link, "nobody listens there"));
             return;
         };
         if hosts[to].id != peer && hosts[to].up {
-            hosts.event_after(env, back, from, link_down(link, "another member answers"));
+            hosts.deliver_after(env, back, from, link_down(link, "another member answers"));
             return;
         }
         let blocked = self.is_blocked(from, to) || self.is_blocked(to, from);
         if blocked || !hosts[to].powered {
-            return dial_again(env, hosts, dial);
+            return retry_dial(env, hosts, dial);
         }
         if !hosts[to].up {
-            hosts.event_after(env, back, from, link_down(link, "refused"));
+            hosts.deliver_after(env, back, from, link_down(link, "refused"));
             return;
         }
-        if let Some(refusal) = self.shake_hands(env, hosts, from, to) {
-            hosts.event_after(env, 2 * back, from, link_down(link, refusal));
+        if let Some(refusal) = self.handshake(env, hosts, from, to) {
+            hosts.deliver_after(env, 2 * back, from, link_down(link, refusal));
             return;
         }
         self.accepted += 1;
         // Dialled links have even IDs and accepted links odd ones.
         let other = LinkId::new(self.accepted * 2 + 1);
-        let end = |peer, link| End {
+        let end = |peer, link| LinkEnd {
             peer,
             link,
             last_arrival: 0,
@@ -310,8 +310,8 @@ impl Network {
                 outgoing: false,
             },
         );
-        hosts.event_after(env, 0, to, up_to);
-        hosts.event_after(env, back, from, up_from);
+        hosts.deliver_after(env, 0, to, up_to);
+        hosts.deliver_after(env, back, from, up_from);
     }
 
     /// Silences all links between two members permanently.
@@ -343,19 +343,19 @@ impl Network {
         let Some(end) = self.ends.get(&(from, link)).copied() else {
             return;
         };
-        let observer = hosts.observer_of(from);
+        let observer = hosts.observer_mut(from);
         if let Err(violation) = observer.on_frame(&bytes, &mut env.counters) {
             env.fail(violation);
         }
         let to = end.peer;
-        self.follow_transfers(env, from, to, &bytes);
-        let flight = FrameInTransit {
+        self.record_transfer_progress(env, from, to, &bytes);
+        let frame = FrameInTransit {
             from,
             to,
             link: end.link,
             bytes,
             number: end.sent + 1,
-            again: false,
+            duplicate: false,
         };
         if let Some(end) = self.ends.get_mut(&(from, link)) {
             end.sent += 1;
@@ -364,49 +364,49 @@ impl Network {
             return env.counters.hit("network: frame lost on a silent link");
         }
         if self.is_blocked(from, to) {
-            return self.stop(env, flight);
+            return self.block_frame(env, frame);
         }
-        if self.breaks_snapshot(env, &flight) {
+        if self.breaks_snapshot(env, &frame) {
             return self.break_link(env, from, link);
         }
         if !self.ends.contains_key(&(to, end.link)) {
             // The link is half open: the peer's machine resets it, if it can.
             if hosts[to].powered && !self.is_blocked(to, from) {
                 let delay = 2 * self.delay();
-                env.after(delay, Item::Reset { at: from, link });
+                env.schedule_after(delay, WorldEvent::Reset { at: from, link });
             }
             return;
         }
-        self.fly(env, hosts, end, (from, link), flight);
+        self.transmit(env, hosts, end, (from, link), frame);
     }
 
     /// Drops or holds a frame that a partition blocks.
-    fn stop(&mut self, env: &mut Environment, flight: FrameInTransit) {
-        let (from, to) = (flight.from, flight.to);
-        for barrier in &self.blocked[&(from, to)] {
-            env.counters.hit(barrier.kind);
+    fn block_frame(&mut self, env: &mut Environment, frame: FrameInTransit) {
+        let (from, to) = (frame.from, frame.to);
+        for partition in &self.blocked[&(from, to)] {
+            env.counters.hit(partition.kind);
         }
         if !self.is_blocked(to, from) {
             env.counters.hit("network: frame blocked one way only");
         }
         if self.holds(from, to) {
             env.counters.hit("network: frame held by a partition");
-            self.held.push(flight);
+            self.held.push(frame);
         } else {
             env.counters.hit("network: frame blocked by a partition");
         }
     }
 
     /// Returns true if a frame is a snapshot chunk on a link that is set to break there.
-    fn breaks_snapshot(&mut self, env: &mut Environment, flight: &FrameInTransit) -> bool {
+    fn breaks_snapshot(&mut self, env: &mut Environment, frame: &FrameInTransit) -> bool {
         let armed = &mut self.break_snapshot;
-        let hit = [flight.from, flight.to]
+        let hit = [frame.from, frame.to]
             .into_iter()
             .find(|at| armed.contains(at));
         let Some(at) = hit else {
             return false;
         };
-        let Some(frames::Frame::Peer(message)) = frames::decode(flight.bytes.clone()) else {
+        let Some(frames::Frame::Peer(message)) = frames::decode(frame.bytes.clone()) else {
             return false;
         };
         let hit = matches!(message.body, Some(Body::SnapshotChunk(_)));
@@ -417,16 +417,16 @@ impl Network {
         hit
     }
 
-    fn fly(
+    fn transmit(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
-        end: End,
+        end: LinkEnd,
         own: (usize, LinkId),
-        flight: FrameInTransit,
+        frame: FrameInTransit,
     ) {
         let quality = self.quality.clone();
-        if self.harm(env, hosts, &flight) {
+        if self.maybe_corrupt(env, hosts, &frame) {
             return self.break_link(env, own.0, own.1);
         }
         let entropy = &mut self.entropy;
@@ -435,12 +435,12 @@ impl Network {
             return;
         }
         if draw::chance(quality.duplicate_ppm, entropy) {
-            let again = self.delay() * self.entropy.between(1, 50);
-            let twin = FrameInTransit {
-                again: true,
-                ..flight.clone()
+            let duplicate = self.delay() * self.entropy.between(1, 50);
+            let copy = FrameInTransit {
+                duplicate: true,
+                ..frame.clone()
             };
-            env.after(again, Item::Frame(twin));
+            env.schedule_after(duplicate, WorldEvent::Frame(copy));
         }
         let overtaken = draw::chance(quality.reorder_ppm, &mut self.entropy);
         let mut arrival = env.now() + self.delay();
@@ -448,8 +448,8 @@ impl Network {
             arrival += self.delay() * self.entropy.between(1, 10);
         } else {
             arrival = arrival.max(end.last_arrival);
-            if let Some(rate) = self.slow.get(&flight.to) {
-                arrival += flight.bytes.len() as u64 * 1_000_000 / rate;
+            if let Some(rate) = self.bandwidth_limits.get(&frame.to) {
+                arrival += frame.bytes.len() as u64 * 1_000_000 / rate;
                 env.counters.hit("network: frame slowed down");
             }
             if arrival > env.now() + QUEUE_NANOS_MAX {
@@ -460,7 +460,7 @@ impl Network {
                 end.last_arrival = arrival;
             }
         }
-        env.at(arrival, Item::Frame(flight));
+        env.schedule_at(arrival, WorldEvent::Frame(frame));
     }
 
     /// Delivers a frame to its member.
@@ -468,7 +468,7 @@ impl Network {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        flight: FrameInTransit,
+        frame: FrameInTransit,
     ) {
         let FrameInTransit {
             from,
@@ -476,17 +476,17 @@ impl Network {
             link,
             bytes,
             ..
-        } = flight;
+        } = frame;
         let end = self.ends.get_mut(&(to, link));
         if let Some(end) = end.filter(|end| !end.silent) {
-            if flight.again {
+            if frame.duplicate {
                 env.counters.hit("network: frame delivered twice");
-            } else if flight.number < end.arrived {
+            } else if frame.number < end.arrived {
                 env.counters.hit("network: frame overtaken");
             }
-            end.arrived = end.arrived.max(flight.number);
+            end.arrived = end.arrived.max(frame.number);
             self.last_received.insert((to, from), env.now());
-            hosts.event_now(env, to, Event::Frame { link, bytes });
+            hosts.deliver(env, to, Event::Frame { link, bytes });
         }
     }
 
@@ -495,7 +495,7 @@ impl Network {
         let end = self.ends.get(&(at, link));
         if end.is_some_and(|end| !end.silent) {
             self.ends.remove(&(at, link));
-            hosts.event_now(env, at, link_down(link, "reset by the peer"));
+            hosts.deliver(env, at, link_down(link, "reset by the peer"));
         }
     }
 
@@ -503,10 +503,10 @@ impl Network {
     fn break_link(&mut self, env: &mut Environment, at: usize, link: LinkId) {
         if let Some(end) = self.ends.get(&(at, link)).copied() {
             let delay = self.delay();
-            env.after(delay, Item::Reset { at, link });
-            env.after(
+            env.schedule_after(delay, WorldEvent::Reset { at, link });
+            env.schedule_after(
                 delay,
-                Item::Reset {
+                WorldEvent::Reset {
                     at: end.peer,
                     link: end.link,
                 },
@@ -531,7 +531,7 @@ impl Network {
                 self.send_link_reset(env, at, end);
             }
         }
-        self.held.retain(|flight| flight.to != at);
+        self.held.retain(|frame| frame.to != at);
     }
 
     fn links_of(&self, at: usize) -> Vec<LinkId> {
@@ -541,31 +541,34 @@ impl Network {
         range.map(|((_, link), _)| *link).collect()
     }
 
-    fn send_link_reset(&mut self, env: &mut Environment, from: usize, end: End) {
+    fn send_link_reset(&mut self, env: &mut Environment, from: usize, end: LinkEnd) {
         if !end.silent && !self.is_blocked(from, end.peer) {
             let delay = self.delay();
             let (at, link) = (end.peer, end.link);
-            env.after(delay, Item::Reset { at, link });
+            env.schedule_after(delay, WorldEvent::Reset { at, link });
         }
     }
 
     /// Sends the result of a call to its client.
-    pub fn answer(&mut self, env: &mut Environment, call: CallId, answer: Answer) {
+    pub fn reply_to_client(&mut self, env: &mut Environment, call: CallId, answer: ClientReply) {
         let delay = self.client_delay();
         let answer = Box::new(answer);
-        env.after(delay, Item::Client(ClientItem::Answer { call, answer }));
+        env.schedule_after(
+            delay,
+            WorldEvent::Client(ClientEvent::Response { call, answer }),
+        );
     }
 }
 
 /// Retries a dial that got no response. Like the production host, it makes four attempts within
 /// the timeout.
-fn dial_again(env: &mut Environment, hosts: &Hosts, dial: Dial) {
+fn retry_dial(env: &mut Environment, hosts: &Hosts, dial: Dial) {
     let next = env.now() + env.plan.cluster.election_ms * 1_000_000 / 4;
     if next < dial.until {
-        return env.at(next, Item::Dial(dial));
+        return env.schedule_at(next, WorldEvent::Dial(dial));
     }
     let left = dial.until.saturating_sub(env.now());
-    hosts.event_after(
+    hosts.deliver_after(
         env,
         left,
         dial.from,

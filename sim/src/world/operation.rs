@@ -49,7 +49,7 @@ pub struct Backup {
 }
 
 /// Returns true if the error guarantees that the request had no effect and never will.
-pub fn changes_nothing(error: ApiError) -> bool {
+pub fn is_definite_failure(error: ApiError) -> bool {
     match error.code() {
         Code::InvalidArgument
         | Code::NotFound

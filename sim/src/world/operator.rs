@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 use fated_core::{
     kernel::{ApiError, CallId, Entropy, EntryId, MemberId, Request, Term},
-    membership::Member as Listed,
+    membership::Member as ClusterMember,
     node::Node,
     raft::Role,
 };
@@ -33,23 +33,23 @@ use crate::{
     world::{
         crash,
         env::Environment,
-        event::Item,
+        event::WorldEvent,
         hosts::{
             Hosts,
-            member::{Standing, url_of},
+            member::{SlotState, peer_url},
         },
         network::Network,
-        operation::changes_nothing,
+        operation::is_definite_failure,
         workload::Workload,
     },
 };
 
 /// Interval between progress checks.
-const LOOK_NANOS: u64 = 60_000_000;
+const POLL_NANOS: u64 = 60_000_000;
 /// Time to wait for a response.
 const TIMEOUT_NANOS: u64 = 4_000_000_000;
 /// Maximum downtime of a leader that was killed, in nanoseconds.
-const AWAY_NANOS: u64 = 1_000_000_000;
+const DOWNTIME_NANOS_MAX: u64 = 1_000_000_000;
 /// Number of requests for a goal after which its chain is abandoned.
 const ATTEMPTS_MAX: u32 = 60;
 
@@ -59,27 +59,27 @@ pub struct Operator {
     chains: VecDeque<VecDeque<Goal>>,
     attempt: Option<OperatorRequest>,
     attempts: u32,
-    looking: bool,
+    poll_scheduled: bool,
     /// Number of requests with unknown outcome, which may still take effect.
-    unsure: u64,
-    moves: u64,
+    unknown_outcomes: u64,
+    url_serial: u64,
     version: u64,
     entropy: Entropy,
     /// Invalid calls that must be rejected, with the member whose URL they reuse.
-    wrong: Vec<(CallId, Option<Listed>, WrongChange)>,
+    invalid: Vec<(CallId, Option<ClusterMember>, WrongChange)>,
     /// Last call for a goal, whether the membership was certain at that time, and the number of the
     /// attempt.
-    asked: Option<(CallId, Goal, bool, u32)>,
+    last_call: Option<(CallId, Goal, bool, u32)>,
     /// Last change during which the leader was considered for a crash.
-    struck: EntryId,
+    last_disrupted: EntryId,
 }
 
 #[derive(Clone, Debug)]
 enum Goal {
-    Joined { slot: usize, learner: bool },
-    Votes { slot: usize },
-    Gone { id: MemberId },
-    At { id: MemberId, url: String },
+    Add { slot: usize, learner: bool },
+    Promote { slot: usize },
+    Remove { id: MemberId },
+    UpdateUrl { id: MemberId, url: String },
 }
 
 #[derive(Debug)]
@@ -95,25 +95,27 @@ impl Operator {
             chains: VecDeque::new(),
             attempt: None,
             attempts: 0,
-            looking: false,
-            unsure: 0,
-            moves: 0,
+            poll_scheduled: false,
+            unknown_outcomes: 0,
+            url_serial: 0,
             version: 0,
             entropy,
-            wrong: Vec::new(),
-            asked: None,
-            struck: EntryId::ZERO,
+            invalid: Vec::new(),
+            last_call: None,
+            last_disrupted: EntryId::ZERO,
         }
     }
 
     /// Returns true if the set of voters may change at any moment, by a pending request or because
     /// a learner requests its own promotion.
-    pub fn is_unsure(&self, hosts: &Hosts) -> bool {
+    pub fn voters_may_change(&self, hosts: &Hosts) -> bool {
         // Until a quorum has acknowledged a removal, the remaining members may still count the
         // removed one.
         let open = hosts.observer().roster.cluster().unacknowledged().is_some();
-        let asks = |at| hosts.awaits_promotion(at);
-        open || self.unsure > 0 || self.attempt.is_some() || (0..hosts.len()).any(asks)
+        let is_promoting = |at| hosts.awaits_promotion(at);
+        open || self.unknown_outcomes > 0
+            || self.attempt.is_some()
+            || (0..hosts.len()).any(is_promoting)
     }
 
     /// Returns the size of a core: a majority of the voters, or all slots while the set of voters
@@ -125,17 +127,20 @@ impl Operator {
             .cluster()
             .conf_state()
             .voters_outgoing;
-        match self.is_unsure(hosts) || !joint.is_empty() {
+        match self.voters_may_change(hosts) || !joint.is_empty() {
             true => hosts.len(),
-            false => hosts.voters_counted() / 2 + 1,
+            false => hosts.voter_count() / 2 + 1,
         }
     }
 
     /// Returns true if a majority of healthy voters remains after one is lost or removed.
     fn can_spare(&self, hosts: &Hosts, removed: bool) -> bool {
-        let doomed = |at: &usize| {
+        let is_damaged = |at: &usize| {
             let member = &hosts[*at];
-            member.miswrites || member.misreads || member.misplaced || member.must_refuse
+            member.misdirect_next_write
+                || member.misdirect_next_read
+                || member.io_misdirected
+                || member.must_reject_log
         };
         // As in etcd, a configuration takes effect when it is applied. A voter that has not applied
         // the last one contacts outdated peers, so it does not count as healthy.
@@ -143,11 +148,13 @@ impl Operator {
             let member = &hosts[*at];
             let cluster = hosts.observer().roster.cluster();
             let mut others = cluster.members().filter(|other| other.id != member.id);
-            others.all(|other| member.knows.iter().any(|(id, _)| *id == other.id))
+            others.all(|other| member.known_peers.iter().any(|(id, _)| *id == other.id))
         };
         let voters = hosts.voters().into_iter();
-        let healthy = voters.filter(|at| !doomed(at) && up_to_date(at)).count();
-        let left = hosts.voters_counted() - usize::from(removed);
+        let healthy = voters
+            .filter(|at| !is_damaged(at) && up_to_date(at))
+            .count();
+        let left = hosts.voter_count() - usize::from(removed);
         // A joint configuration also needs a majority of the outgoing voters, and a pending change
         // may add a voter without data.
         let joint = &hosts
@@ -156,14 +163,15 @@ impl Operator {
             .cluster()
             .conf_state()
             .voters_outgoing;
-        let is_settled = joint.is_empty() && !self.is_unsure(hosts);
+        let is_settled = joint.is_empty() && !self.voters_may_change(hosts);
         is_settled && 2 * (healthy.saturating_sub(1)) > left
     }
 
     /// Returns true if another disk may be damaged. The plan is drawn in advance and does not
     /// account for removed members.
     pub fn may_damage_disk(&self, env: &Environment, hosts: &Hosts, at: usize) -> bool {
-        env.plan.membership.has_fixed_members() || (hosts.votes(at) && self.can_spare(hosts, false))
+        env.plan.membership.has_fixed_members()
+            || (hosts.is_voter(at) && self.can_spare(hosts, false))
     }
 
     /// Starts a membership step of the plan, or strikes a leader during a change.
@@ -194,7 +202,7 @@ impl Operator {
             self.chains.push_back(chain.into());
             self.schedule_progress_check(env);
         }
-        self.check_wrong(env, hosts);
+        self.check_invalid_changes(env, hosts);
     }
 
     fn begin_change(
@@ -212,73 +220,73 @@ impl Operator {
             }
             MemberChange::Add { learner } => {
                 let slot = self.take_slot(env, hosts, network, workload)?;
-                Some(vec![Goal::Joined {
+                Some(vec![Goal::Add {
                     slot,
                     learner: *learner,
                 }])
             }
             MemberChange::Join => {
                 let slot = self.take_slot(env, hosts, network, workload)?;
-                hosts[slot].joins = true;
-                Some(vec![Goal::Joined {
+                hosts[slot].self_promotes = true;
+                Some(vec![Goal::Add {
                     slot,
                     learner: true,
                 }])
             }
             MemberChange::Promote { nth } => {
-                let learns = |at: &usize| hosts.belongs(*at) && !hosts.votes(*at);
-                let slot = hosts.nth(*nth, learns)?;
-                Some(vec![Goal::Votes { slot }])
+                let has_role = |at: &usize| hosts.is_active(*at) && !hosts.is_voter(*at);
+                let slot = hosts.nth(*nth, has_role)?;
+                Some(vec![Goal::Promote { slot }])
             }
             MemberChange::Remove { nth } => {
-                let at = hosts.nth(*nth, |at| hosts.listed(*at).is_some())?;
+                let at = hosts.nth(*nth, |at| hosts.list_entry(*at).is_some())?;
                 let id = hosts[at].id;
-                Some(vec![Goal::Gone { id }])
+                Some(vec![Goal::Remove { id }])
             }
             MemberChange::RemoveFull { nth } => {
                 let full = workload.clients.members_without_space(hosts);
                 let is_full = |at: &usize| full.contains(&hosts[*at].id.get());
-                let found = hosts.nth(*nth, |at| hosts.listed(*at).is_some() && is_full(at));
+                let found = hosts.nth(*nth, |at| hosts.list_entry(*at).is_some() && is_full(at));
                 let name = "members: one without space is to leave";
                 env.counters.add(name, u64::from(found.is_some()));
-                let at = found.or_else(|| hosts.nth(*nth, |at| hosts.listed(*at).is_some()))?;
+                let at = found.or_else(|| hosts.nth(*nth, |at| hosts.list_entry(*at).is_some()))?;
                 let id = hosts[at].id;
-                Some(vec![Goal::Gone { id }])
+                Some(vec![Goal::Remove { id }])
             }
             MemberChange::RemoveLeader => {
                 let id = hosts[hosts.leader()?].id;
-                Some(vec![Goal::Gone { id }])
+                Some(vec![Goal::Remove { id }])
             }
             MemberChange::Replace { nth, learner } => {
-                let at = hosts.nth(*nth, |at| hosts.votes(*at))?;
+                let at = hosts.nth(*nth, |at| hosts.is_voter(*at))?;
                 if !self.can_spare(hosts, false) {
                     return None;
                 }
                 let id = hosts[at].id;
                 lose_machine(env, hosts, network, workload, at);
                 let slot = self.take_slot(env, hosts, network, workload)?;
-                let joined = Goal::Joined {
+                let joined = Goal::Add {
                     slot,
                     learner: *learner,
                 };
-                Some(vec![Goal::Gone { id }, joined, Goal::Votes { slot }])
+                Some(vec![Goal::Remove { id }, joined, Goal::Promote { slot }])
             }
             MemberChange::Move { nth } => {
-                let at = hosts.nth(*nth, |at| hosts.belongs(*at))?;
-                self.moves += 1;
-                let url = url_of(at, self.moves);
+                let at = hosts.nth(*nth, |at| hosts.is_active(*at))?;
+                self.url_serial += 1;
+                let url = peer_url(at, self.url_serial);
                 let id = hosts[at].id;
-                Some(vec![Goal::At { id, url }])
+                Some(vec![Goal::UpdateUrl { id, url }])
             }
             MemberChange::Zombie { nth } => {
                 let removed = |at: &usize| hosts.is_removed(*at) && !hosts[*at].up;
                 let at = hosts.nth(*nth, removed)?;
                 env.counters.hit("members: removed member started again");
-                env.after(0, Item::Boot { at });
+                env.schedule_after(0, WorldEvent::Boot { at });
                 None
             }
             MemberChange::CrashAtChange { nth, power } => {
-                let at = hosts.nth(*nth, |at| hosts.belongs(*at))?;
+                let at = hosts.nth(*nth, |at| hosts.is_active(*at))?;
                 hosts[at].crash_at = Some((Point::ChangeApplied, *power));
                 None
             }
@@ -286,20 +294,20 @@ impl Operator {
     }
 
     fn schedule_progress_check(&mut self, env: &mut Environment) {
-        if !self.looking {
-            self.looking = true;
-            env.after(LOOK_NANOS, Item::Look);
+        if !self.poll_scheduled {
+            self.poll_scheduled = true;
+            env.schedule_after(POLL_NANOS, WorldEvent::OperatorPoll);
         }
     }
 
     /// Checks progress and sends the next request.
-    pub fn on_look(&mut self, env: &mut Environment, hosts: &mut Hosts) {
-        self.looking = false;
+    pub fn poll(&mut self, env: &mut Environment, hosts: &mut Hosts) {
+        self.poll_scheduled = false;
         if env.faults_ended() {
             return;
         }
-        self.check_wrong(env, hosts);
-        self.hear(env, hosts);
+        self.check_invalid_changes(env, hosts);
+        self.poll_response(env, hosts);
         while let Some(chain) = self.chains.front_mut() {
             let Some(goal) = chain.front().cloned() else {
                 self.chains.pop_front();
@@ -320,19 +328,19 @@ impl Operator {
     }
 
     /// Evaluates the response to the pending request, or its timeout.
-    fn hear(&mut self, env: &mut Environment, hosts: &mut Hosts) {
+    fn poll_response(&mut self, env: &mut Environment, hosts: &mut Hosts) {
         let Some(OperatorRequest { call, until }) = self.attempt else {
             return;
         };
-        let answer = hosts.take_response(call);
-        if answer.is_none() && env.now() < until {
+        let result = hosts.take_response(call);
+        if result.is_none() && env.now() < until {
             return;
         }
         self.attempt = None;
-        if let Some(Err(error)) = &answer {
+        if let Some(Err(error)) = &result {
             self.check_refused(env, hosts, call, *error);
         }
-        let error = match answer {
+        let error = match result {
             Some(Ok(_)) => return env.counters.hit("members: change answered"),
             Some(Err(error)) => Some(error),
             None => None,
@@ -342,11 +350,11 @@ impl Operator {
             Some(ApiError::Unhealthy) => "members: change refused, unhealthy",
             Some(ApiError::MemberNotEnoughStarted) => "members: change refused, not enough started",
             Some(ApiError::TooManyLearners) => "members: change refused, too many learners",
-            Some(error) if changes_nothing(error) => "members: change refused otherwise",
+            Some(error) if is_definite_failure(error) => "members: change refused otherwise",
             Some(_) | None => "members: change with unknown outcome",
         });
-        if error.is_none_or(|error| !changes_nothing(error)) {
-            self.unsure += 1;
+        if error.is_none_or(|error| !is_definite_failure(error)) {
+            self.unknown_outcomes += 1;
         }
     }
 
@@ -354,7 +362,7 @@ impl Operator {
         self.attempts += 1;
         if self.attempts > ATTEMPTS_MAX {
             env.counters.hit("members: change given up");
-            self.give_up(hosts);
+            self.abandon_chain(hosts);
             return;
         }
         let Some(request) = self.request_for(hosts, goal) else {
@@ -367,31 +375,31 @@ impl Operator {
             return;
         }
         let via = serving[draw::index(serving.len(), &mut self.entropy)];
-        let sure = !self.is_unsure(hosts);
-        let call = hosts.own_call(env, via, request);
-        self.asked = Some((call, goal.clone(), sure, self.attempts));
+        let is_certain = !self.voters_may_change(hosts);
+        let call = hosts.call(env, via, request);
+        self.last_call = Some((call, goal.clone(), is_certain, self.attempts));
         let until = env.now() + TIMEOUT_NANOS;
         self.attempt = Some(OperatorRequest { call, until });
     }
 
     fn request_for(&self, hosts: &Hosts, goal: &Goal) -> Option<Request> {
         match goal {
-            Goal::Joined { slot, learner } => Some(Request::MemberAdd(rpc::MemberAddRequest {
+            Goal::Add { slot, learner } => Some(Request::MemberAdd(rpc::MemberAddRequest {
                 peer_ur_ls: vec![hosts[*slot].url.clone()],
                 is_learner: *learner,
             })),
-            Goal::Votes { slot } => {
+            Goal::Promote { slot } => {
                 let id = hosts[*slot].id.get();
                 Some(Request::MemberPromote(rpc::MemberPromoteRequest { id }))
             }
-            Goal::Gone { id } => {
+            Goal::Remove { id } => {
                 let mut slots = 0..hosts.len();
                 let at = slots.find(|at| hosts[*at].id == *id);
-                let healthy = at.is_some_and(|at| hosts.votes(at));
-                let asks = Request::MemberRemove(rpc::MemberRemoveRequest { id: id.get() });
-                (!healthy || self.can_spare(hosts, true)).then_some(asks)
+                let healthy = at.is_some_and(|at| hosts.is_voter(at));
+                let request = Request::MemberRemove(rpc::MemberRemoveRequest { id: id.get() });
+                (!healthy || self.can_spare(hosts, true)).then_some(request)
             }
-            Goal::At { id, url } => {
+            Goal::UpdateUrl { id, url } => {
                 // Some members keep the old URL in addition to the new one.
                 let kept = hosts.observer().roster.cluster().get(*id);
                 let kept = kept.filter(|_| url.len().is_multiple_of(2));
@@ -407,15 +415,15 @@ impl Operator {
 
     /// Abandons the current chain. A reserved slot becomes free again, unless its member may still
     /// be added.
-    fn give_up(&mut self, hosts: &mut Hosts) {
+    fn abandon_chain(&mut self, hosts: &mut Hosts) {
         self.attempts = 0;
         let goals = self.chains.pop_front().unwrap_or_default();
         for goal in goals {
-            if let Goal::Joined { slot, .. } = goal
-                && hosts[slot].standing == Standing::Awaited
-                && self.unsure == 0
+            if let Goal::Add { slot, .. } = goal
+                && hosts[slot].slot_state == SlotState::Reserved
+                && self.unknown_outcomes == 0
             {
-                hosts[slot].standing = Standing::Free;
+                hosts[slot].slot_state = SlotState::Free;
             }
         }
     }
@@ -442,12 +450,14 @@ impl Operator {
         let Some(change) = under_way.or_else(unacknowledged) else {
             return;
         };
-        if std::mem::replace(&mut self.struck, change) == change || !self.entropy.one_in(one_in) {
+        if std::mem::replace(&mut self.last_disrupted, change) == change
+            || !self.entropy.one_in(one_in)
+        {
             return;
         }
         let soon = draw::log_uniform(1, 20_000_000, &mut self.entropy);
         let number = env.plan.membership.steps.len() + at;
-        env.after(soon, Item::Change(number));
+        env.schedule_after(soon, WorldEvent::MembershipStep(number));
     }
 
     /// Kills a leader during a membership change, or transfers its leadership.
@@ -472,12 +482,12 @@ impl Operator {
             let to = others[draw::index(others.len(), &mut self.entropy)];
             let target_id = hosts[to].id.get();
             let request = Request::MoveLeader(rpc::MoveLeaderRequest { target_id });
-            hosts.own_call(env, at, request);
+            hosts.call(env, at, request);
             return;
         }
         crash::kill(env, hosts, network, workload, at);
-        let pause = self.entropy.below(AWAY_NANOS);
-        env.after(pause, Item::Boot { at });
+        let pause = self.entropy.below(DOWNTIME_NANOS_MAX);
+        env.schedule_after(pause, WorldEvent::Boot { at });
     }
 }
 
@@ -485,18 +495,20 @@ impl Operator {
 pub fn schedule_changes(env: &mut Environment) {
     let plan = env.plan.clone();
     for (number, step) in plan.membership.steps.iter().enumerate() {
-        env.after(step.at_ms * 1_000_000, Item::Change(number));
+        env.schedule_after(step.at_ms * 1_000_000, WorldEvent::MembershipStep(number));
     }
 }
 
 fn is_reached(hosts: &Hosts, goal: &Goal) -> bool {
     let cluster = hosts.observer().roster.cluster();
     match goal {
-        Goal::Joined { slot, .. } => hosts.listed(*slot).is_some(),
-        Goal::Votes { slot } => hosts.listed(*slot).is_some_and(|listed| !listed.learner),
-        Goal::Gone { id } => cluster.is_removed(*id),
-        Goal::At { id, url } => {
-            let there = |member: &Listed| member.peer_urls.contains(url);
+        Goal::Add { slot, .. } => hosts.list_entry(*slot).is_some(),
+        Goal::Promote { slot } => hosts
+            .list_entry(*slot)
+            .is_some_and(|listed| !listed.learner),
+        Goal::Remove { id } => cluster.is_removed(*id),
+        Goal::UpdateUrl { id, url } => {
+            let there = |member: &ClusterMember| member.peer_urls.contains(url);
             cluster.get(*id).is_none_or(there)
         }
     }

@@ -23,51 +23,51 @@ use crate::{
     plan::Plan,
     world::{
         env::Environment,
-        event::{Answer, Item, ProxyItem},
+        event::{ClientReply, ProxyHostEvent, WorldEvent},
         hosts::Hosts,
         network::Network,
-        work::requests::over_the_wire,
+        work::requests::round_trip,
     },
 };
 
 /// First ID of the proxy's calls and streams at members.
-const FIRST: u64 = 1 << 50;
+const FIRST_ID: u64 = 1 << 50;
 /// Bits of a call id that hold the number of the proxy's request. Those above hold the attempt.
-const ASK_BITS: u32 = 32;
+const REQUEST_BITS: u32 = 32;
 /// Number of low bits of a stream ID that hold the ID of the proxy's watch. A resumed watch gets a
 /// new stream, like on a new connection.
 const SOURCE_BITS: u32 = 24;
 /// Time until the proxy detects that a machine without power is unreachable, in nanoseconds.
 const UNREACHABLE_AFTER_NANOS: u64 = 2_000_000_000;
 /// Duration of a step of the proxy, in nanoseconds.
-const STEP: u64 = 20_000;
+const STEP_NANOS: u64 = 20_000;
 
 const OWN_WRITES: &str = "what was written through a proxy is read there";
 
 /// The proxy and its connections to the members.
 #[derive(Debug)]
-pub struct Proxies {
+pub struct ProxyHost {
     proxy: Option<Proxy>,
     inbox: VecDeque<ProxyEvent>,
     /// Time of its next turn.
     turn_at: Option<u64>,
     /// Members with pending requests of the proxy.
-    asked: BTreeMap<CallId, usize>,
+    pending: BTreeMap<CallId, usize>,
     /// Number of times each request was sent.
     attempts: BTreeMap<CallId, u64>,
     /// Member and stream of each watch of the proxy.
-    watched: BTreeMap<StreamId, (usize, StreamId)>,
+    watches: BTreeMap<StreamId, (usize, StreamId)>,
     /// Number of streams opened at members.
     opened: u64,
     /// Last arrival time for each watch, which keeps its items in order.
     last_arrival: BTreeMap<StreamId, u64>,
-    /// Revision of the newest acknowledged write of each key. `wanted` is the minimum revision that
+    /// Revision of the newest acknowledged write of each key. `min_revision` is the minimum revision that
     /// pending reads must return.
     written: BTreeMap<Vec<u8>, i64>,
-    wanted: BTreeMap<CallId, i64>,
+    min_revision: BTreeMap<CallId, i64>,
 }
 
-impl Proxies {
+impl ProxyHost {
     /// Creates the proxy, if the plan has one.
     pub fn new(plan: &Plan) -> Self {
         let settings = || ProxySettings {
@@ -85,30 +85,30 @@ impl Proxies {
             proxy: is_used.then(|| Proxy::new(settings(), plan.seed)),
             inbox: VecDeque::new(),
             turn_at: None,
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             attempts: BTreeMap::new(),
-            watched: BTreeMap::new(),
+            watches: BTreeMap::new(),
             opened: 0,
             last_arrival: BTreeMap::new(),
             written: BTreeMap::new(),
-            wanted: BTreeMap::new(),
+            min_revision: BTreeMap::new(),
         }
     }
 }
 
 /// Returns the request of the proxy that a call belongs to.
-fn ask_of(call: CallId) -> CallId {
-    CallId::new((call.get() - FIRST) & ((1 << ASK_BITS) - 1))
+fn request_id(call: CallId) -> CallId {
+    CallId::new((call.get() - FIRST_ID) & ((1 << REQUEST_BITS) - 1))
 }
 
-impl Proxies {
+impl ProxyHost {
     /// Delivers an event to the proxy.
     pub fn proxy_event(&mut self, env: &mut Environment, event: ProxyEvent) {
         if let ProxyEvent::Client(Event::Call { call, request, .. }) = &event {
             self.on_call(*call, request);
         }
         self.inbox.push_back(event);
-        self.schedule_proxy_turn(env, env.now() + STEP);
+        self.schedule_proxy_turn(env, env.now() + STEP_NANOS);
     }
 
     /// Schedules a turn, unless an earlier one is scheduled.
@@ -116,7 +116,7 @@ impl Proxies {
         let when = when.max(env.now() + 1);
         if self.turn_at.is_none_or(|at| when < at) {
             self.turn_at = Some(when);
-            env.at(when, Item::Proxy(ProxyItem::Turn));
+            env.schedule_at(when, WorldEvent::Proxy(ProxyHostEvent::Turn));
         }
     }
 
@@ -140,7 +140,7 @@ impl Proxies {
     ) {
         match effect {
             ProxyEffect::Client(Effect::Reply { call, result }) => {
-                self.on_proxied(env, network, call, result)
+                self.on_proxy_reply(env, network, call, result)
             }
             ProxyEffect::Client(_) | ProxyEffect::Turn { .. } | ProxyEffect::Endpoint { .. } => {}
             ProxyEffect::Ask {
@@ -150,11 +150,11 @@ impl Proxies {
                 request,
             } => {
                 env.counters.hit("proxy: member asked");
-                self.asked.insert(ask, endpoint);
+                self.pending.insert(ask, endpoint);
                 *self.attempts.entry(ask).or_default() += 1;
-                let call = self.call_of(ask);
-                let request = over_the_wire(&request);
-                send_member(
+                let call = self.attempt_id(ask);
+                let request = round_trip(&request);
+                send_to_member(
                     env,
                     network,
                     endpoint,
@@ -166,9 +166,9 @@ impl Proxies {
                 );
             }
             ProxyEffect::GiveUp { ask } => {
-                if let Some(at) = self.asked.remove(&ask) {
-                    let call = self.call_of(ask);
-                    send_member(env, network, at, Event::Cancel { call });
+                if let Some(at) = self.pending.remove(&ask) {
+                    let call = self.attempt_id(ask);
+                    send_to_member(env, network, at, Event::Cancel { call });
                 }
             }
             ProxyEffect::Watch {
@@ -183,8 +183,8 @@ impl Proxies {
                 self.send_proxy_stream_request(env, network, source, union);
             }
             ProxyEffect::Unwatch { source } => {
-                if let Some((at, stream)) = self.watched.remove(&source) {
-                    send_member(env, network, at, Event::StreamClosed { stream });
+                if let Some((at, stream)) = self.watches.remove(&source) {
+                    send_to_member(env, network, at, Event::StreamClosed { stream });
                 }
             }
         }
@@ -206,8 +206,8 @@ impl Proxies {
             u64::from(resumes),
         );
         self.opened += 1;
-        let stream = StreamId::new(FIRST + (self.opened << SOURCE_BITS) + source.get());
-        self.watched.insert(source, (at, stream));
+        let stream = StreamId::new(FIRST_ID + (self.opened << SOURCE_BITS) + source.get());
+        self.watches.insert(source, (at, stream));
         self.last_arrival.entry(source).or_insert(env.now());
         let credentials = Credentials {
             require_leader: true,
@@ -222,7 +222,10 @@ impl Proxies {
         let union = watch_request::RequestUnion::CreateRequest(create);
         for event in [opened, stream_item(stream, union)] {
             let event = Box::new(event);
-            env.after(delay, Item::Proxy(ProxyItem::Arrive { at, event }));
+            env.schedule_after(
+                delay,
+                WorldEvent::Proxy(ProxyHostEvent::ToMember { at, event }),
+            );
         }
     }
 
@@ -233,8 +236,8 @@ impl Proxies {
         source: StreamId,
         union: watch_request::RequestUnion,
     ) {
-        if let Some((at, stream)) = self.watched.get(&source).copied() {
-            send_member(env, network, at, stream_item(stream, union));
+        if let Some((at, stream)) = self.watches.get(&source).copied() {
+            send_to_member(env, network, at, stream_item(stream, union));
         }
     }
 
@@ -253,7 +256,7 @@ impl Proxies {
             return; // the connection broke before the event arrived
         }
         if hosts[at].serving {
-            return hosts.event_now(env, at, event);
+            return hosts.deliver(env, at, event);
         }
         let delay = match hosts[at].powered {
             true => network.client_delay(),
@@ -262,16 +265,16 @@ impl Proxies {
         let failure = Failure::Unreachable;
         match event {
             Event::Call { call, .. } => {
-                let ask = ask_of(call);
-                if self.call_of(ask) == call && self.asked.remove(&ask).is_some() {
+                let ask = request_id(call);
+                if self.attempt_id(ask) == call && self.pending.remove(&ask).is_some() {
                     let outcome = Err(failure);
-                    send_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
+                    send_to_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
                 }
             }
             Event::StreamOpened { stream, .. } => {
                 let source = source_of(stream);
-                if self.watched.remove(&source).is_some() {
-                    send_proxy(env, delay, ProxyEvent::Unwatched { source, failure });
+                if self.watches.remove(&source).is_some() {
+                    send_to_proxy(env, delay, ProxyEvent::Unwatched { source, failure });
                 }
             }
             _ => {}
@@ -286,14 +289,14 @@ impl Proxies {
         call: CallId,
         result: &Result<Response, ApiError>,
     ) -> bool {
-        if call.get() < FIRST {
+        if call.get() < FIRST_ID {
             return false;
         }
-        let ask = ask_of(call);
-        if self.call_of(ask) == call && self.asked.remove(&ask).is_some() {
+        let ask = request_id(call);
+        if self.attempt_id(ask) == call && self.pending.remove(&ask).is_some() {
             let outcome = result.clone().map(Response::joined).map_err(Failure::Said);
             let delay = network.client_delay();
-            send_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
+            send_to_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
         true
     }
@@ -307,21 +310,21 @@ impl Proxies {
         stream: StreamId,
         item: &StreamItem,
     ) -> bool {
-        if stream.get() < FIRST {
+        if stream.get() < FIRST_ID {
             return false;
         }
         if !self.is_open(stream) {
             return true;
         }
         let source = source_of(stream);
-        let (at, _) = self.watched[&source];
+        let (at, _) = self.watches[&source];
         let event = match item.clone().single() {
             StreamItem::Watch { response, bytes } => {
-                hosts.event_now(env, at, Event::StreamCredit { stream, bytes });
+                hosts.deliver(env, at, Event::StreamCredit { stream, bytes });
                 ProxyEvent::Watched { source, response }
             }
             StreamItem::End(error) => {
-                self.watched.remove(&source);
+                self.watches.remove(&source);
                 let failure = Failure::Said(error);
                 ProxyEvent::Unwatched { source, failure }
             }
@@ -331,7 +334,7 @@ impl Proxies {
         let last = self.last_arrival.entry(source).or_default();
         *last = (env.now() + delay).max(*last + 1);
         let (when, event) = (*last, Box::new(event));
-        env.at(when, Item::Proxy(ProxyItem::Event(event)));
+        env.schedule_at(when, WorldEvent::Proxy(ProxyHostEvent::ToProxy(event)));
         true
     }
 
@@ -351,28 +354,28 @@ impl Proxies {
             false => UNREACHABLE_AFTER_NANOS,
         };
         let failure = Failure::Lost;
-        let asked = self.asked.iter().filter(|(_, asked)| **asked == at);
-        let asked: Vec<CallId> = asked.map(|(ask, _)| *ask).collect();
-        for ask in asked {
-            self.asked.remove(&ask);
+        let pending = self.pending.iter().filter(|(_, pending)| **pending == at);
+        let pending: Vec<CallId> = pending.map(|(ask, _)| *ask).collect();
+        for ask in pending {
+            self.pending.remove(&ask);
             let outcome = Err(failure);
-            send_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
+            send_to_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
-        let watched = self.watched.iter();
-        let watched = watched.filter(|(_, watched)| watched.0 == at);
-        let watched: Vec<StreamId> = watched.map(|(source, _)| *source).collect();
-        for source in watched {
-            self.watched.remove(&source);
+        let watches = self.watches.iter();
+        let watches = watches.filter(|(_, watches)| watches.0 == at);
+        let watches: Vec<StreamId> = watches.map(|(source, _)| *source).collect();
+        for source in watches {
+            self.watches.remove(&source);
             // Deliver the failure after all items that the member sent before.
             let last = self.last_arrival.get(&source).copied();
             let when = (env.now() + delay).max(last.unwrap_or_default() + 1);
             let event = Box::new(ProxyEvent::Unwatched { source, failure });
-            env.at(when, Item::Proxy(ProxyItem::Event(event)));
+            env.schedule_at(when, WorldEvent::Proxy(ProxyHostEvent::ToProxy(event)));
         }
     }
 
     /// Handles a response of the proxy to a client.
-    fn on_proxied(
+    fn on_proxy_reply(
         &mut self,
         env: &mut Environment,
         network: &mut Network,
@@ -385,19 +388,25 @@ impl Proxies {
         }
         match network.loses_client() {
             true => env.counters.hit("client: answer lost"),
-            false => network.answer(env, call, Answer::Said(result)),
+            false => network.reply_to_client(env, call, ClientReply::Reply(result)),
         }
     }
 }
 
-fn send_member(env: &mut Environment, network: &mut Network, at: usize, event: Event) {
+fn send_to_member(env: &mut Environment, network: &mut Network, at: usize, event: Event) {
     let delay = network.client_delay();
     let event = Box::new(event);
-    env.after(delay, Item::Proxy(ProxyItem::Arrive { at, event }));
+    env.schedule_after(
+        delay,
+        WorldEvent::Proxy(ProxyHostEvent::ToMember { at, event }),
+    );
 }
 
-fn send_proxy(env: &mut Environment, delay: u64, event: ProxyEvent) {
-    env.after(delay, Item::Proxy(ProxyItem::Event(Box::new(event))));
+fn send_to_proxy(env: &mut Environment, delay: u64, event: ProxyEvent) {
+    env.schedule_after(
+        delay,
+        WorldEvent::Proxy(ProxyHostEvent::ToProxy(Box::new(event))),
+    );
 }
 
 /// Returns the watch of the proxy that a stream at a member serves.
@@ -405,17 +414,17 @@ fn source_of(stream: StreamId) -> StreamId {
     StreamId::new(stream.get() & ((1 << SOURCE_BITS) - 1))
 }
 
-impl Proxies {
+impl ProxyHost {
     /// Returns the id of the last attempt to send a request. A member may still hold earlier ones
     /// whose connection has broken, so each has an id of its own.
-    fn call_of(&self, ask: CallId) -> CallId {
+    fn attempt_id(&self, ask: CallId) -> CallId {
         let repeated = self.attempts.get(&ask).map_or(0, |attempts| attempts - 1);
-        CallId::new(FIRST + (repeated << ASK_BITS) + ask.get())
+        CallId::new(FIRST_ID + (repeated << REQUEST_BITS) + ask.get())
     }
 
     /// Returns true if the proxy has not closed the stream.
     fn is_open(&self, stream: StreamId) -> bool {
-        let found = self.watched.get(&source_of(stream));
+        let found = self.watches.get(&source_of(stream));
         found.is_some_and(|(_, open)| *open == stream)
     }
 
@@ -439,18 +448,19 @@ impl Proxies {
         }
         let written = self.written.range((Bound::Included(key), end));
         if let Some(revision) = written.map(|(_, revision)| *revision).max() {
-            self.wanted.insert(call, revision);
+            self.min_revision.insert(call, revision);
         }
     }
 
     /// Returns an error message if a read returned a revision that is too low.
     fn on_reply(&mut self, call: CallId, result: &Result<Response, ApiError>) -> Option<String> {
-        let wanted = self.wanted.remove(&call)?;
+        let min_revision = self.min_revision.remove(&call)?;
         let Ok(Response::Range(range)) = result else {
             return None;
         };
-        let shown = range.header.as_ref().map_or(0, |header| header.revision);
-        (shown < wanted).then(|| format!("{call:?} shows revision {shown}, not {wanted}"))
+        let returned = range.header.as_ref().map_or(0, |header| header.revision);
+        (returned < min_revision)
+            .then(|| format!("{call:?} shows revision {returned}, not {min_revision}"))
     }
 
     /// Records a write that was acknowledged through the proxy.

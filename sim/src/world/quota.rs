@@ -41,6 +41,6 @@ fn cost_of_txn(txn: &rpc::TxnRequest) -> u64 {
 }
 
 /// Returns true if a branch of the transaction writes.
-pub fn grows(txn: &rpc::TxnRequest) -> bool {
+pub fn needs_space(txn: &rpc::TxnRequest) -> bool {
     cost_of_txn(txn) > 0
 }

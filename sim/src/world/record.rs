@@ -27,11 +27,11 @@ mod replica;
 mod space;
 mod written;
 
-pub use replica::{ByTheClock, Replica};
+pub use replica::{AutomaticCompaction, ExpectedState};
 use space::Alarms;
 
 /// Client number for automatic compactions.
-const MEMBERS: u64 = 1 << 32;
+const AUTO_COMPACTION_CLIENT: u64 = 1 << 32;
 
 /// Converts the committed log to commits and assigns each one to the operation that caused it. Also
 /// returns the number of entries rejected because of a NOSPACE alarm.
@@ -43,12 +43,12 @@ const MEMBERS: u64 = 1 << 32;
 pub fn commits<'a>(
     log: impl Iterator<Item = &'a (u64, Entry)>,
     operations: &[h::Operation],
-    own: &BTreeMap<u64, u64>,
+    automatic: &BTreeMap<u64, u64>,
 ) -> (Vec<h::Commit>, u64) {
-    let mut owners = Owners::new(operations);
+    let mut matcher = EntryMatcher::new(operations);
     let mut alarms = Alarms::default();
     let mut refused = 0;
-    let mut incarnations = Lives::default();
+    let mut leases = ActiveLeases::default();
     let mut compacted = 0;
     let mut commits = Vec::new();
     let mut users = Users::default();
@@ -61,7 +61,7 @@ pub fn commits<'a>(
             users.step(auth);
         }
         alarms.on_entry(command.request_id, &body);
-        if alarms.refuse(&body) {
+        if alarms.rejects(&body) {
             refused += 1;
             continue;
         }
@@ -77,12 +77,12 @@ pub fn commits<'a>(
             });
         };
         if let command::Body::LeaseRevoke(revoke) = &body {
-            for id in incarnations.ended_by(revoke) {
-                let moves = incarnations.end(id);
+            for id in leases.ended_by(revoke) {
+                let has_effect = leases.end(id);
                 let request = h::Request::LeaseRevoke(h::LeaseRequest { id });
                 let op = match revoke.expired {
                     true => None,
-                    false => owners.take(&request, moves, *time),
+                    false => matcher.take(&request, has_effect, *time),
                 };
                 push(op, request);
             }
@@ -91,18 +91,18 @@ pub fn commits<'a>(
         let Some(request) = self::body(body) else {
             continue;
         };
-        let moves = match &request {
+        let has_effect = match &request {
             h::Request::Compact(compact) => {
-                let moves = compact.revision > compacted;
+                let has_effect = compact.revision > compacted;
                 compacted = compacted.max(compact.revision);
-                moves
+                has_effect
             }
-            h::Request::LeaseGrant(grant) => incarnations.begin(grant.id, entry.id.index.get()),
+            h::Request::LeaseGrant(grant) => leases.begin(grant.id, entry.id.index.get()),
             _ => true,
         };
-        let op = match own.get(&entry.id.index.get()) {
-            Some(own) => Some(*own),
-            None => owners.take(&request, moves, *time),
+        let op = match automatic.get(&entry.id.index.get()) {
+            Some(automatic) => Some(*automatic),
+            None => matcher.take(&request, has_effect, *time),
         };
         push(op, request);
     }
@@ -111,11 +111,11 @@ pub fn commits<'a>(
 
 /// Adds an operation of unknown outcome for each automatic compaction, so that the checkers can
 /// assign the entry. Returns the operation ID by log index.
-pub fn by_the_clock<'a>(
+pub fn automatic_compactions<'a>(
     log: impl Iterator<Item = &'a (u64, Entry)>,
     operations: &mut Vec<h::Operation>,
 ) -> BTreeMap<u64, u64> {
-    let mut own = BTreeMap::new();
+    let mut automatic = BTreeMap::new();
     for (time, entry) in log.filter(|(_, entry)| is_command(entry)) {
         let command = Command::decode(entry.data.clone()).expect("members propose commands");
         let Some(command::Body::Compact(compact)) = command.body else {
@@ -125,10 +125,10 @@ pub fn by_the_clock<'a>(
             continue;
         }
         let id = operations.iter().map(|op| op.id).max().unwrap_or(0) + 1;
-        own.insert(entry.id.index.get(), id);
+        automatic.insert(entry.id.index.get(), id);
         operations.push(h::Operation {
             id,
-            client: MEMBERS,
+            client: AUTO_COMPACTION_CLIENT,
             process: 0,
             call: time.saturating_sub(1),
             ret: None,
@@ -140,7 +140,7 @@ pub fn by_the_clock<'a>(
             outcome: h::Outcome::Unknown,
         });
     }
-    own
+    automatic
 }
 
 /// Counts how many writes of unknown outcome were applied.
@@ -160,9 +160,9 @@ pub fn count_unknown(history: &h::History, counters: &mut Counters) {
 
 /// Active leases with the log index of their grants.
 #[derive(Debug, Default)]
-struct Lives(BTreeMap<i64, u64>);
+struct ActiveLeases(BTreeMap<i64, u64>);
 
-impl Lives {
+impl ActiveLeases {
     /// Adds a lease. Returns false if it already exists.
     pub fn begin(&mut self, id: i64, grant_index: u64) -> bool {
         if self.0.contains_key(&id) {
@@ -189,13 +189,13 @@ impl Lives {
             return revoke.ids.clone();
         }
         let both = revoke.ids.iter().zip(&revoke.grant_indexes);
-        let meant = both.filter(|(id, grant_index)| self.0.get(id) == Some(grant_index));
-        meant.map(|(id, _)| *id).collect()
+        let matching = both.filter(|(id, grant_index)| self.0.get(id) == Some(grant_index));
+        matching.map(|(id, _)| *id).collect()
     }
 }
 
 /// Assigns log entries to operations.
-struct Owners<'a> {
+struct EntryMatcher<'a> {
     tagged: BTreeMap<h::Text, u64>,
     equivalent: BTreeMap<Equivalence, Candidates<'a>>,
     /// Grants whose lease ID was chosen by the cluster, which may reuse an ID after the lease has
@@ -212,7 +212,7 @@ enum Equivalence {
 }
 
 impl Equivalence {
-    fn of(request: &h::Request) -> Option<Self> {
+    fn for_request(request: &h::Request) -> Option<Self> {
         match request {
             h::Request::Compact(compact) => Some(Self::Compact(compact.revision, compact.physical)),
             h::Request::LeaseGrant(grant) => Some(Self::Grant(grant.id)),
@@ -228,45 +228,48 @@ impl Equivalence {
     }
 }
 
-impl<'a> Owners<'a> {
+impl<'a> EntryMatcher<'a> {
     fn new(operations: &'a [h::Operation]) -> Self {
-        let mut owners = Self {
+        let mut matcher = Self {
             tagged: BTreeMap::new(),
             equivalent: BTreeMap::new(),
             chosen: BTreeMap::new(),
         };
-        for op in operations.iter().filter(|op| op.client != MEMBERS) {
+        for op in operations
+            .iter()
+            .filter(|op| op.client != AUTO_COMPACTION_CLIENT)
+        {
             if let h::Request::LeaseGrant(h::LeaseGrantRequest { id: 0, .. }) = &op.request {
                 if let h::Outcome::Ok(response) = &op.outcome
                     && let h::Reply::LeaseGrant(lease) = &response.reply
                 {
-                    owners.chosen.entry(lease.id).or_default().done.push(op);
+                    matcher.chosen.entry(lease.id).or_default().done.push(op);
                 }
-            } else if let Some(equivalent) = Equivalence::of(&op.request) {
-                let same = owners.equivalent.entry(equivalent).or_default();
+            } else if let Some(equivalent) = Equivalence::for_request(&op.request) {
+                let same = matcher.equivalent.entry(equivalent).or_default();
                 match &op.outcome {
                     h::Outcome::Ok(_) => same.done.push(op),
                     h::Outcome::Unknown => same.unknown.push(op),
                     h::Outcome::Failed(_) => same.refused.push(op),
                 }
             } else if let Some(tag) = tag(&op.request) {
-                owners.tagged.insert(tag, op.id);
+                matcher.tagged.insert(tag, op.id);
             }
         }
-        owners
+        matcher
     }
 
-    fn take(&mut self, request: &h::Request, moves: bool, time: u64) -> Option<u64> {
-        let Some(equivalent) = Equivalence::of(request) else {
+    fn take(&mut self, request: &h::Request, has_effect: bool, time: u64) -> Option<u64> {
+        let Some(equivalent) = Equivalence::for_request(request) else {
             return tag(request).and_then(|tag| self.tagged.get(&tag).copied());
         };
         if let Equivalence::Grant(id) = equivalent
             && let Some(same) = self.chosen.get_mut(&id)
-            && let Some(op) = same.take(moves, time)
+            && let Some(op) = same.take(has_effect, time)
         {
             return Some(op);
         }
-        self.equivalent.get_mut(&equivalent)?.take(moves, time)
+        self.equivalent.get_mut(&equivalent)?.take(has_effect, time)
     }
 }
 
@@ -284,21 +287,21 @@ struct Candidates<'a> {
 
 impl Candidates<'_> {
     /// Removes and returns an operation that was pending when the entry was committed.
-    fn take(&mut self, moves: bool, time: u64) -> Option<u64> {
+    fn take(&mut self, has_effect: bool, time: u64) -> Option<u64> {
         let fits = |op: &&h::Operation| op.call < time && op.ret.is_none_or(|ret| ret >= time);
-        let known = match moves {
+        let known = match has_effect {
             true => &mut self.done,
             false => &mut self.refused,
         };
-        let place = known.iter().position(fits);
-        let (list, place) = match place {
-            Some(place) => (known, place),
+        let position = known.iter().position(fits);
+        let (list, position) = match position {
+            Some(position) => (known, position),
             None => {
-                let place = self.unknown.iter().position(fits)?;
-                (&mut self.unknown, place)
+                let position = self.unknown.iter().position(fits)?;
+                (&mut self.unknown, position)
             }
         };
-        Some(list.remove(place).id)
+        Some(list.remove(position).id)
     }
 }
 
@@ -329,16 +332,16 @@ fn tag(request: &h::Request) -> Option<h::Text> {
 fn body(body: command::Body) -> Option<h::Request> {
     use command::Body;
     Some(match body {
-        Body::Put(it) => h::Request::Put(put(&it)),
-        Body::DeleteRange(it) => h::Request::DeleteRange(delete(&it)),
-        Body::Txn(it) => h::Request::Txn(txn(&it)?),
-        Body::Compact(it) => h::Request::Compact(h::CompactRequest {
-            revision: it.revision,
-            physical: it.physical,
+        Body::Put(message) => h::Request::Put(put(&message)),
+        Body::DeleteRange(message) => h::Request::DeleteRange(delete(&message)),
+        Body::Txn(message) => h::Request::Txn(txn(&message)?),
+        Body::Compact(message) => h::Request::Compact(h::CompactRequest {
+            revision: message.revision,
+            physical: message.physical,
         }),
-        Body::LeaseGrant(it) => h::Request::LeaseGrant(h::LeaseGrantRequest {
-            ttl: it.ttl,
-            id: it.id,
+        Body::LeaseGrant(message) => h::Request::LeaseGrant(h::LeaseGrantRequest {
+            ttl: message.ttl,
+            id: message.id,
         }),
         // The callers split revocations, which may end several leases.
         Body::LeaseRevoke(_)
@@ -402,44 +405,50 @@ fn renewed(request: &Request) -> Option<i64> {
 
 fn request(request: &Request) -> Option<h::Request> {
     Some(match request {
-        Request::Range(it) => h::Request::Range(range(it)),
-        Request::Put(it) => h::Request::Put(put(it)),
-        Request::DeleteRange(it) => h::Request::DeleteRange(delete(it)),
-        Request::Txn(it) => h::Request::Txn(txn(it)?),
-        Request::Compact(it) => h::Request::Compact(h::CompactRequest {
-            revision: it.revision,
-            physical: it.physical,
+        Request::Range(message) => h::Request::Range(range(message)),
+        Request::Put(message) => h::Request::Put(put(message)),
+        Request::DeleteRange(message) => h::Request::DeleteRange(delete(message)),
+        Request::Txn(message) => h::Request::Txn(txn(message)?),
+        Request::Compact(message) => h::Request::Compact(h::CompactRequest {
+            revision: message.revision,
+            physical: message.physical,
         }),
-        Request::LeaseGrant(it) => h::Request::LeaseGrant(h::LeaseGrantRequest {
-            ttl: it.ttl,
-            id: it.id,
+        Request::LeaseGrant(message) => h::Request::LeaseGrant(h::LeaseGrantRequest {
+            ttl: message.ttl,
+            id: message.id,
         }),
-        Request::LeaseRevoke(it) => h::Request::LeaseRevoke(h::LeaseRequest { id: it.id }),
-        Request::LeaseKeepAlive(it) => h::Request::LeaseKeepAlive(h::LeaseRequest { id: it.id }),
-        Request::LeaseTimeToLive(it) => h::Request::LeaseTimeToLive(h::LeaseTimeToLiveRequest {
-            id: it.id,
-            keys: it.keys,
-        }),
+        Request::LeaseRevoke(message) => {
+            h::Request::LeaseRevoke(h::LeaseRequest { id: message.id })
+        }
+        Request::LeaseKeepAlive(message) => {
+            h::Request::LeaseKeepAlive(h::LeaseRequest { id: message.id })
+        }
+        Request::LeaseTimeToLive(message) => {
+            h::Request::LeaseTimeToLive(h::LeaseTimeToLiveRequest {
+                id: message.id,
+                keys: message.keys,
+            })
+        }
         Request::LeaseLeases(_) => h::Request::LeaseLeases,
         _ => return None,
     })
 }
 
-fn range(it: &rpc::RangeRequest) -> h::RangeRequest {
+fn range(message: &rpc::RangeRequest) -> h::RangeRequest {
     h::RangeRequest {
-        key: text(&it.key),
-        range_end: text(&it.range_end),
-        limit: it.limit,
-        revision: it.revision,
-        sort_order: sort_order(it.sort_order()),
-        sort_target: sort_target(it.sort_target()),
-        serializable: it.serializable,
-        keys_only: it.keys_only,
-        count_only: it.count_only,
-        min_mod_revision: it.min_mod_revision,
-        max_mod_revision: it.max_mod_revision,
-        min_create_revision: it.min_create_revision,
-        max_create_revision: it.max_create_revision,
+        key: text(&message.key),
+        range_end: text(&message.range_end),
+        limit: message.limit,
+        revision: message.revision,
+        sort_order: sort_order(message.sort_order()),
+        sort_target: sort_target(message.sort_target()),
+        serializable: message.serializable,
+        keys_only: message.keys_only,
+        count_only: message.count_only,
+        min_mod_revision: message.min_mod_revision,
+        max_mod_revision: message.max_mod_revision,
+        min_create_revision: message.min_create_revision,
+        max_create_revision: message.max_create_revision,
     }
 }
 
@@ -463,53 +472,57 @@ fn sort_target(target: rpc::range_request::SortTarget) -> h::SortTarget {
     }
 }
 
-fn put(it: &rpc::PutRequest) -> h::PutRequest {
+fn put(message: &rpc::PutRequest) -> h::PutRequest {
     h::PutRequest {
-        key: text(&it.key),
-        value: text(&it.value),
-        lease: it.lease,
-        prev_kv: it.prev_kv,
-        ignore_value: it.ignore_value,
-        ignore_lease: it.ignore_lease,
+        key: text(&message.key),
+        value: text(&message.value),
+        lease: message.lease,
+        prev_kv: message.prev_kv,
+        ignore_value: message.ignore_value,
+        ignore_lease: message.ignore_lease,
     }
 }
 
-fn delete(it: &rpc::DeleteRangeRequest) -> h::DeleteRangeRequest {
+fn delete(message: &rpc::DeleteRangeRequest) -> h::DeleteRangeRequest {
     h::DeleteRangeRequest {
-        key: text(&it.key),
-        range_end: text(&it.range_end),
-        prev_kv: it.prev_kv,
+        key: text(&message.key),
+        range_end: text(&message.range_end),
+        prev_kv: message.prev_kv,
     }
 }
 
-fn txn(it: &rpc::TxnRequest) -> Option<h::TxnRequest> {
+fn txn(message: &rpc::TxnRequest) -> Option<h::TxnRequest> {
     let list = |ops: &[rpc::RequestOp]| ops.iter().map(request_op).collect::<Option<Vec<_>>>();
     Some(h::TxnRequest {
-        compare: it.compare.iter().map(compare).collect::<Option<Vec<_>>>()?,
-        success: list(&it.success)?,
-        failure: list(&it.failure)?,
+        compare: message
+            .compare
+            .iter()
+            .map(compare)
+            .collect::<Option<Vec<_>>>()?,
+        success: list(&message.success)?,
+        failure: list(&message.failure)?,
     })
 }
 
 fn request_op(op: &rpc::RequestOp) -> Option<h::Request> {
     use rpc::request_op::Request;
     Some(match op.request.as_ref()? {
-        Request::RequestRange(it) => h::Request::Range(range(it)),
-        Request::RequestPut(it) => h::Request::Put(put(it)),
-        Request::RequestDeleteRange(it) => h::Request::DeleteRange(delete(it)),
-        Request::RequestTxn(it) => h::Request::Txn(txn(it)?),
+        Request::RequestRange(message) => h::Request::Range(range(message)),
+        Request::RequestPut(message) => h::Request::Put(put(message)),
+        Request::RequestDeleteRange(message) => h::Request::DeleteRange(delete(message)),
+        Request::RequestTxn(message) => h::Request::Txn(txn(message)?),
     })
 }
 
-fn compare(it: &rpc::Compare) -> Option<h::Compare> {
+fn compare(message: &rpc::Compare) -> Option<h::Compare> {
     use rpc::compare::{CompareResult, TargetUnion};
-    let result = match CompareResult::try_from(it.result).ok()? {
+    let result = match CompareResult::try_from(message.result).ok()? {
         CompareResult::Equal => h::CompareResult::Equal,
         CompareResult::Greater => h::CompareResult::Greater,
         CompareResult::Less => h::CompareResult::Less,
         CompareResult::NotEqual => h::CompareResult::NotEqual,
     };
-    let target = match it.target_union.as_ref()? {
+    let target = match message.target_union.as_ref()? {
         TargetUnion::Version(version) => h::CompareTarget::Version(*version),
         TargetUnion::CreateRevision(revision) => h::CompareTarget::Create(*revision),
         TargetUnion::ModRevision(revision) => h::CompareTarget::Mod(*revision),
@@ -517,8 +530,8 @@ fn compare(it: &rpc::Compare) -> Option<h::Compare> {
         TargetUnion::Lease(lease) => h::CompareTarget::Lease(*lease),
     };
     Some(h::Compare {
-        key: text(&it.key),
-        range_end: text(&it.range_end),
+        key: text(&message.key),
+        range_end: text(&message.range_end),
         result,
         target,
     })
@@ -526,31 +539,34 @@ fn compare(it: &rpc::Compare) -> Option<h::Compare> {
 
 fn response(response: &Response) -> Option<h::Response> {
     let (header, reply) = match response {
-        Response::Range(it) => (&it.header, h::Reply::Range(range_reply(it))),
-        Response::Put(it) => (&it.header, h::Reply::Put(put_reply(it))),
-        Response::DeleteRange(it) => (&it.header, h::Reply::DeleteRange(delete_reply(it))),
-        Response::Txn(it) => (&it.header, h::Reply::Txn(txn_reply(it)?)),
-        Response::Compact(it) => (&it.header, h::Reply::Compact),
-        Response::LeaseGrant(it) => (
-            &it.header,
+        Response::Range(message) => (&message.header, h::Reply::Range(range_reply(message))),
+        Response::Put(message) => (&message.header, h::Reply::Put(put_reply(message))),
+        Response::DeleteRange(message) => (
+            &message.header,
+            h::Reply::DeleteRange(delete_reply(message)),
+        ),
+        Response::Txn(message) => (&message.header, h::Reply::Txn(txn_reply(message)?)),
+        Response::Compact(message) => (&message.header, h::Reply::Compact),
+        Response::LeaseGrant(message) => (
+            &message.header,
             h::Reply::LeaseGrant(h::LeaseReply {
-                id: it.id,
-                ttl: it.ttl,
+                id: message.id,
+                ttl: message.ttl,
             }),
         ),
-        Response::LeaseRevoke(it) => (&it.header, h::Reply::LeaseRevoke),
-        Response::LeaseKeepAlive(it) => (
-            &it.header,
+        Response::LeaseRevoke(message) => (&message.header, h::Reply::LeaseRevoke),
+        Response::LeaseKeepAlive(message) => (
+            &message.header,
             h::Reply::LeaseKeepAlive(h::LeaseReply {
-                id: it.id,
-                ttl: it.ttl,
+                id: message.id,
+                ttl: message.ttl,
             }),
         ),
-        Response::LeaseTimeToLive(it) => (&it.header, time_to_live_reply(it)),
-        Response::LeaseLeases(it) => (
-            &it.header,
+        Response::LeaseTimeToLive(message) => (&message.header, time_to_live_reply(message)),
+        Response::LeaseLeases(message) => (
+            &message.header,
             h::Reply::LeaseLeases(h::LeaseLeasesReply {
-                leases: it.leases.iter().map(|lease| lease.id).collect(),
+                leases: message.leases.iter().map(|lease| lease.id).collect(),
             }),
         ),
         _ => return None,
@@ -564,61 +580,65 @@ fn response(response: &Response) -> Option<h::Response> {
     Some(h::Response { header, reply })
 }
 
-fn time_to_live_reply(it: &rpc::LeaseTimeToLiveResponse) -> h::Reply {
+fn time_to_live_reply(message: &rpc::LeaseTimeToLiveResponse) -> h::Reply {
     h::Reply::LeaseTimeToLive(h::LeaseTimeToLiveReply {
-        id: it.id,
-        ttl: it.ttl,
-        granted_ttl: it.granted_ttl,
-        keys: it.keys.iter().map(|key| text(key)).collect(),
+        id: message.id,
+        ttl: message.ttl,
+        granted_ttl: message.granted_ttl,
+        keys: message.keys.iter().map(|key| text(key)).collect(),
     })
 }
 
-fn range_reply(it: &rpc::RangeResponse) -> h::RangeReply {
+fn range_reply(message: &rpc::RangeResponse) -> h::RangeReply {
     h::RangeReply {
-        kvs: it.kvs.iter().map(pair).collect(),
-        more: it.more,
-        count: it.count,
+        kvs: message.kvs.iter().map(pair).collect(),
+        more: message.more,
+        count: message.count,
     }
 }
 
-fn put_reply(it: &rpc::PutResponse) -> h::PutReply {
+fn put_reply(message: &rpc::PutResponse) -> h::PutReply {
     h::PutReply {
-        prev_kv: it.prev_kv.as_ref().map(pair),
+        prev_kv: message.prev_kv.as_ref().map(pair),
     }
 }
 
-fn delete_reply(it: &rpc::DeleteRangeResponse) -> h::DeleteRangeReply {
+fn delete_reply(message: &rpc::DeleteRangeResponse) -> h::DeleteRangeReply {
     h::DeleteRangeReply {
-        deleted: it.deleted,
-        prev_kvs: it.prev_kvs.iter().map(pair).collect(),
+        deleted: message.deleted,
+        prev_kvs: message.prev_kvs.iter().map(pair).collect(),
     }
 }
 
-fn txn_reply(it: &rpc::TxnResponse) -> Option<h::TxnReply> {
+fn txn_reply(message: &rpc::TxnResponse) -> Option<h::TxnReply> {
     use rpc::response_op::Response;
     let one = |op: &rpc::ResponseOp| {
         Some(match op.response.as_ref()? {
-            Response::ResponseRange(it) => h::Reply::Range(range_reply(it)),
-            Response::ResponsePut(it) => h::Reply::Put(put_reply(it)),
-            Response::ResponseDeleteRange(it) => h::Reply::DeleteRange(delete_reply(it)),
-            Response::ResponseTxn(it) => h::Reply::Txn(txn_reply(it)?),
+            Response::ResponseRange(message) => h::Reply::Range(range_reply(message)),
+            Response::ResponsePut(message) => h::Reply::Put(put_reply(message)),
+            Response::ResponseDeleteRange(message) => h::Reply::DeleteRange(delete_reply(message)),
+            Response::ResponseTxn(message) => h::Reply::Txn(txn_reply(message)?),
         })
     };
     Some(h::TxnReply {
-        succeeded: it.succeeded,
-        responses: it.responses.iter().map(one).collect::<Option<Vec<_>>>()?,
+        succeeded: message.succeeded,
+        responses: message
+            .responses
+            .iter()
+            .map(one)
+            .collect::<Option<Vec<_>>>()?,
     })
 }
 
 /// Converts a key-value pair to the format of the history.
-pub fn pair(it: &mvccpb::KeyValue) -> h::KeyValue {
+pub fn pair(message: &mvccpb::KeyValue) -> h::KeyValue {
     h::KeyValue {
-        key: text(&it.key),
-        create_revision: it.create_revision,
-        mod_revision: it.mod_revision,
-        version: it.version,
-        value: text(&it.value),
-        lease: it.lease,
+        key: text(&message.key),
+        create_revision: message.create_revision,
+        mod_revision: message.mod_revision,
+        version: message.version,
+        value: text(&message.value),
+        lease: message.lease,
     }
 }
 

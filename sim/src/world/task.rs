@@ -17,11 +17,11 @@ use crate::world::World;
 
 /// Shared handle to the world. Only one task runs at a time, so the lock is never contended.
 #[derive(Clone)]
-pub struct Shared {
+pub struct WorldHandle {
     world: Arc<Mutex<World>>,
 }
 
-impl Shared {
+impl WorldHandle {
     /// Wraps a world in a shared handle.
     pub fn new(world: World) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl Shared {
 
 /// Host interface for one run of a member.
 struct SimHost {
-    shared: Shared,
+    shared: WorldHandle,
     at: usize,
 }
 
@@ -80,7 +80,7 @@ impl Host for SimHost {
 }
 
 /// Runs a member from boot to halt. A kill may abort it at any await point.
-pub async fn run_member(shared: Shared, at: usize) {
+pub async fn run_member(shared: WorldHandle, at: usize) {
     let booted = shared.world().boot_node(at);
     let mut node = match booted {
         Ok(Some(node)) => node,

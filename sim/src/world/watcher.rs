@@ -15,7 +15,7 @@ use fated_proto::etcdserverpb as rpc;
 use fated_proxy::ProxyEvent;
 
 use self::{
-    convert::{create_request, request, show},
+    convert::{create_request, history_item, request},
     keep_alives::KeepAliveStreams,
 };
 use crate::{
@@ -25,10 +25,10 @@ use crate::{
     world::{
         client::Clients,
         env::Environment,
-        event::{Item, WatchItem},
+        event::{WatcherEvent, WorldEvent},
         hosts::Hosts,
         network::Network,
-        proxies::{Proxies, is_watcher_proxied},
+        proxies::{ProxyHost, is_watcher_proxied},
     },
 };
 
@@ -50,12 +50,12 @@ pub struct Watchers {
     stopped: bool,
     keep_alives: KeepAliveStreams,
     /// Members without a leader, by slot and run.
-    leaderless: BTreeMap<(usize, u64), Leaderless>,
+    leaderless: BTreeMap<(usize, u64), LeaderlessPeriod>,
 }
 
 /// State of a member without a leader.
 #[derive(Clone, Copy, Debug)]
-struct Leaderless {
+struct LeaderlessPeriod {
     /// Start of the time without a leader, by the member's own clock.
     since: u64,
     /// Number of turns that ended after the time limit for streams that require a leader.
@@ -73,13 +73,13 @@ struct Watcher {
     /// Watches on its stream, by watch ID.
     watches: BTreeMap<i64, Watch>,
     /// Requested watches, oldest first. A member creates them in that order.
-    asked: VecDeque<Watch>,
+    pending_creates: VecDeque<Watch>,
     last_arrival: u64,
     /// Whether it cancelled its watch and is checking that no more events arrive.
     cancelled: bool,
     /// Watches it has cancelled, and a copy of that list for each pending progress request.
-    ending: Vec<i64>,
-    ending_before: VecDeque<Vec<i64>>,
+    pending_cancels: Vec<i64>,
+    cancels_before_progress: VecDeque<Vec<i64>>,
 }
 
 /// Watch on a stream.
@@ -88,7 +88,7 @@ struct Watch {
     /// Index in the watcher's plan.
     plan: usize,
     request: h::WatchRequest,
-    called: u64,
+    sent_at: u64,
     /// Watch ID chosen by the client, or 0 to let the member choose.
     id: i64,
 }
@@ -96,17 +96,17 @@ struct Watch {
 impl Watchers {
     /// Creates the watchers of a plan. None has started.
     pub fn new(plan: &Plan, entropy: Entropy) -> Self {
-        let watcher = |(number, plan_of): (usize, &WatcherPlan)| Watcher {
-            plan: plan_of.clone(),
+        let watcher = |(number, watcher_plan): (usize, &WatcherPlan)| Watcher {
+            plan: watcher_plan.clone(),
             member: number % plan.cluster.members,
             revision: 1,
-            next: vec![0; plan_of.more.len() + 1],
+            next: vec![0; watcher_plan.more.len() + 1],
             watches: BTreeMap::new(),
-            asked: VecDeque::new(),
+            pending_creates: VecDeque::new(),
             last_arrival: 0,
             cancelled: false,
-            ending: Vec::new(),
-            ending_before: VecDeque::new(),
+            pending_cancels: Vec::new(),
+            cancels_before_progress: VecDeque::new(),
         };
         Self {
             watchers: plan.watchers.iter().enumerate().map(watcher).collect(),
@@ -133,7 +133,7 @@ impl Watchers {
     /// Opens the first stream of every watcher.
     pub fn start_watchers(&self, env: &mut Environment) {
         for watcher in 0..self.watchers.len() {
-            env.after(0, Item::Watch(WatchItem::Open { watcher }));
+            env.schedule_after(0, WorldEvent::Watch(WatcherEvent::Open { watcher }));
         }
     }
 
@@ -143,20 +143,24 @@ impl Watchers {
         env: &mut Environment,
         hosts: &mut Hosts,
         clients: &Clients,
-        proxies: &mut Proxies,
-        item: WatchItem,
+        proxies: &mut ProxyHost,
+        item: WatcherEvent,
     ) {
         match item {
-            WatchItem::Open { watcher } => self.open_stream(env, hosts, clients, proxies, watcher),
-            WatchItem::Got { stream, item } => {
-                self.on_watched(env, hosts, clients, proxies, stream, *item)
+            WatcherEvent::Open { watcher } => {
+                self.open_stream(env, hosts, clients, proxies, watcher)
             }
-            WatchItem::Lost { stream } => self.end_stream(env, hosts, stream),
-            WatchItem::Progress { stream } => {
+            WatcherEvent::Receive { stream, item } => {
+                self.on_receive(env, hosts, clients, proxies, stream, *item)
+            }
+            WatcherEvent::Lost { stream } => self.end_stream(env, hosts, stream),
+            WatcherEvent::Progress { stream } => {
                 if let Some(watcher) = self.open.get(&stream) {
                     env.counters.hit("watch: progress asked for");
                     let watcher = &mut self.watchers[*watcher];
-                    watcher.ending_before.push_back(watcher.ending.clone());
+                    watcher
+                        .cancels_before_progress
+                        .push_back(watcher.pending_cancels.clone());
                     let at = watcher.member;
                     let union = rpc::watch_request::RequestUnion::ProgressRequest(
                         rpc::WatchProgressRequest {},
@@ -164,8 +168,8 @@ impl Watchers {
                     self.stream_item(env, hosts, proxies, at, stream, union);
                 }
             }
-            WatchItem::Swap { stream } => self.on_swap(env, hosts, proxies, stream),
-            WatchItem::End { stream } => self.on_end(env, hosts, proxies, stream),
+            WatcherEvent::Recreate { stream } => self.recreate_watch(env, hosts, proxies, stream),
+            WatcherEvent::End { stream } => self.on_end(env, hosts, proxies, stream),
         }
     }
 
@@ -174,7 +178,7 @@ impl Watchers {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         stream: StreamId,
     ) {
         let Some(number) = self.open.get(&stream).copied() else {
@@ -187,9 +191,9 @@ impl Watchers {
             let first = watcher.watches.iter().find(|(_, watch)| watch.plan == 0);
             let first = first.map_or(0, |(id, _)| *id);
             self.cancel(env, hosts, proxies, at, stream, first);
-            return env.after(
+            return env.schedule_after(
                 OPEN_AFTER_CANCEL_NANOS,
-                Item::Watch(WatchItem::End { stream }),
+                WorldEvent::Watch(WatcherEvent::End { stream }),
             );
         }
         self.send_from_watcher(env, hosts, proxies, number, Event::StreamClosed { stream });
@@ -201,13 +205,13 @@ impl Watchers {
         &self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         number: usize,
         event: Event,
     ) {
         match is_watcher_proxied(&env.plan, number) {
             true => proxies.proxy_event(env, ProxyEvent::Client(event)),
-            false => hosts.event_now(env, self.watchers[number].member, event),
+            false => hosts.deliver(env, self.watchers[number].member, event),
         }
     }
 
@@ -216,7 +220,7 @@ impl Watchers {
         env: &mut Environment,
         hosts: &mut Hosts,
         clients: &Clients,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         number: usize,
     ) {
         if self.stopped {
@@ -231,10 +235,10 @@ impl Watchers {
         self.open.insert(stream, number);
         let watcher = &mut self.watchers[number];
         watcher.watches.clear();
-        watcher.asked.clear();
+        watcher.pending_creates.clear();
         watcher.cancelled = false;
-        watcher.ending.clear();
-        watcher.ending_before.clear();
+        watcher.pending_cancels.clear();
+        watcher.cancels_before_progress.clear();
         watcher.last_arrival = 0;
         let count = watcher.next.len();
         let keep = watcher.plan.keep_ms * 1_000_000;
@@ -242,7 +246,7 @@ impl Watchers {
         env.counters.hit("watch: stream opened");
         let credentials = Credentials {
             require_leader: self.watchers[number].plan.requires_leader,
-            ..clients.own_credentials()
+            ..clients.direct_credentials()
         };
         self.send_from_watcher(
             env,
@@ -263,10 +267,13 @@ impl Watchers {
             self.stream_item(env, hosts, proxies, at, stream, create);
         }
         if swaps > 0 && count > 1 {
-            env.after(swaps, Item::Watch(WatchItem::Swap { stream }));
+            env.schedule_after(swaps, WorldEvent::Watch(WatcherEvent::Recreate { stream }));
         }
-        env.after(keep / 2, Item::Watch(WatchItem::Progress { stream }));
-        env.after(keep, Item::Watch(WatchItem::End { stream }));
+        env.schedule_after(
+            keep / 2,
+            WorldEvent::Watch(WatcherEvent::Progress { stream }),
+        );
+        env.schedule_after(keep, WorldEvent::Watch(WatcherEvent::End { stream }));
     }
 
     /// Registers a watch and returns the request that creates it. It starts where the plan
@@ -293,7 +300,7 @@ impl Watchers {
                 watcher.revision,
                 listed,
             ),
-            called: env.now(),
+            sent_at: env.now(),
             id: match number % 2 {
                 0 => 0,
                 _ => env.now().cast_signed() / 1000 * 16 + plan as i64 + 1,
@@ -301,7 +308,7 @@ impl Watchers {
         };
         let mut create = create_request(&watch.request);
         create.watch_id = watch.id;
-        watcher.asked.push_back(watch);
+        watcher.pending_creates.push_back(watch);
         if plan > 0 {
             env.counters.hit("watch: created beside another");
         }
@@ -312,14 +319,14 @@ impl Watchers {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         at: usize,
         stream: StreamId,
         watch_id: i64,
     ) {
         env.counters.hit("watch: cancelled by its client");
         if let Some(number) = self.open.get(&stream) {
-            self.watchers[*number].ending.push(watch_id);
+            self.watchers[*number].pending_cancels.push(watch_id);
         }
         let cancel = rpc::WatchCancelRequest { watch_id };
         let union = rpc::watch_request::RequestUnion::CancelRequest(cancel);
@@ -328,11 +335,11 @@ impl Watchers {
 
     /// Cancels the oldest additional watch. It is created again after the cancellation is
     /// confirmed.
-    fn on_swap(
+    fn recreate_watch(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         stream: StreamId,
     ) {
         let Some(number) = self.open.get(&stream).copied() else {
@@ -344,16 +351,16 @@ impl Watchers {
         if let Some((id, _)) = watches.find(|(_, watch)| watch.plan > 0) {
             self.cancel(env, hosts, proxies, at, stream, *id);
             // The cancellation must be confirmed before the progress response.
-            env.after(0, Item::Watch(WatchItem::Progress { stream }));
+            env.schedule_after(0, WorldEvent::Watch(WatcherEvent::Progress { stream }));
         }
-        env.after(pause, Item::Watch(WatchItem::Swap { stream }));
+        env.schedule_after(pause, WorldEvent::Watch(WatcherEvent::Recreate { stream }));
     }
 
     fn stream_item(
         &self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         at: usize,
         stream: StreamId,
         union: rpc::watch_request::RequestUnion,
@@ -363,7 +370,7 @@ impl Watchers {
         let event = Event::StreamItem { stream, item };
         match self.open.get(&stream).copied() {
             Some(number) => self.send_from_watcher(env, hosts, proxies, number, event),
-            None => hosts.event_now(env, at, event),
+            None => hosts.deliver(env, at, event),
         }
     }
 
@@ -372,7 +379,10 @@ impl Watchers {
         let watcher = &mut self.watchers[number];
         watcher.member = next_slot;
         let pause = self.entropy.between(1_000_000, 300_000_000);
-        env.after(pause, Item::Watch(WatchItem::Open { watcher: number }));
+        env.schedule_after(
+            pause,
+            WorldEvent::Watch(WatcherEvent::Open { watcher: number }),
+        );
     }
 
     /// Records after a turn whether a member has a leader.
@@ -392,7 +402,7 @@ impl Watchers {
         let local = member.clock.now(env.now()).as_nanos();
         let longest = 3 * 1_000_000 * env.plan.cluster.election_ms;
         let entry = self.leaderless.entry(key);
-        let state = entry.or_insert(Leaderless {
+        let state = entry.or_insert(LeaderlessPeriod {
             since: local,
             overdue: 0,
         });
@@ -428,7 +438,7 @@ impl Watchers {
 
     /// Handles a stream item sent by a member. Items arrive in order and are read at the watcher's
     /// speed.
-    pub fn on_stream_out(
+    pub fn on_stream_item(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
@@ -463,15 +473,18 @@ impl Watchers {
         let arrival = (env.now() + delay).max(watcher.last_arrival + slow);
         watcher.last_arrival = arrival;
         let item = Box::new(item);
-        env.at(arrival, Item::Watch(WatchItem::Got { stream, item }));
+        env.schedule_at(
+            arrival,
+            WorldEvent::Watch(WatcherEvent::Receive { stream, item }),
+        );
     }
 
-    fn on_watched(
+    fn on_receive(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
         clients: &Clients,
-        proxies: &mut Proxies,
+        proxies: &mut ProxyHost,
         stream: StreamId,
         item: StreamItem,
     ) {
@@ -502,7 +515,7 @@ impl Watchers {
         }
         let skipped = watcher.skipped(&response).map(|watch| watch.id);
         let skipped = skipped.or_else(|| watcher.unconfirmed_cancellation(&response));
-        let watch = watcher.learn(&response, revision);
+        let watch = watcher.record_response(&response, revision);
         let is_cancelled = watcher.cancelled;
         if let Some(skipped) = skipped {
             let message = format!("watcher {number} is told of {response:?} before {skipped:?}");
@@ -511,8 +524,8 @@ impl Watchers {
                 message,
             ));
         }
-        let item = show(&response, revision, watch.as_ref());
-        self.note_watch(env, stream, number, item);
+        let item = history_item(&response, revision, watch.as_ref());
+        self.record_item(env, stream, number, item);
         let Some(watch) = watch.filter(|_| response.canceled) else {
             return;
         };
@@ -546,28 +559,28 @@ impl Watchers {
         at: usize,
     ) {
         let open = self.open.iter();
-        let gone = open.filter(|(_, number)| {
+        let lost = open.filter(|(_, number)| {
             self.watchers[**number].member == at && !is_watcher_proxied(&env.plan, **number)
         });
-        let gone: Vec<StreamId> = gone.map(|(stream, _)| *stream).collect();
-        for stream in gone {
+        let lost: Vec<StreamId> = lost.map(|(stream, _)| *stream).collect();
+        for stream in lost {
             let delay = match hosts[at].powered {
                 true => network.client_delay(),
                 false => 2_000_000_000,
             };
-            env.after(delay, Item::Watch(WatchItem::Lost { stream }));
+            env.schedule_after(delay, WorldEvent::Watch(WatcherEvent::Lost { stream }));
         }
     }
 
     fn end_stream(&mut self, env: &mut Environment, hosts: &mut Hosts, stream: StreamId) {
         self.keep_alives.close_keep_alives(env, hosts, stream);
         if let Some(number) = self.open.remove(&stream) {
-            self.note_watch(env, stream, number, h::WatchItem::Closed);
+            self.record_item(env, stream, number, h::WatchItem::Closed);
             self.open_later(env, hosts, number);
         }
     }
 
-    fn note_watch(
+    fn record_item(
         &mut self,
         env: &Environment,
         stream: StreamId,
@@ -601,9 +614,12 @@ impl Watcher {
     fn unconfirmed_cancellation(&mut self, response: &rpc::WatchResponse) -> Option<i64> {
         if response.canceled {
             let id = response.watch_id;
-            self.ending.retain(|ending| *ending != id);
-            let before = self.ending_before.iter_mut();
-            before.for_each(|ending| ending.retain(|ending| *ending != id));
+            self.pending_cancels
+                .retain(|pending_cancels| *pending_cancels != id);
+            let before = self.cancels_before_progress.iter_mut();
+            before.for_each(|pending_cancels| {
+                pending_cancels.retain(|pending_cancels| *pending_cancels != id)
+            });
             return None;
         }
         let is_progress = response.watch_id == -1 && response.events.is_empty();
@@ -611,22 +627,22 @@ impl Watcher {
             return None;
         }
         // One response may answer several requests, so it covers at least the oldest one.
-        let before = self.ending_before.pop_front()?;
+        let before = self.cancels_before_progress.pop_front()?;
         before.into_iter().find(|id| self.watches.contains_key(id))
     }
 
     /// Returns the oldest unanswered watch if the response creates a later one.
     fn skipped(&self, response: &rpc::WatchResponse) -> Option<Watch> {
-        let asked = self.asked.front().filter(|watch| watch.id != 0)?;
-        let is_next = response.watch_id == asked.id || response.watch_id == -1;
-        (response.created && !is_next).then(|| asked.clone())
+        let pending_creates = self.pending_creates.front().filter(|watch| watch.id != 0)?;
+        let is_next = response.watch_id == pending_creates.id || response.watch_id == -1;
+        (response.created && !is_next).then(|| pending_creates.clone())
     }
 
     /// Updates the resume revisions of the watches. Returns the watch that the response belongs to.
-    fn learn(&mut self, response: &rpc::WatchResponse, revision: i64) -> Option<Watch> {
+    fn record_response(&mut self, response: &rpc::WatchResponse, revision: i64) -> Option<Watch> {
         let id = response.watch_id;
         if response.created {
-            let watch = self.asked.pop_front()?;
+            let watch = self.pending_creates.pop_front()?;
             if response.compact_revision > 0 {
                 self.next[watch.plan] = response.compact_revision;
             }
@@ -644,8 +660,11 @@ impl Watcher {
         }
         let last = response.events.iter().filter_map(|event| event.kv.as_ref());
         let last = last.map(|kv| kv.mod_revision).max().unwrap_or(revision);
-        let told = self.watches.iter().filter(|(of, _)| id == -1 || **of == id);
-        for (_, watch) in told {
+        let affected = self
+            .watches
+            .iter()
+            .filter(|(watch_id, _)| id == -1 || **watch_id == id);
+        for (_, watch) in affected {
             let next = &mut self.next[watch.plan];
             *next = (*next).max(last + 1);
         }

@@ -38,18 +38,18 @@ mod trees;
 mod users;
 mod wide;
 
-use requests::Author;
+use requests::WriteId;
 pub use trees::{Change as V2Change, PREFIX as V2_PREFIX};
 
 /// Next step of a job.
 #[derive(Debug)]
-pub enum Turn {
+pub enum JobAction {
     /// Send a request.
-    Ask(Request),
+    Send(Request),
     /// Send a request with another identity.
-    AskAs(Identity, Request),
+    SendAs(Identity, Request),
     /// Send a request to a certain member.
-    AskAt(usize, Request),
+    SendTo(usize, Request),
     /// Wait for this number of nanoseconds.
     Pause(u64),
     /// End the job.
@@ -59,20 +59,20 @@ pub enum Turn {
 /// Sequence of requests that one client sends.
 pub trait Job: Debug + Send {
     /// Returns the next step.
-    fn next(&mut self, context: &mut Context<'_>) -> Turn;
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction;
     /// Receives the outcome of the last request.
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome);
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome);
 }
 
 /// State that a job may read and update.
 #[derive(Debug)]
-pub struct Context<'a> {
+pub struct JobContext<'a> {
     /// Current virtual time, in nanoseconds.
     pub now: u64,
     /// Time at which the last request was sent.
-    pub called: u64,
+    pub sent_at: u64,
     /// Client that runs the job.
-    pub author: Author,
+    pub write_id: WriteId,
     /// Number of members in the cluster.
     pub members: usize,
     /// Highest revision that the client has received.
@@ -80,23 +80,23 @@ pub struct Context<'a> {
     /// Modification revision of each key when this client last read it.
     pub seen: &'a BTreeMap<u64, i64>,
     /// State shared by all clients.
-    pub shared: &'a mut Shared,
+    pub shared: &'a mut JobState,
     /// Event counters of the run.
     pub counters: &'a mut Counters,
 }
 
 /// State shared by the jobs of all clients.
 #[derive(Debug, Default)]
-pub struct Shared {
-    leases: leases::Register,
-    holds: locks::Holds,
-    items: queues::Items,
+pub struct JobState {
+    leases: leases::LeaseRegistry,
+    ownerships: locks::LockHistory,
+    items: queues::QueueItems,
     objects: kube::Objects,
     hashes: maintenance::Hashes,
     logins: users::Logins,
     /// State shared by the recipes of `examples/`.
-    pub recipes: recipes::Facts,
-    trees: trees::Trees,
+    pub recipes: recipes::RecipeState,
+    trees: trees::TreeHistory,
     /// Completely read snapshots: last log index and state hash that each one declares.
     pub snapshots: Vec<(u64, u64)>,
     /// Contents of completely read snapshots that are not checked yet.
@@ -104,20 +104,20 @@ pub struct Shared {
     /// Snapshots whose clients stopped reading. Their members release them.
     pub abandoned: Vec<(usize, SnapshotId)>,
     /// Streamed range responses that are not in the history yet.
-    pub streamed: Vec<streams::Streamed>,
+    pub streamed: Vec<streams::StreamedRange>,
     /// Number of running jobs that move leadership while no fault interferes.
     pub movers: u64,
     /// Target members of these leadership transfers.
     pub transferees: BTreeSet<usize>,
     /// First violation found by a job.
-    pub broken: Option<Violation>,
+    pub violation: Option<Violation>,
     /// Maximum rate error of the clocks, in parts per million.
     pub drift_ppm: u64,
     /// Forward clock jumps: time and size, both in nanoseconds.
-    pub jumps: Vec<(u64, u64)>,
+    pub clock_jumps: Vec<(u64, u64)>,
 }
 
-impl Shared {
+impl JobState {
     /// Creates empty shared state with the maximum rate error of the clocks.
     pub fn new(drift_ppm: u64) -> Self {
         Self {
@@ -127,21 +127,21 @@ impl Shared {
     }
 
     fn fail(&mut self, guarantee: &'static str, message: String) {
-        self.broken
+        self.violation
             .get_or_insert_with(|| Violation::new(guarantee, message));
     }
 
     /// Returns the earliest time at which a lease may expire that was granted or renewed by a
-    /// request sent at `called`.
-    fn earliest_lease_expiry(&self, called: u64, seconds: i64) -> u64 {
+    /// request sent at `sent_at`.
+    fn earliest_lease_expiry(&self, sent_at: u64, seconds: i64) -> u64 {
         let nanos = u64::try_from(seconds).unwrap_or(0) * 1_000_000_000;
         let nanos = nanos - nanos / 1_000_000 * self.drift_ppm.min(1_000_000);
-        let until = called + nanos;
-        let jumps = self
-            .jumps
+        let until = sent_at + nanos;
+        let clock_jumps = self
+            .clock_jumps
             .iter()
-            .filter(|(at, _)| (called..=until).contains(at));
-        let lost = jumps.map(|(_, by)| *by).sum();
+            .filter(|(at, _)| (sent_at..=until).contains(at));
+        let lost = clock_jumps.map(|(_, by)| *by).sum();
         until.saturating_sub(lost)
     }
 
@@ -151,8 +151,8 @@ impl Shared {
     }
 
     /// Compares the expected final contents of the queues with the actual keys.
-    pub fn check_queues(&mut self, there: &[Vec<u8>]) {
-        if let Some(message) = self.items.check(there) {
+    pub fn check_queues(&mut self, present: &[Vec<u8>]) {
+        if let Some(message) = self.items.check(present) {
             self.fail("an item of a queue is taken exactly once", message);
         }
     }
@@ -183,8 +183,8 @@ impl Shared {
 /// Returns the job for a script step, or `None` if the step is a single request.
 pub fn job(what: &What) -> Option<Box<dyn Job>> {
     Some(match what {
-        What::Look(step) => wide::look(step),
-        What::Wide(step) => wide::wide(step),
+        What::Look(step) => wide::range_job(step),
+        What::Wide(step) => wide::txn_job(step),
         What::Lease(step) => leases::job(step),
         What::Lock(step) => locks::job(step),
         What::Queue(step) => queues::job(step),
@@ -210,32 +210,36 @@ pub fn queue_prefix() -> &'static str {
 }
 
 /// Job of a single request whose response only the history checkers use.
-struct Once<F> {
-    ask: Option<F>,
+struct SingleRequestJob<F> {
+    build_request: Option<F>,
 }
 
-impl<F> Once<F> {
-    fn new(ask: F) -> Self {
-        Self { ask: Some(ask) }
+impl<F> SingleRequestJob<F> {
+    fn new(build_request: F) -> Self {
+        Self {
+            build_request: Some(build_request),
+        }
     }
 }
 
-impl<F> Debug for Once<F> {
+impl<F> Debug for SingleRequestJob<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Once")
     }
 }
 
-impl<F: FnOnce(&mut Context<'_>) -> Turn + Send> Job for Once<F> {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
-        self.ask.take().map_or(Turn::Done, |ask| ask(context))
+impl<F: FnOnce(&mut JobContext<'_>) -> JobAction + Send> Job for SingleRequestJob<F> {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
+        self.build_request
+            .take()
+            .map_or(JobAction::Done, |build_request| build_request(context))
     }
 
-    fn hear(&mut self, _: &mut Context<'_>, _: &Outcome) {}
+    fn on_outcome(&mut self, _: &mut JobContext<'_>, _: &Outcome) {}
 }
 
 /// Returns the response of a successful request.
-fn answer(outcome: &Outcome) -> Option<&Response> {
+fn ok_response(outcome: &Outcome) -> Option<&Response> {
     match outcome {
         Outcome::Ok(response) => Some(response),
         Outcome::Open | Outcome::Failed(_) | Outcome::Refused | Outcome::Unknown => None,

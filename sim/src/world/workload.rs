@@ -10,10 +10,10 @@ use crate::{
     world::{
         client::Clients,
         env::Environment,
-        event::{ClientItem, ProxyItem, WatchItem},
+        event::{ClientEvent, ProxyHostEvent, WatcherEvent},
         hosts::Hosts,
         network::Network,
-        proxies::Proxies,
+        proxies::ProxyHost,
         watcher::Watchers,
     },
 };
@@ -22,7 +22,7 @@ use crate::{
 pub struct Workload {
     pub clients: Clients,
     pub watchers: Watchers,
-    proxies: Proxies,
+    proxies: ProxyHost,
 }
 
 impl Workload {
@@ -31,7 +31,7 @@ impl Workload {
         Self {
             clients: Clients::new(plan),
             watchers: Watchers::new(plan, root.fork("watchers")),
-            proxies: Proxies::new(plan),
+            proxies: ProxyHost::new(plan),
         }
     }
 
@@ -41,14 +41,19 @@ impl Workload {
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        item: ClientItem,
+        item: ClientEvent,
     ) {
         self.clients
             .on_client(env, hosts, network, &mut self.proxies, item);
     }
 
     /// Handles an event between a watcher and a member.
-    pub fn on_watcher_event(&mut self, env: &mut Environment, hosts: &mut Hosts, item: WatchItem) {
+    pub fn on_watcher_event(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        item: WatcherEvent,
+    ) {
         self.watchers
             .on_watch(env, hosts, &self.clients, &mut self.proxies, item);
     }
@@ -59,14 +64,14 @@ impl Workload {
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        item: ProxyItem,
+        item: ProxyHostEvent,
     ) {
         match item {
-            ProxyItem::Turn => self.run_proxy(env, hosts, network),
-            ProxyItem::Arrive { at, event } => self
+            ProxyHostEvent::Turn => self.run_proxy(env, hosts, network),
+            ProxyHostEvent::ToMember { at, event } => self
                 .proxies
                 .deliver_from_proxy(env, hosts, network, at, *event),
-            ProxyItem::Event(event) => self.proxies.proxy_event(env, *event),
+            ProxyHostEvent::ToProxy(event) => self.proxies.proxy_event(env, *event),
         }
     }
 
@@ -77,7 +82,7 @@ impl Workload {
         for effect in effects {
             if let ProxyEffect::Client(Effect::Stream { stream, item }) = effect {
                 self.watchers
-                    .on_stream_out(env, hosts, network, &mut self.clients, stream, item);
+                    .on_stream_item(env, hosts, network, &mut self.clients, stream, item);
             } else {
                 self.proxies.execute_proxy(env, network, effect);
             }
@@ -120,7 +125,7 @@ impl Workload {
             && !self.watchers.on_keep_alive_item(env, stream, &item)
         {
             self.watchers
-                .on_stream_out(env, hosts, network, &mut self.clients, stream, item);
+                .on_stream_item(env, hosts, network, &mut self.clients, stream, item);
         }
     }
 

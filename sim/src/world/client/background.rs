@@ -23,7 +23,7 @@ const FILES_MIN: u64 = 24;
 /// Maximum time without progress of store or log, in nanoseconds.
 const TIMEOUT: u64 = 10_000_000_000;
 /// Minimum interval between checks of a member, in nanoseconds.
-const PAUSE: u64 = 200_000_000;
+const POLL_NANOS: u64 = 200_000_000;
 /// Time without a turn after which a member counts as paused, in nanoseconds.
 const PAUSED_AFTER_NANOS: u64 = 1_000_000_000;
 /// Additional entries that the log may keep until the marker that releases them is written.
@@ -31,10 +31,10 @@ const EXTRA_LOG_ENTRIES_MAX: u64 = 300;
 
 /// Pending background work, by member.
 #[derive(Default, Debug)]
-pub(super) struct PendingBackgroundWork(BTreeMap<usize, Left>);
+pub(super) struct PendingBackgroundWork(BTreeMap<usize, BackgroundProgress>);
 
 #[derive(Default, Debug)]
-struct Left {
+struct BackgroundProgress {
     boot: u64,
     seen_at: u64,
     /// Last log index in the store. `stored_at` is the time since which it has been unchanged while
@@ -47,7 +47,7 @@ struct Left {
 
 impl PendingBackgroundWork {
     /// Checks the background work of a member after its turn.
-    pub(super) fn check_bounded(
+    pub(super) fn check_progress(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
@@ -55,11 +55,11 @@ impl PendingBackgroundWork {
         node: &Node<Store>,
     ) {
         let (now, boot) = (env.now(), hosts[at].boot);
-        let undone = self.0.entry(at).or_default();
-        if undone.boot == boot && now < undone.seen_at + PAUSE {
+        let background = self.0.entry(at).or_default();
+        if background.boot == boot && now < background.seen_at + POLL_NANOS {
             return;
         }
-        let works = is_unimpaired(&hosts[at], now);
+        let healthy = is_unimpaired(&hosts[at], now);
         let Ok(stored) = node.machine().view().consistent_durable() else {
             return;
         };
@@ -67,30 +67,30 @@ impl PendingBackgroundWork {
         let applied = node.machine().applied_index();
         let first = node.raft().first().index;
         let cluster = &env.plan.cluster;
-        let most = cluster.snapshot_count + cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX;
-        let is_long = stored > first && first.distance_to(stored) > most;
+        let limit = cluster.snapshot_count + cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX;
+        let is_long = stored > first && first.distance_to(stored) > limit;
         let is_long = is_long || holds_old_segments(env, hosts, at, node);
-        let undone = self.0.entry(at).or_default();
-        let stood_still = now > undone.seen_at + PAUSED_AFTER_NANOS;
-        undone.seen_at = now;
-        if undone.boot != boot
-            || stood_still
-            || !works
+        let background = self.0.entry(at).or_default();
+        let was_paused = now > background.seen_at + PAUSED_AFTER_NANOS;
+        background.seen_at = now;
+        if background.boot != boot
+            || was_paused
+            || !healthy
             || stored >= applied
-            || stored != undone.stored
+            || stored != background.stored
         {
-            (undone.stored, undone.stored_at) = (stored, now);
+            (background.stored, background.stored_at) = (stored, now);
         }
-        if undone.boot != boot || stood_still || !works || !is_long {
-            undone.long_since = None;
+        if background.boot != boot || was_paused || !healthy || !is_long {
+            background.long_since = None;
         }
-        undone.boot = boot;
-        let long_since = match is_long && works {
-            true => *undone.long_since.get_or_insert(now),
+        background.boot = boot;
+        let long_since = match is_long && healthy {
+            true => *background.long_since.get_or_insert(now),
             false => now,
         };
-        let message = if now > undone.stored_at + TIMEOUT {
-            let since = undone.stored_at;
+        let message = if now > background.stored_at + TIMEOUT {
+            let since = background.stored_at;
             format!("m{at} has applied {applied}, and its store is at {stored} since {since}")
         } else if now > long_since + TIMEOUT {
             format!("m{at} keeps all from {first} on, stored up to {stored}, since {long_since}")
@@ -121,9 +121,9 @@ fn holds_old_segments(env: &Environment, hosts: &Hosts, at: usize, node: &Node<S
 
 fn is_unimpaired(member: &Member, now: u64) -> bool {
     let mut io_queues = member.io_queues.values();
-    member.slow_times == 1
+    member.disk_slowdown == 1
         && member.paused == 0
-        && member.failing.is_none()
+        && member.next_disk_fault.is_none()
         && member.disk.capacity.is_none()
         && !member.expects_halt
         && !member.terminating

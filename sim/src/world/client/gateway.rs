@@ -18,11 +18,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time after which the gateway must use a member that serves again, in nanoseconds.
 const GATEWAY_DETECTION_NANOS_MAX: u64 = 2_000_000_000;
 
-const FINDS: &str = "a gateway leads to whoever serves";
+const GATEWAY_FINDS_MEMBERS: &str = "a gateway leads to whoever serves";
 
 /// The gateway, a bit set of its clients, and the member to which each client is connected.
 #[derive(Debug)]
-pub struct Gateways {
+pub struct GatewayHost {
     gateway: Option<Gateway>,
     clients: u64,
     connections: BTreeMap<usize, usize>,
@@ -31,7 +31,7 @@ pub struct Gateways {
     serving: BTreeMap<usize, (u64, u64)>,
 }
 
-impl Gateways {
+impl GatewayHost {
     /// Creates the gateway, if the plan has one.
     pub fn new(plan: &Plan) -> Self {
         let target = |at| Target {
@@ -51,7 +51,7 @@ impl Gateways {
     }
 
     /// Returns the member to which a client connects, through the gateway if the client uses it.
-    pub fn reached(
+    pub fn route(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
@@ -59,13 +59,13 @@ impl Gateways {
         direct: usize,
         has_failed: bool,
     ) -> usize {
-        let behind = client < 64 && self.clients >> client & 1 == 1;
-        if !behind || self.gateway.is_none() {
+        let uses_gateway = client < 64 && self.clients >> client & 1 == 1;
+        if !uses_gateway || self.gateway.is_none() {
             return direct;
         }
         self.update_serving_members(env, hosts);
-        let standing = self.connections.get(&client).copied();
-        if let Some(at) = standing.filter(|at| hosts[*at].serving && !has_failed) {
+        let connected = self.connections.get(&client).copied();
+        if let Some(at) = connected.filter(|at| hosts[*at].serving && !has_failed) {
             return at;
         }
         // Let the gateway process expired timers before the new connection.
@@ -112,8 +112,8 @@ impl Gateways {
                         });
                     }
                     GatewayEffect::Probe { target } => {
-                        let there = hosts[target].serving;
-                        let outcome = there.then_some(()).ok_or("nobody there".to_owned());
+                        let is_serving = hosts[target].serving;
+                        let outcome = is_serving.then_some(()).ok_or("nobody there".to_owned());
                         events.push(GatewayEvent::Probed { target, outcome });
                     }
                     GatewayEffect::Refuse { .. } | GatewayEffect::Log(_) => {}
@@ -143,7 +143,7 @@ impl Gateways {
         let missed = serving.find(|(_, (_, since))| now - since > GATEWAY_DETECTION_NANOS_MAX);
         if let Some((at, (_, since))) = missed {
             let message = format!("m{at} has served since {since}, and a client is refused");
-            env.fail(Violation::new(FINDS, message));
+            env.fail(Violation::new(GATEWAY_FINDS_MEMBERS, message));
         }
     }
 }

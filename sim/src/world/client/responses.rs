@@ -15,7 +15,7 @@ use crate::{
     device::store::Store,
     observe::Violation,
     plan::overload::OverloadPlan,
-    world::{env::Environment, hosts::Hosts, record::ByTheClock, work::V2_PREFIX},
+    world::{env::Environment, hosts::Hosts, record::AutomaticCompaction, work::V2_PREFIX},
 };
 
 const HEADER: &str = "an answer names its member and its term";
@@ -32,20 +32,20 @@ pub(super) const UNANSWERED: &str = "no answer in time";
 /// Terms and states that members reported in the current turn, and their actual state after the
 /// previous one.
 #[derive(Default, Debug)]
-pub(super) struct Terms {
-    told: Vec<(usize, u64)>,
+pub(super) struct ReportedStates {
+    reported: Vec<(usize, u64)>,
     statuses: Vec<(usize, rpc::StatusResponse)>,
     /// Physical compactions that were answered as complete, by member and revision.
     physical: Vec<(usize, i64)>,
-    before: BTreeMap<usize, Before>,
+    before: BTreeMap<usize, RaftStatus>,
     /// Members that reject backups: run, time of the first rejection, and number of rejections.
     refused: BTreeMap<usize, (u64, u64, u32)>,
     /// Whether there has been a leader.
-    led: bool,
+    has_had_leader: bool,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Before {
+struct RaftStatus {
     boot: u64,
     term: u64,
     leader: Option<MemberId>,
@@ -53,7 +53,7 @@ struct Before {
     is_learner: bool,
 }
 
-impl Terms {
+impl ReportedStates {
     /// Returns the applied index of a member after its last turn.
     pub(super) fn applied(&self, at: usize) -> LogIndex {
         let before = self.before.get(&at);
@@ -65,15 +65,15 @@ impl Terms {
 /// within its turn are dropped.
 fn drain_items_of_member<T>(
     at: usize,
-    said: &mut Vec<(usize, T)>,
+    items: &mut Vec<(usize, T)>,
 ) -> impl Iterator<Item = T> + use<T> {
-    let said = std::mem::take(said).into_iter();
-    said.filter_map(move |(who, it)| (who == at).then_some(it))
+    let items = std::mem::take(items).into_iter();
+    items.filter_map(move |(slot, it)| (slot == at).then_some(it))
 }
 
 impl Clients {
     /// Checks a response before it is sent to the client.
-    pub(super) fn check_answer(
+    pub(super) fn check_response(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
@@ -82,14 +82,14 @@ impl Clients {
         result: &Result<Response, ApiError>,
     ) {
         // A rejection because of the general call limit does not concern backups.
-        if let Some(Request::SnapshotOpen) = self.asked(call)
+        if let Some(Request::SnapshotOpen) = self.pending_request(call)
             && !hosts.arrived_at_read_limit(env, at, call)
         {
             self.check_backup_refused(env, hosts, at, result);
         }
         let Ok(response) = result else { return };
         if let Response::Status(status) = response {
-            self.terms.statuses.push((at, status.clone()));
+            self.reports.statuses.push((at, status.clone()));
         }
         if let Response::LeaseGrant(lease) = response {
             self.check_ttl(env, at, call, lease.ttl);
@@ -97,11 +97,11 @@ impl Clients {
         if let Response::Defragment(_) = response {
             self.check_defragmented(env, hosts, at, call);
         }
-        if let Some(Request::Compact(compact)) = self.asked(call)
+        if let Some(Request::Compact(compact)) = self.pending_request(call)
             && compact.physical
         {
             let done = (at, compact.revision);
-            self.terms.physical.push(done);
+            self.reports.physical.push(done);
         }
         if let Some(header) = header(response) {
             self.check_header(env, hosts, at, header);
@@ -109,20 +109,20 @@ impl Clients {
         if let Response::HashKv(hash) = response {
             self.check_hash(env, hosts, at, hash);
         }
-        if let Response::Revision(told) = response {
-            self.check_written(env, hosts, at, told);
+        if let Response::Revision(reported) = response {
+            self.check_revision_writer(env, hosts, at, reported);
         }
     }
 
     /// Checks that a granted lease has the requested TTL, or the minimum TTL if that is longer.
     fn check_ttl(&self, env: &mut Environment, at: usize, call: CallId, ttl: i64) {
-        let least = env.plan.cluster.lease_ttl_min();
-        let Some(Request::LeaseGrant(asked)) = self.asked(call) else {
+        let minimum = env.plan.cluster.lease_ttl_min();
+        let Some(Request::LeaseGrant(grant)) = self.pending_request(call) else {
             return;
         };
-        let right = asked.ttl.max(least);
-        if ttl != right {
-            let message = format!("m{at} grants {ttl} seconds, and {right} is right");
+        let expected = grant.ttl.max(minimum);
+        if ttl != expected {
+            let message = format!("m{at} grants {ttl} seconds, and {expected} is right");
             env.fail(Violation::new(TTL, message));
         }
     }
@@ -131,15 +131,17 @@ impl Clients {
     /// compaction may free more space before the response.
     fn check_defragmented(&self, env: &mut Environment, hosts: &Hosts, at: usize, call: CallId) {
         let operation = self.open.get(&call);
-        let asked_at = operation.map_or(0, |operation| self.history[*operation].call_at);
+        let sent_at = operation.map_or(0, |operation| self.history[*operation].call_at);
         let member = &hosts[at];
-        let rewritten = member.rewritten.filter(|(when, _)| *when >= asked_at);
+        let last_defragmentation = member
+            .last_defragmentation
+            .filter(|(when, _)| *when >= sent_at);
         let now = || member.store.size().ok();
-        let Some(size) = rewritten.map(|(_, size)| size).or_else(now) else {
+        let Some(size) = last_defragmentation.map(|(_, size)| size).or_else(now) else {
             return;
         };
-        let most = size.used_bytes + size.used_bytes / 2 + (32 << 10);
-        if size.file_bytes > most {
+        let limit = size.used_bytes + size.used_bytes / 2 + (32 << 10);
+        if size.file_bytes > limit {
             let message = format!("m{at} has rewritten its store: {size:?}");
             let guarantee = "a defragmentation gives back what is free";
             env.fail(Violation::new(guarantee, message));
@@ -156,10 +158,10 @@ impl Clients {
         result: &Result<Response, ApiError>,
     ) {
         let boot = hosts[at].boot;
-        let refused = &mut self.terms.refused;
+        let refused = &mut self.reports.refused;
         let mut io_queues = hosts[at].io_queues.values();
-        let is_held = io_queues.any(|queue| queue.is_held(env.now()));
-        if *result != Err(ApiError::TooManyRequests) || is_held {
+        let is_stalled = io_queues.any(|queue| queue.is_stalled(env.now()));
+        if *result != Err(ApiError::TooManyRequests) || is_stalled {
             refused.remove(&at);
             return;
         }
@@ -177,7 +179,7 @@ impl Clients {
         }
     }
 
-    fn asked(&self, call: CallId) -> Option<&Request> {
+    fn pending_request(&self, call: CallId) -> Option<&Request> {
         let operation = self.open.get(&call)?;
         Some(&self.history[*operation].request)
     }
@@ -192,11 +194,11 @@ impl Clients {
     ) {
         let id = hosts[at].id;
         let named = (header.cluster_id, MemberId::new(header.member_id));
-        if named != (hosts.cluster_of(at).get(), id) {
+        if named != (hosts.cluster_id(at).get(), id) {
             let message = format!("{id:x?} answers as {named:x?}");
             return env.fail(Violation::new(HEADER, message));
         }
-        self.terms.told.push((at, header.raft_term));
+        self.reports.reported.push((at, header.raft_term));
     }
 
     /// Checks after a turn that the reported terms and states match those the member went through.
@@ -208,25 +210,25 @@ impl Clients {
         node: &Node<Store>,
     ) {
         let term = node.raft().term().get();
-        let now = Before {
+        let now = RaftStatus {
             boot: hosts[at].boot,
             term,
             leader: node.raft().leader(),
             applied: node.machine().applied_index().get(),
             is_learner: node.raft().is_learner(),
         };
-        let terms = &mut self.terms;
-        let before = terms.before.insert(at, now);
+        let reports = &mut self.reports;
+        let before = reports.before.insert(at, now);
         let before = before.filter(|before| before.boot == now.boot);
-        let before = before.unwrap_or(Before {
+        let before = before.unwrap_or(RaftStatus {
             is_learner: now.is_learner,
-            ..Before::default()
+            ..RaftStatus::default()
         });
-        let least = before.term;
-        let mut told = drain_items_of_member(at, &mut terms.told);
-        let mut statuses = drain_items_of_member(at, &mut terms.statuses);
-        let mut physical = drain_items_of_member(at, &mut terms.physical);
-        if let Some(status) = statuses.find(|it| !is_true(it, before, now)) {
+        let minimum = before.term;
+        let mut reported = drain_items_of_member(at, &mut reports.reported);
+        let mut statuses = drain_items_of_member(at, &mut reports.statuses);
+        let mut physical = drain_items_of_member(at, &mut reports.physical);
+        if let Some(status) = statuses.find(|it| !status_matches(it, before, now)) {
             let message = format!("m{at} went from {before:?} to {now:?} and says {status:?}");
             env.fail(Violation::new("a status tells the truth", message));
         }
@@ -238,8 +240,9 @@ impl Clients {
             let guarantee = "a compaction that is to be physical is done when it is answered";
             env.fail(Violation::new(guarantee, message));
         }
-        if let Some(told) = told.find(|told| !(least..=term).contains(told)) {
-            let message = format!("m{at} answers in term {told}, and went from {least} to {term}");
+        if let Some(reported) = reported.find(|reported| !(minimum..=term).contains(reported)) {
+            let message =
+                format!("m{at} answers in term {reported}, and went from {minimum} to {term}");
             env.fail(Violation::new(HEADER, message));
         }
     }
@@ -267,10 +270,10 @@ impl Clients {
     }
 
     /// Checks that automatic compaction keeps the configured amount of history.
-    fn check_retained_history(&self, env: &mut Environment, compaction: ByTheClock) {
+    fn check_retained_history(&self, env: &mut Environment, compaction: AutomaticCompaction) {
         let plan = &env.plan.cluster.maintenance;
         let shared = &self.shared;
-        let ByTheClock {
+        let AutomaticCompaction {
             time,
             revision,
             compacted,
@@ -278,8 +281,8 @@ impl Clients {
         let newest = if plan.keep_ms > 0 {
             // Fast or jumping clocks shorten the retention time.
             let kept = plan.keep_ms * (1_000_000 - shared.drift_ppm.min(1_000_000));
-            let jumps: u64 = shared.jumps.iter().map(|(_, by)| *by).sum();
-            let kept = kept.saturating_sub(jumps);
+            let clock_jumps: u64 = shared.clock_jumps.iter().map(|(_, by)| *by).sum();
+            let kept = kept.saturating_sub(clock_jumps);
             self.replica.revision_at(time.saturating_sub(kept))
         } else {
             revision - plan.keep_revisions
@@ -318,14 +321,14 @@ impl Clients {
         env: &mut Environment,
         hosts: &Hosts,
         at: usize,
-        before: Before,
-        now: Before,
+        before: RaftStatus,
+        now: RaftStatus,
     ) {
         let own = Some(hosts[at].id);
         if env.plan.overload.movers == 0 || now.leader != own || before.leader == own {
             return;
         }
-        let first = !std::mem::replace(&mut self.terms.led, true);
+        let first = !std::mem::replace(&mut self.reports.has_had_leader, true);
         if !first && !env.faults_ended() && !self.shared.transferees.contains(&at) {
             let message = format!("m{at} leads in term {}, and nobody wanted that", now.term);
             let guarantee = "a healthy cluster is led by who is asked to lead";
@@ -333,19 +336,19 @@ impl Clients {
         }
     }
 
-    fn check_written(
+    fn check_revision_writer(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
         at: usize,
-        told: &RevisionResponse,
+        reported: &RevisionResponse,
     ) {
         self.replica.advance(&hosts.observer().log);
-        if told.writer.is_some() {
+        if reported.writer.is_some() {
             env.counters.hit("check: who wrote a revision");
         }
-        if let Some(fault) = self.replica.fault_of(told) {
-            let message = format!("m{at} says of revision {}: {fault}", told.revision);
+        if let Some(fault) = self.replica.revision_mismatch(reported) {
+            let message = format!("m{at} says of revision {}: {fault}", reported.revision);
             env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
         }
     }
@@ -359,13 +362,13 @@ impl Clients {
     ) {
         let (revision, compacted) = (hash.hash_revision, hash.compact_revision);
         self.replica.advance(&hosts.observer().log);
-        let Some(right) = self.replica.hash(revision, compacted) else {
+        let Some(expected) = self.replica.hash(revision, compacted) else {
             return;
         };
         env.counters.hit("check: hash worked out from the log");
-        if right != hash.hash {
+        if expected != hash.hash {
             let message = format!(
-                "m{at} says {:08x} up to {revision}, compacted at {compacted}, and {right:08x} is \
+                "m{at} says {:08x} up to {revision}, compacted at {compacted}, and {expected:08x} is \
                  right",
                 hash.hash
             );
@@ -394,21 +397,23 @@ impl Clients {
     ) {
         // During a transfer the leader accepts no proposals, and forwarded ones are lost. With such
         // transfers, only the transfer requests themselves must succeed.
-        let moves = matches!(self.asked(call), Some(Request::MoveLeader(_)));
+        let moves = matches!(self.pending_request(call), Some(Request::MoveLeader(_)));
         // With low call limits members fall behind, and after a snapshot the outcome of a proposal
         // is unknown.
-        let roomy = env.plan.overload.calls_max == OverloadPlan::default().calls_max;
-        let calm = env.plan.overload.calm && roomy;
+        let has_default_limits = env.plan.overload.calls_max == OverloadPlan::default().calls_max;
+        let calm = env.plan.overload.calm && has_default_limits;
         let healthy = calm || (moves && env.plan.overload.movers > 0);
         if !healthy || env.faults_ended() {
             return;
         }
         // A later transfer may abort an earlier one, which then returns an error.
-        if matches!(self.asked(call), Some(Request::MoveLeader(_))) && what != UNANSWERED {
+        if matches!(self.pending_request(call), Some(Request::MoveLeader(_))) && what != UNANSWERED
+        {
             return;
         }
         // A physical compaction is answered only after all earlier compactions have finished.
-        if matches!(self.asked(call), Some(Request::Compact(compact)) if compact.physical) {
+        if matches!(self.pending_request(call), Some(Request::Compact(compact)) if compact.physical)
+        {
             return;
         }
         if let Some(operation) = self.open.get(&call) {
@@ -421,7 +426,7 @@ impl Clients {
 }
 
 /// Returns true if a status response matches the member's state before or after the turn.
-fn is_true(status: &rpc::StatusResponse, before: Before, now: Before) -> bool {
+fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftStatus) -> bool {
     let leaders = [before.leader, now.leader].map(|id| id.map_or(0, MemberId::get));
     // There is no leader between two leaders, and intermediate terms within a turn are not
     // observed.

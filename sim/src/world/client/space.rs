@@ -27,36 +27,36 @@ const UNREPORTED_BYTES_MAX: u64 = 2048;
 
 /// NOSPACE error returned in the current turn.
 #[derive(Clone, Copy, Debug)]
-pub struct Refused {
+pub struct NoSpaceError {
     at: usize,
     cost: u64,
 }
 
 /// Live data of the members after their last turns, and the requests received since.
 #[derive(Default, Debug)]
-pub(super) struct Refusals {
+pub(super) struct QuotaTracker {
     /// Run of a member and its live bytes after its last two turns. `None` if unreported operations
     /// were pending.
     known: BTreeMap<usize, (u64, [Option<u64>; 2])>,
-    asked: Vec<(usize, CallId, u64)>,
+    pending: Vec<(usize, CallId, u64)>,
 }
 
-impl Refusals {
+impl QuotaTracker {
     /// Records a request that may need space.
     pub fn record_space_request(&mut self, at: usize, call: CallId, request: &Request) {
         if let Some(cost) = cost(request).filter(|cost| *cost > 0) {
-            self.asked.push((at, call, cost));
+            self.pending.push((at, call, cost));
         }
     }
 
     /// Removes an answered call.
     pub fn on_answered(&mut self, call: CallId) {
-        self.asked.retain(|(_, asked, _)| *asked != call);
+        self.pending.retain(|(_, pending, _)| *pending != call);
     }
 
     /// Returns a request that was accepted in this turn although it does not fit: the lowest live
     /// size of the member and the cost of the request.
-    fn let_in(
+    fn admitted_over_quota(
         &mut self,
         at: usize,
         boot: u64,
@@ -67,19 +67,19 @@ impl Refusals {
         if *incarnation != boot {
             (*incarnation, *known) = (boot, [None; 2]);
         }
-        let least = [known[0], known[1], live];
+        let minimum = [known[0], known[1], live];
         *known = [known[1], live];
-        let (asked, others) = std::mem::take(&mut self.asked)
+        let (pending, others) = std::mem::take(&mut self.pending)
             .into_iter()
-            .partition::<Vec<_>, _>(|(asked, _, _)| *asked == at);
-        self.asked = others;
-        let [Some(one), Some(two), Some(three)] = least else {
+            .partition::<Vec<_>, _>(|(pending, _, _)| *pending == at);
+        self.pending = others;
+        let [Some(one), Some(two), Some(three)] = minimum else {
             return None;
         };
-        let least = one.min(two).min(three);
-        let mut costs = asked.into_iter().map(|(_, _, cost)| cost);
-        let wrong = costs.find(|cost| least + cost >= quota + UNREPORTED_BYTES_MAX)?;
-        Some((least, wrong))
+        let minimum = one.min(two).min(three);
+        let mut costs = pending.into_iter().map(|(_, _, cost)| cost);
+        let excess = costs.find(|cost| minimum + cost >= quota + UNREPORTED_BYTES_MAX)?;
+        Some((minimum, excess))
     }
 }
 
@@ -96,16 +96,16 @@ impl Clients {
         }
         let Some(cost) = cost(request).filter(|cost| *cost > 0) else {
             let message = format!("m{at} has no space for {request:?}");
-            return env.fail(Violation::new(GROWS, message));
+            return env.fail(Violation::new(ONLY_GROWTH_IS_REJECTED, message));
         };
         env.counters.hit("space: a write was refused");
         self.was_full = true;
-        self.refused.push(Refused { at, cost });
+        self.refused.push(NoSpaceError { at, cost });
     }
 
     /// Runs the client checks after a turn. A NOSPACE error requires an alarm before or after the
     /// turn, or a request that did not fit. Accepted requests must fit.
-    pub fn check_refusals(
+    pub fn check_turn(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
@@ -114,7 +114,7 @@ impl Clients {
     ) {
         self.check_reported_status(env, hosts, at, node);
         self.check_state(env, hosts, at, node);
-        self.undone.check_bounded(env, hosts, at, node);
+        self.background.check_progress(env, hosts, at, node);
 
         let alarmed = node.machine().alarms().any(AlarmType::Nospace);
         let live = live_bytes(node);
@@ -146,15 +146,18 @@ impl Clients {
             return;
         }
         let exact = (in_flight == 0).then_some(live);
-        if let Some((live, cost)) = self.refusals.let_in(at, boot, exact, quota) {
+        if let Some((live, cost)) = self
+            .quota_tracker
+            .admitted_over_quota(at, boot, exact, quota)
+        {
             let message = format!("m{at} with {live} live bytes of {quota} took {cost} more");
-            env.fail(Violation::new(LET_IN, message));
+            env.fail(Violation::new(QUOTA_IS_ENFORCED, message));
         }
     }
 }
 
-const GROWS: &str = "only what grows is refused for want of space";
-const LET_IN: &str = "what does not fit is refused";
+const ONLY_GROWTH_IS_REJECTED: &str = "only what grows is refused for want of space";
+const QUOTA_IS_ENFORCED: &str = "what does not fit is refused";
 
 /// Overhead of a record in the memory backend, in bytes.
 const RECORD_BYTES: u64 = 16;

@@ -13,7 +13,7 @@ use super::{Client, Script};
 use crate::{
     plan::script::What,
     world::work::requests::{
-        Author, behind, compare, delete, name, number_of, read, revision_of, txn, write,
+        WriteId, compare, delete, key_number, name, read, revision_of, txn, unique_range_end, write,
     },
 };
 
@@ -45,10 +45,10 @@ impl Client {
         Self {
             script,
             member,
-            moved: false,
+            failed_over: false,
             open: None,
             job: None,
-            called: 0,
+            sent_at: 0,
             failed_at: None,
             serial: 0,
             revision: 0,
@@ -65,13 +65,13 @@ impl Client {
     }
 
     pub(super) fn request(&self, number: usize, what: &What) -> Request {
-        let author = Author {
+        let write_id = WriteId {
             client: number,
             serial: self.serial,
         };
-        let behind = |key: u64| behind(&name(key), author);
+        let range_end = |key: u64| unique_range_end(&name(key), write_id);
         match what {
-            What::Put { key, bytes } => write(name(*key), author, *bytes),
+            What::Put { key, bytes } => write(name(*key), write_id, *bytes),
             What::Get { key, serializable } => Request::Range(rpc::RangeRequest {
                 key: name(*key).into(),
                 serializable: *serializable,
@@ -86,20 +86,20 @@ impl Client {
                 },
                 ..Default::default()
             }),
-            What::Delete { key } => delete(name(*key), behind(*key)),
+            What::Delete { key } => delete(name(*key), range_end(*key)),
             What::DeleteRange { from, to } => {
-                delete(name(*from), behind(to.saturating_sub(1).max(*from)))
+                delete(name(*from), range_end(to.saturating_sub(1).max(*from)))
             }
             What::Swap { key } => {
                 let known = self.seen.get(key).copied().unwrap_or_default();
                 let compare = compare(name(*key), rpc::compare::TargetUnion::ModRevision(known));
-                let success = vec![write(name(*key), author, 1)];
+                let success = vec![write(name(*key), write_id, 1)];
                 let failure = vec![read(name(*key), Vec::new())];
                 txn(compare, success, failure)
             }
             What::Txn { keys } => {
                 let compare = compare(name(keys[0]), rpc::compare::TargetUnion::Version(0));
-                let put = |key: &u64| write(name(*key), author, 1 + *key);
+                let put = |key: &u64| write(name(*key), write_id, 1 + *key);
                 let success = keys.iter().map(put).collect();
                 let mut failure = vec![delete(name(keys[0]), Vec::new())];
                 let rest = keys[1..].iter();
@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// Stores the revisions that a response contains.
-    pub(super) fn learn(&mut self, request: &Request, response: &Response) {
+    pub(super) fn record_response(&mut self, request: &Request, response: &Response) {
         match (request, response) {
             (Request::Range(_), Response::Range(response)) => {
                 self.record_revision(response.header.as_ref());
@@ -133,7 +133,7 @@ impl Client {
             }
             (Request::Put(put), Response::Put(response)) => {
                 self.record_revision(response.header.as_ref());
-                if let Some(key) = number_of(&put.key) {
+                if let Some(key) = key_number(&put.key) {
                     let revision = revision_of(response.header.as_ref());
                     self.seen.insert(key, revision);
                 }
@@ -157,7 +157,7 @@ impl Client {
 
     fn record_pair_revisions(&mut self, pairs: &[fated_proto::mvccpb::KeyValue]) {
         for pair in pairs {
-            if let Some(key) = number_of(&pair.key) {
+            if let Some(key) = key_number(&pair.key) {
                 self.seen.insert(key, pair.mod_revision);
             }
         }

@@ -21,10 +21,10 @@ const PERMITTED: &str = "who may do something can, and nobody else";
 /// Identities of pending requests, and responses to check after the turn. Entries committed in the
 /// turn may explain them.
 #[derive(Default, Debug)]
-pub(super) struct Asked(BTreeMap<CallId, Claim>, Vec<Answered>);
+pub(super) struct AuthTracker(BTreeMap<CallId, Caller>, Vec<AuthDecision>);
 
 #[derive(Debug)]
-struct Answered {
+struct AuthDecision {
     at: usize,
     identity: Identity,
     since: LogIndex,
@@ -33,7 +33,7 @@ struct Answered {
 }
 
 #[derive(Clone, Debug)]
-struct Claim {
+struct Caller {
     identity: Identity,
     /// Index of the oldest auth state that may decide the request.
     since: Option<LogIndex>,
@@ -55,13 +55,13 @@ pub(super) fn has_all_permissions(identity: &Identity) -> bool {
     }
 }
 
-impl Asked {
+impl AuthTracker {
     /// Records the identity of a call. The default is `root`.
-    pub(super) fn on_call(&mut self, call: CallId, speaker: Option<Identity>) {
-        let identity = speaker.unwrap_or_else(|| Identity::Certificate(ROOT.into()));
+    pub(super) fn on_call(&mut self, call: CallId, next_identity: Option<Identity>) {
+        let identity = next_identity.unwrap_or_else(|| Identity::Certificate(ROOT.into()));
         self.0.insert(
             call,
-            Claim {
+            Caller {
                 identity,
                 since: None,
             },
@@ -71,7 +71,7 @@ impl Asked {
 
 impl Clients {
     /// Returns the credentials of calls that the simulator itself sends.
-    pub fn own_credentials(&self) -> Credentials {
+    pub fn direct_credentials(&self) -> Credentials {
         match self.has_users {
             true => Credentials::MEMBER,
             false => Credentials::default(),
@@ -88,21 +88,21 @@ impl Clients {
     ) -> Identity {
         let committed = hosts.observer().log.last_key_value();
         let committed = committed.map_or(LogIndex::ZERO, |(index, _)| *index);
-        let applied = self.terms.applied(at);
+        let applied = self.reports.applied(at);
         let is_local = match request {
             Request::Range(range) => range.serializable,
             // A transaction is served locally if all its reads are serializable.
             Request::Txn(_) => true,
             _ => false,
         };
-        let Some(claim) = self.identities.0.get_mut(&call) else {
+        let Some(caller) = self.identities.0.get_mut(&call) else {
             return Identity::Nobody;
         };
-        claim.since = Some(match is_local {
+        caller.since = Some(match is_local {
             true => applied.min(committed),
             false => committed,
         });
-        claim.identity.clone()
+        caller.identity.clone()
     }
 
     /// Queues a response, or a permission error, to be checked after the turn.
@@ -112,7 +112,7 @@ impl Clients {
         call: CallId,
         result: &Result<Response, ApiError>,
     ) {
-        let Some(Claim {
+        let Some(Caller {
             identity,
             since: Some(since),
         }) = self.identities.0.remove(&call)
@@ -129,7 +129,7 @@ impl Clients {
             Err(error) if is_authorization_error(*error) => true,
             Err(_) => return,
         };
-        self.identities.1.push(Answered {
+        self.identities.1.push(AuthDecision {
             at,
             identity,
             since,
@@ -145,8 +145,13 @@ impl Clients {
         }
     }
 
-    fn check_authorization(&mut self, env: &mut Environment, hosts: &Hosts, answered: Answered) {
-        let Answered {
+    fn check_authorization(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        answered: AuthDecision,
+    ) {
+        let AuthDecision {
             at,
             identity,
             since,

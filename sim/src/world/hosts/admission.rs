@@ -21,8 +21,8 @@ use super::Hosts;
 use crate::{device::store::Store, observe::Violation, world::env::Environment};
 
 const LIMITS: &str = "a call is refused only where a limit is reached";
-const ALIVE: &str = "what keeps leases alive has a limit of its own";
-const GIVEN_BACK: &str = "a call counts until it ends and no longer";
+const VITAL_CALLS_HAVE_OWN_LIMIT: &str = "what keeps leases alive has a limit of its own";
+const CALL_COUNT_IS_EXACT: &str = "a call counts until it ends and no longer";
 const CALLS_STAY_WITHIN_LIMITS: &str = "no more calls are in flight than the limits allow";
 
 /// Maximum size of an encoded command without its request, in bytes.
@@ -30,7 +30,7 @@ const ENVELOPE_BYTES: usize = 128;
 
 /// Admission class of a call, as documented for operators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum CallClass {
     /// Keep-alives, and calls to inspect or repair a member.
     Vital,
     Read,
@@ -42,16 +42,16 @@ enum Kind {
 
 /// Calls received in one run of a member.
 #[derive(Default, Debug)]
-pub struct Calls {
+pub struct CallTracker {
     /// Calls that were received and not answered.
-    open: BTreeMap<CallId, Kind>,
+    open: BTreeMap<CallId, CallClass>,
     /// Calls that arrived in the current turn, in order.
-    arrived: Vec<(CallId, Kind)>,
+    arrived: Vec<(CallId, CallClass)>,
     /// Load after the previous turn. `None` during the first one.
     before: Option<Crowd>,
 }
 
-impl Calls {
+impl CallTracker {
     /// Records the events of a turn.
     pub(super) fn on_turn(&mut self, events: &[Event]) {
         self.arrived.clear();
@@ -81,36 +81,36 @@ impl Hosts {
     pub fn check_overload_rejection(&mut self, env: &mut Environment, at: usize, call: CallId) {
         let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
-        if calls.open.get(&call) == Some(&Kind::Snapshot) {
+        if calls.open.get(&call) == Some(&CallClass::Snapshot) {
             return;
         }
-        let place = calls.arrived.iter().position(|(one, _)| *one == call);
-        let Some((place, before)) = place.zip(calls.before) else {
+        let position = calls.arrived.iter().position(|(one, _)| *one == call);
+        let Some((position, before)) = position.zip(calls.before) else {
             let kind = calls.open.get(&call).copied();
             // The call was admitted in an earlier turn, unless it was waiting for authorization to
             // reject it. In that case admission checks the limits only now, for at most as many
             // calls as were waiting.
             match &mut self.members[at].calls.before {
                 Some(before) if before.refused > 0 => before.refused -= 1,
-                Some(_) => check_late(env, at, call, kind),
+                Some(_) => report_late_rejection(env, at, call, kind),
                 None => {}
             }
             return;
         };
-        let in_flight = before.calls + place;
-        let earlier = calls.arrived[..place].iter();
+        let in_flight = before.calls + position;
+        let earlier = calls.arrived[..position].iter();
         let bytes = earlier.map(|(_, kind)| kind.bytes()).sum::<usize>();
-        let kind = calls.arrived[place].1;
+        let kind = calls.arrived[position].1;
         let (full, counter) = match kind {
-            Kind::Vital => (
+            CallClass::Vital => (
                 in_flight >= limits.calls_max + limits.vital_max,
                 "overload: a vital call was refused",
             ),
-            Kind::Read | Kind::Snapshot => (
+            CallClass::Read | CallClass::Snapshot => (
                 in_flight >= limits.calls_max,
                 "overload: a read was refused",
             ),
-            Kind::Write(_) => (
+            CallClass::Write(_) => (
                 in_flight >= limits.calls_max
                     || before.proposal_bytes + bytes >= limits.proposal_bytes_max
                     || before.apply_gap > limits.apply_gap_max
@@ -121,11 +121,15 @@ impl Hosts {
         env.counters.hit(counter);
         if !full {
             let message = format!(
-                "m{at} refused call {} ({kind:?}) behind {place} others with {before:?} in flight \
+                "m{at} refused call {} ({kind:?}) behind {position} others with {before:?} in flight \
                  and {limits:?}",
                 call.get()
             );
-            let guarantee = if kind == Kind::Vital { ALIVE } else { LIMITS };
+            let guarantee = if kind == CallClass::Vital {
+                VITAL_CALLS_HAVE_OWN_LIMIT
+            } else {
+                LIMITS
+            };
             env.fail(Violation::new(guarantee, message));
         }
     }
@@ -134,9 +138,9 @@ impl Hosts {
     pub fn arrived_at_read_limit(&self, env: &Environment, at: usize, call: CallId) -> bool {
         let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
-        let place = calls.arrived.iter().position(|(one, _)| *one == call);
-        let found = place.zip(calls.before);
-        found.is_some_and(|(place, before)| before.calls + place >= limits.calls_max)
+        let position = calls.arrived.iter().position(|(one, _)| *one == call);
+        let found = position.zip(calls.before);
+        found.is_some_and(|(position, before)| before.calls + position >= limits.calls_max)
     }
 
     /// Compares the member's own count of calls with the actual one after a turn.
@@ -146,12 +150,12 @@ impl Hosts {
         let calls = &mut self.members[at].calls;
         let open = calls.open.len();
         let others = calls.open.values();
-        let others = others.filter(|kind| matches!(kind, Kind::Read | Kind::Write(_)));
+        let others = others.filter(|kind| matches!(kind, CallClass::Read | CallClass::Write(_)));
         let others = others.count();
         calls.before = Some(crowd);
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
-            env.fail(Violation::new(GIVEN_BACK, message));
+            env.fail(Violation::new(CALL_COUNT_IS_EXACT, message));
         }
         if others > limits.calls_max + crowd.refused {
             let message = format!("m{at} has taken {others} calls with {limits:?}");
@@ -161,9 +165,9 @@ impl Hosts {
 
     /// Returns true if no call, proposal or unapplied entry is pending, as must be the case without
     /// clients.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         let members = self.members.iter().enumerate();
-        let mut members = members.filter(|(at, member)| member.up && self.belongs(*at));
+        let mut members = members.filter(|(at, member)| member.up && self.is_active(*at));
         members.all(|(_, member)| {
             let crowd = member.calls.before.unwrap_or_default();
             crowd.calls == 0 && crowd.proposal_bytes == 0 && crowd.apply_gap == 0
@@ -171,20 +175,20 @@ impl Hosts {
     }
 
     /// Returns the load that each member reported after its last turn.
-    pub fn crowds(&self) -> impl Iterator<Item = (usize, Crowd)> {
+    pub fn loads(&self) -> impl Iterator<Item = (usize, Crowd)> {
         let members = self.members.iter().enumerate();
         members.filter_map(|(at, member)| Some((at, member.calls.before?)))
     }
 
     /// Counts the calls that arrive at an overloaded member.
-    pub(super) fn count_crowd(&self, env: &mut Environment, at: usize) {
+    pub(super) fn count_overload(&self, env: &mut Environment, at: usize) {
         let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
         let Some(before) = calls.before else { return };
         let crowded = before.calls >= limits.calls_max;
         let arrived = calls.arrived.iter().enumerate();
-        let vital = arrived.filter(|(place, (_, kind))| {
-            *kind == Kind::Vital && before.calls + place >= limits.calls_max
+        let vital = arrived.filter(|(position, (_, kind))| {
+            *kind == CallClass::Vital && before.calls + position >= limits.calls_max
         });
         let vital = vital.count() as u64;
         env.counters
@@ -194,16 +198,16 @@ impl Hosts {
     }
 }
 
-fn check_late(env: &mut Environment, at: usize, call: CallId, kind: Option<Kind>) {
+fn report_late_rejection(env: &mut Environment, at: usize, call: CallId, kind: Option<CallClass>) {
     let guarantee = match kind {
-        Some(Kind::Vital) => ALIVE,
-        Some(Kind::Read | Kind::Snapshot | Kind::Write(_)) | None => LIMITS,
+        Some(CallClass::Vital) => VITAL_CALLS_HAVE_OWN_LIMIT,
+        Some(CallClass::Read | CallClass::Snapshot | CallClass::Write(_)) | None => LIMITS,
     };
     let message = format!("m{at} first took call {} and then refused it", call.get());
     env.fail(Violation::new(guarantee, message));
 }
 
-impl Kind {
+impl CallClass {
     fn bytes(self) -> usize {
         match self {
             Self::Vital | Self::Read | Self::Snapshot => 0,
@@ -212,8 +216,8 @@ impl Kind {
     }
 }
 
-fn kind(request: &Request) -> Kind {
-    let write = |bytes: usize| Kind::Write(bytes + ENVELOPE_BYTES);
+fn kind(request: &Request) -> CallClass {
+    let write = |bytes: usize| CallClass::Write(bytes + ENVELOPE_BYTES);
     match request {
         Request::LeaseKeepAlive(_)
         | Request::LeaseTimeToLive(_)
@@ -228,8 +232,8 @@ fn kind(request: &Request) -> Kind {
         | Request::MoveLeader(_)
         | Request::Downgrade(_)
         | Request::SnapshotClose { .. }
-        | Request::Invalid(..) => Kind::Vital,
-        Request::Alarm(alarm) if alarm.action() == AlarmAction::Get => Kind::Vital,
+        | Request::Invalid(..) => CallClass::Vital,
+        Request::Alarm(alarm) if alarm.action() == AlarmAction::Get => CallClass::Vital,
         Request::Alarm(alarm) => write(alarm.encoded_len()),
         Request::Range(_)
         | Request::RangeChunk(_)
@@ -238,8 +242,8 @@ fn kind(request: &Request) -> Kind {
         | Request::HashKv(_)
         | Request::Revision(_)
         | Request::Prefixes(_)
-        | Request::SnapshotRead { .. } => Kind::Read,
-        Request::Defragment(_) | Request::SnapshotOpen => Kind::Snapshot,
+        | Request::SnapshotRead { .. } => CallClass::Read,
+        Request::Defragment(_) | Request::SnapshotOpen => CallClass::Snapshot,
         Request::Put(put) => write(put.encoded_len()),
         Request::DeleteRange(delete) => write(delete.encoded_len()),
         // A read-only transaction is rejected for the same reasons as a read, which are a subset of
@@ -249,6 +253,6 @@ fn kind(request: &Request) -> Kind {
         Request::LeaseGrant(grant) => write(grant.encoded_len()),
         Request::LeaseRevoke(revoke) => write(revoke.encoded_len()),
         Request::Auth(auth) if auth.changes() => write(0),
-        Request::Auth(_) => Kind::Read,
+        Request::Auth(_) => CallClass::Read,
     }
 }

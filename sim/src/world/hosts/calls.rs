@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use fated_core::kernel::{ApiError, CallId, Credentials, Event, Request, Response};
 
 use super::Hosts;
-use crate::world::{env::Environment, event::Item};
+use crate::world::{env::Environment, event::WorldEvent};
 
 /// First ID of calls that are not part of the history.
-const OWN_CALLS: u64 = 1 << 40;
+const FIRST_DIRECT_CALL: u64 = 1 << 40;
 
 /// IDs, credentials and responses of direct calls.
 pub(super) struct DirectCalls {
@@ -32,7 +32,7 @@ impl DirectCalls {
 impl Hosts {
     /// Stores the response to a direct call. Ignores responses to abandoned client calls.
     pub fn store_response(&mut self, call: CallId, result: Result<Response, ApiError>) {
-        if call.get() >= OWN_CALLS {
+        if call.get() >= FIRST_DIRECT_CALL {
             self.direct_calls.responses.insert(call, result);
         }
     }
@@ -53,14 +53,14 @@ impl Hosts {
     }
 
     /// Sends a call that is not part of the history.
-    pub fn own_call(&mut self, env: &mut Environment, at: usize, request: Request) -> CallId {
+    pub fn call(&mut self, env: &mut Environment, at: usize, request: Request) -> CallId {
         let (call, event) = self.make_call(request);
-        self.event_now(env, at, event);
+        self.deliver(env, at, event);
         call
     }
 
     /// Schedules such a call. It is dropped if the member restarts or the fault phase ends before.
-    pub fn own_call_at(
+    pub fn call_at(
         &mut self,
         env: &mut Environment,
         when: u64,
@@ -69,13 +69,13 @@ impl Hosts {
     ) -> CallId {
         let (call, event) = self.make_call(request);
         let boot = self.members[at].boot;
-        env.at(when, Item::OwnCall { at, boot, event });
+        env.schedule_at(when, WorldEvent::DirectCall { at, boot, event });
         call
     }
 
     fn make_call(&mut self, request: Request) -> (CallId, Event) {
         self.direct_calls.count += 1;
-        let call = CallId::new(OWN_CALLS + self.direct_calls.count);
+        let call = CallId::new(FIRST_DIRECT_CALL + self.direct_calls.count);
         let event = Event::Call {
             call,
             credentials: self.direct_calls.credentials.clone(),

@@ -23,7 +23,7 @@ impl Hosts {
             return;
         }
         env.counters.hit("clock: difference reported");
-        let jumps = |fault: &Fault| {
+        let clock_jumps = |fault: &Fault| {
             let kind = &fault.kind;
             matches!(
                 kind,
@@ -34,13 +34,13 @@ impl Hosts {
         let peer = fields.find(|(name, _)| *name == "remote-peer-id");
         let peer = peer.and_then(|(_, id)| u64::from_str_radix(id, 16).ok());
         let peer = (self.members.iter()).position(|member| Some(member.id.get()) == peer);
-        let Some(peer) = peer.filter(|_| !env.plan.faults.iter().any(jumps)) else {
+        let Some(peer) = peer.filter(|_| !env.plan.faults.iter().any(clock_jumps)) else {
             return;
         };
         let wall = |at: usize| self.members[at].clock.wall(env.now()).as_nanos();
-        let differ = wall(at).abs_diff(wall(peer));
-        if differ < CLOCK_DIFFERENCE_NANOS_MIN {
-            let message = format!("m{at} reports m{peer}, whose clock differs by {differ} ns");
+        let difference = wall(at).abs_diff(wall(peer));
+        if difference < CLOCK_DIFFERENCE_NANOS_MIN {
+            let message = format!("m{at} reports m{peer}, whose clock differs by {difference} ns");
             env.fail(Violation::new(
                 "only clocks that differ are reported",
                 message,

@@ -8,7 +8,7 @@ use fated_core::node::{
 
 use super::{
     Hosts,
-    member::{Standing, initial_id, url_of},
+    member::{SlotState, initial_id, peer_url},
 };
 use crate::{
     device::store::Store, observe::Violation, plan::MaintenancePlan, world::env::Environment,
@@ -25,30 +25,30 @@ const DEFRAGMENT: DefragmentRules = DefragmentRules {
 };
 
 /// Lifetime of auth tokens. Short enough that unused tokens expire within a run.
-const TOKENS_LIVE: Duration = Duration::from_secs(8);
+const TOKEN_TTL: Duration = Duration::from_secs(8);
 
 impl Hosts {
     /// Returns the configuration with which a member starts.
     pub fn node_config(&self, env: &Environment, at: usize) -> NodeConfig {
         let cluster = &env.plan.cluster;
         let changes = &env.plan.membership;
-        let joined = match &self.members[at].standing {
-            Standing::Joined(told) => Some(told.clone()),
-            Standing::Initial | Standing::Free | Standing::Awaited | Standing::Lost => None,
+        let joined = match &self.members[at].slot_state {
+            SlotState::Joined(peers) => Some(peers.clone()),
+            SlotState::Initial | SlotState::Free | SlotState::Reserved | SlotState::Lost => None,
         };
         // Every member uses its own names for the others. Only its own name is authoritative.
         let initial = |other| InitialMember {
             id: initial_id(other),
             name: format!("m{other} as m{at} calls it"),
-            peer_urls: vec![url_of(other, 0)],
+            peer_urls: vec![peer_url(other, 0)],
         };
         let mut config = NodeConfig {
-            cluster: self.cluster_of(at),
+            cluster: self.cluster_id(at),
             member: self.members[at].id,
             name: format!("m{at}"),
             client_urls: vec![format!("http://m{at}:2379")],
             joining: joined.is_some(),
-            promote_itself: self.members[at].joins,
+            promote_itself: self.members[at].self_promotes,
             force_new_cluster: self.members[at].forces_new_cluster,
             initial_members: joined.unwrap_or_else(|| (0..cluster.members).map(initial).collect()),
             // Without planned membership changes, only `presence` requests one, and it must be
@@ -75,8 +75,8 @@ impl Hosts {
             auto_compaction: auto_compaction(&cluster.maintenance),
             defragment: DEFRAGMENT,
             keeps_writers: cluster.writers >> at & 1 == 1,
-            lease_checkpoints: records_leases(env, at),
-            token_time_to_live: TOKENS_LIVE,
+            lease_checkpoints: has_lease_checkpoints(env, at),
+            token_time_to_live: TOKEN_TTL,
             ..NodeConfig::default()
         };
         env.plan.overload.settle(&mut config);
@@ -85,14 +85,14 @@ impl Hosts {
 }
 
 /// Returns true if the member is configured to checkpoint leases.
-fn records_leases(env: &Environment, at: usize) -> bool {
+fn has_lease_checkpoints(env: &Environment, at: usize) -> bool {
     env.plan.cluster.checkpoints >> at & 1 == 1
 }
 
 /// Checks that a member without lease checkpoints does not schedule one.
 pub fn check_checkpoints(env: &mut Environment, at: usize, node: &Node<Store>) {
     let planned = node.machine().lessor().next_checkpoint();
-    if let Some(due) = planned.filter(|_| !records_leases(env, at)) {
+    if let Some(due) = planned.filter(|_| !has_lease_checkpoints(env, at)) {
         let message = format!("m{at} plans a checkpoint for {due:?}");
         env.fail(Violation::new(
             "only members with LeaseCheckpoint record leases",

@@ -19,14 +19,14 @@ use fated_core::{
 use super::{Hosts, member::Member};
 use crate::{
     plan::faults::{DiskFault, Point},
-    world::{env::Environment, event::Item},
+    world::{env::Environment, event::WorldEvent},
 };
 
 /// State of one I/O queue of a member.
 #[derive(Default, Debug)]
 pub struct IoQueueState {
     queue: VecDeque<(Ticket, DiskOp)>,
-    work: Option<Work>,
+    work: Option<ActiveIo>,
     /// Error after which all further operations of the queue fail.
     failed: Option<DiskError>,
     /// End of the current stall. No operation completes before it.
@@ -37,44 +37,44 @@ pub struct IoQueueState {
 
 impl IoQueueState {
     /// Returns true if an operation waits for the end of a stall.
-    pub fn is_held(&self, now: u64) -> bool {
+    pub fn is_stalled(&self, now: u64) -> bool {
         self.stalled_until > now && (self.work.is_some() || !self.queue.is_empty())
     }
 }
 
 #[derive(Debug)]
-struct Work {
+struct ActiveIo {
     ticket: Ticket,
     op: DiskOp,
     step: u32,
     /// Result of a backend operation that was executed before its completion is reported.
-    early: Option<Outcome>,
+    early: Option<IoResult>,
     /// Segments that the current removal has not unlinked yet.
-    doomed: Vec<String>,
+    to_unlink: Vec<String>,
 }
 
-type Outcome = Result<DiskOutcome, DiskError>;
+type IoResult = Result<DiskOutcome, DiskError>;
 
-enum Progress {
+enum IoProgress {
     More,
-    Done(Outcome),
+    Done(IoResult),
 }
 
 /// I/O step that has taken effect and is not reported yet.
 pub struct IoStep {
-    work: Work,
-    progress: Progress,
+    work: ActiveIo,
+    progress: IoProgress,
 }
 
 impl IoStep {
     /// Returns the crash points after this step.
     pub fn crash_points(&self) -> Vec<Point> {
-        points_of(&self.work, &self.progress)
+        points_after(&self.work, &self.progress)
     }
 }
 
 /// Interval at which a stalled I/O queue checks for the end of the stall, in nanoseconds.
-const STALL_LOOK: u64 = 100_000_000;
+const STALL_POLL_NANOS: u64 = 100_000_000;
 
 /// I/O queues, in the order in which a crash interrupts them.
 pub const IO_QUEUES: [IoQueue; 4] = [
@@ -103,24 +103,24 @@ impl Hosts {
         };
         if let Some(error) = state.failed.clone() {
             let outcome = Err(error);
-            self.event_now(env, at, Event::DiskDone { ticket, outcome });
+            self.deliver(env, at, Event::DiskDone { ticket, outcome });
             return self.start_next(env, at, queue);
         }
         // A transaction becomes durable at some point between its start and its completion.
         let backend = matches!(queue, IoQueue::Backend | IoQueue::Snapshot);
         let early = backend && member.entropy.one_in(2);
-        let fails = failures_of(&op);
+        let fails = applicable_faults(&op);
         let fails = member
-            .failing
-            .is_some_and(|failing| fails.contains(&failing));
-        let early = (early && !fails).then(|| member.vault().execute(&op));
+            .next_disk_fault
+            .is_some_and(|next_disk_fault| fails.contains(&next_disk_fault));
+        let early = (early && !fails).then(|| member.executor().execute(&op));
         let state = member.io_queues.entry(queue).or_default();
-        state.work = Some(Work {
+        state.work = Some(ActiveIo {
             ticket,
             op,
             step: 0,
             early,
-            doomed: Vec::new(),
+            to_unlink: Vec::new(),
         });
         self.schedule_io_step(env, at, queue);
     }
@@ -133,13 +133,13 @@ impl Hosts {
         let base = if quick { plan.write_us } else { plan.sync_us };
         let factor = 1 << member.entropy.below(4);
         let nanos = base * 1000 * factor + member.entropy.below(1000);
-        let when = env.now() + nanos * member.slow_times;
+        let when = env.now() + nanos * member.disk_slowdown;
         state.busy_until = when;
         let boot = member.boot;
-        if member.slow_times > 1 {
+        if member.disk_slowdown > 1 {
             env.counters.hit("disk: operation slowed down");
         }
-        env.at(when, Item::Io { at, boot, queue });
+        env.schedule_at(when, WorldEvent::Io { at, boot, queue });
     }
 
     /// Reschedules the next step of a stalled I/O queue. Returns false if it is not stalled.
@@ -151,8 +151,8 @@ impl Hosts {
         }
         env.counters.hit("disk: operation held by a stall");
         // Check early, because the end of the fault phase also ends stalls.
-        let again = stalled_until.min(env.now() + STALL_LOOK);
-        env.at(again, Item::Io { at, boot, queue });
+        let again = stalled_until.min(env.now() + STALL_POLL_NANOS);
+        env.schedule_at(again, WorldEvent::Io { at, boot, queue });
         true
     }
 
@@ -168,7 +168,7 @@ impl Hosts {
         let work = state.and_then(|state| state.work.take());
         let mut work = work.expect("a queue at work");
         let progress = self.execute_io_step(env, at, &mut work);
-        if self.members[at].misplaced && matches!(progress, Progress::More) {
+        if self.members[at].io_misdirected && matches!(progress, IoProgress::More) {
             env.counters.hit("disk: misdirected write");
             env.note(&format!("member {at} writes its log at another place"));
         }
@@ -188,7 +188,7 @@ impl Hosts {
     ) {
         let IoStep { mut work, progress } = step;
         match progress {
-            Progress::More => {
+            IoProgress::More => {
                 work.step += 1;
                 let state = self.members[at]
                     .io_queues
@@ -197,7 +197,7 @@ impl Hosts {
                 state.work = Some(work);
                 self.schedule_io_step(env, at, queue);
             }
-            Progress::Done(outcome) => {
+            IoProgress::Done(outcome) => {
                 let ticket = work.ticket;
                 match &outcome {
                     Ok(DiskOutcome::Defragmentation) => {
@@ -206,7 +206,7 @@ impl Hosts {
                     ended if matches!(work.op, DiskOp::Defragment { .. }) => {
                         env.counters.hit("defragmentation: ended");
                         if let Ok(DiskOutcome::Backend(size)) = ended {
-                            self.members[at].rewritten = Some((env.now(), *size));
+                            self.members[at].last_defragmentation = Some((env.now(), *size));
                         }
                     }
                     Ok(_) | Err(_) => {}
@@ -219,13 +219,18 @@ impl Hosts {
                     let state = self.members[at].io_queues.get_mut(&queue);
                     state.expect("a queue at work").failed = Some(error.clone());
                 }
-                self.event_now(env, at, Event::DiskDone { ticket, outcome });
+                self.deliver(env, at, Event::DiskDone { ticket, outcome });
                 self.start_next(env, at, queue);
             }
         }
     }
 
-    fn execute_io_step(&mut self, env: &mut Environment, at: usize, work: &mut Work) -> Progress {
+    fn execute_io_step(
+        &mut self,
+        env: &mut Environment,
+        at: usize,
+        work: &mut ActiveIo,
+    ) -> IoProgress {
         let reverts = env.plan.disks.failed_sync_reverts;
         let member = &mut self.members[at];
         let outcome = match &work.op {
@@ -238,31 +243,31 @@ impl Hosts {
                 let name = segment_name(*segment);
                 if work.step == 0 {
                     match member.write_log(*segment, *offset, bytes) {
-                        Ok(()) if *sync => return Progress::More,
+                        Ok(()) if *sync => return IoProgress::More,
                         written => written,
                     }
                 } else if member.take_failure(DiskFault::Sync) {
                     member.disk.fail_sync(&name, reverts, &mut member.entropy);
                     Err(failed(&name))
                 } else {
-                    member.must_refuse |= std::mem::take(&mut member.misplaced);
+                    member.must_reject_log |= std::mem::take(&mut member.io_misdirected);
                     member.disk.sync(&name)
                 }
             }
             DiskOp::WalPrepare { segment, bytes } => {
                 match member.prepare_step(*segment, *bytes, work.step) {
                     Ok(true) => Ok(()),
-                    Ok(false) => return Progress::More,
+                    Ok(false) => return IoProgress::More,
                     Err(error) => Err(error),
                 }
             }
             DiskOp::WalRemove { before } => match member.remove_step(*before, work) {
                 Ok(true) => Ok(()),
-                Ok(false) => return Progress::More,
+                Ok(false) => return IoProgress::More,
                 Err(error) => Err(error),
             },
             op => {
-                let fails = failures_of(op).iter();
+                let fails = applicable_faults(op).iter();
                 let fails = fails.copied().find(|on| member.take_failure(*on));
                 if let Some(on) = fails {
                     env.counters.hit(on.counter());
@@ -271,11 +276,11 @@ impl Hosts {
                         DiskFault::CommitFull | DiskFault::StageFull => DiskErrorKind::Full,
                         _ => DiskErrorKind::Io,
                     };
-                    return Progress::Done(Err(DiskError::new(kind, "the backend")));
+                    return IoProgress::Done(Err(DiskError::new(kind, "the backend")));
                 }
                 let early = work.early.take();
-                let outcome = early.unwrap_or_else(|| member.vault().execute(op));
-                return Progress::Done(outcome);
+                let outcome = early.unwrap_or_else(|| member.executor().execute(op));
+                return IoProgress::Done(outcome);
             }
         };
         if let Err(error) = &outcome {
@@ -287,7 +292,7 @@ impl Hosts {
             });
             self.members[at].expects_halt = true;
         }
-        Progress::Done(outcome.map(|()| DiskOutcome::Done))
+        IoProgress::Done(outcome.map(|()| DiskOutcome::Done))
     }
 
     /// Drops the I/O queues of a stopped member. The current step of each queue takes effect or
@@ -338,17 +343,17 @@ impl Hosts {
             std::cmp::Ordering::Equal => usize::try_from(end).expect("segments are small"),
             std::cmp::Ordering::Greater => 0,
         };
-        if member.misreads
-            && let Some((wrong, right)) =
+        if member.misdirect_next_read
+            && let Some((wrong, expected)) =
                 crate::device::disk::misread(&mut content, known, &mut member.entropy)
         {
-            member.misreads = false;
-            member.rotten = true;
+            member.misdirect_next_read = false;
+            member.disk_damaged = true;
             // Recovery writes the last segments back to the disk before it verifies them.
-            member.misplaced = true;
+            member.io_misdirected = true;
             env.counters.hit("disk: misdirected read");
             env.note(&format!(
-                "member {at} reads sector {wrong} of {name} where {right} was asked for"
+                "member {at} reads sector {wrong} of {name} where {expected} was asked for"
             ));
         }
         Ok(content)
@@ -367,15 +372,15 @@ impl Member {
         if self.take_failure(DiskFault::Write) {
             return Err(failed(&name));
         }
-        if self.miswrites {
+        if self.misdirect_next_write {
             let Self { disk, entropy, .. } = self;
             if disk
                 .write_to_wrong_sector(&name, offset, bytes, entropy)
                 .is_some()
             {
-                self.miswrites = false;
-                self.misplaced = true;
-                self.rotten = true;
+                self.misdirect_next_write = false;
+                self.io_misdirected = true;
+                self.disk_damaged = true;
                 // Crash before the write is reported, so that no acknowledged data is lost.
                 self.crash_at = Some((Point::LogSynced, false));
                 return Ok(());
@@ -419,13 +424,13 @@ impl Member {
     }
 
     /// Executes one step of removing old segments. Returns true after the last one.
-    fn remove_step(&mut self, before: SegmentId, work: &mut Work) -> Result<bool, DiskError> {
+    fn remove_step(&mut self, before: SegmentId, work: &mut ActiveIo) -> Result<bool, DiskError> {
         if work.step == 0 {
             let names = self.disk.names().into_iter();
             let old = |name: &String| parse_segment_name(name).is_some_and(|id| id < before);
-            work.doomed = names.filter(old).rev().collect();
+            work.to_unlink = names.filter(old).rev().collect();
         }
-        match work.doomed.pop() {
+        match work.to_unlink.pop() {
             Some(name) => {
                 self.disk.unlink(&name)?;
                 Ok(false)
@@ -439,12 +444,14 @@ impl Member {
 
     /// Returns true if the next operation of this kind must fail, and clears that fault.
     pub fn take_failure(&mut self, on: DiskFault) -> bool {
-        self.failing.take_if(|failing| *failing == on).is_some()
+        self.next_disk_fault
+            .take_if(|next_disk_fault| *next_disk_fault == on)
+            .is_some()
     }
 }
 
 /// Returns the injected faults that may affect a backend operation.
-fn failures_of(op: &DiskOp) -> &'static [DiskFault] {
+fn applicable_faults(op: &DiskOp) -> &'static [DiskFault] {
     match op {
         DiskOp::Commit { .. } => &[DiskFault::Commit, DiskFault::CommitFull],
         DiskOp::StageWrite { .. } => &[DiskFault::Stage, DiskFault::StageFull],
@@ -453,7 +460,7 @@ fn failures_of(op: &DiskOp) -> &'static [DiskFault] {
 }
 
 /// Returns the crash point before an operation that has not taken effect yet.
-fn point_before(work: &Work) -> Option<Point> {
+fn point_before(work: &ActiveIo) -> Option<Point> {
     if work.early.is_some() || work.step > 0 {
         return None;
     }
@@ -466,11 +473,11 @@ fn point_before(work: &Work) -> Option<Point> {
 }
 
 /// Returns the crash points after a successful step.
-fn points_of(work: &Work, progress: &Progress) -> Vec<Point> {
-    if matches!(progress, Progress::Done(Err(_))) {
+fn points_after(work: &ActiveIo, progress: &IoProgress) -> Vec<Point> {
+    if matches!(progress, IoProgress::Done(Err(_))) {
         return Vec::new();
     }
-    let mut points: Vec<Point> = point_of(work, progress).into_iter().collect();
+    let mut points: Vec<Point> = step_point(work, progress).into_iter().collect();
     if let DiskOp::Commit { batch } = &work.op {
         let writes = |bucket| batch.writes.get(&bucket).into_iter().flatten();
         let marks = |name: &[u8]| writes(Bucket::Meta).any(|(key, _)| key[..] == *name);
@@ -482,7 +489,7 @@ fn points_of(work: &Work, progress: &Progress) -> Vec<Point> {
     points
 }
 
-fn point_of(work: &Work, progress: &Progress) -> Option<Point> {
+fn step_point(work: &ActiveIo, progress: &IoProgress) -> Option<Point> {
     Some(match &work.op {
         DiskOp::WalWrite { .. } if work.step == 0 => Point::LogWritten,
         DiskOp::WalWrite { .. } => Point::LogSynced,
@@ -494,8 +501,8 @@ fn point_of(work: &Work, progress: &Progress) -> Option<Point> {
             _ => Point::SegmentDurable,
         },
         DiskOp::WalRemove { .. } => match progress {
-            Progress::More => Point::SegmentUnlinked,
-            Progress::Done(_) => Point::SegmentsRemoved,
+            IoProgress::More => Point::SegmentUnlinked,
+            IoProgress::Done(_) => Point::SegmentsRemoved,
         },
         DiskOp::Commit { .. } => Point::Committed,
         DiskOp::SnapshotOpen { .. } => Point::SnapshotPinned,
@@ -506,8 +513,8 @@ fn point_of(work: &Work, progress: &Progress) -> Option<Point> {
         DiskOp::StageInstall { .. } => Point::StageInstalled,
         DiskOp::StageDrop { .. } => Point::StageDropped,
         DiskOp::Defragment { .. } => match progress {
-            Progress::Done(Ok(DiskOutcome::Defragmentation)) => Point::RewritePart,
-            Progress::Done(_) | Progress::More => Point::Rewritten,
+            IoProgress::Done(Ok(DiskOutcome::Defragmentation)) => Point::RewritePart,
+            IoProgress::Done(_) | IoProgress::More => Point::Rewritten,
         },
         DiskOp::SnapshotClose { .. } | DiskOp::RemoveReplaced => return None,
     })

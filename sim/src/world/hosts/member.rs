@@ -12,7 +12,7 @@ use fated_core::{
     node::InitialMember,
 };
 
-use super::{admission::Calls, io_queues::IoQueueState};
+use super::{admission::CallTracker, io_queues::IoQueueState};
 use crate::{
     device::{
         clock::Clock,
@@ -28,11 +28,11 @@ use crate::{
 
 /// Use of a slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum SlotState {
     /// Unused slot.
     Free,
     /// Reserved for a member that the cluster has not added yet.
-    Awaited,
+    Reserved,
     /// Slot of an initial member.
     Initial,
     /// Slot of an added member, with the member list it was started with.
@@ -41,18 +41,18 @@ pub enum Standing {
     Lost,
 }
 
-impl Standing {
+impl SlotState {
     /// Returns true if a process may run in this slot.
-    pub fn runs(&self) -> bool {
+    pub fn may_run(&self) -> bool {
         match self {
             Self::Initial | Self::Joined(_) => true,
-            Self::Free | Self::Awaited | Self::Lost => false,
+            Self::Free | Self::Reserved | Self::Lost => false,
         }
     }
 }
 
 /// Returns the peer URL of a slot. The slot number comes first, so that a dial can be routed by it.
-pub fn url_of(slot: usize, serial: u64) -> String {
+pub fn peer_url(slot: usize, serial: u64) -> String {
     match serial {
         0 => format!("http://m{slot}:2380"),
         serial => format!("http://m{slot}.{serial}:2380"),
@@ -63,13 +63,13 @@ pub fn url_of(slot: usize, serial: u64) -> String {
 pub struct Member {
     pub id: MemberId,
     /// Role of the slot in the cluster.
-    pub standing: Standing,
+    pub slot_state: SlotState,
     /// Peer URL of the machine.
     pub url: String,
     /// Members in its applied configuration, with their peer URLs.
-    pub knows: Vec<(MemberId, Vec<String>)>,
+    pub known_peers: Vec<(MemberId, Vec<String>)>,
     /// Whether it was started with `--join` and requests its own promotion.
-    pub joins: bool,
+    pub self_promotes: bool,
     /// Whether it is started to force a new cluster.
     pub forces_new_cluster: bool,
     /// Cluster ID after a restore from a backup.
@@ -83,26 +83,26 @@ pub struct Member {
     /// Number of times the member was started.
     pub boot: u64,
     /// Whether the operator has stopped restarting it.
-    pub given_up: bool,
+    pub retired: bool,
     /// Number of active faults that keep it from starting.
-    pub forbidden: u32,
+    pub start_blocks: u32,
     /// Number of active faults that pause it.
     pub paused: u32,
-    /// Start of the current pause. `withheld` is set if the member was due to run during it.
+    /// Start of the current pause. `missed_turn` is set if the member was due to run during it.
     pub paused_at: u64,
-    pub withheld: bool,
+    pub missed_turn: bool,
     /// Whether its disk was damaged irreparably, so that the member may refuse to start.
-    pub rotten: bool,
+    pub disk_damaged: bool,
     /// Whether it must detect damage at its next start and refuse to run.
-    pub must_refuse: bool,
+    pub must_reject_log: bool,
     /// Whether either its log or its store was lost while the other is intact.
-    pub halved: bool,
+    pub partial_data_loss: bool,
     /// Whether the next boot reads one log sector from the wrong location.
-    pub misreads: bool,
+    pub misdirect_next_read: bool,
     /// Whether the next log write goes to the wrong location.
-    pub miswrites: bool,
+    pub misdirect_next_write: bool,
     /// Whether the current operation wrote to, or read from, the wrong location.
-    pub misplaced: bool,
+    pub io_misdirected: bool,
     /// Segment and start offset of its last two log writes.
     pub log_writes: [(SegmentId, u64); 2],
     /// Whether the member is receiving a snapshot. `sends_snapshot` is set while it sends one.
@@ -115,13 +115,13 @@ pub struct Member {
     pub clock: Clock,
     pub disk: Disk,
     pub store: Store,
-    pub vault: Option<Executor<Store>>,
+    pub executor: Option<Executor<Store>>,
     pub io_queues: BTreeMap<IoQueue, IoQueueState>,
     /// Kind of disk operation that fails next.
-    pub failing: Option<DiskFault>,
+    pub next_disk_fault: Option<DiskFault>,
     /// Point at which the member crashes, and whether by a power cut.
     pub crash_at: Option<(Point, bool)>,
-    pub slow_times: u64,
+    pub disk_slowdown: u64,
     pub entropy: Entropy,
     pub view: View,
     pub is_leader: bool,
@@ -131,9 +131,9 @@ pub struct Member {
     /// Whether the NOSPACE alarm is set in its state, and the size of its live data in bytes.
     pub space: (bool, u64),
     /// Calls that it has not replied to.
-    pub calls: Calls,
+    pub calls: CallTracker,
     /// Time of the last defragmentation, and the size of the store then.
-    pub rewritten: Option<(u64, BackendSize)>,
+    pub last_defragmentation: Option<(u64, BackendSize)>,
     pub(super) inbox: VecDeque<Event>,
     pub(super) busy_until: u64,
     /// Deadline of its next timer, by its own clock.
@@ -156,8 +156,8 @@ impl Member {
     }
 
     /// Returns the backend executor of the running member.
-    pub fn vault(&self) -> &Executor<Store> {
-        self.vault
+    pub fn executor(&self) -> &Executor<Store> {
+        self.executor
             .as_ref()
             .expect("a queue works while its member runs")
     }
@@ -166,17 +166,17 @@ impl Member {
     pub fn wipe(&mut self) {
         self.disk = Disk::default();
         self.store = self.store.after_loss();
-        self.knows.clear();
-        self.joins = false;
-        self.failing = None;
+        self.known_peers.clear();
+        self.self_promotes = false;
+        self.next_disk_fault = None;
         self.crash_at = None;
-        self.rotten = false;
-        self.given_up = false;
-        self.must_refuse = false;
-        self.halved = false;
-        self.misreads = false;
-        self.miswrites = false;
-        self.misplaced = false;
+        self.disk_damaged = false;
+        self.retired = false;
+        self.must_reject_log = false;
+        self.partial_data_loss = false;
+        self.misdirect_next_read = false;
+        self.misdirect_next_write = false;
+        self.io_misdirected = false;
         self.log_writes = Default::default();
         self.expects_halt = false;
         self.terminating = false;
@@ -192,7 +192,7 @@ pub fn disk_image(member: &Member) -> DiskImage<'_> {
         segments: member.disk.worst_case(),
         backend: live.expect("a snapshot does not fail"),
         sealed: sealed.map(|(_, id)| id),
-        gone: member.rotten || member.standing == Standing::Lost,
+        gone: member.disk_damaged || member.slot_state == SlotState::Lost,
     }
 }
 
@@ -209,51 +209,51 @@ pub(super) fn new_member(plan: &Plan, at: usize, root: &Entropy, home: Option<&H
             true => initial_id(at),
             false => MemberId::ZERO,
         },
-        standing: match initial {
-            true => Standing::Initial,
-            false => Standing::Free,
+        slot_state: match initial {
+            true => SlotState::Initial,
+            false => SlotState::Free,
         },
-        url: url_of(at, 0),
-        knows: Vec::new(),
-        joins: false,
+        url: peer_url(at, 0),
+        known_peers: Vec::new(),
+        self_promotes: false,
         forces_new_cluster: false,
         restored: None,
         up: false,
         serving: false,
         powered: true,
         boot: 0,
-        given_up: false,
-        forbidden: 0,
+        retired: false,
+        start_blocks: 0,
         paused: 0,
         paused_at: 0,
-        withheld: false,
-        rotten: false,
-        must_refuse: false,
-        halved: false,
+        missed_turn: false,
+        disk_damaged: false,
+        must_reject_log: false,
+        partial_data_loss: false,
         receives_snapshot: false,
         sends_snapshot: false,
-        misreads: false,
-        miswrites: false,
-        misplaced: false,
+        misdirect_next_read: false,
+        misdirect_next_write: false,
+        io_misdirected: false,
         log_writes: [(SegmentId::ZERO, 0); 2],
         expects_halt: false,
         terminating: false,
         clock: Clock::new(clock.rate_ppm, clock.offset_ms * 1_000_000),
         disk: Disk::default(),
         store: Store::new(home, at),
-        vault: None,
+        executor: None,
         io_queues: BTreeMap::new(),
-        failing: None,
+        next_disk_fault: None,
         crash_at: None,
-        slow_times: 1,
+        disk_slowdown: 1,
         entropy: root.fork(&format!("member {at}")),
         view: View::default(),
         is_leader: false,
         state_hash: 0,
         leases: 0,
         space: (false, 0),
-        calls: Calls::default(),
-        rewritten: None,
+        calls: CallTracker::default(),
+        last_defragmentation: None,
         inbox: VecDeque::new(),
         busy_until: 0,
         until: None,

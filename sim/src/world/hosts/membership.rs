@@ -1,10 +1,10 @@
 //! Relates the slots to the newest member list that the observer has recorded.
 
-use fated_core::{kernel::MemberId, membership::Member as Listed};
+use fated_core::{kernel::MemberId, membership::Member as ClusterMember};
 
 use super::{
     Hosts,
-    member::{Standing, disk_image},
+    member::{SlotState, disk_image},
 };
 
 impl Hosts {
@@ -28,38 +28,38 @@ impl Hosts {
     }
 
     /// Returns the entry of a slot's member in the newest member list.
-    pub fn listed(&self, at: usize) -> Option<&Listed> {
+    pub fn list_entry(&self, at: usize) -> Option<&ClusterMember> {
         self.observer.roster.cluster().get(self.members[at].id)
     }
 
     /// Returns true if the slot's member is part of the cluster, may run and has an intact disk.
-    pub fn belongs(&self, at: usize) -> bool {
+    pub fn is_active(&self, at: usize) -> bool {
         let member = &self.members[at];
         let founding = self.observer.roster.version() == 0;
-        let is_listed = founding || self.listed(at).is_some();
-        is_listed && member.standing.runs() && !member.rotten
+        let is_listed = founding || self.list_entry(at).is_some();
+        is_listed && member.slot_state.may_run() && !member.disk_damaged
     }
 
     /// Returns true if the member also is a voter.
-    pub fn votes(&self, at: usize) -> bool {
-        self.belongs(at) && self.listed(at).is_none_or(|listed| !listed.learner)
+    pub fn is_voter(&self, at: usize) -> bool {
+        self.is_active(at) && self.list_entry(at).is_none_or(|listed| !listed.learner)
     }
 
     /// Returns the slots of all usable voters.
     pub fn voters(&self) -> Vec<usize> {
         (0..self.members.len())
-            .filter(|at| self.votes(*at))
+            .filter(|at| self.is_voter(*at))
             .collect()
     }
 
     /// Returns true if a member started with `--join` is not a voter yet.
     pub fn awaits_promotion(&self, at: usize) -> bool {
-        let waits = self.members[at].standing == Standing::Awaited;
-        self.members[at].joins && (waits || (self.belongs(at) && !self.votes(at)))
+        let waits = self.members[at].slot_state == SlotState::Reserved;
+        self.members[at].self_promotes && (waits || (self.is_active(at) && !self.is_voter(at)))
     }
 
     /// Returns the number of voters in the member list, healthy or not.
-    pub fn voters_counted(&self) -> usize {
+    pub fn voter_count(&self) -> usize {
         let members = self.observer.roster.cluster().members();
         members.filter(|member| !member.learner).count()
     }
@@ -68,7 +68,7 @@ impl Hosts {
     pub fn next_slot(&self, at: usize) -> usize {
         let count = self.members.len();
         let mut next = (at + 1) % count;
-        while next != at && !self.members[next].standing.runs() {
+        while next != at && !self.members[next].slot_state.may_run() {
             next = (next + 1) % count;
         }
         next
@@ -83,12 +83,12 @@ impl Hosts {
     /// Returns true if the slot's member was removed and its disk still exists.
     pub fn is_removed(&self, at: usize) -> bool {
         let member = &self.members[at];
-        member.standing.runs() && self.observer.roster.cluster().is_removed(member.id)
+        member.slot_state.may_run() && self.observer.roster.cluster().is_removed(member.id)
     }
 
     /// Returns true if a quorum has acknowledged the removal. Before that, the removed member may
     /// be the only one that has the entry.
-    pub fn is_known_removed(&self, at: usize) -> bool {
+    pub fn is_removal_acknowledged(&self, at: usize) -> bool {
         let mut acknowledged = self.observer.roster.cluster().acknowledged();
         acknowledged.any(|id| id == self.members[at].id)
     }
@@ -96,7 +96,7 @@ impl Hosts {
     /// Returns the members that have not completed a membership change: leaders that remain in a
     /// joint configuration, and removed members that still run although a running member could
     /// inform them.
-    pub fn lingering(&self) -> Vec<usize> {
+    pub fn slots_with_unfinished_change(&self) -> Vec<usize> {
         let cluster = self.observer.roster.cluster();
         // A joint configuration that is never left blocks its leader.
         if !cluster.conf_state().voters_outgoing.is_empty() {
@@ -104,17 +104,17 @@ impl Hosts {
         }
         let slots = 0..self.members.len();
         let removed = slots.filter(|at| self.is_removed(*at) && self.members[*at].up);
-        let knows = |at: &usize| {
-            let mut known = self.members[*at].knows.iter();
+        let known_peers = |at: &usize| {
+            let mut known = self.members[*at].known_peers.iter();
             known.any(|(id, urls)| {
                 cluster
                     .get(*id)
                     .is_some_and(|listed| listed.peer_urls == *urls)
                     && (0..self.members.len())
-                        .any(|other| self.members[other].id == *id && self.belongs(other))
+                        .any(|other| self.members[other].id == *id && self.is_active(other))
             })
         };
-        removed.filter(knows).collect()
+        removed.filter(known_peers).collect()
     }
 
     /// Returns the members that were promoted since the last call.
@@ -127,9 +127,9 @@ impl Hosts {
         self.observer.begin_anew(&disk_image(&self.members[at]));
         for other in (0..self.members.len()).filter(|other| *other != at) {
             let member = &mut self.members[other];
-            if member.standing.runs() {
+            if member.slot_state.may_run() {
                 member.wipe();
-                member.standing = Standing::Lost;
+                member.slot_state = SlotState::Lost;
             }
         }
     }

@@ -11,7 +11,7 @@ use fated_core::{
 };
 
 use super::{CLUSTER, Hosts};
-use crate::world::{env::Environment, event::Item};
+use crate::world::{env::Environment, event::WorldEvent};
 
 impl Hosts {
     /// Replaces the data of a stopped member with a backup and starts it.
@@ -20,7 +20,7 @@ impl Hosts {
         member.wipe();
         let saved = import(&member.store, backup).expect("a whole store can be restored");
         member.restored = Some(restored_cluster_id(CLUSTER, &saved));
-        env.after(0, Item::Boot { at });
+        env.schedule_after(0, WorldEvent::Boot { at });
     }
 }
 

@@ -2,7 +2,7 @@
 
 use fated_core::{backend::ReadSnapshot, kernel::EntryId};
 
-use super::{Undo, forbid, kill_temporarily, resolve_target};
+use super::{Undo, block_start, kill_temporarily, resolve_target};
 use crate::{
     device::disk::Disk,
     plan::faults::{DiskFault, Fault, FaultKind, Part},
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-pub(super) fn strike_disk(
+pub(super) fn inject_disk_fault(
     env: &mut Environment,
     hosts: &mut Hosts,
     network: &mut Network,
@@ -28,8 +28,8 @@ pub(super) fn strike_disk(
     match kind {
         FaultKind::SlowDisk { target, times } => {
             let at = resolve_target(hosts, *target)?;
-            hosts[at].slow_times = *times;
-            Some(Undo::Quick(at))
+            hosts[at].disk_slowdown = *times;
+            Some(Undo::RestoreDiskSpeed(at))
         }
         FaultKind::StalledDisk { target } => {
             let at = resolve_target(hosts, *target)?;
@@ -42,14 +42,14 @@ pub(super) fn strike_disk(
         }
         FaultKind::DiskError { target, on } => {
             let at = resolve_target(hosts, *target)?;
-            hosts[at].failing = Some(*on);
+            hosts[at].next_disk_fault = Some(*on);
             (*on == DiskFault::Read).then(|| kill_temporarily(env, hosts, network, workload, at))
         }
         FaultKind::FullDisk { target } => {
             let at = resolve_target(hosts, *target)?;
             let disk = &mut hosts[at].disk;
             disk.capacity = Some(disk.used_bytes());
-            Some(Undo::Capacity(at))
+            Some(Undo::RestoreCapacity(at))
         }
         FaultKind::Miswrite { member }
         | FaultKind::Misread { member }
@@ -60,11 +60,11 @@ pub(super) fn strike_disk(
             None
         }
         FaultKind::Miswrite { member } => {
-            hosts[*member].miswrites = true;
+            hosts[*member].misdirect_next_write = true;
             None
         }
         FaultKind::Misread { member } => {
-            hosts[*member].misreads = true;
+            hosts[*member].misdirect_next_read = true;
             Some(kill_temporarily(env, hosts, network, workload, *member))
         }
         FaultKind::LostDisk { member, part } => {
@@ -75,11 +75,11 @@ pub(super) fn strike_disk(
             crash::kill(env, hosts, network, workload, at);
             let member = &mut hosts[at];
             if let Some((name, offset)) = member.disk.rot(&mut member.entropy) {
-                member.rotten = true;
+                member.disk_damaged = true;
                 env.counters.hit("fault: a bit of the log flipped");
                 env.note(&format!("a bit flips in {name} at {offset} of member {at}"));
             }
-            Some(forbid(hosts, vec![at]))
+            Some(block_start(hosts, vec![at]))
         }
         FaultKind::Kill { .. }
         | FaultKind::PowerCut { .. }
@@ -113,7 +113,7 @@ fn lose_disk(
 ) -> Undo {
     let undo = kill_temporarily(env, hosts, network, workload, at);
     let member = &mut hosts[at];
-    member.rotten = true;
+    member.disk_damaged = true;
     let applied = member.store.contents().consistent();
     let applied = applied.expect("a snapshot does not fail") != EntryId::ZERO;
     let logged = !member.disk.names().is_empty();
@@ -128,10 +128,10 @@ fn lose_disk(
         Part::Store => logged,
         Part::All => false,
     };
-    member.must_refuse = left;
-    member.halved = left;
+    member.must_reject_log = left;
+    member.partial_data_loss = left;
     if !left {
-        member.given_up = true;
+        member.retired = true;
     }
     env.counters.hit(match part {
         _ if !left => "fault: whole data directory lost",

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Maximum time for which a member may dial an outdated address, in nanoseconds.
-const OLD_NANOS: u64 = 2_000_000_000;
+const OUTDATED_DIAL_NANOS_MAX: u64 = 2_000_000_000;
 
 /// Outdated addresses that members dial, by dialling slot and peer: the run of the dialling member,
 /// the address, and the time of the first such dial.
@@ -37,7 +37,7 @@ impl OutdatedDials {
             self.0.remove(&(from, peer));
             return;
         };
-        let lives_at = listed.peer_urls.clone();
+        let current_urls = listed.peer_urls.clone();
         let now = env.now();
         let entry = self.0.entry((from, peer));
         let first = (boot, url.to_owned(), now);
@@ -45,9 +45,9 @@ impl OutdatedDials {
         if first.0 != boot || first.1 != url {
             *first = (boot, url.to_owned(), now);
         }
-        if now > first.2 + OLD_NANOS {
+        if now > first.2 + OUTDATED_DIAL_NANOS_MAX {
             let message = format!(
-                "{id:x?} looks for {peer:x?} at {url} since {}, and knows that it is at {lives_at:?}",
+                "{id:x?} looks for {peer:x?} at {url} since {}, and knows that it is at {current_urls:?}",
                 first.2
             );
             env.fail(Violation::new(

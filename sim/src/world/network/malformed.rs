@@ -8,35 +8,35 @@ use fated_core::{
     kernel::{ClusterId, Event, LinkId, MemberId, limits},
 };
 
-use super::{End, Network};
+use super::{LinkEnd, Network};
 use crate::{
     observe::Violation,
     plan::draw,
     world::{
         env::Environment,
-        event::{FrameInTransit, Item, Replay},
+        event::{FrameInTransit, Replay, WorldEvent},
         hosts::Hosts,
     },
 };
 
 impl Network {
     /// Sometimes damages a frame. Returns true if it did, in which case the link must break.
-    pub(super) fn harm(
+    pub(super) fn maybe_corrupt(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
-        flight: &FrameInTransit,
+        frame: &FrameInTransit,
     ) -> bool {
         let quality = &self.quality;
         let hostile = quality.hostile.clone();
         let corrupt_ppm = quality.corrupt_ppm;
         let entropy = &mut self.entropy;
         if draw::chance(hostile.replayed_ppm, entropy) {
-            self.replay_later(env, hosts, flight);
+            self.replay_later(env, hosts, frame);
         }
         let entropy = &mut self.entropy;
-        let mut bytes = wire::header(&flight.bytes).to_vec();
-        bytes.extend_from_slice(&flight.bytes);
+        let mut bytes = wire::header(&frame.bytes).to_vec();
+        bytes.extend_from_slice(&frame.bytes);
         let name = if draw::chance(corrupt_ppm, entropy) {
             let at = draw::index(bytes.len(), entropy);
             bytes[at] ^= 1 << entropy.below(8);
@@ -45,15 +45,15 @@ impl Network {
             bytes.truncate(draw::index(bytes.len(), entropy));
             "network: frame cut short refused"
         } else if draw::chance(hostile.oversized_ppm, entropy) {
-            let most = limits::FRAME_BYTES_MAX as u64;
-            let claimed = entropy.between(most + 1, u64::from(u32::MAX));
+            let limit = limits::FRAME_BYTES_MAX as u64;
+            let claimed = entropy.between(limit + 1, u64::from(u32::MAX));
             let claimed = u32::try_from(claimed).expect("just bounded");
             bytes[..4].copy_from_slice(&claimed.to_le_bytes());
             "network: oversized frame refused"
         } else if draw::chance(hostile.mismatched_ppm, entropy) {
-            let mut other = flight.bytes.to_vec();
+            let mut other = frame.bytes.to_vec();
             other.push(0);
-            let length = u32::try_from(flight.bytes.len()).expect("frames are bounded");
+            let length = u32::try_from(frame.bytes.len()).expect("frames are bounded");
             bytes[..HEADER_BYTES].copy_from_slice(&wire::header(&other));
             bytes[..4].copy_from_slice(&length.to_le_bytes());
             "network: frame under another header refused"
@@ -71,17 +71,17 @@ impl Network {
         true
     }
 
-    fn replay_later(&mut self, env: &mut Environment, hosts: &Hosts, flight: &FrameInTransit) {
-        let (from, to) = (flight.from, flight.to);
+    fn replay_later(&mut self, env: &mut Environment, hosts: &Hosts, frame: &FrameInTransit) {
+        let (from, to) = (frame.from, frame.to);
         let replay = Replay {
             from,
             to,
             incarnations: [hosts[from].boot, hosts[to].boot],
             ids: [hosts[from].id, hosts[to].id],
-            bytes: flight.bytes.clone(),
+            bytes: frame.bytes.clone(),
         };
         let delay = draw::log_uniform(1_000, 10_000_000, &mut self.entropy);
-        env.after(delay * 1000, Item::Replay(replay));
+        env.schedule_after(delay * 1000, WorldEvent::Replay(replay));
     }
 
     /// Delivers an old frame on the current link from its sender.
@@ -100,9 +100,9 @@ impl Network {
         let range = (to, LinkId::ZERO)..=(to, LinkId::new(u64::MAX));
         // Members receive on accepted links, which have odd IDs.
         let mut links = self.ends.range(range);
-        let leads = |link: &LinkId, end: &End| end.peer == from && link.get() % 2 == 1;
-        let heard = links.find(|((_, link), end)| leads(link, end) && !end.silent);
-        let Some(((_, link), _)) = heard else {
+        let leads = |link: &LinkId, end: &LinkEnd| end.peer == from && link.get() % 2 == 1;
+        let found = links.find(|((_, link), end)| leads(link, end) && !end.silent);
+        let Some(((_, link), _)) = found else {
             return;
         };
         let link = *link;
@@ -112,11 +112,11 @@ impl Network {
                 .hit("network: frame of an earlier run delivered");
         }
         self.last_received.insert((to, from), env.now());
-        hosts.event_now(env, to, Event::Frame { link, bytes });
+        hosts.deliver(env, to, Event::Frame { link, bytes });
     }
 
     /// Performs the handshake of both sides. Returns the reason if the link is rejected.
-    pub(super) fn shake_hands(
+    pub(super) fn handshake(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
@@ -125,25 +125,25 @@ impl Network {
     ) -> Option<&'static str> {
         let (own, peer) = (hosts[from].id, hosts[to].id);
         let foreign_ppm = self.quality.hostile.foreign_ppm;
-        let (ours, theirs) = (hosts.cluster_of(from), hosts.cluster_of(to));
+        let (ours, theirs) = (hosts.cluster_id(from), hosts.cluster_id(to));
         let is_restored = |at: usize| hosts[at].restored.is_some();
         let is_one_cluster = is_restored(from) == is_restored(to);
         let entropy = &mut self.entropy;
         let foreign = draw::chance(foreign_ppm, entropy);
-        let (cluster, answers) = match foreign {
+        let (cluster, responder) = match foreign {
             false => (ours, peer),
             true if entropy.one_in(2) => (ClusterId::new(ours.get().wrapping_add(1)), peer),
             // The address belongs to another member.
             true => (ours, MemberId::new(peer.get() + 100)),
         };
-        let said = Handshake {
+        let request = Handshake {
             verdict: Verdict::Welcome,
             cluster,
             sender: own,
             receiver: peer,
         };
-        let answer = Handshake::answer(over_the_wire(&said), theirs, answers);
-        let verdict = Handshake::accept(over_the_wire(&answer), cluster, peer);
+        let answer = Handshake::answer(round_trip(&request), theirs, responder);
+        let verdict = Handshake::accept(round_trip(&answer), cluster, peer);
         let expected = match foreign {
             _ if !is_one_cluster || cluster != ours => Verdict::Cluster,
             true => Verdict::Receiver,
@@ -168,7 +168,7 @@ impl Network {
     }
 }
 
-fn over_the_wire(handshake: &Handshake) -> Heard {
+fn round_trip(handshake: &Handshake) -> Heard {
     Handshake::decode(&handshake.encode()).expect("what was encoded can be decoded")
 }
 

@@ -36,34 +36,35 @@ use crate::{
 /// Maximum time without progress, in nanoseconds. Allows ten retransmissions.
 const TIMEOUT: u64 = 5_000_000_000;
 /// Maximum backlog of an I/O queue or link after a fault has ended, in nanoseconds.
-const AFTERMATH: u64 = 500_000_000;
+const BACKLOG_NANOS_MAX: u64 = 500_000_000;
 
 /// Pending snapshot transfers, by slot of the leader and of the receiver.
 #[derive(Default, Debug)]
 pub struct Transfers {
-    waits: BTreeMap<(usize, usize), Wait>,
+    pending: BTreeMap<(usize, usize), Transfer>,
 }
 
 /// Position of a transfer: term, snapshot ID and next chunk.
-type Place = (u64, u64, u64);
+type TransferPosition = (u64, u64, u64);
 
 #[derive(Debug)]
-struct Wait {
+struct Transfer {
     /// Time of the last progress or fault.
     since: u64,
     /// Run numbers of both members.
     incarnations: (u64, u64),
-    sent: Place,
-    acknowledged: Place,
+    sent: TransferPosition,
+    acknowledged: TransferPosition,
 }
 
 impl Network {
     /// Restarts the timeouts of a leader that was paused. Transfers are checked after its turns,
     /// and it had none meanwhile.
     pub fn restart_transfer_timeouts(&mut self, leader: usize, now: u64) {
-        let of_leader = |((from, _), wait): (&(usize, usize), _)| (*from == leader).then_some(wait);
-        for wait in self.transfers.waits.iter_mut().filter_map(of_leader) {
-            wait.since = now;
+        let of_leader =
+            |((from, _), transfer): (&(usize, usize), _)| (*from == leader).then_some(transfer);
+        for transfer in self.transfers.pending.iter_mut().filter_map(of_leader) {
+            transfer.since = now;
         }
     }
 
@@ -77,30 +78,34 @@ impl Network {
     ) {
         let leads = node.raft().role() == Role::Leader;
         let needs = |view: &ProgressView| leads && view.state == ProgressState::Snapshot;
-        let place = |id: MemberId| hosts.iter().position(|member| member.id == id);
+        let position = |id: MemberId| hosts.iter().position(|member| member.id == id);
         let progress = node.raft().progress();
         let waiting = progress.filter(|(_, view)| needs(view));
-        let waiting: Vec<usize> = waiting.filter_map(|(id, _)| place(id)).collect();
+        let waiting: Vec<usize> = waiting.filter_map(|(id, _)| position(id)).collect();
         let now = env.now();
-        let waits = &mut self.transfers.waits;
-        waits.retain(|(from, to), _| *from != at || waiting.contains(to));
+        let pending = &mut self.transfers.pending;
+        pending.retain(|(from, to), _| *from != at || waiting.contains(to));
         for to in waiting {
             let incarnations = (hosts[at].boot, hosts[to].boot);
-            let well = self.may_transfer(env, hosts, at, to);
-            let wait = self.transfers.waits.entry((at, to)).or_insert(Wait {
+            let healthy = self.may_transfer(env, hosts, at, to);
+            let transfer = self.transfers.pending.entry((at, to)).or_insert(Transfer {
                 since: now,
                 incarnations,
-                sent: Place::default(),
-                acknowledged: Place::default(),
+                sent: TransferPosition::default(),
+                acknowledged: TransferPosition::default(),
             });
-            if !well || wait.incarnations != incarnations {
-                wait.since = now;
-                wait.incarnations = incarnations;
-            } else if now > wait.since + TIMEOUT {
+            if !healthy || transfer.incarnations != incarnations {
+                transfer.since = now;
+                transfer.incarnations = incarnations;
+            } else if now > transfer.since + TIMEOUT {
                 let message = format!(
                     "{:x?} needs a snapshot from {:x?}, and nothing moves since {} (sent {:?}, \
                      acknowledged {:?})",
-                    hosts[to].id, hosts[at].id, wait.since, wait.sent, wait.acknowledged,
+                    hosts[to].id,
+                    hosts[at].id,
+                    transfer.since,
+                    transfer.sent,
+                    transfer.acknowledged,
                 );
                 return env.fail(Violation::new("a snapshot on its way gets on", message));
             }
@@ -108,64 +113,71 @@ impl Network {
     }
 
     /// Records progress from a snapshot frame that a member sends.
-    pub fn follow_transfers(&mut self, env: &Environment, from: usize, to: usize, bytes: &Bytes) {
-        let waits = &mut self.transfers.waits;
-        if !waits.contains_key(&(from, to)) && !waits.contains_key(&(to, from)) {
+    pub fn record_transfer_progress(
+        &mut self,
+        env: &Environment,
+        from: usize,
+        to: usize,
+        bytes: &Bytes,
+    ) {
+        let pending = &mut self.transfers.pending;
+        if !pending.contains_key(&(from, to)) && !pending.contains_key(&(to, from)) {
             return;
         }
         let Some(Frame::Peer(message)) = wire::decode(bytes.clone()) else {
             return;
         };
-        let (key, is_sent, place) = match message.body {
+        let (key, is_sent, position) = match message.body {
             Some(Body::SnapshotChunk(chunk)) => {
-                let place = (chunk.term, chunk.snapshot_id, chunk.sequence + 1);
-                ((from, to), true, place)
+                let position = (chunk.term, chunk.snapshot_id, chunk.sequence + 1);
+                ((from, to), true, position)
             }
             Some(Body::SnapshotAck(ack)) => {
-                let place = (ack.term, ack.snapshot_id, ack.next_sequence);
-                ((to, from), false, place)
+                let position = (ack.term, ack.snapshot_id, ack.next_sequence);
+                ((to, from), false, position)
             }
             _ => return,
         };
-        let Some(wait) = waits.get_mut(&key) else {
+        let Some(transfer) = pending.get_mut(&key) else {
             return;
         };
         let farthest = match is_sent {
-            true => &mut wait.sent,
-            false => &mut wait.acknowledged,
+            true => &mut transfer.sent,
+            false => &mut transfer.acknowledged,
         };
-        if place > *farthest {
-            *farthest = place;
-            wait.since = env.now();
+        if position > *farthest {
+            *farthest = position;
+            transfer.since = env.now();
         }
     }
 
     /// Returns true if both members work normally and reach each other without backlog.
     fn may_transfer(&self, env: &Environment, hosts: &Hosts, one: usize, other: usize) -> bool {
-        let limit = env.now() + AFTERMATH;
-        let hears = |from, to| self.hears(from, to, limit);
-        self.works(env, hosts, one)
-            && self.works(env, hosts, other)
-            && hears(one, other)
-            && hears(other, one)
+        let limit = env.now() + BACKLOG_NANOS_MAX;
+        let is_reachable = |from, to| self.is_reachable(from, to, limit);
+        self.is_unimpaired(env, hosts, one)
+            && self.is_unimpaired(env, hosts, other)
+            && is_reachable(one, other)
+            && is_reachable(other, one)
     }
 
     /// Returns true if a member is running, and neither its disk nor its network is impaired.
-    pub fn works(&self, env: &Environment, hosts: &Hosts, at: usize) -> bool {
+    pub fn is_unimpaired(&self, env: &Environment, hosts: &Hosts, at: usize) -> bool {
         let member = &hosts[at];
         member.up
             && member.paused == 0
             && !member.terminating
-            && !self.slow.contains_key(&at)
+            && !self.bandwidth_limits.contains_key(&at)
             && has_working_disk(member, env.now())
     }
 }
 
 fn has_working_disk(member: &Member, now: u64) -> bool {
     let mut io_queues = member.io_queues.values();
-    member.slow_times == 1
-        && member.failing.is_none()
+    member.disk_slowdown == 1
+        && member.next_disk_fault.is_none()
         && member.disk.capacity.is_none()
         && !member.expects_halt
-        && io_queues.all(|queue| queue.stalled_until.max(queue.busy_until) <= now + AFTERMATH)
+        && io_queues
+            .all(|queue| queue.stalled_until.max(queue.busy_until) <= now + BACKLOG_NANOS_MAX)
 }

@@ -1,15 +1,15 @@
 //! Reserves, starts, moves and stops machines as the member list changes.
 
-use fated_core::{kernel::MemberId, membership::Member as Listed, node::InitialMember};
+use fated_core::{kernel::MemberId, membership::Member as ClusterMember, node::InitialMember};
 
 use super::{Operator, validation};
 use crate::world::{
     crash,
     env::Environment,
-    event::Item,
+    event::WorldEvent,
     hosts::{
         Hosts,
-        member::{Standing, url_of},
+        member::{SlotState, peer_url},
     },
     network::Network,
     workload::Workload,
@@ -27,8 +27,9 @@ impl Operator {
     ) -> Option<usize> {
         let members = 0..hosts.len();
         let cluster = hosts.observer().roster.cluster();
-        let gone = |at: &usize| cluster.is_removed(hosts[*at].id) && hosts.is_known_removed(*at);
-        let free = |at: &usize| hosts[*at].standing == Standing::Free;
+        let gone =
+            |at: &usize| cluster.is_removed(hosts[*at].id) && hosts.is_removal_acknowledged(*at);
+        let free = |at: &usize| hosts[*at].slot_state == SlotState::Free;
         let at = members
             .clone()
             .find(free)
@@ -40,14 +41,14 @@ impl Operator {
             // Sometimes reuse the address of the previous member.
             _ if entropy.one_in(3) => 0,
             _ => {
-                self.moves += 1;
-                self.moves
+                self.url_serial += 1;
+                self.url_serial
             }
         };
-        let url = url_of(at, serial);
+        let url = peer_url(at, serial);
         let member = &mut hosts[at];
         member.wipe();
-        member.standing = Standing::Awaited;
+        member.slot_state = SlotState::Reserved;
         member.id = MemberId::ZERO;
         member.url = url;
         Some(at)
@@ -68,7 +69,7 @@ impl Operator {
         self.check_member_list(env, hosts);
         validation::check_promotions(env, hosts);
         let cluster = hosts.observer().roster.cluster();
-        let all: Vec<Listed> = cluster.members().cloned().collect();
+        let all: Vec<ClusterMember> = cluster.members().cloned().collect();
         for listed in &all {
             let of_id = |at: &usize| hosts[*at].id == listed.id;
             match (0..hosts.len()).find(of_id) {
@@ -85,8 +86,8 @@ impl Operator {
             }
         }
         for at in 0..hosts.len() {
-            if hosts[at].joins && hosts.votes(at) {
-                hosts[at].joins = false;
+            if hosts[at].self_promotes && hosts.is_voter(at) {
+                hosts[at].self_promotes = false;
                 env.counters
                     .hit("members: joined with one flag and came to vote");
             }
@@ -94,7 +95,7 @@ impl Operator {
                 // Sometimes switch off the machine soon after its member is removed.
                 let pause = self.entropy.below(500_000_000);
                 let boot = hosts[at].boot;
-                env.after(pause, Item::SwitchOff { at, boot });
+                env.schedule_after(pause, WorldEvent::SwitchOff { at, boot });
             }
         }
     }
@@ -104,27 +105,27 @@ impl Operator {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        listed: &Listed,
-        all: &[Listed],
+        listed: &ClusterMember,
+        all: &[ClusterMember],
     ) {
         let awaited = |at: &usize| {
             let member = &hosts[*at];
-            member.standing == Standing::Awaited && member.url == listed.peer_urls[0]
+            member.slot_state == SlotState::Reserved && member.url == listed.peer_urls[0]
         };
         let Some(at) = (0..hosts.len()).find(awaited) else {
             return;
         };
-        let told = all.iter().map(|listed| InitialMember {
+        let peers = all.iter().map(|listed| InitialMember {
             id: listed.id,
             name: listed.name.clone(),
             peer_urls: listed.peer_urls.clone(),
         });
-        let standing = Standing::Joined(told.collect());
+        let slot_state = SlotState::Joined(peers.collect());
         let member = &mut hosts[at];
         member.id = listed.id;
-        member.standing = standing;
+        member.slot_state = slot_state;
         let pause = self.entropy.below(1_000_000_000);
-        env.after(pause, Item::Boot { at });
+        env.schedule_after(pause, WorldEvent::Boot { at });
     }
 
     /// Restarts a member at its new address.
@@ -140,7 +141,7 @@ impl Operator {
         crash::kill(env, hosts, network, workload, at);
         hosts[at].url = url.to_owned();
         let pause = self.entropy.below(300_000_000);
-        env.after(pause, Item::Boot { at });
+        env.schedule_after(pause, WorldEvent::Boot { at });
     }
 }
 
@@ -156,7 +157,7 @@ pub(super) fn lose_machine(
     crash::kill(env, hosts, network, workload, at);
     let member = &mut hosts[at];
     member.wipe();
-    member.standing = Standing::Lost;
+    member.slot_state = SlotState::Lost;
 }
 
 /// Switches off the machine of a removed member once a quorum has acknowledged the removal.
@@ -171,9 +172,9 @@ pub fn on_switch_off(
     if hosts[at].boot != boot {
         return;
     }
-    if hosts.is_known_removed(at) {
+    if hosts.is_removal_acknowledged(at) {
         crash::kill(env, hosts, network, workload, at);
     } else {
-        env.after(100_000_000, Item::SwitchOff { at, boot });
+        env.schedule_after(100_000_000, WorldEvent::SwitchOff { at, boot });
     }
 }

@@ -13,12 +13,13 @@ use crate::{
     plan::membership::WrongChange,
     world::{
         env::Environment,
-        hosts::{Hosts, member::url_of},
+        hosts::{Hosts, member::peer_url},
     },
 };
 
-const REFUSED: &str = "a change of the members that cannot be is refused";
-const LET_IN: &str = "a change of the members that can be is not refused for its content";
+const INVALID_CHANGE_IS_REJECTED: &str = "a change of the members that cannot be is refused";
+const VALID_CHANGE_IS_ACCEPTED: &str =
+    "a change of the members that can be is not refused for its content";
 
 impl Operator {
     /// Sends an invalid membership change, if the current membership is certain.
@@ -29,20 +30,20 @@ impl Operator {
         what: WrongChange,
         nth: usize,
     ) {
-        if self.is_unsure(hosts) {
+        if self.voters_may_change(hosts) {
             return;
         }
         let cluster = hosts.observer().roster.cluster();
-        let learns = |learner| move |listed: &&Member| listed.learner == learner;
-        let learner = cluster.members().find(learns(true)).cloned();
-        let voter = cluster.members().find(learns(false)).cloned();
-        let voters = cluster.members().filter(learns(false)).count();
+        let has_role = |learner| move |listed: &&Member| listed.learner == learner;
+        let learner = cluster.members().find(has_role(true)).cloned();
+        let voter = cluster.members().find(has_role(false)).cloned();
+        let voters = cluster.members().filter(has_role(false)).count();
         let taken = learner.as_ref().or(voter.as_ref()).cloned();
         let request = match (what, learner, voter) {
             (WrongChange::TakenUrl, Some(listed), _)
             | (WrongChange::TakenUrl, None, Some(listed)) => {
                 Request::MemberAdd(rpc::MemberAddRequest {
-                    peer_ur_ls: vec![url_of(90, 0), listed.peer_urls[0].clone()],
+                    peer_ur_ls: vec![peer_url(90, 0), listed.peer_urls[0].clone()],
                     is_learner: nth.is_multiple_of(2),
                 })
             }
@@ -66,22 +67,22 @@ impl Operator {
         if serving.is_empty() {
             return;
         }
-        let call = hosts.own_call(env, serving[nth % serving.len()], request);
-        self.wrong.push((call, taken, what));
+        let call = hosts.call(env, serving[nth % serving.len()], request);
+        self.invalid.push((call, taken, what));
     }
 
     /// Evaluates the responses to invalid changes.
-    pub(super) fn check_wrong(&mut self, env: &mut Environment, hosts: &mut Hosts) {
-        for (call, taken, what) in std::mem::take(&mut self.wrong) {
+    pub(super) fn check_invalid_changes(&mut self, env: &mut Environment, hosts: &mut Hosts) {
+        for (call, taken, what) in std::mem::take(&mut self.invalid) {
             match hosts.take_response(call) {
-                None => self.wrong.push((call, taken, what)),
+                None => self.invalid.push((call, taken, what)),
                 Some(Ok(_)) if has_become_valid(hosts, what, taken.as_ref()) => {
                     env.counters
                         .hit("members: impossible change became possible");
                 }
                 Some(Ok(response)) => {
                     let message = format!("{what:?} is answered with {response:?}");
-                    env.fail(Violation::new(REFUSED, message));
+                    env.fail(Violation::new(INVALID_CHANGE_IS_REJECTED, message));
                 }
                 Some(Err(_)) => env.counters.hit("members: impossible change refused"),
             }
@@ -96,32 +97,32 @@ impl Operator {
         call: CallId,
         error: ApiError,
     ) {
-        let Some((asked, goal, sure, attempt)) = self.asked.take() else {
+        let Some((last_call, goal, is_certain, attempt)) = self.last_call.take() else {
             return;
         };
         // A request with unknown outcome may have taken effect.
-        if asked != call || !sure || self.unsure > 0 {
+        if last_call != call || !is_certain || self.unknown_outcomes > 0 {
             return;
         }
         let cluster = hosts.observer().roster.cluster();
         let network = &env.plan.network;
         let repeats = network.duplicate_ppm > 0 || network.hostile.replayed_ppm > 0;
-        let asked_before = attempt > 1 && repeats;
-        let wrong = match (&goal, error) {
-            (Goal::At { id, url }, ApiError::PeerUrlExist) => {
+        let may_be_duplicate = attempt > 1 && repeats;
+        let invalid = match (&goal, error) {
+            (Goal::UpdateUrl { id, url }, ApiError::PeerUrlExist) => {
                 let mut others = cluster.members().filter(|listed| listed.id != *id);
                 others.all(|listed| !listed.peer_urls.contains(url))
             }
             // The member was a learner when the request was sent, and no other request could have
             // promoted it, not even a duplicate of an earlier one that was rejected the first time.
-            (Goal::Votes { slot }, ApiError::MemberNotLearner) => {
-                !hosts[*slot].joins && !asked_before
+            (Goal::Promote { slot }, ApiError::MemberNotLearner) => {
+                !hosts[*slot].self_promotes && !may_be_duplicate
             }
             (_, _) => false,
         };
-        if wrong {
+        if invalid {
             let message = format!("{goal:?} is refused with {error:?}");
-            env.fail(Violation::new(LET_IN, message));
+            env.fail(Violation::new(VALID_CHANGE_IS_ACCEPTED, message));
         }
     }
 
@@ -129,21 +130,21 @@ impl Operator {
     pub(super) fn check_member_list(&self, env: &mut Environment, hosts: &Hosts) {
         let cluster = hosts.observer().roster.cluster();
         let learners = cluster.members().filter(|listed| listed.learner).count();
-        let most = env.plan.membership.learners_max;
+        let limit = env.plan.membership.learners_max;
         let mut urls: Vec<&String> = Vec::new();
-        let mut twice = None;
+        let mut duplicate = None;
         for url in cluster.members().flat_map(|listed| &listed.peer_urls) {
             if urls.contains(&url) {
-                twice = Some(url.clone());
+                duplicate = Some(url.clone());
             }
             urls.push(url);
         }
-        let message = match (twice, learners > most && self.unsure == 0) {
+        let message = match (duplicate, learners > limit && self.unknown_outcomes == 0) {
             (Some(url), _) => format!("two members live at {url}"),
-            (None, true) => format!("there are {learners} learners, and {most} may be"),
+            (None, true) => format!("there are {learners} learners, and {limit} may be"),
             (None, false) => return,
         };
-        env.fail(Violation::new(REFUSED, message));
+        env.fail(Violation::new(INVALID_CHANGE_IS_REJECTED, message));
     }
 }
 

@@ -21,8 +21,8 @@ use crate::{
     world::{client::Clients, env::Environment, hosts::Hosts},
 };
 
-const OLDER: &str = "no member answers from a state older than its joining";
-const PAUSE: u64 = 20_000_000;
+const NO_STATE_BEFORE_JOIN: &str = "no member answers from a state older than its joining";
+const REQUEST_INTERVAL_NANOS: u64 = 20_000_000;
 /// Number of request kinds. The first [`PROBES`] of them are health probes.
 const KINDS: u64 = 5;
 const PROBES: u64 = 2;
@@ -38,8 +38,8 @@ struct Newcomer {
     boot: u64,
     /// Highest revision of any member when this run began.
     revision: i64,
-    ask_at: u64,
-    asked: u64,
+    send_at: u64,
+    requests_sent: u64,
     open: Vec<CallId>,
 }
 
@@ -64,54 +64,54 @@ impl Newcomers {
         let newcomer = match self.members.entry(at) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if hosts[at].serving || has_served(node) => return,
-            Entry::Vacant(place) => {
-                let shown = hosts.iter().map(|member| member.view.revision);
-                place.insert(Newcomer {
+            Entry::Vacant(position) => {
+                let reported = hosts.iter().map(|member| member.view.revision);
+                position.insert(Newcomer {
                     boot,
-                    revision: shown.max().unwrap_or(0),
-                    ask_at: env.now(),
-                    asked: 0,
+                    revision: reported.max().unwrap_or(0),
+                    send_at: env.now(),
+                    requests_sent: 0,
                     open: Vec::new(),
                 })
             }
         };
-        let mut told = Vec::new();
+        let mut responses = Vec::new();
         newcomer
             .open
             .retain(|call| match hosts.take_response(*call) {
-                Some(answer) => {
-                    told.push(answer);
+                Some(response) => {
+                    responses.push(response);
                     false
                 }
                 None => true,
             });
         let revision = newcomer.revision;
-        for answer in told {
-            env.counters.hit(match answer {
+        for response in responses {
+            env.counters.hit(match response {
                 Ok(_) => "newcomer: asked before it served, answered when it did",
                 Err(_) => "newcomer: asked before it served, answered with an error",
             });
-            if let Some(shown) = revision_of(&answer).filter(|shown| *shown < revision) {
+            if let Some(reported) = revision_of(&response).filter(|reported| *reported < revision) {
                 let message = format!(
-                    "m{at} shows revision {shown}, but the others were at {revision} when its run \
-                     {boot} began: {answer:?}"
+                    "m{at} shows revision {reported}, but the others were at {revision} when its run \
+                     {boot} began: {response:?}"
                 );
-                return env.fail(Violation::new(OLDER, message));
+                return env.fail(Violation::new(NO_STATE_BEFORE_JOIN, message));
             }
         }
         if hosts[at].serving {
             if newcomer.open.is_empty() {
                 self.members.remove(&at);
             }
-        } else if env.now() >= newcomer.ask_at && newcomer.open.len() < 8 {
-            newcomer.ask_at = env.now() + PAUSE;
-            newcomer.asked += 1;
+        } else if env.now() >= newcomer.send_at && newcomer.open.len() < 8 {
+            newcomer.send_at = env.now() + REQUEST_INTERVAL_NANOS;
+            newcomer.requests_sent += 1;
             // With auth enabled, these calls carry the member's own identity, whose health probes
             // are answered before the member serves.
-            let is_member = clients.own_credentials().identity == Identity::Member;
+            let is_member = clients.direct_credentials().identity == Identity::Member;
             let first = if is_member { PROBES } else { 0 };
-            let request = request(first + newcomer.asked % (KINDS - first));
-            newcomer.open.push(hosts.own_call(env, at, request));
+            let request = request(first + newcomer.requests_sent % (KINDS - first));
+            newcomer.open.push(hosts.call(env, at, request));
         }
     }
 }
@@ -139,13 +139,13 @@ fn request(kind: u64) -> Request {
     }
 }
 
-fn revision_of(answer: &Result<Response, ApiError>) -> Option<i64> {
-    let header = match answer.as_ref().ok()? {
-        Response::Status(answer) => answer.header.as_ref(),
-        Response::Range(answer) => answer.header.as_ref(),
-        Response::LeaseLeases(answer) => answer.header.as_ref(),
-        Response::HashKv(answer) => answer.header.as_ref(),
-        Response::Hash(answer) => answer.header.as_ref(),
+fn revision_of(response: &Result<Response, ApiError>) -> Option<i64> {
+    let header = match response.as_ref().ok()? {
+        Response::Status(response) => response.header.as_ref(),
+        Response::Range(response) => response.header.as_ref(),
+        Response::LeaseLeases(response) => response.header.as_ref(),
+        Response::HashKv(response) => response.header.as_ref(),
+        Response::Hash(response) => response.header.as_ref(),
         _ => None,
     };
     Some(header?.revision)

@@ -26,20 +26,22 @@ use fated_proto::etcdserverpb as rpc;
 use crate::{
     observe::Violation,
     plan::{HostilePlan, overload::OverloadPlan},
-    world::{env::Environment, event::Item, hosts::Hosts, network::Network, operator::Operator},
+    world::{
+        env::Environment, event::WorldEvent, hosts::Hosts, network::Network, operator::Operator,
+    },
 };
 
 /// Interval between checks.
-const LOOK_NANOS: u64 = 50_000_000;
+const POLL_NANOS: u64 = 50_000_000;
 /// Time limit until a recovered member serves, in election timeouts of at least one second.
-const RETURN_MAX: u64 = 3;
+const RECOVERY_TIMEOUTS_MAX: u64 = 3;
 /// Same limit on networks that lose or corrupt frames permanently, unlike production connections.
 /// Members resend lost data only after a delay.
 const LOSSY_NETWORK_TIMEOUTS_MAX: u64 = 10;
 /// Same limit for a member that has not been ready since its start.
-const START_MAX: u64 = 35;
+const START_TIMEOUTS_MAX: u64 = 35;
 /// Time limit until a lost machine is detected, in the same unit.
-const NOTICED_MAX: u64 = 5;
+const DETECTION_TIMEOUTS_MAX: u64 = 5;
 /// Minimum election timeout for these limits. Shorter timeouts do not speed up recovery.
 const ELECTION_NANOS_MIN: u64 = 1_000_000_000;
 
@@ -47,40 +49,40 @@ const ELECTION_NANOS_MIN: u64 = 1_000_000_000;
 #[derive(Default, Debug)]
 pub struct Presence {
     /// Members that may have been unavailable.
-    returns: BTreeMap<usize, Return>,
+    recoveries: BTreeMap<usize, Recovery>,
     /// Lost machines, by observing and lost member.
-    gone: BTreeMap<(usize, usize), Loss>,
+    losses: BTreeMap<(usize, usize), Loss>,
 }
 
 #[derive(Debug)]
-struct Return {
+struct Recovery {
     /// Start of the current time limit.
     since: u64,
     /// Values that restart the time limit when they change: run of the member, whether it is ready,
     /// highest term, and a checksum of the runs of all members.
     stage: (u64, bool, u64, u64),
-    asked: Option<CallId>,
+    probe: Option<CallId>,
 }
 
 #[derive(Debug)]
 struct Loss {
     since: u64,
     incarnations: (u64, u64),
-    asked: Asked,
+    probe: LossProbe,
 }
 
 /// Requests sent to the member that must have detected the loss.
 #[derive(Clone, Copy, Debug)]
-enum Asked {
-    Nothing,
+enum LossProbe {
+    Unsent,
     /// Metrics request, and a request to add a member if it must be rejected.
-    Both(CallId, Option<CallId>),
-    Answered,
+    Pending(CallId, Option<CallId>),
+    Complete,
 }
 
 impl Presence {
     /// Checks all members and schedules the next check.
-    pub fn look_around(
+    pub fn poll(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
@@ -96,7 +98,7 @@ impl Presence {
         for pair in pairs(hosts) {
             self.check_lost_member(env, hosts, network, pair);
         }
-        env.after(LOOK_NANOS, Item::LookAround);
+        env.schedule_after(POLL_NANOS, WorldEvent::PresencePoll);
     }
 
     fn check_recovered_member(
@@ -113,51 +115,51 @@ impl Presence {
         let stage = (incarnation, ready, hosts.term(), others.sum::<u64>());
         let is_free = may_serve(env, hosts, network, operator, at);
         let now = env.now();
-        let begin = |asked| Return {
+        let begin = |probe| Recovery {
             since: now,
             stage,
-            asked,
+            probe,
         };
-        let wait = match self.returns.get_mut(&at) {
+        let wait = match self.recoveries.get_mut(&at) {
             Some(wait) if is_free && wait.stage == stage => wait,
             Some(wait) if is_free && wait.stage.0 == incarnation => {
-                *wait = begin(wait.asked);
+                *wait = begin(wait.probe);
                 wait
             }
             None if is_free => return,
             Some(_) | None => {
-                self.returns.insert(at, begin(None));
+                self.recoveries.insert(at, begin(None));
                 return;
             }
         };
-        let (since, asked) = (wait.since, wait.asked);
-        let answer = asked.and_then(|call| hosts.take_response(call));
-        if let Some(Ok(_)) = answer {
-            self.returns.remove(&at);
+        let (since, probe) = (wait.since, wait.probe);
+        let response = probe.and_then(|call| hosts.take_response(call));
+        if let Some(Ok(_)) = response {
+            self.recoveries.remove(&at);
             return env.counters.hit("presence: a member served again");
         }
         let times = match ready {
-            true if is_reliable_network(env) => RETURN_MAX,
+            true if is_reliable_network(env) => RECOVERY_TIMEOUTS_MAX,
             true => LOSSY_NETWORK_TIMEOUTS_MAX,
-            false => START_MAX,
+            false => START_TIMEOUTS_MAX,
         };
-        if env.now() > since + timeout_of(env, times) {
+        if env.now() > since + time_limit(env, times) {
             // Frames sent while a link was slow are still queued and delay all later ones.
-            if network.is_behind(env.now()) {
-                self.returns.insert(at, begin(asked));
+            if network.is_congested(env.now()) {
+                self.recoveries.insert(at, begin(probe));
                 return;
             }
             let message = format!("member {at} is up and reached since {since} and serves nobody");
             return env.fail(Violation::new("a member that is back serves soon", message));
         }
-        if (asked.is_none() || answer.is_some()) && ready {
+        if (probe.is_none() || response.is_some()) && ready {
             let read = Request::Range(rpc::RangeRequest {
                 key: b"a".to_vec().into(),
                 ..Default::default()
             });
-            let call = hosts.own_call(env, at, read);
-            if let Some(wait) = self.returns.get_mut(&at) {
-                wait.asked = Some(call);
+            let call = hosts.call(env, at, read);
+            if let Some(wait) = self.recoveries.get_mut(&at) {
+                wait.probe = Some(call);
             }
         }
     }
@@ -171,42 +173,44 @@ impl Presence {
     ) {
         let member = &hosts[to];
         let incarnations = (hosts[from].boot, member.boot);
-        let cut_off = !network.is_passable(to, from) && !network.is_passable(from, to);
-        let is_gone = hosts.listed(to).is_some() && (!member.up || cut_off);
-        let could_tell = hosts[from].serving && network.works(env, hosts, from);
-        let known = self.gone.get(&(from, to));
-        if !is_gone || !could_tell || known.is_some_and(|loss| loss.incarnations != incarnations) {
-            self.gone.remove(&(from, to));
+        let cut_off = !network.is_unblocked(to, from) && !network.is_unblocked(from, to);
+        let is_gone = hosts.list_entry(to).is_some() && (!member.up || cut_off);
+        let can_detect = hosts[from].serving && network.is_unimpaired(env, hosts, from);
+        let known = self.losses.get(&(from, to));
+        if !is_gone || !can_detect || known.is_some_and(|loss| loss.incarnations != incarnations) {
+            self.losses.remove(&(from, to));
             return;
         }
-        let (now, noticed) = (env.now(), timeout_of(env, NOTICED_MAX));
-        let loss = self.gone.entry((from, to)).or_insert(Loss {
+        let (now, detection_nanos) = (env.now(), time_limit(env, DETECTION_TIMEOUTS_MAX));
+        let loss = self.losses.entry((from, to)).or_insert(Loss {
             since: now,
             incarnations,
-            asked: Asked::Nothing,
+            probe: LossProbe::Unsent,
         });
-        if now <= loss.since + noticed {
+        if now <= loss.since + detection_nanos {
             return;
         }
-        let asked = loss.asked;
-        let asked = match asked {
-            Asked::Nothing => {
-                let metrics = hosts.own_call(env, from, Request::Metrics);
+        let probe = loss.probe;
+        let probe = match probe {
+            LossProbe::Unsent => {
+                let metrics = hosts.call(env, from, Request::Metrics);
                 let add = self.must_reject_new_voter(env, hosts, from).then(|| {
                     let peer_ur_ls = vec!["http://nobody:2380".to_owned()];
                     let request = rpc::MemberAddRequest {
                         peer_ur_ls,
                         is_learner: false,
                     };
-                    hosts.own_call(env, from, Request::MemberAdd(request))
+                    hosts.call(env, from, Request::MemberAdd(request))
                 });
-                Asked::Both(metrics, add)
+                LossProbe::Pending(metrics, add)
             }
-            Asked::Both(metrics, add) => check_loss(env, hosts, network, (from, to), metrics, add),
-            Asked::Answered => return,
+            LossProbe::Pending(metrics, add) => {
+                check_loss(env, hosts, network, (from, to), metrics, add)
+            }
+            LossProbe::Complete => return,
         };
-        if let Some(loss) = self.gone.get_mut(&(from, to)) {
-            loss.asked = asked;
+        if let Some(loss) = self.losses.get_mut(&(from, to)) {
+            loss.probe = probe;
         }
     }
 
@@ -216,10 +220,10 @@ impl Presence {
         let cluster = hosts.observer().roster.cluster();
         let votes = |id: &MemberId| cluster.get(*id).is_some_and(|listed| !listed.learner);
         let voters = cluster.members().filter(|listed| votes(&listed.id)).count();
-        let noticed = timeout_of(env, NOTICED_MAX);
-        let lost = self.gone.iter();
+        let detection_nanos = time_limit(env, DETECTION_TIMEOUTS_MAX);
+        let lost = self.losses.iter();
         let lost = lost.filter(|((one, other), loss)| {
-            let long = env.now() > loss.since + noticed;
+            let long = env.now() > loss.since + detection_nanos;
             *one == from && long && votes(&hosts[*other].id)
         });
         let quorum = voters.div_ceil(2) + 1;
@@ -233,7 +237,7 @@ fn pairs(hosts: &Hosts) -> Vec<(usize, usize)> {
     pairs.filter(|(one, other)| one != other).collect()
 }
 
-fn timeout_of(env: &Environment, times: u64) -> u64 {
+fn time_limit(env: &Environment, times: u64) -> u64 {
     let election = env.plan.cluster.election_ms * 1_000_000;
     times * election.max(ELECTION_NANOS_MIN)
 }
@@ -258,13 +262,13 @@ fn may_serve(
     let running: Vec<usize> = voters.into_iter().filter(|at| hosts[*at].up).collect();
     let reached = |one: usize| {
         let mut others = running.iter().filter(|other| **other != one);
-        others.all(|other| network.is_passable(one, *other))
+        others.all(|other| network.is_unblocked(one, *other))
     };
-    let well = |one: &usize| network.works(env, hosts, *one) && reached(*one);
-    !operator.is_unsure(hosts)
+    let healthy = |one: &usize| network.is_unimpaired(env, hosts, *one) && reached(*one);
+    !operator.voters_may_change(hosts)
         && running.contains(&at)
         && running.len() >= operator.core_size(hosts)
-        && running.iter().all(well)
+        && running.iter().all(healthy)
 }
 
 fn check_loss(
@@ -274,9 +278,9 @@ fn check_loss(
     (from, to): (usize, usize),
     metrics: CallId,
     add: Option<CallId>,
-) -> Asked {
+) -> LossProbe {
     if add.is_some_and(|call| !hosts.has_response(call)) {
-        return Asked::Both(metrics, add);
+        return LossProbe::Pending(metrics, add);
     }
     let added = add.and_then(|call| hosts.take_response(call));
     if let Some(Ok(_)) = &added {
@@ -288,24 +292,25 @@ fn check_loss(
     let name = "presence: another member refused while one is gone";
     env.counters.add(name, u64::from(refused));
     let Some(Ok(Response::Metrics(metrics))) = hosts.take_response(metrics) else {
-        return Asked::Both(metrics, None);
+        return LossProbe::Pending(metrics, None);
     };
     let remote = format!("{:x}", hosts[to].id.get());
     let counts = |metric: &Metric| {
-        let is_it = |(name, value): &(&str, String)| *name == "Remote" && *value == remote;
+        let is_remote = |(name, value): &(&str, String)| *name == "Remote" && *value == remote;
         metric.name == "etcd_network_active_peers"
-            && metric.labels.iter().any(is_it)
+            && metric.labels.iter().any(is_remote)
             && metric.value != MetricValue::Gauge(0)
     };
     // Every received frame marks its sender as connected.
-    let heard = network.last_received(from, to);
-    let has_heard = heard.is_some_and(|at| env.now() <= at + timeout_of(env, NOTICED_MAX));
-    if metrics.iter().any(counts) && !has_heard {
+    let received_at = network.last_received(from, to);
+    let has_received =
+        received_at.is_some_and(|at| env.now() <= at + time_limit(env, DETECTION_TIMEOUTS_MAX));
+    if metrics.iter().any(counts) && !has_received {
         let message = format!("member {from} counts member {to} as connected");
         let guarantee = "a machine that is gone is not connected";
         env.fail(Violation::new(guarantee, message));
     }
     env.counters
         .hit("presence: a machine that is gone was noticed");
-    Asked::Answered
+    LossProbe::Complete
 }

@@ -30,15 +30,15 @@ use crate::{
     },
 };
 
-const ENDED: &str = "a lease that is renewed stays while a majority works";
-const UNANSWERED: &str = "a session is answered in time while a majority works";
-const STAYED: &str = "a leader that cannot write hands leadership over";
-const CAMPAIGNED: &str = "a member that cannot write does not campaign";
+const RENEWED_LEASE_SURVIVES: &str = "a lease that is renewed stays while a majority works";
+const RENEWALS_ARE_TIMELY: &str = "a session is answered in time while a majority works";
+const STALLED_LEADER_STEPS_DOWN: &str = "a leader that cannot write hands leadership over";
+const STALLED_MEMBER_DOES_NOT_CAMPAIGN: &str = "a member that cannot write does not campaign";
 
 /// Interval between checks of the cluster, in nanoseconds.
-const LOOK: u64 = 10_000_000;
+const POLL_NANOS: u64 = 10_000_000;
 /// Maximum backlog of an I/O queue or link after a fault has ended, in nanoseconds.
-const AFTERMATH: u64 = 500_000_000;
+const BACKLOG_NANOS_MAX: u64 = 500_000_000;
 const SECOND: u64 = 1_000_000_000;
 /// Maximum number of sessions. More would only slow down the simulation.
 const SESSIONS_MAX: usize = 3;
@@ -55,12 +55,12 @@ pub struct Sessions {
     granted: i64,
     /// Earliest time for a new session after one has ended.
     begin_at: u64,
-    look_at: u64,
+    poll_at: u64,
     /// Start of the current period in which a majority works.
     majority_healthy_since: Option<u64>,
     /// Start of the period in which the set of members with working disks is unchanged.
     working_set_unchanged_since: u64,
-    around: SessionConditions,
+    conditions: SessionConditions,
     working: Vec<usize>,
     /// Start of the current log stall of each member.
     log_stalled_since: BTreeMap<usize, u64>,
@@ -75,7 +75,7 @@ struct SessionConditions {
     voters: Vec<usize>,
     /// Running members, each with its run number and the start of its last pause.
     incarnations: Vec<(usize, u64, u64)>,
-    jumps: usize,
+    clock_jumps: usize,
 }
 
 #[derive(Debug)]
@@ -86,16 +86,16 @@ struct Session {
     /// Leases, which are renewed sequentially, as on one stream.
     leases: Vec<i64>,
     /// Number of answered grants and renewals.
-    asked: usize,
+    confirmations: usize,
     ttl: u64,
     /// Time for three renewals in nanoseconds. Each takes four network delays.
-    three_tries: u64,
+    retry_margin: u64,
     /// Pending grant or renewal, and the time it was sent.
     open: Option<(CallId, u64)>,
     /// Time of the last response that confirmed a lease. `None` before the first grant.
-    told_at: Option<u64>,
+    confirmed_at: Option<u64>,
     /// Leases seen at members: lease ID, member and run of the member.
-    held_by: BTreeSet<(i64, usize, u64)>,
+    observed_leases: BTreeSet<(i64, usize, u64)>,
     is_over: bool,
 }
 
@@ -135,10 +135,10 @@ impl Sessions {
             let open = session.open.as_ref();
             open.is_some_and(|(call, _)| hosts.has_response(*call))
         };
-        if env.now() < self.look_at && !self.sessions.iter().any(is_answered) {
+        if env.now() < self.poll_at && !self.sessions.iter().any(is_answered) {
             return;
         }
-        self.look_at = env.now() + LOOK;
+        self.poll_at = env.now() + POLL_NANOS;
         self.update_health(env, hosts, network, clients, operator);
         self.check_stalled_leaders(env, hosts);
         self.advance_sessions(env, hosts, network);
@@ -160,8 +160,8 @@ impl Sessions {
             for (nth, lease) in session.leases.iter().enumerate() {
                 let held = (*lease, incarnation.0, incarnation.1);
                 if lessor.exists(LeaseId::new(*lease)) {
-                    session.held_by.insert(held);
-                } else if session.held_by.contains(&held) {
+                    session.observed_leases.insert(held);
+                } else if session.observed_leases.contains(&held) {
                     // Report the first lease, which was granted first.
                     gone.get_or_insert((nth, *lease));
                 }
@@ -172,12 +172,12 @@ impl Sessions {
             session.is_over = true;
             // A member answers a grant after it has applied it. If its disk stalls before that, the
             // client does not get the response and renews nothing.
-            if nth >= session.asked {
+            if nth >= session.confirmations {
                 continue;
             }
             let grace = session.ttl + 6 * election(env) + 2 * SECOND;
             // A clock may have jumped since the last check.
-            let jumped = clients.shared.jumps.len() != self.around.jumps;
+            let jumped = clients.shared.clock_jumps.len() != self.conditions.clock_jumps;
             if !jumped
                 && self
                     .majority_healthy_since
@@ -188,11 +188,11 @@ impl Sessions {
                      last told at {:?}, and has asked since: {:?}; well since {:?}",
                     session.ttl / SECOND,
                     session.at,
-                    session.told_at,
+                    session.confirmed_at,
                     session.open,
                     self.majority_healthy_since,
                 );
-                return env.fail(Violation::new(ENDED, message));
+                return env.fail(Violation::new(RENEWED_LEASE_SURVIVES, message));
             }
         }
     }
@@ -212,15 +212,15 @@ impl Sessions {
             return;
         }
         let begins = self.campaigning.insert(at);
-        let timeout = 2 * election(env) + AFTERMATH;
+        let timeout = 2 * election(env) + BACKLOG_NANOS_MAX;
         // The stall may have ended since the last check.
         let held = self
             .log_stalled_since
             .get(&at)
-            .filter(|_| is_held(env, hosts, at));
+            .filter(|_| is_stalled(env, hosts, at));
         if begins && held.is_some_and(|since| env.now() > since + timeout) {
             let message = format!("m{at} campaigns, and its log waits since {held:?}");
-            env.fail(Violation::new(CAMPAIGNED, message));
+            env.fail(Violation::new(STALLED_MEMBER_DOES_NOT_CAMPAIGN, message));
         }
     }
 
@@ -232,39 +232,39 @@ impl Sessions {
         clients: &Clients,
         operator: &Operator,
     ) {
-        let running = (0..hosts.len()).filter(|at| runs(hosts, *at));
+        let running = (0..hosts.len()).filter(|at| is_running(hosts, *at));
         let running: Vec<usize> = running.collect();
         let voters = hosts.voters();
         let works = |at: &usize| voters.contains(at) && has_working_disk(env, hosts, *at);
         let working: Vec<usize> = running.iter().copied().filter(works).collect();
-        let limit = env.now() + AFTERMATH;
-        let hears = |from: &usize| {
+        let limit = env.now() + BACKLOG_NANOS_MAX;
+        let is_reachable = |from: &usize| {
             let mut others = running.iter().filter(|to| *to != from);
-            others.all(|to| network.hears(*from, *to, limit))
+            others.all(|to| network.is_reachable(*from, *to, limit))
         };
-        let well = working.len() >= operator.core_size(hosts)
-            && !operator.is_unsure(hosts)
+        let healthy = working.len() >= operator.core_size(hosts)
+            && !operator.voters_may_change(hosts)
             && !network.is_throttled()
             && running.iter().all(|at| hosts[*at].paused == 0)
-            && running.iter().all(hears);
+            && running.iter().all(is_reachable);
         let incarnations = running.iter().map(|at| {
             let member = &hosts[*at];
             (*at, member.boot, member.paused_at)
         });
-        let around = SessionConditions {
+        let conditions = SessionConditions {
             incarnations: incarnations.collect(),
             voters,
-            jumps: clients.shared.jumps.len(),
+            clock_jumps: clients.shared.clock_jumps.len(),
         };
         if working != self.working {
             self.working = working;
             self.working_set_unchanged_since = env.now();
         }
-        if !well || around != self.around {
-            self.around = around;
+        if !healthy || conditions != self.conditions {
+            self.conditions = conditions;
             self.majority_healthy_since = None;
         }
-        if well {
+        if healthy {
             self.majority_healthy_since.get_or_insert(env.now());
         }
     }
@@ -274,7 +274,7 @@ impl Sessions {
         let now = env.now();
         for at in 0..hosts.len() {
             let member = &hosts[at];
-            if !is_held(env, hosts, at) {
+            if !is_stalled(env, hosts, at) {
                 self.log_stalled_since.remove(&at);
                 self.stalled_leader_since.remove(&at);
                 continue;
@@ -291,10 +291,10 @@ impl Sessions {
             let bound = 24 * election(env) + 2 * SECOND;
             if self
                 .majority_healthy_since
-                .is_some_and(|well| now > since.max(well) + bound)
+                .is_some_and(|healthy| now > since.max(healthy) + bound)
             {
                 let message = format!("m{at} leads, and its log was not written since {since}");
-                return env.fail(Violation::new(STAYED, message));
+                return env.fail(Violation::new(STALLED_LEADER_STEPS_DOWN, message));
             }
         }
     }
@@ -303,33 +303,33 @@ impl Sessions {
         for at in 0..env.plan.cluster.members.min(SESSIONS_MAX) {
             let served = self.sessions.iter().any(|session| session.at == at);
             let is_free = env.now() >= self.begin_at && !served;
-            if is_free && hosts[at].serving && hosts.votes(at) {
+            if is_free && hosts[at].serving && hosts.is_voter(at) {
                 self.begin(env, hosts, network, at);
             }
         }
         let since = self
             .majority_healthy_since
-            .map(|well| well.max(self.working_set_unchanged_since));
+            .map(|healthy| healthy.max(self.working_set_unchanged_since));
         for session in &mut self.sessions {
             session.renew(env, hosts);
-            let renews = session.asked >= session.leases.len();
-            let told_at = session.told_at.filter(|_| renews && !session.is_over);
-            if let (Some(told), Some(since)) = (told_at, since)
+            let renews = session.confirmations >= session.leases.len();
+            let confirmed_at = session.confirmed_at.filter(|_| renews && !session.is_over);
+            if let (Some(confirmed), Some(since)) = (confirmed_at, since)
                 && session.ttl >= long_ttl(env).cast_unsigned() * SECOND
-                && env.now() > told.max(since) + session.ttl
+                && env.now() > confirmed.max(since) + session.ttl
             {
                 let message = format!(
-                    "m{} answers nothing since {told} to what was asked then: {:?}",
+                    "m{} answers nothing since {confirmed} to what was asked then: {:?}",
                     session.at, session.open
                 );
-                return env.fail(Violation::new(UNANSWERED, message));
+                return env.fail(Violation::new(RENEWALS_ARE_TIMELY, message));
             }
         }
         // Replace sessions that have lost their member or lease, after a pause.
         let sessions = self.sessions.len();
         self.sessions.retain(|session| !session.is_over);
         if self.sessions.len() < sessions {
-            self.begin_at = env.now() + 5 * LOOK;
+            self.begin_at = env.now() + 5 * POLL_NANOS;
         }
     }
 
@@ -353,12 +353,12 @@ impl Sessions {
             at,
             boot: hosts[at].boot,
             leases: (first..first + count).collect(),
-            asked: 0,
+            confirmations: 0,
             ttl: ttl.cast_unsigned() * SECOND,
-            three_tries: 3 * 4 * quality.delay_us * 1000,
+            retry_margin: 3 * 4 * quality.delay_us * 1000,
             open: None,
-            told_at: None,
-            held_by: BTreeSet::new(),
+            confirmed_at: None,
+            observed_leases: BTreeSet::new(),
             is_over: false,
         });
     }
@@ -367,40 +367,40 @@ impl Sessions {
 impl Session {
     fn renew(&mut self, env: &mut Environment, hosts: &mut Hosts) {
         let member = &hosts[self.at];
-        if !member.serving || member.boot != self.boot || !hosts.votes(self.at) {
+        if !member.serving || member.boot != self.boot || !hosts.is_voter(self.at) {
             self.is_over = true;
             return;
         }
-        let mut ask_at = env.now();
-        if let Some((call, asked_at)) = self.open {
-            let Some(answer) = hosts.take_response(call) else {
+        let mut send_at = env.now();
+        if let Some((call, sent_at)) = self.open {
+            let Some(response) = hosts.take_response(call) else {
                 return;
             };
             self.open = None;
-            match self.remaining_ttl(env, hosts, &answer) {
+            match self.remaining_ttl(env, hosts, &response) {
                 Some(ttl) if ttl > 0 => {
                     self.ttl = ttl.cast_unsigned() * SECOND;
-                    self.told_at = Some(env.now());
-                    self.asked += 1;
-                    ask_at = env.now().max(asked_at + self.pause());
+                    self.confirmed_at = Some(env.now());
+                    self.confirmations += 1;
+                    send_at = env.now().max(sent_at + self.pause());
                 }
                 // The lease has expired. `check_lease_removals` checks whether that was permitted.
                 Some(_) => {
                     self.is_over = true;
                     return;
                 }
-                None => ask_at += 5 * LOOK,
+                None => send_at += 5 * POLL_NANOS,
             }
         }
-        let id = self.leases[self.asked % self.leases.len()];
-        let request = match self.asked < self.leases.len() {
+        let id = self.leases[self.confirmations % self.leases.len()];
+        let request = match self.confirmations < self.leases.len() {
             true => Request::LeaseGrant(rpc::LeaseGrantRequest {
                 ttl: (self.ttl / SECOND).cast_signed(),
                 id,
             }),
             false => Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id }),
         };
-        self.open = Some((hosts.own_call_at(env, ask_at, self.at, request), ask_at));
+        self.open = Some((hosts.call_at(env, send_at, self.at, request), send_at));
     }
 
     /// Returns the remaining TTL from a response, or `None` to retry the renewal.
@@ -408,9 +408,9 @@ impl Session {
         &self,
         env: &mut Environment,
         hosts: &Hosts,
-        answer: &Result<Response, ApiError>,
+        response: &Result<Response, ApiError>,
     ) -> Option<i64> {
-        match answer {
+        match response {
             Ok(Response::LeaseGrant(lease)) => Some(lease.ttl),
             Ok(Response::LeaseKeepAlive(lease)) => {
                 let stalled = !has_working_disk(env, hosts, self.at);
@@ -418,7 +418,7 @@ impl Session {
                 env.counters.add(name, u64::from(stalled));
                 Some(lease.ttl)
             }
-            Err(_) if self.asked >= self.leases.len() => None,
+            Err(_) if self.confirmations >= self.leases.len() => None,
             Ok(_) | Err(_) => Some(0),
         }
     }
@@ -427,8 +427,8 @@ impl Session {
     fn pause(&self) -> u64 {
         let is_short = self.ttl < LONG_SECONDS.cast_unsigned() * SECOND;
         match self.leases.len() {
-            all if self.asked < all => 0,
-            1 => (self.ttl * 4 / 5).min(self.ttl.saturating_sub(self.three_tries)),
+            all if self.confirmations < all => 0,
+            1 => (self.ttl * 4 / 5).min(self.ttl.saturating_sub(self.retry_margin)),
             _ if is_short => self.ttl * 3 / 10,
             _ => self.ttl / 6,
         }
@@ -449,28 +449,29 @@ fn election(env: &Environment) -> u64 {
 }
 
 /// Returns true if log writes of a member are stalled.
-fn is_held(env: &Environment, hosts: &Hosts, at: usize) -> bool {
+fn is_stalled(env: &Environment, hosts: &Hosts, at: usize) -> bool {
     let queue = hosts[at].io_queues.get(&IoQueue::Wal);
-    queue.is_some_and(|queue| queue.is_held(env.now()))
+    queue.is_some_and(|queue| queue.is_stalled(env.now()))
 }
 
 /// Returns true if a member is running and belongs to the cluster.
-fn runs(hosts: &Hosts, at: usize) -> bool {
-    hosts[at].up && hosts.belongs(at)
+fn is_running(hosts: &Hosts, at: usize) -> bool {
+    hosts[at].up && hosts.is_active(at)
 }
 
 /// Returns true if a member serves, and its disk completes writes well within an election timeout.
 fn has_working_disk(env: &Environment, hosts: &Hosts, at: usize) -> bool {
     let member = &hosts[at];
     let plan = &env.plan;
-    let slowest_us = 8 * (plan.disks.write_us + plan.disks.sync_us) * member.slow_times;
+    let slowest_us = 8 * (plan.disks.write_us + plan.disks.sync_us) * member.disk_slowdown;
     let mut io_queues = member.io_queues.values();
     4 * slowest_us <= plan.cluster.election_ms * 1000
         && member.serving
         && member.paused == 0
         && !member.terminating
-        && member.failing.is_none()
+        && member.next_disk_fault.is_none()
         && member.disk.capacity.is_none()
         && !member.expects_halt
-        && io_queues.all(|queue| queue.stalled_until.max(queue.busy_until) <= env.now() + LOOK)
+        && io_queues
+            .all(|queue| queue.stalled_until.max(queue.busy_until) <= env.now() + POLL_NANOS)
 }

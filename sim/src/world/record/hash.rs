@@ -17,18 +17,18 @@ pub(super) fn key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
 }
 
 /// Returns the hash of all changes up to `revision` in a store compacted at `compacted`.
-pub(super) fn of<'a>(
+pub(super) fn hash_kv<'a>(
     changes: impl Iterator<Item = (i64, usize, &'a Change)>,
     revision: i64,
     compacted: i64,
 ) -> u32 {
     let changes: Vec<_> = changes.collect();
-    let incarnations = |change: &Change| !change.is_tombstone && change.next > revision;
-    let anything = changes.iter().any(|(_, _, change)| incarnations(change));
+    let is_live = |change: &Change| !change.is_tombstone && change.next > revision;
+    let has_live_keys = changes.iter().any(|(_, _, change)| is_live(change));
     let counts = |main: i64, change: &Change| match main <= compacted {
         false => true,
         true if change.is_tombstone => false,
-        true if anything => incarnations(change),
+        true if has_live_keys => is_live(change),
         true => change.next > compacted,
     };
     let mut sum = crc32c(!0, b"key");

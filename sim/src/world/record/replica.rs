@@ -28,7 +28,7 @@ use fated_proto::{
 };
 use prost::Message as _;
 
-use super::{Alarms, Lives, hash, written};
+use super::{ActiveLeases, Alarms, hash, written};
 use crate::{
     check::{history as h, model::Model, users::Users},
     device::store::Store,
@@ -53,7 +53,7 @@ pub(super) struct Change {
     pub key: Vec<u8>,
     pub record: Vec<u8>,
     /// Encoded writer, if recorded. It precedes the record.
-    pub front: Vec<u8>,
+    pub writer_prefix: Vec<u8>,
     /// Revision of the next change of the same key.
     pub next: i64,
 }
@@ -61,7 +61,7 @@ pub(super) struct Change {
 impl Change {
     /// Returns true if a compaction keeps this change: as the state of its key at the compacted
     /// revision, or as a change made in that revision.
-    pub fn stays(&self, revision: i64, compacted: i64) -> bool {
+    pub fn is_retained(&self, revision: i64, compacted: i64) -> bool {
         let is_state = self.next > compacted && !self.is_tombstone;
         revision > compacted || is_state || (revision == compacted && self.next > compacted)
     }
@@ -69,7 +69,7 @@ impl Change {
 
 /// Automatic compaction.
 #[derive(Clone, Copy, Debug)]
-pub struct ByTheClock {
+pub struct AutomaticCompaction {
     /// Time of its commit. `revision` is the store revision at that time.
     pub time: u64,
     pub revision: i64,
@@ -79,7 +79,7 @@ pub struct ByTheClock {
 
 /// Revisions of a store: current, compacted, and finished compaction.
 #[derive(Clone, Copy, Debug)]
-struct Span {
+struct RevisionBounds {
     revision: i64,
     compacted: i64,
     finished: i64,
@@ -87,34 +87,34 @@ struct Span {
 
 /// Result of comparing the records of a store.
 #[derive(Default, Debug)]
-struct Tally {
+struct RecordTally {
     /// Number of required records that were found.
     found: usize,
-    wrong: Option<String>,
+    mismatch: Option<String>,
 }
 
-impl Tally {
+impl RecordTally {
     /// Adds the result for one record. Returns false after the first error.
     fn count(&mut self, checked: Result<bool, String>) -> bool {
         match checked {
-            Ok(stays) => self.found += usize::from(stays),
-            Err(message) => drop(self.wrong.get_or_insert(message)),
+            Ok(is_retained) => self.found += usize::from(is_retained),
+            Err(message) => drop(self.mismatch.get_or_insert(message)),
         }
-        self.wrong.is_none()
+        self.mismatch.is_none()
     }
 }
 
 /// Expected state after the last processed log entry.
 #[derive(Debug)]
-pub struct Replica {
+pub struct ExpectedState {
     model: Model,
     alarms: Alarms,
     users: Users,
     /// Encoded writer of the current entry.
-    front: Vec<u8>,
+    writer_prefix: Vec<u8>,
     /// Auth state after each entry that changed it.
     users_at: Vec<(LogIndex, Users)>,
-    incarnations: Lives,
+    leases: ActiveLeases,
     /// Remaining TTL of leases at their last checkpoint, in milliseconds.
     remaining: BTreeMap<i64, u64>,
     /// Changes by revision. The first revision has none.
@@ -128,7 +128,7 @@ pub struct Replica {
     /// Commit time of each entry and the revision after it.
     times: Vec<(u64, i64)>,
     /// Automatic compactions that have not been checked yet.
-    by_the_clock: Vec<ByTheClock>,
+    automatic_compactions: Vec<AutomaticCompaction>,
     /// Last processed entry.
     applied: EntryId,
     /// State of each member at its last comparison: run, applied index, and whether a compaction
@@ -137,7 +137,7 @@ pub struct Replica {
     hashes: BTreeMap<(i64, i64), u32>,
 }
 
-impl Default for Replica {
+impl Default for ExpectedState {
     fn default() -> Self {
         // The log contains the TTL that was granted, so no minimum applies.
         let meta = h::Meta {
@@ -148,16 +148,16 @@ impl Default for Replica {
             model: Model::new(&meta),
             alarms: Alarms::default(),
             users: Users::default(),
-            front: Vec::new(),
+            writer_prefix: Vec::new(),
             users_at: vec![(LogIndex::ZERO, Users::default())],
-            incarnations: Lives::default(),
+            leases: ActiveLeases::default(),
             remaining: BTreeMap::new(),
             changes: vec![Vec::new(), Vec::new()],
             tags: BTreeMap::new(),
             last: BTreeMap::new(),
             at: BTreeMap::from([(LogIndex::ZERO, (1, -1))]),
             times: Vec::new(),
-            by_the_clock: Vec::new(),
+            automatic_compactions: Vec::new(),
             applied: EntryId::ZERO,
             seen: BTreeMap::new(),
             hashes: BTreeMap::new(),
@@ -165,7 +165,7 @@ impl Default for Replica {
     }
 }
 
-impl Replica {
+impl ExpectedState {
     /// Processes new log entries. Starts again from the first entry if the end of the log was lost
     /// with all members that had it.
     pub fn advance(&mut self, log: &BTreeMap<LogIndex, (u64, Entry)>) {
@@ -225,13 +225,14 @@ impl Replica {
             self.users_at.push((entry.id.index, self.users.clone()));
         }
         self.alarms.on_entry(command.request_id, &body);
-        if self.alarms.refuse(&body) || self.users.admit(&command, &body) == Some(false) {
+        if self.alarms.rejects(&body) || self.users.admit(&command, &body) == Some(false) {
             return;
         }
-        self.front = written::front(written::writer_of(&command, &body, &self.users).as_ref());
+        self.writer_prefix =
+            written::writer_prefix(written::writer_of(&command, &body, &self.users).as_ref());
         match &body {
             Body::Compact(compact) if command.request_id == 0 => {
-                self.by_the_clock.push(ByTheClock {
+                self.automatic_compactions.push(AutomaticCompaction {
                     time,
                     revision: self.model.revision(),
                     compacted: compact.revision,
@@ -239,29 +240,29 @@ impl Replica {
                 self.step_body(body);
             }
             Body::LeaseRevoke(revoke) => {
-                for id in self.incarnations.ended_by(revoke) {
-                    self.incarnations.end(id);
+                for id in self.leases.ended_by(revoke) {
+                    self.leases.end(id);
                     self.remaining.remove(&id);
                     self.step(&h::Request::LeaseRevoke(h::LeaseRequest { id }));
                 }
             }
             Body::LeaseCheckpoint(checkpoint) => {
                 for lease in &checkpoint.leases {
-                    if self.incarnations.grant_index(lease.id) == Some(lease.grant_index) {
+                    if self.leases.grant_index(lease.id) == Some(lease.grant_index) {
                         self.remaining.insert(lease.id, lease.remaining_ms);
                     }
                 }
             }
             Body::Txn(txn) => {
                 let tag = requests::tag_of(txn);
-                let place = self.changes.len();
+                let position = self.changes.len();
                 self.step_body(body);
-                if let Some(tag) = tag.filter(|_| self.changes.len() > place) {
-                    self.tags.insert(place, tag);
+                if let Some(tag) = tag.filter(|_| self.changes.len() > position) {
+                    self.tags.insert(position, tag);
                 }
             }
             Body::LeaseGrant(grant) => {
-                self.incarnations.begin(grant.id, entry.id.index.get());
+                self.leases.begin(grant.id, entry.id.index.get());
                 self.step_body(body);
             }
             _ => self.step_body(body),
@@ -280,13 +281,13 @@ impl Replica {
         if answer.is_err() || self.model.events().is_empty() {
             return;
         }
-        let place = self.changes.len();
+        let position = self.changes.len();
         let revision = self.model.revision();
         let mut changes = Vec::new();
         for (sub, event) in self.model.events().iter().enumerate() {
             let key = event.kv.key.bytes().to_vec();
-            if let Some((main, sub)) = self.last.insert(key.clone(), (place, sub)) {
-                let before = match main == place {
+            if let Some((main, sub)) = self.last.insert(key.clone(), (position, sub)) {
+                let before = match main == position {
                     true => &mut changes[sub],
                     false => &mut self.changes[main][sub],
                 };
@@ -296,7 +297,7 @@ impl Replica {
             changes.push(Change {
                 is_tombstone: event.kind == h::EventKind::Delete,
                 key,
-                front: self.front.clone(),
+                writer_prefix: self.writer_prefix.clone(),
                 record: encode(event),
                 next: i64::MAX,
             });
@@ -312,25 +313,25 @@ impl Replica {
             return Ok(());
         };
         let store = machine.store();
-        let own = (store.revision(), store.compact_revision());
-        if own != (revision, compacted) {
-            return broken(
+        let actual = (store.revision(), store.compact_revision());
+        if actual != (revision, compacted) {
+            return violation(
                 node,
-                format!("{own:?} are its revisions, not {revision} and {compacted}"),
+                format!("{actual:?} are its revisions, not {revision} and {compacted}"),
             );
         }
         let (finished, running) = (store.compaction_finished(), store.compaction_running());
         if !running && finished != compacted {
             let message =
                 format!("nothing is compacted, and {finished} of {compacted} is finished");
-            return broken(node, message);
+            return violation(node, message);
         }
-        let span = Span {
+        let bounds = RevisionBounds {
             revision,
             compacted,
             finished,
         };
-        self.compare_records(node, span)?;
+        self.compare_records(node, bounds)?;
         compare_extent(node)?;
         if applied == self.applied.index {
             self.compare_leases(node)?;
@@ -339,21 +340,21 @@ impl Replica {
         Ok(())
     }
 
-    fn compare_records(&self, node: &Node<Store>, span: Span) -> Verdict {
-        let mut tally = Tally::default();
+    fn compare_records(&self, node: &Node<Store>, bounds: RevisionBounds) -> Verdict {
+        let mut tally = RecordTally::default();
         let view = node.machine().view();
         let read = view.range(Bucket::Key, &[], None, &mut |key, value| match tally
-            .count(self.check_record(key, value, span))
+            .count(self.check_record(key, value, bounds))
         {
             true => ControlFlow::Continue(()),
             false => ControlFlow::Break(()),
         });
         if let Err(error) = read {
-            tally.wrong.get_or_insert(error.to_string());
+            tally.mismatch.get_or_insert(error.to_string());
         }
-        match self.check_tally(tally, span) {
+        match self.check_tally(tally, bounds) {
             Ok(()) => Ok(()),
-            Err(message) => broken(node, message),
+            Err(message) => violation(node, message),
         }
     }
 
@@ -366,117 +367,123 @@ impl Replica {
         };
         // The progress of a compaction at the time of the backup is unknown.
         let finished = -1;
-        let span = Span {
+        let bounds = RevisionBounds {
             revision,
             compacted,
             finished,
         };
-        let mut tally = Tally::default();
+        let mut tally = RecordTally::default();
         let records = backup.records.iter();
         for (key, value) in records {
-            tally.count(self.check_record(key, value, span));
+            tally.count(self.check_record(key, value, bounds));
         }
-        self.check_tally(tally, span).map(|()| true)
+        self.check_tally(tally, bounds).map(|()| true)
     }
 
-    fn check_tally(&self, tally: Tally, span: Span) -> Result<(), String> {
-        if let Some(message) = tally.wrong {
+    fn check_tally(&self, tally: RecordTally, bounds: RevisionBounds) -> Result<(), String> {
+        if let Some(message) = tally.mismatch {
             return Err(message);
         }
-        let stay = self.until(span.revision);
-        let stay = stay.filter(|(main, _, change)| change.stays(*main, span.compacted));
-        let (found, must) = (tally.found, stay.count());
-        match found == must {
+        let retained = self.until(bounds.revision);
+        let retained =
+            retained.filter(|(main, _, change)| change.is_retained(*main, bounds.compacted));
+        let (found, required) = (tally.found, retained.count());
+        match found == required {
             true => Ok(()),
             false => Err(format!(
-                "{found} of {must} records are there that {span:?} needs"
+                "{found} of {required} records are there that {bounds:?} needs"
             )),
         }
     }
 
     /// Returns whether a stored record is required, or an error if it must not exist.
-    fn check_record(&self, key: &[u8], value: &[u8], span: Span) -> Result<bool, String> {
+    fn check_record(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        bounds: RevisionBounds,
+    ) -> Result<bool, String> {
         let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes).unwrap_or(u64::MAX);
         let main = number(&key[..key.len().min(8)]);
         let sub = number(key.get(9..17).unwrap_or_default());
-        let place = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-        let changes = self.changes.get(place(main));
-        let change = changes.and_then(|changes| changes.get(place(sub)));
+        let position = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let changes = self.changes.get(position(main));
+        let change = changes.and_then(|changes| changes.get(position(sub)));
         let main = main.cast_signed();
-        let Some(change) = change.filter(|_| main <= span.revision) else {
+        let Some(change) = change.filter(|_| main <= bounds.revision) else {
             return Err(format!("record {main}.{sub} never was"));
         };
-        let record = value.strip_prefix(&change.front[..]);
-        if hash::key(main, place(sub), change.is_tombstone) != key
+        let record = value.strip_prefix(&change.writer_prefix[..]);
+        if hash::key(main, position(sub), change.is_tombstone) != key
             || record != Some(&change.record[..])
         {
             return Err(format!("record {main}.{sub} is not what was written"));
         }
-        if !change.stays(main, span.finished) {
-            return Err(format!("record {main}.{sub} is left, and {span:?}"));
+        if !change.is_retained(main, bounds.finished) {
+            return Err(format!("record {main}.{sub} is left, and {bounds:?}"));
         }
-        Ok(change.stays(main, span.compacted))
+        Ok(change.is_retained(main, bounds.compacted))
     }
 
     /// Returns an error message if a response contains a wrong writer or wrong changes of a
     /// revision.
-    pub fn fault_of(&self, told: &RevisionResponse) -> Option<String> {
-        let place = usize::try_from(told.revision).unwrap_or(usize::MAX);
-        let whole = told.revision >= self.model.compacted();
-        let changes = self.changes.get(place);
-        changes.and_then(|changes| written::fault_of(told, changes, whole))
+    pub fn revision_mismatch(&self, response: &RevisionResponse) -> Option<String> {
+        let position = usize::try_from(response.revision).unwrap_or(usize::MAX);
+        let is_complete = response.revision >= self.model.compacted();
+        let changes = self.changes.get(position);
+        changes.and_then(|changes| written::revision_mismatch(response, changes, is_complete))
     }
 
     fn compare_leases(&self, node: &Node<Store>) -> Verdict {
         let lessor = node.machine().lessor();
-        let own: Vec<i64> = lessor.list().into_iter().map(LeaseId::get).collect();
-        let mut sorted = own.clone();
+        let actual: Vec<i64> = lessor.list().into_iter().map(LeaseId::get).collect();
+        let mut sorted = actual.clone();
         sorted.sort_unstable();
         let all: Vec<i64> = self.model.leases().keys().copied().collect();
         if sorted != all {
-            return broken(node, format!("its leases are {own:?}, not {all:?}"));
+            return violation(node, format!("its leases are {actual:?}, not {all:?}"));
         }
         for (id, ttl) in self.model.leases() {
             let lease = LeaseId::new(*id);
             let keys: Vec<&[u8]> = lessor.keys(lease).map(|key| &key[..]).collect();
-            let wanted = self.model.keys_of(*id);
-            let wanted: Vec<&[u8]> = wanted.iter().map(h::Text::bytes).collect();
-            let own = (lessor.granted_ttl(lease), keys);
-            if own != (Some(*ttl), wanted.clone()) {
-                let message = format!("lease {id} is {own:?}, not {ttl} with {wanted:?}");
-                return broken(node, message);
+            let expected = self.model.keys_of(*id);
+            let expected: Vec<&[u8]> = expected.iter().map(h::Text::bytes).collect();
+            let actual = (lessor.granted_ttl(lease), keys);
+            if actual != (Some(*ttl), expected.clone()) {
+                let message = format!("lease {id} is {actual:?}, not {ttl} with {expected:?}");
+                return violation(node, message);
             }
             let full_ms = ttl.unsigned_abs().saturating_mul(1000);
             let left = self.remaining.get(id).copied();
             let left = left.filter(|left| *left < full_ms).unwrap_or(0);
-            let own = lessor.checkpointed_ms(lease);
-            if own.unwrap_or(0) != left {
-                let message = format!("lease {id} was checkpointed with {left} ms, not {own:?}");
-                return broken(node, message);
+            let actual = lessor.checkpointed_ms(lease);
+            if actual.unwrap_or(0) != left {
+                let message = format!("lease {id} was checkpointed with {left} ms, not {actual:?}");
+                return violation(node, message);
             }
         }
         Ok(())
     }
 
     fn compare_alarms(&self, node: &Node<Store>) -> Verdict {
-        let own = node.machine().alarms().list(AlarmType::Nospace as i32);
-        let own: Vec<u64> = own.iter().map(|alarm| alarm.member_id).collect();
+        let actual = node.machine().alarms().list(AlarmType::Nospace as i32);
+        let actual: Vec<u64> = actual.iter().map(|alarm| alarm.member_id).collect();
         let all = self.alarms.members();
-        match own == all {
+        match actual == all {
             true => Ok(()),
-            false => broken(node, format!("{own:x?} have no space, not {all:x?}")),
+            false => violation(node, format!("{actual:x?} have no space, not {all:x?}")),
         }
     }
 
     /// Returns the automatic compactions since the last call.
-    pub fn take_automatic_compactions(&mut self) -> Vec<ByTheClock> {
-        std::mem::take(&mut self.by_the_clock)
+    pub fn take_automatic_compactions(&mut self) -> Vec<AutomaticCompaction> {
+        std::mem::take(&mut self.automatic_compactions)
     }
 
     /// Returns the changes of tagged transactions to keys with this prefix, in log order.
     pub fn changes_below(&self, prefix: &str) -> Vec<work::V2Change> {
-        let changes = self.tags.iter().map(|(place, tag)| {
-            let below = self.changes[*place].iter();
+        let changes = self.tags.iter().map(|(position, tag)| {
+            let below = self.changes[*position].iter();
             let below = below.filter(|change| change.key.starts_with(prefix.as_bytes()));
             let records = below.map(|change| {
                 let kv = mvccpb::KeyValue::decode(&change.record[..]);
@@ -524,7 +531,7 @@ impl Replica {
         if let Some(known) = self.hashes.get(&(revision, compacted)) {
             return Some(*known);
         }
-        let hash = hash::of(self.until(revision), revision, compacted);
+        let hash = hash::hash_kv(self.until(revision), revision, compacted);
         self.hashes.insert((revision, compacted), hash);
         Some(hash)
     }
@@ -533,24 +540,24 @@ impl Replica {
 /// Checks that the size reported by a store matches its contents.
 fn compare_extent(node: &Node<Store>) -> Verdict {
     let snapshot = node.machine().view().base();
-    let mut there = Extent::default();
+    let mut counted = Extent::default();
     for bucket in Bucket::ALL {
         let read = snapshot.range(bucket, &[], None, &mut |key, value| {
-            there.records += 1;
-            there.bytes += (key.len() + value.len()) as u64;
+            counted.records += 1;
+            counted.bytes += (key.len() + value.len()) as u64;
             ControlFlow::Continue(())
         });
         if let Err(error) = read {
-            return broken(node, error.to_string());
+            return violation(node, error.to_string());
         }
     }
     match snapshot.extent() {
-        Ok(extent) if extent == there => Ok(()),
-        extent => broken(node, format!("it holds {there:?}, and says {extent:?}")),
+        Ok(extent) if extent == counted => Ok(()),
+        extent => violation(node, format!("it holds {counted:?}, and says {extent:?}")),
     }
 }
 
-fn broken(node: &Node<Store>, message: String) -> Verdict {
+fn violation(node: &Node<Store>, message: String) -> Verdict {
     let (member, applied) = (node.member(), node.machine().applied_index());
     let message = format!("{member:x?} at {applied}: {message}");
     Err(Violation::new(GUARANTEE, message))

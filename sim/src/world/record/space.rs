@@ -8,7 +8,7 @@ use fated_proto::{
     fated::command::command::Body,
 };
 
-use crate::world::quota::grows;
+use crate::world::quota::needs_space;
 
 /// Active NOSPACE alarms by member ID, and whether a member raised the alarm automatically.
 #[derive(Debug, Default)]
@@ -41,10 +41,10 @@ impl Alarms {
     }
 
     /// Returns true if an active alarm rejects the entry.
-    pub fn refuse(&self, body: &Body) -> bool {
-        let grows = match body {
+    pub fn rejects(&self, body: &Body) -> bool {
+        let needs_space = match body {
             Body::Put(_) | Body::LeaseGrant(_) => true,
-            Body::Txn(txn) => grows(txn),
+            Body::Txn(txn) => needs_space(txn),
             Body::DeleteRange(_)
             | Body::Compact(_)
             | Body::LeaseRevoke(_)
@@ -56,6 +56,6 @@ impl Alarms {
             | Body::Downgrade(_)
             | Body::Auth(_) => false,
         };
-        grows && !self.0.is_empty()
+        needs_space && !self.0.is_empty()
     }
 }

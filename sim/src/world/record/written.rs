@@ -29,32 +29,37 @@ pub(super) fn writer_of(command: &Command, body: &Body, users: &Users) -> Option
 }
 
 /// Returns the prefix of the records of a revision, which encodes the writer as field 15.
-pub(super) fn front(writer: Option<&Writer>) -> Vec<u8> {
-    let mut front = Vec::new();
+pub(super) fn writer_prefix(writer: Option<&Writer>) -> Vec<u8> {
+    let mut writer_prefix = Vec::new();
     if let Some(writer) = writer {
-        front.push(15 << 3 | 2);
-        encode_varint(writer.encoded_len() as u64, &mut front);
-        front.extend(writer.encode_to_vec());
+        writer_prefix.push(15 << 3 | 2);
+        encode_varint(writer.encoded_len() as u64, &mut writer_prefix);
+        writer_prefix.extend(writer.encode_to_vec());
     }
-    front
+    writer_prefix
 }
 
-/// Returns an error message if the response does not match the changes of its revision. `whole`
+/// Returns an error message if the response does not match the changes of its revision. `is_complete`
 /// requires that no change is missing because of a compaction.
-pub(super) fn fault_of(told: &RevisionResponse, changes: &[Change], whole: bool) -> Option<String> {
+pub(super) fn revision_mismatch(
+    response: &RevisionResponse,
+    changes: &[Change],
+    is_complete: bool,
+) -> Option<String> {
     let mut left = changes.iter();
-    for change in &told.changes {
+    for change in &response.changes {
         let is_tombstone = change.r#type() == EventType::Delete;
-        let same = |it: &Change| it.is_tombstone == is_tombstone && it.key == change.key;
-        let Some(known) = left.find(|it| same(it)) else {
+        let same =
+            |message: &Change| message.is_tombstone == is_tombstone && message.key == change.key;
+        let Some(known) = left.find(|message| same(message)) else {
             return Some(format!(
                 "{change:?} is not in its revision, or out of order"
             ));
         };
-        if known.front != front(told.writer.as_ref()) {
-            return Some(format!("{:?} did not write it", told.writer));
+        if known.writer_prefix != writer_prefix(response.writer.as_ref()) {
+            return Some(format!("{:?} did not write it", response.writer));
         }
     }
-    let missing = changes.len() - told.changes.len();
-    (whole && !told.more && missing > 0).then(|| format!("{missing} changes are missing"))
+    let missing = changes.len() - response.changes.len();
+    (is_complete && !response.more && missing > 0).then(|| format!("{missing} changes are missing"))
 }

@@ -54,14 +54,14 @@ pub(super) fn create_request(request: &h::WatchRequest) -> rpc::WatchCreateReque
     }
 }
 
-pub(super) fn show(
+pub(super) fn history_item(
     response: &rpc::WatchResponse,
     revision: i64,
     watch: Option<&Watch>,
 ) -> h::WatchItem {
     if response.created {
         return h::WatchItem::Created(h::WatchCreated {
-            call: watch.map_or(0, |watch| watch.called),
+            call: watch.map_or(0, |watch| watch.sent_at),
             watch_id: response.watch_id,
             revision,
             request: watch.map(|watch| watch.request.clone()).unwrap_or_default(),

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.
-const FIRST: u64 = 1 << 30;
+const FIRST_STREAM_ID: u64 = 1 << 30;
 /// Number of turns that a member may need to process the opening of a stream.
 const TURNS_MAX: u32 = 2;
 
@@ -38,14 +38,14 @@ impl KeepAliveStreams {
         watched: StreamId,
         member: usize,
     ) {
-        let stream = StreamId::new(FIRST + watched.get());
+        let stream = StreamId::new(FIRST_STREAM_ID + watched.get());
         let opened = KeepAliveStream {
             member,
             boot: hosts[member].boot,
             overdue: 0,
         };
         self.0.insert(stream, opened);
-        hosts.event_now(env, member, Event::LeaderRequired { stream });
+        hosts.deliver(env, member, Event::LeaderRequired { stream });
     }
 
     /// Closes the keep-alive stream of a watcher.
@@ -55,9 +55,9 @@ impl KeepAliveStreams {
         hosts: &mut Hosts,
         watched: StreamId,
     ) {
-        let stream = StreamId::new(FIRST + watched.get());
+        let stream = StreamId::new(FIRST_STREAM_ID + watched.get());
         if let Some(closed) = self.0.remove(&stream) {
-            hosts.event_now(env, closed.member, Event::StreamClosed { stream });
+            hosts.deliver(env, closed.member, Event::StreamClosed { stream });
         }
     }
 
@@ -69,12 +69,12 @@ impl KeepAliveStreams {
         stream: StreamId,
         item: &StreamItem,
     ) -> bool {
-        let is_one = (FIRST..2 * FIRST).contains(&stream.get());
-        if is_one && matches!(item, StreamItem::End(_)) {
+        let is_keep_alive = (FIRST_STREAM_ID..2 * FIRST_STREAM_ID).contains(&stream.get());
+        if is_keep_alive && matches!(item, StreamItem::End(_)) {
             env.counters.hit("watch: stream of keep-alives ended");
             self.0.remove(&stream);
         }
-        is_one
+        is_keep_alive
     }
 
     /// Checks that a member without a leader has ended its keep-alive streams. Called after each

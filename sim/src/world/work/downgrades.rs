@@ -6,12 +6,12 @@
 use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
-use super::{Context, Job, Turn, answer};
+use super::{Job, JobAction, JobContext, ok_response};
 use crate::world::operation::Outcome;
 
 /// Returns the permitted cluster versions for a server version: its own and the one below. Does not
 /// use the members' own rules, which are under test.
-pub fn levels(server: &str) -> Option<[String; 2]> {
+pub fn cluster_versions(server: &str) -> Option<[String; 2]> {
     let mut parts = server.split('.');
     let major: u32 = parts.next()?.parse().ok()?;
     let minor: u32 = parts.next()?.parse().ok()?;
@@ -24,8 +24,8 @@ pub fn levels(server: &str) -> Option<[String; 2]> {
 pub(super) struct Downgrade {
     member: usize,
     begins: bool,
-    levels: Option<[String; 2]>,
-    asked: u32,
+    cluster_versions: Option<[String; 2]>,
+    requests_sent: u32,
 }
 
 impl Downgrade {
@@ -33,16 +33,16 @@ impl Downgrade {
         Self {
             member,
             begins,
-            levels: None,
-            asked: 0,
+            cluster_versions: None,
+            requests_sent: 0,
         }
     }
 }
 
 impl Job for Downgrade {
-    fn next(&mut self, _: &mut Context<'_>) -> Turn {
-        self.asked += 1;
-        let request = match (self.asked, &self.levels) {
+    fn next(&mut self, _: &mut JobContext<'_>) -> JobAction {
+        self.requests_sent += 1;
+        let request = match (self.requests_sent, &self.cluster_versions) {
             (1, _) => Request::Status(rpc::StatusRequest::default()),
             (2, Some([_, below])) => Request::Downgrade(rpc::DowngradeRequest {
                 action: match self.begins {
@@ -51,15 +51,15 @@ impl Job for Downgrade {
                 } as i32,
                 version: below.clone(),
             }),
-            (_, _) => return Turn::Done,
+            (_, _) => return JobAction::Done,
         };
-        Turn::AskAt(self.member, request)
+        JobAction::SendTo(self.member, request)
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        match answer(outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        match ok_response(outcome) {
             Some(Response::Status(status)) => {
-                self.levels = levels(&status.version);
+                self.cluster_versions = cluster_versions(&status.version);
                 check_status(status, context);
             }
             Some(Response::Downgrade(response)) => {
@@ -67,17 +67,20 @@ impl Job for Downgrade {
                     true => "work: downgrade begun",
                     false => "work: downgrade taken back",
                 });
-                let [own, below] = self.levels.as_ref().expect("asked behind the status");
+                let [own, below] = self
+                    .cluster_versions
+                    .as_ref()
+                    .expect("asked behind the status");
                 // The response omits the patch version. It is empty until the first leader has set
                 // the cluster version.
-                let told = format!("{}.0", response.version);
-                if !response.version.is_empty() && told != *own && told != *below {
-                    let message = format!("a downgrade from {own} is answered with {told}");
+                let reported = format!("{}.0", response.version);
+                if !response.version.is_empty() && reported != *own && reported != *below {
+                    let message = format!("a downgrade from {own} is answered with {reported}");
                     context.shared.fail(GUARANTEE, message);
                 }
             }
             Some(_) => {}
-            None if matches!(outcome, Outcome::Failed(_)) && self.asked == 2 => {
+            None if matches!(outcome, Outcome::Failed(_)) && self.requests_sent == 2 => {
                 context.counters.hit("work: downgrade refused");
             }
             None => {}
@@ -89,8 +92,8 @@ impl Job for Downgrade {
 pub const GUARANTEE: &str = "the version of the cluster follows its downgrade";
 
 /// Checks the versions in a status response.
-fn check_status(status: &rpc::StatusResponse, context: &mut Context<'_>) {
-    let Some([own, below]) = levels(&status.version) else {
+fn check_status(status: &rpc::StatusResponse, context: &mut JobContext<'_>) {
+    let Some([own, below]) = cluster_versions(&status.version) else {
         let message = format!("a server of version {:?}", status.version);
         return context.shared.fail(GUARANTEE, message);
     };

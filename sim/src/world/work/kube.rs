@@ -8,7 +8,7 @@ use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion, mvccpb::KeyValue};
 
 use super::{
-    Context, Job, Turn, answer, leases,
+    Job, JobAction, JobContext, leases, ok_response,
     requests::{self, OBJECTS, compare, prefix_range_end, range_in, revision_of},
 };
 use crate::{plan::script::KubeStep, world::operation::Outcome};
@@ -35,7 +35,7 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    fn saw(&mut self, pairs: &[KeyValue]) {
+    fn record_revisions(&mut self, pairs: &[KeyValue]) {
         for pair in pairs {
             if let Ok(key) = std::str::from_utf8(&pair.key) {
                 self.seen.insert(key.to_owned(), pair.mod_revision);
@@ -60,21 +60,21 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
         }),
         KubeStep::Create { object, event } => Box::new(Write {
             key: object_key(*object),
-            how: How::Create,
+            verb: WriteVerb::Create,
             leased: *event,
             lease: None,
             stage: WriteStage::Write,
         }),
         KubeStep::Update { object } => Box::new(Write {
             key: object_key(*object),
-            how: How::Update,
+            verb: WriteVerb::Update,
             leased: false,
             lease: None,
             stage: WriteStage::Write,
         }),
         KubeStep::Delete { object } => Box::new(Write {
             key: object_key(*object),
-            how: How::Delete,
+            verb: WriteVerb::Delete,
             leased: false,
             lease: None,
             stage: WriteStage::Write,
@@ -90,7 +90,7 @@ fn object_key(object: u64) -> String {
 #[derive(Debug)]
 struct Write {
     key: String,
-    how: How,
+    verb: WriteVerb,
     /// Whether the object is an event, which expires with a lease.
     leased: bool,
     lease: Option<i64>,
@@ -98,7 +98,7 @@ struct Write {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum How {
+enum WriteVerb {
     Create,
     Update,
     Delete,
@@ -109,68 +109,68 @@ enum WriteStage {
     Write,
     Grant,
     /// Retry with the current revision after a conflict.
-    Again,
+    Retry,
     Done,
 }
 
 impl Write {
-    fn request(&self, context: &Context<'_>) -> Request {
+    fn request(&self, context: &JobContext<'_>) -> Request {
         let known = context.shared.objects.seen.get(&self.key).copied();
-        let known = match self.how {
-            How::Create => 0,
-            How::Update | How::Delete => known.unwrap_or(0),
+        let known = match self.verb {
+            WriteVerb::Create => 0,
+            WriteVerb::Update | WriteVerb::Delete => known.unwrap_or(0),
         };
-        let same = compare(self.key.clone(), TargetUnion::ModRevision(known));
+        let unchanged = compare(self.key.clone(), TargetUnion::ModRevision(known));
         let get = requests::read(self.key.clone(), Vec::new());
-        match self.how {
-            How::Delete => {
-                let delete = requests::delete_own(&self.key, context.author);
-                requests::txn(same, vec![delete], vec![get])
+        match self.verb {
+            WriteVerb::Delete => {
+                let delete = requests::unique_delete(&self.key, context.write_id);
+                requests::txn(unchanged, vec![delete], vec![get])
             }
-            How::Create | How::Update => {
-                let mut put = requests::put(self.key.clone(), context.author, 100);
+            WriteVerb::Create | WriteVerb::Update => {
+                let mut put = requests::put(self.key.clone(), context.write_id, 100);
                 put.lease = self.lease.unwrap_or(0);
-                let failure = match self.how {
-                    How::Create => Vec::new(),
-                    How::Update | How::Delete => vec![get],
+                let failure = match self.verb {
+                    WriteVerb::Create => Vec::new(),
+                    WriteVerb::Update | WriteVerb::Delete => vec![get],
                 };
-                requests::txn(same, vec![Request::Put(put)], failure)
+                requests::txn(unchanged, vec![Request::Put(put)], failure)
             }
         }
     }
 
-    fn on_txn(&mut self, response: &rpc::TxnResponse, context: &mut Context<'_>) {
+    fn on_txn(&mut self, response: &rpc::TxnResponse, context: &mut JobContext<'_>) {
         let objects = &mut context.shared.objects;
         if response.succeeded {
-            match self.how {
-                How::Delete => objects.seen.remove(&self.key),
-                How::Create | How::Update => {
+            match self.verb {
+                WriteVerb::Delete => objects.seen.remove(&self.key),
+                WriteVerb::Create | WriteVerb::Update => {
                     let revision = revision_of(response.header.as_ref());
                     objects.seen.insert(self.key.clone(), revision)
                 }
             };
-            context.counters.hit(match self.how {
-                How::Create => "work: object created",
-                How::Update => "work: object updated",
-                How::Delete => "work: object deleted",
+            context.counters.hit(match self.verb {
+                WriteVerb::Create => "work: object created",
+                WriteVerb::Update => "work: object updated",
+                WriteVerb::Delete => "work: object deleted",
             });
             self.stage = WriteStage::Done;
             return;
         }
         context.counters.hit("work: object conflict");
-        let there = range_in(response, 0).map_or(&[][..], |range| &range.kvs);
-        match there {
+        let present = range_in(response, 0).map_or(&[][..], |range| &range.kvs);
+        match present {
             [] => {
-                if self.how != How::Create {
+                if self.verb != WriteVerb::Create {
                     objects.seen.remove(&self.key);
                 }
                 self.stage = WriteStage::Done;
             }
             pairs => {
-                objects.saw(pairs);
+                objects.record_revisions(pairs);
                 self.stage = match self.stage {
-                    WriteStage::Write => WriteStage::Again,
-                    WriteStage::Grant | WriteStage::Again | WriteStage::Done => WriteStage::Done,
+                    WriteStage::Write => WriteStage::Retry,
+                    WriteStage::Grant | WriteStage::Retry | WriteStage::Done => WriteStage::Done,
                 };
             }
         }
@@ -178,9 +178,9 @@ impl Write {
 }
 
 impl Job for Write {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         if self.stage == WriteStage::Done {
-            return Turn::Done;
+            return JobAction::Done;
         }
         if self.leased && self.lease.is_none() {
             let shared = &mut context.shared.objects.event_lease;
@@ -191,16 +191,16 @@ impl Job for Write {
                 }
                 Some(_) | None => {
                     self.stage = WriteStage::Grant;
-                    leases::note_use(context);
-                    return Turn::Ask(leases::grant(0, EVENT_TTL));
+                    leases::mark_leases_used(context);
+                    return JobAction::Send(leases::grant(0, EVENT_TTL));
                 }
             }
         }
-        Turn::Ask(self.request(context))
+        JobAction::Send(self.request(context))
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        match (self.stage, answer(outcome)) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        match (self.stage, ok_response(outcome)) {
             (WriteStage::Grant, Some(Response::LeaseGrant(lease))) => {
                 context.shared.objects.event_lease = Some((lease.id, EVENTS_PER_LEASE));
                 leases::share(context, lease.id);
@@ -231,23 +231,23 @@ struct List {
 }
 
 impl Job for List {
-    fn next(&mut self, _: &mut Context<'_>) -> Turn {
+    fn next(&mut self, _: &mut JobContext<'_>) -> JobAction {
         if self.done {
-            return Turn::Done;
+            return JobAction::Done;
         }
         let from = match &self.after {
             None => OBJECTS.as_bytes().to_vec(),
             Some(last) => [last.as_slice(), b"\0"].concat(),
         };
-        Turn::Ask(Request::Range(rpc::RangeRequest {
+        JobAction::Send(Request::Range(rpc::RangeRequest {
             limit: self.page,
             revision: self.revision,
             ..requests::range(from, prefix_range_end(OBJECTS))
         }))
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        let Some(Response::Range(response)) = answer(outcome) else {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        let Some(Response::Range(response)) = ok_response(outcome) else {
             // The revision was compacted or the request failed. A real server would restart the
             // list later.
             if matches!(outcome, Outcome::Failed(_)) {
@@ -262,7 +262,7 @@ impl Job for List {
         }
         self.found += response.kvs.len().cast_signed() as i64;
         let count = *self.count.get_or_insert(response.count);
-        context.shared.objects.saw(&response.kvs);
+        context.shared.objects.record_revisions(&response.kvs);
         self.after = response.kvs.last().map(|pair| pair.key.to_vec());
         self.done = !response.more || self.after.is_none();
         if self.done {
@@ -294,30 +294,31 @@ struct Compact {
 }
 
 impl Job for Compact {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         match self.stage {
             CompactStage::Swap => {
                 let version = context.shared.objects.compact_version;
                 let key = COMPACT_KEY.to_owned();
-                let same = compare(key.clone(), TargetUnion::Version(version));
-                let put = requests::write(key.clone(), context.author, 1);
+                let unchanged = compare(key.clone(), TargetUnion::Version(version));
+                let put = requests::write(key.clone(), context.write_id, 1);
                 let get = requests::read(key, Vec::new());
-                Turn::Ask(requests::txn(same, vec![put], vec![get]))
+                JobAction::Send(requests::txn(unchanged, vec![put], vec![get]))
             }
             CompactStage::Compact(revision) => {
-                Turn::Ask(Request::Compact(rpc::CompactionRequest {
+                JobAction::Send(Request::Compact(rpc::CompactionRequest {
                     revision,
                     physical: false,
                 }))
             }
-            CompactStage::Done => Turn::Done,
+            CompactStage::Done => JobAction::Done,
         }
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        let (CompactStage::Swap, Some(Response::Txn(response))) = (self.stage, answer(outcome))
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        let (CompactStage::Swap, Some(Response::Txn(response))) =
+            (self.stage, ok_response(outcome))
         else {
-            if answer(outcome).is_some() {
+            if ok_response(outcome).is_some() {
                 context.counters.hit("work: objects compacted");
             }
             self.stage = CompactStage::Done;

@@ -7,8 +7,8 @@ use fated_core::kernel::{ApiError, Request, Response};
 use fated_proto::etcdserverpb as rpc;
 
 use super::{
-    Context, Job, Turn, answer,
-    requests::{self, Author},
+    Job, JobAction, JobContext, ok_response,
+    requests::{self, WriteId},
 };
 use crate::{
     plan::script::{LeaseStep, Naming},
@@ -19,12 +19,12 @@ const LEASE_ALREADY_EXPIRED: &str = "work: lease was over when it was to be chan
 /// Number of leases that clients remember. The older a lease, the more likely it has expired.
 const KNOWN_MAX: usize = 8;
 /// Maximum remaining TTL of a lease whose expiry a client waits for, in nanoseconds.
-const SOON: u64 = 4_000_000_000;
+const EXPIRY_WAIT_NANOS_MAX: u64 = 4_000_000_000;
 /// Times for reusing the ID of an expiring lease, in nanoseconds: start of the attempts before the
 /// expected expiry, end of the attempts after it, and the interval between them.
-const BEFORE: u64 = 20_000_000;
-const BEHIND: u64 = 150_000_000;
-const AGAIN: u64 = 4_000_000;
+const REUSE_LEAD_NANOS: u64 = 20_000_000;
+const REUSE_WINDOW_NANOS: u64 = 150_000_000;
+const REUSE_INTERVAL_NANOS: u64 = 4_000_000;
 
 /// Leases that clients have used.
 ///
@@ -32,16 +32,16 @@ const AGAIN: u64 = 4_000_000;
 /// is granted while another grant or revocation of it is pending. Each log entry that grants or
 /// revokes a lease can therefore be assigned to one operation.
 #[derive(Debug, Default)]
-pub(super) struct Register {
+pub(super) struct LeaseRegistry {
     known: Vec<i64>,
     /// Number of pending grants and revocations by lease ID.
     busy: BTreeMap<i64, u32>,
     /// Expected expiry of leases without further renewal.
-    ends: BTreeMap<i64, u64>,
+    expiries: BTreeMap<i64, u64>,
     used: bool,
 }
 
-impl Register {
+impl LeaseRegistry {
     /// Returns a remembered lease.
     pub(super) fn pick(&self, number: u64) -> Option<i64> {
         let count = self.known.len() as u64;
@@ -77,19 +77,19 @@ impl Register {
     }
 
     /// Records the TTL of a granted or renewed lease.
-    fn incarnations(&mut self, id: i64, now: u64, seconds: i64) {
-        self.ends
+    fn record_ttl(&mut self, id: i64, now: u64, seconds: i64) {
+        self.expiries
             .insert(id, now + seconds.unsigned_abs() * 1_000_000_000);
     }
 
     /// Returns a lease that expires soon, and the expected time.
-    fn ending(&self, pick: u64, now: u64) -> Option<(i64, u64)> {
-        let soon = now..now + SOON;
+    fn expiring(&self, pick: u64, now: u64) -> Option<(i64, u64)> {
+        let soon = now..now + EXPIRY_WAIT_NANOS_MAX;
         let known = self.known.iter().filter(|id| !self.is_busy(**id));
-        let ends = known.filter_map(|id| Some((*id, *self.ends.get(id)?)));
-        let ends: Vec<_> = ends.filter(|(_, end)| soon.contains(end)).collect();
-        let count = ends.len() as u64;
-        (count > 0).then(|| ends[crate::plan::draw::usize(pick % count)])
+        let expiries = known.filter_map(|id| Some((*id, *self.expiries.get(id)?)));
+        let expiries: Vec<_> = expiries.filter(|(_, end)| soon.contains(end)).collect();
+        let count = expiries.len() as u64;
+        (count > 0).then(|| expiries[crate::plan::draw::usize(pick % count)])
     }
 
     fn add(&mut self, id: i64) {
@@ -106,9 +106,9 @@ impl Register {
 pub(super) fn job(step: &LeaseStep) -> Box<dyn Job> {
     Box::new(LeaseJob {
         step: Some(step.clone()),
-        changing: None,
-        asked: None,
-        ending: None,
+        pending_lease: None,
+        success_counter: None,
+        expiring: None,
         waits: false,
     })
 }
@@ -117,18 +117,18 @@ pub(super) fn job(step: &LeaseStep) -> Box<dyn Job> {
 struct LeaseJob {
     step: Option<LeaseStep>,
     /// Lease with a pending grant or revocation.
-    changing: Option<i64>,
-    asked: Option<&'static str>,
+    pending_lease: Option<i64>,
+    success_counter: Option<&'static str>,
     /// Expiring lease whose ID is to be reused, the end of the attempts, and the TTL of the new
     /// lease in seconds.
-    ending: Option<(i64, u64, i64)>,
+    expiring: Option<(i64, u64, i64)>,
     waits: bool,
 }
 
 /// Returns a unique lease ID.
-pub(super) fn fresh_id(author: Author) -> i64 {
-    let client = i64::try_from(author.client).expect("clients are few");
-    let serial = i64::try_from(author.serial).expect("requests are few");
+pub(super) fn fresh_id(write_id: WriteId) -> i64 {
+    let client = i64::try_from(write_id.client).expect("clients are few");
+    let serial = i64::try_from(write_id.serial).expect("requests are few");
     (client + 1) * 1_000_000 + serial
 }
 
@@ -148,8 +148,8 @@ pub(super) fn keep_alive(id: i64) -> Request {
 }
 
 impl LeaseJob {
-    fn grant(&mut self, ttl: i64, naming: Naming, context: &mut Context<'_>) -> Request {
-        let fresh = fresh_id(context.author);
+    fn grant(&mut self, ttl: i64, naming: Naming, context: &mut JobContext<'_>) -> Request {
+        let fresh = fresh_id(context.write_id);
         let id = match naming {
             Naming::Cluster => 0,
             Naming::Fresh | Naming::Ending { .. } => fresh,
@@ -162,20 +162,20 @@ impl LeaseJob {
         };
         if id != 0 {
             context.shared.leases.begin(id);
-            self.changing = Some(id);
+            self.pending_lease = Some(id);
         }
         context.counters.hit("work: lease asked for");
         grant(id, ttl)
     }
 
     /// Returns the request of a step, or a grant if the step needs a lease and none is known.
-    fn ask(&mut self, step: LeaseStep, context: &mut Context<'_>) -> Request {
-        let known = |context: &Context<'_>, pick: u64| context.shared.leases.pick(pick);
+    fn build_request(&mut self, step: LeaseStep, context: &mut JobContext<'_>) -> Request {
+        let known = |context: &JobContext<'_>, pick: u64| context.shared.leases.pick(pick);
         match step {
             LeaseStep::Grant { ttl, naming } => self.grant(ttl, naming, context),
             LeaseStep::KeepAlive { pick } => match known(context, pick) {
                 Some(id) => {
-                    self.asked = Some("work: lease renewed");
+                    self.success_counter = Some("work: lease renewed");
                     keep_alive(id)
                 }
                 None => self.grant(3, Naming::Fresh, context),
@@ -185,8 +185,8 @@ impl LeaseJob {
                 match id {
                     Some(id) => {
                         context.shared.leases.begin(id);
-                        self.changing = Some(id);
-                        self.asked = Some("work: lease revoked");
+                        self.pending_lease = Some(id);
+                        self.success_counter = Some("work: lease revoked");
                         revoke(id)
                     }
                     None => self.grant(3, Naming::Fresh, context),
@@ -198,7 +198,7 @@ impl LeaseJob {
             }
             LeaseStep::List => Request::LeaseLeases(rpc::LeaseLeasesRequest {}),
             LeaseStep::Put { key, pick, bytes } => {
-                let mut put = requests::put(requests::name(key), context.author, bytes);
+                let mut put = requests::put(requests::name(key), context.write_id, bytes);
                 put.lease = known(context, pick).unwrap_or(0);
                 put.prev_kv = true;
                 Request::Put(put)
@@ -208,38 +208,38 @@ impl LeaseJob {
 }
 
 impl Job for LeaseJob {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
-        if let Some((id, until, ttl)) = self.ending {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
+        if let Some((id, until, ttl)) = self.expiring {
             self.waits = !self.waits;
             if self.waits {
-                return Turn::Pause(AGAIN);
+                return JobAction::Pause(REUSE_INTERVAL_NANOS);
             }
             // Another client may be using the ID by now.
             if context.now > until || context.shared.leases.is_busy(id) {
-                return Turn::Done;
+                return JobAction::Done;
             }
             context.shared.leases.begin(id);
-            self.changing = Some(id);
-            return Turn::Ask(grant(id, ttl));
+            self.pending_lease = Some(id);
+            return JobAction::Send(grant(id, ttl));
         }
         match self.step.take() {
             Some(LeaseStep::Grant {
                 ttl,
                 naming: Naming::Ending { pick },
-            }) if let Some((id, end)) = context.shared.leases.ending(pick, context.now) => {
-                self.ending = Some((id, end + BEHIND, ttl));
-                Turn::Pause(end.saturating_sub(context.now + BEFORE))
+            }) if let Some((id, end)) = context.shared.leases.expiring(pick, context.now) => {
+                self.expiring = Some((id, end + REUSE_WINDOW_NANOS, ttl));
+                JobAction::Pause(end.saturating_sub(context.now + REUSE_LEAD_NANOS))
             }
-            Some(step) => Turn::Ask(self.ask(step, context)),
-            None => Turn::Done,
+            Some(step) => JobAction::Send(self.build_request(step, context)),
+            None => JobAction::Done,
         }
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        if let Some(id) = self.changing {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        if let Some(id) = self.pending_lease {
             context.shared.leases.end(id, outcome);
         }
-        if let Some((_, until, _)) = &mut self.ending
+        if let Some((_, until, _)) = &mut self.expiring
             && *outcome != Outcome::Failed(ApiError::LeaseExist)
         {
             // The grant succeeded or its outcome is unknown.
@@ -248,13 +248,13 @@ impl Job for LeaseJob {
             let name = "work: lease granted when the one before had just ended";
             context.counters.add(name, u64::from(granted));
         }
-        match answer(outcome) {
+        match ok_response(outcome) {
             Some(Response::LeaseGrant(grant)) => {
                 context.shared.leases.add(grant.id);
                 context
                     .shared
                     .leases
-                    .incarnations(grant.id, context.now, grant.ttl);
+                    .record_ttl(grant.id, context.now, grant.ttl);
                 context.counters.hit("work: lease granted");
             }
             Some(Response::LeaseTimeToLive(lease)) => context.counters.hit(match lease.ttl {
@@ -268,16 +268,16 @@ impl Job for LeaseJob {
                 context
                     .shared
                     .leases
-                    .incarnations(lease.id, context.now, lease.ttl);
+                    .record_ttl(lease.id, context.now, lease.ttl);
                 context.counters.hit("work: lease renewed");
             }
             Some(_) => {
-                if let Some(counter) = self.asked {
+                if let Some(counter) = self.success_counter {
                     context.counters.hit(counter);
                 }
             }
             None => {
-                if matches!(outcome, Outcome::Failed(_)) && self.asked.is_some() {
+                if matches!(outcome, Outcome::Failed(_)) && self.success_counter.is_some() {
                     context.counters.hit(LEASE_ALREADY_EXPIRED);
                 }
             }
@@ -286,12 +286,12 @@ impl Job for LeaseJob {
 }
 
 /// Makes a lease of another job available to all clients.
-pub(super) fn share(context: &mut Context<'_>, id: i64) {
+pub(super) fn share(context: &mut JobContext<'_>, id: i64) {
     context.shared.leases.used = true;
     context.shared.leases.add(id);
 }
 
 /// Records that a lease is in use without making it available to other clients.
-pub(super) fn note_use(context: &mut Context<'_>) {
+pub(super) fn mark_leases_used(context: &mut JobContext<'_>) {
     context.shared.leases.used = true;
 }

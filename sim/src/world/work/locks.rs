@@ -11,49 +11,50 @@ use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
-    Context, Job, Shared, Turn, answer,
-    leases::{fresh_id, grant, keep_alive, note_use, revoke},
+    Job, JobAction, JobContext, JobState,
+    leases::{fresh_id, grant, keep_alive, mark_leases_used, revoke},
+    ok_response,
     requests::{self, compare, prefix_range_end, range_in, revision_of},
 };
 use crate::{plan::script::LockStep, world::operation::Outcome};
 
-/// Interval at which a waiting client checks the lock, in nanoseconds. [`LOOKS_MAX`] is the maximum
+/// Interval at which a waiting client checks the lock, in nanoseconds. [`POLLS_MAX`] is the maximum
 /// number of checks.
-const LOOK_NANOS: u64 = 100_000_000;
-const LOOKS_MAX: u32 = 40;
+const POLL_NANOS: u64 = 100_000_000;
+const POLLS_MAX: u32 = 40;
 
 /// Ownership periods of all locks. They are checked after the run, because a later clock jump may
 /// shorten a lease.
 #[derive(Debug, Default)]
-pub(super) struct Holds {
-    by_lock: BTreeMap<String, BTreeMap<(usize, u64), Hold>>,
+pub(super) struct LockHistory {
+    by_lock: BTreeMap<String, BTreeMap<(usize, u64), Ownership>>,
 }
 
 /// Period in which a client owned a lock.
 #[derive(Clone, Copy, Debug)]
-struct Hold {
+struct Ownership {
     from: u64,
     /// Last confirmed TTL of its lease.
-    promise: Promise,
+    confirmed_ttl: ConfirmedTtl,
     /// Time at which the client released the lock.
-    given_back: Option<u64>,
+    released_at: Option<u64>,
 }
 
 /// Send time and TTL in seconds of a successful grant or renewal.
 #[derive(Clone, Copy, Default, Debug)]
-struct Promise {
-    called: u64,
+struct ConfirmedTtl {
+    sent_at: u64,
     seconds: i64,
 }
 
-impl Shared {
+impl JobState {
     /// Checks that no two clients owned a lock at the same time.
     pub fn check_locks(&mut self) {
         let mut found = None;
-        for (lock, holds) in &self.holds.by_lock {
-            let mut spans: Vec<(u64, u64, (usize, u64))> = holds
+        for (lock, ownerships) in &self.ownerships.by_lock {
+            let mut spans: Vec<(u64, u64, (usize, u64))> = ownerships
                 .iter()
-                .map(|(who, hold)| (hold.from, self.end_of(hold), *who))
+                .map(|(owner_id, ownership)| (ownership.from, self.end_of(ownership), *owner_id))
                 .filter(|(from, until, _)| from <= until)
                 .collect();
             spans.sort_unstable();
@@ -68,34 +69,37 @@ impl Shared {
         }
     }
 
-    fn end_of(&self, hold: &Hold) -> u64 {
-        let until = self.earliest_lease_expiry(hold.promise.called, hold.promise.seconds);
-        hold.given_back.map_or(until, |back| until.min(back))
+    fn end_of(&self, ownership: &Ownership) -> u64 {
+        let until = self.earliest_lease_expiry(
+            ownership.confirmed_ttl.sent_at,
+            ownership.confirmed_ttl.seconds,
+        );
+        ownership.released_at.map_or(until, |back| until.min(back))
     }
 }
 
 /// Creates the job of a step.
 pub(super) fn job(step: &LockStep) -> Box<dyn Job> {
-    Box::new(Locker {
+    Box::new(LockJob {
         prefix: match step.election {
             true => format!("elect/{}/", step.lock),
             false => format!("lock/{}/", step.lock),
         },
         writes: step.writes,
         step: step.clone(),
-        stage: Stage::Grant,
+        stage: LockStage::Grant,
         lease: 0,
         serial: 0,
-        promise: Promise::default(),
+        confirmed_ttl: ConfirmedTtl::default(),
         created: 0,
-        looks: 0,
-        held: false,
+        polls: 0,
+        is_owner: false,
         paused: false,
     })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum LockStage {
     Grant,
     /// Creates its key, or finds the existing one.
     Acquire,
@@ -110,28 +114,28 @@ enum Stage {
 }
 
 #[derive(Debug)]
-struct Locker {
+struct LockJob {
     step: LockStep,
     prefix: String,
-    stage: Stage,
+    stage: LockStage,
     lease: i64,
     serial: u64,
-    promise: Promise,
+    confirmed_ttl: ConfirmedTtl,
     /// Creation revision of its key.
     created: i64,
-    looks: u32,
+    polls: u32,
     writes: u64,
     /// Whether it owns the lock.
-    held: bool,
+    is_owner: bool,
     paused: bool,
 }
 
-impl Locker {
+impl LockJob {
     fn key(&self) -> String {
         format!("{}{:x}", self.prefix, self.lease)
     }
 
-    fn mine(&self) -> rpc::Compare {
+    fn ownership_guard(&self) -> rpc::Compare {
         compare(self.key(), TargetUnion::CreateRevision(self.created))
     }
 
@@ -156,9 +160,9 @@ impl Locker {
         }
     }
 
-    fn acquire(&self, context: &Context<'_>) -> Request {
+    fn acquire(&self, context: &JobContext<'_>) -> Request {
         let key = self.key();
-        let mut put = requests::put(key.clone(), context.author, 1);
+        let mut put = requests::put(key.clone(), context.write_id, 1);
         put.lease = self.lease;
         let absent = compare(key.clone(), TargetUnion::CreateRevision(0));
         let owner = || Request::Range(self.owner());
@@ -168,160 +172,162 @@ impl Locker {
 
     /// Returns a write that is conditional on owning the lock: of a protected value, or of the
     /// proclamation of an election.
-    fn guarded(&self, context: &Context<'_>) -> Request {
-        let mut put = requests::put(format!("guarded/{}", self.prefix), context.author, 1);
+    fn guarded(&self, context: &JobContext<'_>) -> Request {
+        let mut put = requests::put(format!("guarded/{}", self.prefix), context.write_id, 1);
         if self.step.election {
-            put = requests::put(self.key(), context.author, 1);
+            put = requests::put(self.key(), context.write_id, 1);
             put.lease = self.lease;
         }
         let get = Request::Range(self.owner());
-        requests::txn(self.mine(), vec![Request::Put(put)], vec![get])
+        requests::txn(self.ownership_guard(), vec![Request::Put(put)], vec![get])
     }
 
-    fn unlock(&self, context: &Context<'_>) -> Request {
-        let delete = requests::delete_own(&self.key(), context.author);
+    fn unlock(&self, context: &JobContext<'_>) -> Request {
+        let delete = requests::unique_delete(&self.key(), context.write_id);
         requests::txn(
-            self.mine(),
+            self.ownership_guard(),
             vec![delete],
             vec![Request::Range(self.owner())],
         )
     }
 
     /// Records the start of ownership after a response that shows its key as the oldest.
-    fn hold(&mut self, context: &mut Context<'_>) {
-        self.held = true;
+    fn record_ownership(&mut self, context: &mut JobContext<'_>) {
+        self.is_owner = true;
         context
             .counters
-            .hit(match (self.step.election, self.looks) {
+            .hit(match (self.step.election, self.polls) {
                 (false, 0) => "work: lock acquired at once",
                 (false, _) => "work: lock acquired after a wait",
                 (true, 0) => "work: election won at once",
                 (true, _) => "work: election won after a wait",
             });
-        let hold = Hold {
+        let ownership = Ownership {
             from: context.now,
-            promise: self.promise,
-            given_back: None,
+            confirmed_ttl: self.confirmed_ttl,
+            released_at: None,
         };
-        let who = self.who(context);
-        let holds = context.shared.holds.by_lock.entry(self.prefix.clone());
-        holds.or_default().insert(who, hold);
+        let owner_id = self.owner_id(context);
+        let ownerships = context.shared.ownerships.by_lock.entry(self.prefix.clone());
+        ownerships.or_default().insert(owner_id, ownership);
         self.stage = match self.writes {
-            0 => self.give_back(),
-            _ => Stage::Write,
+            0 => self.release_stage(),
+            _ => LockStage::Write,
         };
     }
 
-    fn who(&self, context: &Context<'_>) -> (usize, u64) {
-        (context.author.client, self.serial)
+    fn owner_id(&self, context: &JobContext<'_>) -> (usize, u64) {
+        (context.write_id.client, self.serial)
     }
 
-    fn own_lock<'d>(&self, context: &'d mut Context<'_>) -> Option<&'d mut Hold> {
-        let who = self.who(context);
-        let holds = context.shared.holds.by_lock.get_mut(&self.prefix);
-        holds.and_then(|holds| holds.get_mut(&who))
+    fn own_lock<'d>(&self, context: &'d mut JobContext<'_>) -> Option<&'d mut Ownership> {
+        let owner_id = self.owner_id(context);
+        let ownerships = context.shared.ownerships.by_lock.get_mut(&self.prefix);
+        ownerships.and_then(|ownerships| ownerships.get_mut(&owner_id))
     }
 
-    fn record_confirmed_ttl(&mut self, seconds: i64, context: &mut Context<'_>) {
-        self.promise = Promise {
-            called: context.called,
+    fn record_confirmed_ttl(&mut self, seconds: i64, context: &mut JobContext<'_>) {
+        self.confirmed_ttl = ConfirmedTtl {
+            sent_at: context.sent_at,
             seconds,
         };
-        let promise = self.promise;
-        if let Some(hold) = self.own_lock(context) {
-            hold.promise = promise;
+        let confirmed_ttl = self.confirmed_ttl;
+        if let Some(ownership) = self.own_lock(context) {
+            ownership.confirmed_ttl = confirmed_ttl;
         }
     }
 
-    fn give_back(&self) -> Stage {
+    fn release_stage(&self) -> LockStage {
         match self.step.gives_back {
-            true => Stage::Unlock,
-            false => Stage::Done,
+            true => LockStage::Unlock,
+            false => LockStage::Done,
         }
     }
 }
 
-impl Job for Locker {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+impl Job for LockJob {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         if std::mem::take(&mut self.paused) {
-            return Turn::Pause(match self.stage {
-                Stage::Wait => LOOK_NANOS,
+            return JobAction::Pause(match self.stage {
+                LockStage::Wait => POLL_NANOS,
                 _ => self.step.pause_us * 1000,
             });
         }
-        Turn::Ask(match self.stage {
-            Stage::Grant => {
-                self.lease = fresh_id(context.author);
-                self.serial = context.author.serial;
-                note_use(context);
+        JobAction::Send(match self.stage {
+            LockStage::Grant => {
+                self.lease = fresh_id(context.write_id);
+                self.serial = context.write_id.serial;
+                mark_leases_used(context);
                 grant(self.lease, self.step.ttl)
             }
-            Stage::Acquire => self.acquire(context),
-            Stage::Wait => Request::Range(self.predecessor()),
-            Stage::KeepAlive => keep_alive(self.lease),
-            Stage::Write => self.guarded(context),
-            Stage::Unlock => {
+            LockStage::Acquire => self.acquire(context),
+            LockStage::Wait => Request::Range(self.predecessor()),
+            LockStage::KeepAlive => keep_alive(self.lease),
+            LockStage::Write => self.guarded(context),
+            LockStage::Unlock => {
                 // The lock may be released from now on.
                 let now = context.now;
-                if let Some(hold) = self.own_lock(context) {
-                    hold.given_back.get_or_insert(now);
+                if let Some(ownership) = self.own_lock(context) {
+                    ownership.released_at.get_or_insert(now);
                 }
                 self.unlock(context)
             }
-            Stage::Revoke => revoke(self.lease),
-            Stage::Done => return Turn::Done,
+            LockStage::Revoke => revoke(self.lease),
+            LockStage::Done => return JobAction::Done,
         })
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        let Some(response) = answer(outcome) else {
-            self.looks += 1;
-            let for_certain = matches!(outcome, Outcome::Failed(_));
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        let Some(response) = ok_response(outcome) else {
+            self.polls += 1;
+            let is_definite = matches!(outcome, Outcome::Failed(_));
             self.stage = match self.stage {
-                _ if for_certain || self.looks >= LOOKS_MAX => Stage::Done,
+                _ if is_definite || self.polls >= POLLS_MAX => LockStage::Done,
                 // The outcome is unknown. The next attempt finds the key if it exists.
-                Stage::Acquire => Stage::Acquire,
-                Stage::Wait | Stage::KeepAlive => Stage::KeepAlive,
-                Stage::Grant | Stage::Write | Stage::Unlock | Stage::Revoke | Stage::Done => {
-                    Stage::Done
-                }
+                LockStage::Acquire => LockStage::Acquire,
+                LockStage::Wait | LockStage::KeepAlive => LockStage::KeepAlive,
+                LockStage::Grant
+                | LockStage::Write
+                | LockStage::Unlock
+                | LockStage::Revoke
+                | LockStage::Done => LockStage::Done,
             };
             return;
         };
         match (self.stage, response) {
-            (Stage::Grant, Response::LeaseGrant(lease)) => {
+            (LockStage::Grant, Response::LeaseGrant(lease)) => {
                 self.record_confirmed_ttl(lease.ttl, context);
-                self.stage = Stage::Acquire;
+                self.stage = LockStage::Acquire;
             }
-            (Stage::Acquire, Response::Txn(response)) => self.on_acquired(response, context),
-            (Stage::Wait, Response::Range(response)) => self.on_look(response, context),
-            (Stage::KeepAlive, Response::LeaseKeepAlive(lease)) if lease.ttl > 0 => {
+            (LockStage::Acquire, Response::Txn(response)) => self.on_acquired(response, context),
+            (LockStage::Wait, Response::Range(response)) => self.on_poll(response, context),
+            (LockStage::KeepAlive, Response::LeaseKeepAlive(lease)) if lease.ttl > 0 => {
                 self.record_confirmed_ttl(lease.ttl, context);
-                self.stage = match self.held {
-                    false => Stage::Wait,
-                    true => Stage::Write,
+                self.stage = match self.is_owner {
+                    false => LockStage::Wait,
+                    true => LockStage::Write,
                 };
             }
-            (Stage::Write, Response::Txn(response)) => self.on_written(response, context),
-            (Stage::Unlock, Response::Txn(response)) => {
+            (LockStage::Write, Response::Txn(response)) => self.on_written(response, context),
+            (LockStage::Unlock, Response::Txn(response)) => {
                 context.counters.hit(match response.succeeded {
                     true => "work: lock given back",
                     false => "work: lock lost before it was given back",
                 });
-                self.stage = Stage::Revoke;
+                self.stage = LockStage::Revoke;
             }
             (_, _) => {
-                if self.stage == Stage::KeepAlive {
+                if self.stage == LockStage::KeepAlive {
                     context.counters.hit("work: lock lost with its lease");
                 }
-                self.stage = Stage::Done;
+                self.stage = LockStage::Done;
             }
         }
     }
 }
 
-impl Locker {
-    fn on_acquired(&mut self, response: &rpc::TxnResponse, context: &mut Context<'_>) {
+impl LockJob {
+    fn on_acquired(&mut self, response: &rpc::TxnResponse, context: &mut JobContext<'_>) {
         self.created = match response.succeeded {
             true => revision_of(response.header.as_ref()),
             false => {
@@ -331,55 +337,55 @@ impl Locker {
         };
         let owner = range_in(response, 1).and_then(|range| range.kvs.first());
         match owner {
-            Some(owner) if owner.create_revision == self.created => self.hold(context),
+            Some(owner) if owner.create_revision == self.created => self.record_ownership(context),
             Some(_) if self.created > 0 => {
                 context.counters.hit("work: lock contended");
-                self.stage = Stage::Wait;
+                self.stage = LockStage::Wait;
             }
-            Some(_) | None => self.stage = Stage::Done,
+            Some(_) | None => self.stage = LockStage::Done,
         }
     }
 
     /// Evaluates a check for older keys. Without an older key, the client owns the lock only if its
     /// own key still exists. It assumes so while its lease cannot have expired, and otherwise
     /// acquires the lock again.
-    fn on_look(&mut self, response: &rpc::RangeResponse, context: &mut Context<'_>) {
-        self.looks += 1;
+    fn on_poll(&mut self, response: &rpc::RangeResponse, context: &mut JobContext<'_>) {
+        self.polls += 1;
         if response.kvs.is_empty() {
             if context.now
                 <= context
                     .shared
-                    .earliest_lease_expiry(self.promise.called, self.promise.seconds)
+                    .earliest_lease_expiry(self.confirmed_ttl.sent_at, self.confirmed_ttl.seconds)
             {
-                return self.hold(context);
+                return self.record_ownership(context);
             }
             // Its lease may have expired, so it must acquire the lock again.
-            self.stage = Stage::Acquire;
-        } else if self.looks < LOOKS_MAX {
+            self.stage = LockStage::Acquire;
+        } else if self.polls < POLLS_MAX {
             self.paused = true;
-            if self.looks.is_multiple_of(8) {
-                self.stage = Stage::KeepAlive;
+            if self.polls.is_multiple_of(8) {
+                self.stage = LockStage::KeepAlive;
                 self.paused = false;
             }
         } else {
             context.counters.hit("work: lock given up");
-            self.stage = Stage::Unlock;
+            self.stage = LockStage::Unlock;
         }
     }
 
-    fn on_written(&mut self, response: &rpc::TxnResponse, context: &mut Context<'_>) {
+    fn on_written(&mut self, response: &rpc::TxnResponse, context: &mut JobContext<'_>) {
         if !response.succeeded {
             context.counters.hit("work: guarded write refused");
-            self.stage = Stage::Done;
+            self.stage = LockStage::Done;
             return;
         }
         context.counters.hit("work: guarded write done");
         self.writes -= 1;
         self.paused = true;
         self.stage = match self.writes {
-            0 => self.give_back(),
-            left if left % 2 == 1 => Stage::KeepAlive,
-            _ => Stage::Write,
+            0 => self.release_stage(),
+            left if left % 2 == 1 => LockStage::KeepAlive,
+            _ => LockStage::Write,
         };
     }
 }

@@ -14,7 +14,7 @@ use fated_core::{
 };
 use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionRequest};
 
-use super::{Context, Job, Turn, answer, downgrades::Downgrade, restoring};
+use super::{Job, JobAction, JobContext, downgrades::Downgrade, ok_response, restoring};
 use crate::{
     plan::script::MaintenanceStep,
     world::operation::{self, Outcome},
@@ -36,27 +36,27 @@ pub(super) fn job(step: &MaintenanceStep) -> Box<dyn Job> {
             records: Vec::new(),
             chunks: Vec::new(),
         }),
-        MaintenanceStep::Hash { back } => Box::new(Compare {
+        MaintenanceStep::Hash { back } => Box::new(CompareHashesJob {
             back: *back,
             revision: None,
             member: 0,
-            asked: 0,
+            requests_sent: 0,
         }),
-        MaintenanceStep::Defragment { member } => Box::new(Single {
+        MaintenanceStep::Defragment { member } => Box::new(MemberRequestJob {
             member: *member,
             request: Some(Request::Defragment(rpc::DefragmentRequest {})),
         }),
-        MaintenanceStep::Status { member } => Box::new(Single {
+        MaintenanceStep::Status { member } => Box::new(MemberRequestJob {
             member: *member,
             request: Some(Request::Status(rpc::StatusRequest::default())),
         }),
-        MaintenanceStep::MoveLeader { to } => Box::new(Move {
+        MaintenanceStep::MoveLeader { to } => Box::new(MoveLeaderJob {
             to: *to,
             leader: None,
             stage: 0,
         }),
         MaintenanceStep::Downgrade { member, begins } => Box::new(Downgrade::new(*member, *begins)),
-        MaintenanceStep::Alarms => Box::new(Single {
+        MaintenanceStep::Alarms => Box::new(MemberRequestJob {
             member: 0,
             request: Some(Request::Alarm(rpc::AlarmRequest::default())),
         }),
@@ -65,21 +65,21 @@ pub(super) fn job(step: &MaintenanceStep) -> Box<dyn Job> {
 
 /// Single request to a certain member.
 #[derive(Debug)]
-struct Single {
+struct MemberRequestJob {
     member: usize,
     request: Option<Request>,
 }
 
-impl Job for Single {
-    fn next(&mut self, _: &mut Context<'_>) -> Turn {
+impl Job for MemberRequestJob {
+    fn next(&mut self, _: &mut JobContext<'_>) -> JobAction {
         match self.request.take() {
-            Some(request) => Turn::AskAt(self.member, request),
-            None => Turn::Done,
+            Some(request) => JobAction::SendTo(self.member, request),
+            None => JobAction::Done,
         }
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        match answer(outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        match ok_response(outcome) {
             Some(Response::Defragment(_)) => context.counters.hit("work: defragmented"),
             Some(Response::Status(status)) => {
                 context.counters.hit("work: status told");
@@ -107,30 +107,30 @@ impl Job for Single {
 
 /// Requests the current leader, and then a leadership transfer from it.
 #[derive(Debug)]
-struct Move {
+struct MoveLeaderJob {
     to: usize,
     leader: Option<usize>,
     stage: u8,
 }
 
-impl Job for Move {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+impl Job for MoveLeaderJob {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         self.stage += 1;
         match (self.stage, self.leader) {
-            (1, _) => Turn::AskAt(self.to, Request::Status(rpc::StatusRequest::default())),
+            (1, _) => JobAction::SendTo(self.to, Request::Status(rpc::StatusRequest::default())),
             (2, Some(leader)) => {
                 context.shared.transferees.insert(self.to);
                 // The IDs of initial members start at one.
                 let target_id = self.to as u64 + 1;
                 let request = rpc::MoveLeaderRequest { target_id };
-                Turn::AskAt(leader, Request::MoveLeader(request))
+                JobAction::SendTo(leader, Request::MoveLeader(request))
             }
-            (_, _) => Turn::Done,
+            (_, _) => JobAction::Done,
         }
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        match (answer(outcome), outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        match (ok_response(outcome), outcome) {
             (Some(Response::Status(status)), _) => {
                 let leader = usize::try_from(status.leader).ok();
                 self.leader = leader.and_then(|leader| leader.checked_sub(1));
@@ -150,51 +150,51 @@ impl Job for Move {
 
 /// Requests the hash at one revision from every member, and then the writer of that revision.
 #[derive(Debug)]
-struct Compare {
+struct CompareHashesJob {
     back: i64,
     /// Revision to compare, chosen with the first request.
     revision: Option<i64>,
     member: usize,
     /// Number of requests sent.
-    asked: usize,
+    requests_sent: usize,
 }
 
-impl Job for Compare {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
-        if self.asked > context.members {
-            return Turn::Done;
+impl Job for CompareHashesJob {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
+        if self.requests_sent > context.members {
+            return JobAction::Done;
         }
         let revision = match self.back {
             0 => 0,
             back => (context.revision - back).max(1),
         };
         let revision = *self.revision.get_or_insert(revision);
-        self.member = self.asked;
-        self.asked += 1;
-        if self.asked > context.members {
-            return Turn::Ask(Request::Revision(RevisionRequest { revision }));
+        self.member = self.requests_sent;
+        self.requests_sent += 1;
+        if self.requests_sent > context.members {
+            return JobAction::Send(Request::Revision(RevisionRequest { revision }));
         }
-        Turn::AskAt(
+        JobAction::SendTo(
             self.member,
             Request::HashKv(rpc::HashKvRequest { revision }),
         )
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        let Some(Response::HashKv(response)) = answer(outcome) else {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        let Some(Response::HashKv(response)) = ok_response(outcome) else {
             return;
         };
         context.counters.hit("work: hash told");
         let over = (response.hash_revision, response.compact_revision);
-        let mine = (response.hash, self.member);
-        let known = *context.shared.hashes.known.entry(over).or_insert(mine);
+        let actual = (response.hash, self.member);
+        let known = *context.shared.hashes.known.entry(over).or_insert(actual);
         if known.1 != self.member {
             context.counters.hit("work: hashes of two members compared");
         }
-        if known.0 != mine.0 {
+        if known.0 != actual.0 {
             let message = format!(
                 "up to {} compacted at {}: m{} has {:08x} and m{} {:08x}",
-                over.0, over.1, known.1, known.0, mine.1, mine.0
+                over.0, over.1, known.1, known.0, actual.1, actual.0
             );
             context
                 .shared
@@ -227,7 +227,7 @@ struct Backup {
 }
 
 impl Job for Backup {
-    fn next(&mut self, _: &mut Context<'_>) -> Turn {
+    fn next(&mut self, _: &mut JobContext<'_>) -> JobAction {
         let request = match &self.stage {
             BackupStage::Open => Request::SnapshotOpen,
             BackupStage::Read { id, cursor } => Request::SnapshotRead {
@@ -235,14 +235,14 @@ impl Job for Backup {
                 cursor: cursor.clone(),
             },
             BackupStage::Close(id) => Request::SnapshotClose { id: *id },
-            BackupStage::Done => return Turn::Done,
+            BackupStage::Done => return JobAction::Done,
         };
-        Turn::AskAt(self.member, request)
+        JobAction::SendTo(self.member, request)
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
         let stage = std::mem::replace(&mut self.stage, BackupStage::Done);
-        match (stage, answer(outcome)) {
+        match (stage, ok_response(outcome)) {
             (BackupStage::Open, Some(Response::SnapshotOpened { id, .. })) => {
                 let (id, cursor) = (*id, None);
                 self.stage = BackupStage::Read { id, cursor };
@@ -268,7 +268,7 @@ impl Backup {
         id: SnapshotId,
         data: &Bytes,
         next: Option<StoreCursor>,
-        context: &mut Context<'_>,
+        context: &mut JobContext<'_>,
     ) {
         const GUARANTEE: &str = "a snapshot is the whole of a state that was";
         self.stage = BackupStage::Close(id);

@@ -7,7 +7,7 @@ use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
-    Context, Job, Turn, answer,
+    Job, JobAction, JobContext, ok_response,
     requests::{self, compare, prefix_range_end},
 };
 use crate::{plan::script::QueueStep, world::operation::Outcome};
@@ -17,36 +17,36 @@ pub(super) const PREFIX: &str = "queue/";
 
 /// Observed state of queue items.
 #[derive(Debug, Default)]
-pub(super) struct Items {
+pub(super) struct QueueItems {
     /// Items whose insertion was confirmed.
     added: BTreeSet<Vec<u8>>,
     /// Items whose removal was confirmed.
     taken: BTreeSet<Vec<u8>>,
     /// Items whose removal has an unknown outcome.
     possibly_removed: BTreeSet<Vec<u8>>,
-    twice: Option<Vec<u8>>,
+    duplicate: Option<Vec<u8>>,
     used: bool,
 }
 
-impl Items {
+impl QueueItems {
     pub(super) fn is_used(&self) -> bool {
         self.used
     }
 
     /// Returns an error message if the remaining items do not match the confirmed operations.
-    pub(super) fn check(&self, there: &[Vec<u8>]) -> Option<String> {
+    pub(super) fn check(&self, present: &[Vec<u8>]) -> Option<String> {
         let show = |item: &Vec<u8>| item.escape_ascii().to_string();
-        if let Some(item) = &self.twice {
+        if let Some(item) = &self.duplicate {
             return Some(format!("{} was taken twice", show(item)));
         }
-        let there: BTreeSet<&Vec<u8>> = there.iter().collect();
-        let back = self.taken.iter().find(|item| there.contains(item));
+        let present: BTreeSet<&Vec<u8>> = present.iter().collect();
+        let back = self.taken.iter().find(|item| present.contains(item));
         if let Some(item) = back {
             return Some(format!("{} was taken and is still there", show(item)));
         }
         let mut added = self.added.iter();
         let gone = |item: &&Vec<u8>| {
-            !there.contains(item)
+            !present.contains(item)
                 && !self.taken.contains(*item)
                 && !self.possibly_removed.contains(*item)
         };
@@ -85,12 +85,12 @@ struct Enqueue {
 }
 
 impl Job for Enqueue {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         if self.key.is_some() {
-            return Turn::Done;
+            return JobAction::Done;
         }
         context.shared.items.used = true;
-        let (client, serial) = (context.author.client, context.author.serial);
+        let (client, serial) = (context.write_id.client, context.write_id.serial);
         // Key order equals insertion order, so the first item is the oldest.
         let key = format!(
             "{}{:013}-{client}.{serial}",
@@ -99,12 +99,12 @@ impl Job for Enqueue {
         );
         self.key = Some(key.clone());
         let absent = compare(key.clone(), TargetUnion::CreateRevision(0));
-        let put = requests::write(key, context.author, 1);
-        Turn::Ask(requests::txn(absent, vec![put], Vec::new()))
+        let put = requests::write(key, context.write_id, 1);
+        JobAction::Send(requests::txn(absent, vec![put], Vec::new()))
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        if let (Some(Response::Txn(response)), Some(key)) = (answer(outcome), &self.key) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        if let (Some(Response::Txn(response)), Some(key)) = (ok_response(outcome), &self.key) {
             if response.succeeded {
                 context.counters.hit("work: queue item added");
                 context.shared.items.added.insert(key.clone().into_bytes());
@@ -128,26 +128,26 @@ struct Dequeue {
 }
 
 impl Job for Dequeue {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         if self.done {
-            return Turn::Done;
+            return JobAction::Done;
         }
         let Some((key, revision)) = &self.first else {
             let prefix = prefix(self.queue);
-            return Turn::Ask(Request::Range(rpc::RangeRequest {
+            return JobAction::Send(Request::Range(rpc::RangeRequest {
                 limit: 1,
                 ..requests::range(prefix.clone(), prefix_range_end(&prefix))
             }));
         };
         let key = String::from_utf8(key.clone()).expect("items are named by clients");
         let same = compare(key.clone(), TargetUnion::ModRevision(*revision));
-        let delete = requests::delete_own(&key, context.author);
+        let delete = requests::unique_delete(&key, context.write_id);
         let get = requests::read(key, Vec::new());
-        Turn::Ask(requests::txn(same, vec![delete], vec![get]))
+        JobAction::Send(requests::txn(same, vec![delete], vec![get]))
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        match (self.first.take(), answer(outcome)) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        match (self.first.take(), ok_response(outcome)) {
             (None, Some(Response::Range(response))) => match response.kvs.first() {
                 Some(pair) => self.first = Some((pair.key.to_vec(), pair.mod_revision)),
                 None => {
@@ -161,7 +161,7 @@ impl Job for Dequeue {
                     self.done = true;
                     let items = &mut context.shared.items;
                     if !items.taken.insert(key.clone()) {
-                        items.twice = Some(key);
+                        items.duplicate = Some(key);
                     }
                 } else {
                     context.counters.hit("work: queue item taken by another");

@@ -4,7 +4,7 @@
 //! A recipe is ordinary async code that uses a client library. Here the library is `etcd`, which
 //! connects to the simulated members. The job takes the place of the runtime: it polls the future
 //! of the recipe, sends one request at a time and passes on the responses. A process may crash at
-//! any point, or pause just before it sends a request. `scenes` contains the behaviour of each
+//! any point, or pause just before it sends a request. `roles` contains the behaviour of each
 //! process, and `facts` the checks.
 
 use std::{fmt, future::Future, pin::Pin, task::Poll};
@@ -13,17 +13,17 @@ use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
-    Context, Job, Turn,
-    leases::{fresh_id, note_use},
-    requests::{Author, NEVER_PREFIX, compare},
+    Job, JobAction, JobContext,
+    leases::{fresh_id, mark_leases_used},
+    requests::{NEVER_PREFIX, WriteId, compare},
 };
 use crate::{plan::recipes::RecipeStep, world::operation::Outcome};
 
 mod etcd;
 mod facts;
-mod scenes;
+mod roles;
+mod runtime;
 mod streams;
-mod wire;
 
 #[path = "../../../../examples/src/config.rs"]
 mod config;
@@ -48,17 +48,17 @@ mod swap;
 #[path = "../../../../examples/src/table.rs"]
 mod table;
 
-pub use facts::Facts;
-use facts::Told;
-use wire::Wire;
+use facts::Fact;
+pub use facts::RecipeState;
+use runtime::RecipeRuntime;
 
 /// Creates the job of a step.
 pub(super) fn job(step: &RecipeStep) -> Box<dyn Job> {
     Box::new(Recipe {
         step: *step,
         future: None,
-        wire: Wire::default(),
-        dies_at: 0,
+        runtime: RecipeRuntime::default(),
+        crash_at: 0,
         sent: None,
         guarded: None,
     })
@@ -68,8 +68,8 @@ pub(super) fn job(step: &RecipeStep) -> Box<dyn Job> {
 struct Recipe {
     step: RecipeStep,
     future: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    wire: Wire,
-    dies_at: u64,
+    runtime: RecipeRuntime,
+    crash_at: u64,
     /// Number of the pending request.
     sent: Option<u64>,
     /// For a write guarded by a lock: name of the lock, fencing token, and highest token before it.
@@ -84,81 +84,81 @@ impl fmt::Debug for Recipe {
 
 impl Recipe {
     /// Polls the future and checks the facts that the recipe reports.
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    fn poll(&mut self, context: &mut JobContext<'_>) -> Poll<()> {
         let Some(future) = &mut self.future else {
             return Poll::Ready(());
         };
-        self.wire.now = context.now;
-        std::mem::swap(&mut self.wire.facts, &mut context.shared.recipes);
-        let mut polled = self.wire.poll(future);
-        if context.now >= self.dies_at {
+        self.runtime.now = context.now;
+        std::mem::swap(&mut self.runtime.facts, &mut context.shared.recipes);
+        let mut polled = self.runtime.poll(future);
+        if context.now >= self.crash_at {
             context.counters.hit("recipe: process died");
             polled = Poll::Ready(());
         }
         if polled.is_ready()
             && let Some(future) = self.future.take()
         {
-            self.wire.end(future);
+            self.runtime.end(future);
         }
-        std::mem::swap(&mut self.wire.facts, &mut context.shared.recipes);
-        for told in std::mem::take(&mut self.wire.told) {
-            facts::check(context, told);
+        std::mem::swap(&mut self.runtime.facts, &mut context.shared.recipes);
+        for reported in std::mem::take(&mut self.runtime.reported) {
+            facts::check(context, reported);
         }
         polled
     }
 }
 
 impl Job for Recipe {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
-        if self.dies_at == 0 {
-            let Author { client, serial } = context.author;
-            self.dies_at = context.now + self.step.lives_ms * 1_000_000;
-            self.future = Some(Box::pin(scenes::run_role(
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
+        if self.crash_at == 0 {
+            let WriteId { client, serial } = context.write_id;
+            self.crash_at = context.now + self.step.lives_ms * 1_000_000;
+            self.future = Some(Box::pin(roles::run_role(
                 self.step,
                 format!("{client}.{serial}"),
             )));
-            note_use(context);
+            mark_leases_used(context);
         }
         // Requests held back by a pause are sent first, because the process does not notice the
         // pause.
-        if self.wire.unsent.is_empty() && self.poll(context).is_ready() {
-            return Turn::Done;
+        if self.runtime.unsent.is_empty() && self.poll(context).is_ready() {
+            return JobAction::Done;
         }
-        if self.wire.stalls > 0 {
+        if self.runtime.stall_nanos > 0 {
             context.counters.hit("recipe: process stood still");
-            return Turn::Pause(std::mem::take(&mut self.wire.stalls));
+            return JobAction::Pause(std::mem::take(&mut self.runtime.stall_nanos));
         }
-        match self.wire.unsent.pop_first() {
+        match self.runtime.unsent.pop_first() {
             Some((number, request)) => {
                 self.sent = Some(number);
-                self.guarded = guarded(&request).map(|(what, token)| {
-                    let before = context.shared.recipes.token(&what);
-                    (what, token, before)
+                self.guarded = guarded(&request).map(|(resource, token)| {
+                    let before = context.shared.recipes.token(&resource);
+                    (resource, token, before)
                 });
-                Turn::Ask(own(request, context.author))
+                JobAction::Send(make_unique(request, context.write_id))
             }
             None => {
-                let until = self.wire.wake_at.min(self.dies_at);
-                Turn::Pause(until.saturating_sub(context.now).max(1))
+                let until = self.runtime.wake_at.min(self.crash_at);
+                JobAction::Pause(until.saturating_sub(context.now).max(1))
             }
         }
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
         // Check the write even if the recipe no longer waits for it, because its lease may have
         // ended.
-        if let Some((what, token, before)) = self.guarded.take()
+        if let Some((resource, token, before)) = self.guarded.take()
             && let Outcome::Ok(Response::Txn(response)) = outcome
         {
-            let told = match response.succeeded {
-                true => Told::Wrote(what, token, before),
-                false => Told::Count("recipe: a late write was refused"),
+            let reported = match response.succeeded {
+                true => Fact::FencedWrite(resource, token, before),
+                false => Fact::Count("recipe: a late write was refused"),
             };
-            facts::check(context, told);
+            facts::check(context, reported);
         }
         if let Some(number) = self.sent.take() {
-            let answer = (context.called, outcome.clone());
-            self.wire.answers.insert(number, answer);
+            let answer = (context.sent_at, outcome.clone());
+            self.runtime.answers.insert(number, answer);
         }
     }
 }
@@ -171,23 +171,23 @@ fn guarded(request: &Request) -> Option<(String, i64)> {
     let Some(rpc::request_op::Request::RequestPut(put)) = &txn.success.first()?.request else {
         return None;
     };
-    let what = str::from_utf8(&put.key).ok()?.strip_prefix("guarded/")?;
+    let resource = str::from_utf8(&put.key).ok()?.strip_prefix("guarded/")?;
     let token = str::from_utf8(&put.value).ok()?.parse().ok()?;
-    Some((what.to_owned(), token))
+    Some((resource.to_owned(), token))
 }
 
 /// Makes a write unique, like all simulated clients do: a transaction by a comparison that is
 /// always true, and a grant by its lease ID.
-fn own(request: Request, author: Author) -> Request {
+fn make_unique(request: Request, write_id: WriteId) -> Request {
     match request {
         Request::Txn(mut txn) => {
-            let Author { client, serial } = author;
+            let WriteId { client, serial } = write_id;
             let never = format!("{NEVER_PREFIX}{client}.{serial}");
             txn.compare.push(compare(never, TargetUnion::Version(0)));
             Request::Txn(txn)
         }
         Request::LeaseGrant(grant) => Request::LeaseGrant(rpc::LeaseGrantRequest {
-            id: fresh_id(author),
+            id: fresh_id(write_id),
             ..grant
         }),
         other => other,

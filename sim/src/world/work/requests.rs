@@ -15,7 +15,7 @@ pub const OBJECTS: &str = "registry/pods/";
 
 /// Client and request number, which together make a write unique.
 #[derive(Clone, Copy, Debug)]
-pub struct Author {
+pub struct WriteId {
     /// Index of the client.
     pub client: usize,
     /// Number of the request within the client.
@@ -28,7 +28,7 @@ pub fn name(key: u64) -> String {
 }
 
 /// Returns the number of a key, if it has one.
-pub fn number_of(key: &[u8]) -> Option<u64> {
+pub fn key_number(key: &[u8]) -> Option<u64> {
     std::str::from_utf8(key.strip_prefix(b"k")?)
         .ok()?
         .parse()
@@ -57,8 +57,8 @@ pub fn read(key: String, range_end: Vec<u8>) -> Request {
 }
 
 /// Returns a put of a unique value with about this many bytes.
-pub fn put(key: String, author: Author, bytes: u64) -> rpc::PutRequest {
-    let mut value = format!("{}.{}.{key}", author.client, author.serial);
+pub fn put(key: String, write_id: WriteId, bytes: u64) -> rpc::PutRequest {
+    let mut value = format!("{}.{}.{key}", write_id.client, write_id.serial);
     value.extend(std::iter::repeat_n('x', draw::usize(bytes)));
     rpc::PutRequest {
         key: key.into(),
@@ -68,8 +68,8 @@ pub fn put(key: String, author: Author, bytes: u64) -> rpc::PutRequest {
 }
 
 /// Returns such a put as a `Request`.
-pub fn write(key: String, author: Author, bytes: u64) -> Request {
-    Request::Put(put(key, author, bytes))
+pub fn write(key: String, write_id: WriteId, bytes: u64) -> Request {
+    Request::Put(put(key, write_id, bytes))
 }
 
 /// Returns a delete request that returns the deleted pairs.
@@ -82,13 +82,13 @@ pub fn delete(key: String, range_end: Vec<u8>) -> Request {
 }
 
 /// Returns a request to delete one key, made unique by its range end.
-pub fn delete_own(key: &str, author: Author) -> Request {
-    delete(key.to_owned(), behind(key, author))
+pub fn unique_delete(key: &str, write_id: WriteId) -> Request {
+    delete(key.to_owned(), unique_range_end(key, write_id))
 }
 
 /// Returns a unique range end directly after a key.
-pub fn behind(key: &str, author: Author) -> Vec<u8> {
-    format!("{key}\0{}.{}", author.client, author.serial).into_bytes()
+pub fn unique_range_end(key: &str, write_id: WriteId) -> Vec<u8> {
+    format!("{key}\0{}.{}", write_id.client, write_id.serial).into_bytes()
 }
 
 /// Returns a comparison for equality.
@@ -169,20 +169,20 @@ pub fn revision_of(header: Option<&rpc::ResponseHeader>) -> i64 {
 }
 
 /// Encodes and decodes a request, as on the way from a client to a member.
-pub fn over_the_wire(request: &Request) -> Request {
-    fn twin<M: Message + Default>(message: &M) -> M {
+pub fn round_trip(request: &Request) -> Request {
+    fn reencode<M: Message + Default>(message: &M) -> M {
         M::decode(message.encode_to_vec().as_slice()).expect("what was encoded can be decoded")
     }
     match request {
-        Request::Range(range) => Request::Range(twin(range)),
-        Request::Put(put) => Request::Put(twin(put)),
-        Request::DeleteRange(delete) => Request::DeleteRange(twin(delete)),
-        Request::Txn(txn) => Request::Txn(twin(txn)),
-        Request::Compact(compact) => Request::Compact(twin(compact)),
-        Request::LeaseGrant(grant) => Request::LeaseGrant(twin(grant)),
-        Request::LeaseRevoke(revoke) => Request::LeaseRevoke(twin(revoke)),
-        Request::LeaseKeepAlive(lease) => Request::LeaseKeepAlive(twin(lease)),
-        Request::LeaseTimeToLive(lease) => Request::LeaseTimeToLive(twin(lease)),
+        Request::Range(range) => Request::Range(reencode(range)),
+        Request::Put(put) => Request::Put(reencode(put)),
+        Request::DeleteRange(delete) => Request::DeleteRange(reencode(delete)),
+        Request::Txn(txn) => Request::Txn(reencode(txn)),
+        Request::Compact(compact) => Request::Compact(reencode(compact)),
+        Request::LeaseGrant(grant) => Request::LeaseGrant(reencode(grant)),
+        Request::LeaseRevoke(revoke) => Request::LeaseRevoke(reencode(revoke)),
+        Request::LeaseKeepAlive(lease) => Request::LeaseKeepAlive(reencode(lease)),
+        Request::LeaseTimeToLive(lease) => Request::LeaseTimeToLive(reencode(lease)),
         other => other.clone(),
     }
 }

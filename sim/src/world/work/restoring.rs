@@ -15,9 +15,9 @@ pub const GUARANTEE: &str = "a store that is saved and restored is the same";
 const SLICE: usize = 100_000;
 
 /// Database file in memory.
-struct Whole(Vec<u8>);
+struct MemoryFile(Vec<u8>);
 
-impl Source for Whole {
+impl Source for MemoryFile {
     type Error = &'static str;
 
     fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), &'static str> {
@@ -88,7 +88,7 @@ pub fn check(chunks: &[Bytes]) -> Result<(), String> {
     let (layout, _) = pass(Export::measuring(0))?;
     let (_, file) = pass(Export::writing(layout, 0))?;
     let bytes = file.len() as u64;
-    let mut reader = Reader::open(Whole(file), bytes).map_err(|error| error.to_string())?;
+    let mut reader = Reader::open(MemoryFile(file), bytes).map_err(|error| error.to_string())?;
     let restored = Memory::default();
     let mut import = Import::new(&restored);
     import

@@ -7,59 +7,59 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb as rpc;
 
-use super::{Context, Job, Turn, answer};
+use super::{Job, JobAction, JobContext, ok_response};
 use crate::world::operation::Outcome;
 
 /// Target size of a chunk in bytes. Small, so that a few keys already need several chunks.
-const BYTES_AIM: usize = 64;
+const CHUNK_BYTES: usize = 64;
 /// Time for which a client processes a chunk, in nanoseconds.
-const READING: u64 = 3_000_000;
+const CHUNK_PAUSE_NANOS: u64 = 3_000_000;
 
 /// Complete result of a streamed read.
 #[derive(Clone, Debug)]
-pub struct Streamed {
+pub struct StreamedRange {
     /// Time of the first request.
-    pub called: u64,
+    pub sent_at: u64,
     pub request: rpc::RangeRequest,
     pub response: rpc::RangeResponse,
 }
 
 /// Creates a job that reads a range in chunks.
 pub(super) fn job(request: rpc::RangeRequest) -> Box<dyn Job> {
-    Box::new(Stream {
-        chunks: Some(Chunks::new(request.clone(), BYTES_AIM)),
+    Box::new(ChunkReader {
+        chunks: Some(Chunks::new(request.clone(), CHUNK_BYTES)),
         request,
-        called: None,
+        sent_at: None,
         kvs: Vec::new(),
         waits: false,
     })
 }
 
 #[derive(Debug)]
-struct Stream {
+struct ChunkReader {
     request: rpc::RangeRequest,
     /// State of the production code that requests the chunks. `None` after the end of the stream.
     chunks: Option<Chunks>,
-    called: Option<u64>,
+    sent_at: Option<u64>,
     kvs: Vec<fated_proto::mvccpb::KeyValue>,
     waits: bool,
 }
 
-impl Job for Stream {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+impl Job for ChunkReader {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         let Some(chunks) = &self.chunks else {
-            return Turn::Done;
+            return JobAction::Done;
         };
         if std::mem::take(&mut self.waits) {
-            return Turn::Pause(READING);
+            return JobAction::Pause(CHUNK_PAUSE_NANOS);
         }
-        self.called.get_or_insert(context.now);
-        Turn::Ask(Request::RangeChunk(chunks.question()))
+        self.sent_at.get_or_insert(context.now);
+        JobAction::Send(Request::RangeChunk(chunks.question()))
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
         let mut chunks = self.chunks.take();
-        let Some(Response::RangeChunk(chunk)) = answer(outcome) else {
+        let Some(Response::RangeChunk(chunk)) = ok_response(outcome) else {
             return;
         };
         let sent = chunks
@@ -80,8 +80,8 @@ impl Job for Stream {
                 context.counters.hit("work: list read in chunks");
                 self.kvs.append(&mut response.kvs);
                 response.kvs = std::mem::take(&mut self.kvs);
-                context.shared.streamed.push(Streamed {
-                    called: self.called.unwrap_or(context.now),
+                context.shared.streamed.push(StreamedRange {
+                    sent_at: self.sent_at.unwrap_or(context.now),
                     request: self.request.clone(),
                     response,
                 });

@@ -11,8 +11,8 @@ use fated_v2::{
 };
 
 use super::{
-    Context, Job, Turn,
-    requests::{self, Author},
+    Job, JobAction, JobContext,
+    requests::{self, WriteId},
 };
 use crate::{
     plan::{
@@ -25,8 +25,8 @@ use crate::{
 mod check;
 mod model;
 
-use check::{Answer, Asked};
-pub use check::{Change, GUARANTEE, Trees};
+pub use check::{Change, GUARANTEE, TreeHistory};
+use check::{TreeRequest, TreeResponse};
 
 /// Common key prefix of all records of the tree.
 pub use fated_v2::layout::PREFIX;
@@ -43,17 +43,17 @@ const PATHS: [&str; 12] = [
 
 /// Creates the job of a step.
 pub(super) fn job(step: &V2Step) -> Box<dyn Job> {
-    Box::new(Work {
+    Box::new(TreeJob {
         step: step.clone(),
-        running: None,
+        exchange: None,
         request: None,
-        told_before: 0,
+        index_at_start: 0,
     })
 }
 
 /// Running exchange of requests and responses.
 #[derive(Debug)]
-enum Running {
+enum TreeExchange {
     Writing(Writing),
     Reading(Reading),
     Expiring(Expiring),
@@ -69,8 +69,8 @@ enum End {
     Waited(Waited),
 }
 
-impl Running {
-    fn turn(&mut self, heard: Option<Result<Response, ApiError>>) -> Next<End> {
+impl TreeExchange {
+    fn turn(&mut self, received: Option<Result<Response, ApiError>>) -> Next<End> {
         fn mapped<T>(turn: Next<T>, map: fn(T) -> End) -> Next<End> {
             match turn {
                 Next::Ask(request) => Next::Ask(request),
@@ -78,22 +78,22 @@ impl Running {
             }
         }
         match self {
-            Self::Writing(writing) => mapped(writing.turn(heard), End::Written),
-            Self::Reading(reading) => mapped(reading.turn(heard), End::Found),
-            Self::Expiring(expiring) => mapped(expiring.turn(heard), End::Expired),
-            Self::Waiting(waiting) => mapped(waiting.turn(heard), End::Waited),
+            Self::Writing(writing) => mapped(writing.turn(received), End::Written),
+            Self::Reading(reading) => mapped(reading.turn(received), End::Found),
+            Self::Expiring(expiring) => mapped(expiring.turn(received), End::Expired),
+            Self::Waiting(waiting) => mapped(waiting.turn(received), End::Waited),
         }
     }
 }
 
 #[derive(Debug)]
-struct Work {
+struct TreeJob {
     step: V2Step,
-    running: Option<(Running, Asked)>,
+    exchange: Option<(TreeExchange, TreeRequest)>,
     /// Next request to send.
     request: Option<Request>,
     /// Highest index that any client had received when this job started.
-    told_before: u64,
+    index_at_start: u64,
 }
 
 fn path_of(node: u64) -> Path {
@@ -101,8 +101,8 @@ fn path_of(node: u64) -> Path {
     Path::clean(PATHS[at].as_bytes())
 }
 
-impl Work {
-    fn begin(&self, context: &Context<'_>) -> (Running, Asked) {
+impl TreeJob {
+    fn begin(&self, context: &JobContext<'_>) -> (TreeExchange, TreeRequest) {
         let now = EPOCH + context.now.cast_signed();
         match &self.step {
             V2Step::Read {
@@ -112,12 +112,12 @@ impl Work {
             } => {
                 let path = path_of(*node);
                 let reading = Reading::new(path.clone(), *recursive, *quorum, now);
-                let asked = Asked::Read {
+                let operation = TreeRequest::Read {
                     path,
                     recursive: *recursive,
                     quorum: *quorum,
                 };
-                (Running::Reading(reading), asked)
+                (TreeExchange::Reading(reading), operation)
             }
             V2Step::Write {
                 node,
@@ -133,11 +133,17 @@ impl Work {
                 let writes = writes.map(|(node, way)| self.write(context, node, *way, how));
                 let writes: Vec<Write> = writes.collect();
                 let writing = Writing::new(writes.clone(), now).keeping(HISTORY);
-                (Running::Writing(writing), Asked::Write { writes, now })
+                (
+                    TreeExchange::Writing(writing),
+                    TreeRequest::Write { writes, now },
+                )
             }
             V2Step::Expire => {
                 let expiring = Expiring::new(now, now).keeping(HISTORY);
-                (Running::Expiring(expiring), Asked::Expire { until: now })
+                (
+                    TreeExchange::Expiring(expiring),
+                    TreeRequest::Expire { until: now },
+                )
             }
             V2Step::Wait {
                 node,
@@ -145,29 +151,29 @@ impl Work {
                 back,
             } => {
                 let path = path_of(*node);
-                let since = (context.shared.trees.told() + 1)
+                let since = (context.shared.trees.highest_index() + 1)
                     .saturating_sub(*back)
                     .max(1);
                 let waiting = Waiting::new(path.clone(), *recursive, since).keeping(HISTORY);
-                let asked = Asked::Wait {
+                let operation = TreeRequest::Wait {
                     path,
                     recursive: *recursive,
                     since,
                 };
-                (Running::Waiting(waiting), asked)
+                (TreeExchange::Waiting(waiting), operation)
             }
         }
     }
 
     fn write(
         &self,
-        context: &Context<'_>,
+        context: &JobContext<'_>,
         node: u64,
         way: V2WriteKind,
         (now, ttl_ms, refresh): (i64, Option<u64>, bool),
     ) -> Write {
         let path = path_of(node);
-        let Author { client, serial } = context.author;
+        let WriteId { client, serial } = context.write_id;
         let known = Condition {
             index: context.shared.trees.changed(&path),
             ..Condition::default()
@@ -200,14 +206,18 @@ impl Work {
     }
 
     /// Continues the exchange with the last response.
-    fn go_on(&mut self, context: &mut Context<'_>, heard: Option<Result<Response, ApiError>>) {
-        let Some((running, asked)) = &mut self.running else {
+    fn advance(
+        &mut self,
+        context: &mut JobContext<'_>,
+        received: Option<Result<Response, ApiError>>,
+    ) {
+        let Some((exchange, operation)) = &mut self.exchange else {
             return;
         };
-        let end = match running.turn(heard) {
+        let end = match exchange.turn(received) {
             Next::Ask(mut request) => {
-                if let Some(tag) = mark(&mut request, context.author) {
-                    context.shared.trees.on_sent(tag, asked.clone());
+                if let Some(tag) = tag_txn(&mut request, context.write_id) {
+                    context.shared.trees.on_sent(tag, operation.clone());
                 }
                 self.request = Some(request);
                 return;
@@ -216,13 +226,13 @@ impl Work {
         };
         let (answer, index) = match end {
             Ok(End::Written(results)) => {
-                let asked = asked.clone();
-                return self.on_results(context, asked, results);
+                let operation = operation.clone();
+                return self.on_results(context, operation, results);
             }
             Ok(End::Found(found)) => {
                 context.counters.hit("work: v2 read");
                 let index = found.index;
-                (Answer::Found(found), index)
+                (TreeResponse::Found(found), index)
             }
             Ok(End::Waited(waited)) => {
                 context.counters.hit(match waited.event {
@@ -230,7 +240,7 @@ impl Work {
                     None => "work: v2 wait found nothing yet",
                 });
                 let index = waited.index;
-                (Answer::Waited(waited), index)
+                (TreeResponse::Waited(waited), index)
             }
             Ok(End::Expired(ended)) => {
                 let ended = ended.unwrap_or(0);
@@ -239,7 +249,7 @@ impl Work {
             Err(Failure::Tree(error)) => {
                 context.counters.hit("work: v2 refusal");
                 let index = error.index;
-                (Answer::Refused(error), index)
+                (TreeResponse::Refused(error), index)
             }
             Err(Failure::Store(_)) => return,
             Err(Failure::Damaged(key)) => {
@@ -247,17 +257,17 @@ impl Work {
                 return context.shared.fail(GUARANTEE, message);
             }
         };
-        let asked = asked.clone();
-        self.on_answer(context, asked, index, Some(answer));
+        let operation = operation.clone();
+        self.on_answer(context, operation, index, Some(answer));
     }
 
     fn on_results(
         &self,
-        context: &mut Context<'_>,
-        asked: Asked,
+        context: &mut JobContext<'_>,
+        operation: TreeRequest,
         results: Vec<Result<Written, Error>>,
     ) {
-        let Asked::Write { writes, now } = asked else {
+        let TreeRequest::Write { writes, now } = operation else {
             unreachable!("only writes have such results");
         };
         let several = results.iter().filter(|result| result.is_ok()).count() > 1;
@@ -267,18 +277,23 @@ impl Work {
         for (write, result) in writes.into_iter().zip(results) {
             let path = write.path.clone();
             let writes = vec![write];
-            let asked = Asked::Write { writes, now };
+            let operation = TreeRequest::Write { writes, now };
             match result {
                 Ok(written) => {
                     context.counters.hit("work: v2 write");
                     let index = written.index;
                     context.shared.trees.on_written(path, written);
-                    self.on_answer(context, asked, index, None);
+                    self.on_answer(context, operation, index, None);
                 }
                 Err(error) => {
                     context.counters.hit("work: v2 refusal");
                     let index = error.index;
-                    self.on_answer(context, asked, index, Some(Answer::Refused(error)));
+                    self.on_answer(
+                        context,
+                        operation,
+                        index,
+                        Some(TreeResponse::Refused(error)),
+                    );
                 }
             }
         }
@@ -286,23 +301,23 @@ impl Work {
 
     fn on_answer(
         &self,
-        context: &mut Context<'_>,
-        asked: Asked,
+        context: &mut JobContext<'_>,
+        operation: TreeRequest,
         index: u64,
-        answer: Option<Answer>,
+        answer: Option<TreeResponse>,
     ) {
-        if asked.must_be_new() && index < self.told_before {
-            let before = self.told_before;
+        if operation.is_linearizable() && index < self.index_at_start {
+            let before = self.index_at_start;
             let message =
-                format!("{asked:?} was answered at {index}, after somebody heard {before}");
+                format!("{operation:?} was answered at {index}, after somebody heard {before}");
             context.shared.fail(GUARANTEE, message);
         }
-        context.shared.trees.on_told(index, asked, answer);
+        context.shared.trees.on_response(index, operation, answer);
     }
 }
 
 /// Makes a writing transaction unique and returns its tag. Returns `None` for a read-only one.
-fn mark(request: &mut Request, Author { client, serial }: Author) -> Option<Vec<u8>> {
+fn tag_txn(request: &mut Request, WriteId { client, serial }: WriteId) -> Option<Vec<u8>> {
     let Request::Txn(txn) = request else {
         return None;
     };
@@ -318,20 +333,20 @@ fn mark(request: &mut Request, Author { client, serial }: Author) -> Option<Vec<
     Some(tag)
 }
 
-impl Job for Work {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
-        if self.running.is_none() {
-            self.told_before = context.shared.trees.told();
-            self.running = Some(self.begin(context));
-            self.go_on(context, None);
+impl Job for TreeJob {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
+        if self.exchange.is_none() {
+            self.index_at_start = context.shared.trees.highest_index();
+            self.exchange = Some(self.begin(context));
+            self.advance(context, None);
         }
-        self.request.take().map_or(Turn::Done, Turn::Ask)
+        self.request.take().map_or(JobAction::Done, JobAction::Send)
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
         match outcome {
-            Outcome::Ok(response) => self.go_on(context, Some(Ok(response.clone()))),
-            Outcome::Failed(error) => self.go_on(context, Some(Err(*error))),
+            Outcome::Ok(response) => self.advance(context, Some(Ok(response.clone()))),
+            Outcome::Failed(error) => self.advance(context, Some(Err(*error))),
             // The request may still take effect. The log shows whether it did.
             Outcome::Open | Outcome::Refused | Outcome::Unknown => {}
         }

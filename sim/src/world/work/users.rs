@@ -10,8 +10,8 @@ use fated_core::kernel::{
 use fated_proto::{authpb::Permission, etcdserverpb as rpc, etcdserverpb::request_op};
 
 use super::{
-    Context, Job, Turn, answer,
-    requests::{self, Author, name},
+    Job, JobAction, JobContext, ok_response,
+    requests::{self, WriteId, name},
 };
 use crate::{plan::script::UserStep, world::operation::Outcome};
 
@@ -30,7 +30,7 @@ pub(super) struct Logins {
 pub(super) fn job(step: &UserStep) -> Box<dyn Job> {
     Box::new(UserJob {
         step: step.clone(),
-        asked: 0,
+        requests_sent: 0,
         login: None,
     })
 }
@@ -38,7 +38,7 @@ pub(super) fn job(step: &UserStep) -> Box<dyn Job> {
 #[derive(Debug)]
 struct UserJob {
     step: UserStep,
-    asked: u64,
+    requests_sent: u64,
     /// Login to be sent after the password check.
     login: Option<Login>,
 }
@@ -96,14 +96,14 @@ fn change(kind: u64, user: String, role: String, from: u64, to: Option<u64>) -> 
 }
 
 /// Returns a request that a user sends. Every write is unique.
-fn act(kind: u64, from: u64, to: u64, author: Author) -> Request {
+fn user_request(kind: u64, from: u64, to: u64, write_id: WriteId) -> Request {
     let op = |request| rpc::RequestOp {
         request: Some(request),
     };
     let put = |key| {
         op(request_op::Request::RequestPut(requests::put(
             name(key),
-            author,
+            write_id,
             1,
         )))
     };
@@ -121,13 +121,13 @@ fn act(kind: u64, from: u64, to: u64, author: Author) -> Request {
             range.serializable = true;
             Request::Range(range)
         }
-        3 => requests::write(name(from), author, 1),
+        3 => requests::write(name(from), write_id, 1),
         4 => {
-            let mut put = requests::put(name(from), author, 1);
+            let mut put = requests::put(name(from), write_id, 1);
             put.prev_kv = true;
             Request::Put(put)
         }
-        5 => requests::delete_own(&name(from), author),
+        5 => requests::unique_delete(&name(from), write_id),
         // Permissions are also required for the branch that is not taken and for nested
         // transactions.
         6 => Request::Txn(rpc::TxnRequest {
@@ -150,10 +150,10 @@ fn act(kind: u64, from: u64, to: u64, author: Author) -> Request {
     }
 }
 
-fn digest(author: Author) -> TokenDigest {
+fn digest(write_id: WriteId) -> TokenDigest {
     let mut bytes = [0; TokenDigest::BYTES];
-    bytes[..8].copy_from_slice(&(author.client as u64).to_le_bytes());
-    bytes[8..].copy_from_slice(&author.serial.to_le_bytes());
+    bytes[..8].copy_from_slice(&(write_id.client as u64).to_le_bytes());
+    bytes[8..].copy_from_slice(&write_id.serial.to_le_bytes());
     TokenDigest::new(bytes)
 }
 
@@ -173,9 +173,9 @@ impl UserJob {
 }
 
 impl Job for UserJob {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
-        self.asked += 1;
-        let request = match (&self.step, self.asked) {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
+        self.requests_sent += 1;
+        let request = match (&self.step, self.requests_sent) {
             (UserStep::Enable, 1) => add_user(ROOT.to_owned()),
             (UserStep::Enable, 2) => grant_role(ROOT.to_owned(), ROOT.to_owned()),
             (UserStep::Enable, 3) => AuthRequest::Enable(rpc::AuthEnableRequest {}),
@@ -195,7 +195,7 @@ impl Job for UserJob {
             },
             (UserStep::LogIn { .. }, 2) => match self.login.clone() {
                 Some(login) => AuthRequest::Login(login),
-                None => return Turn::Done,
+                None => return JobAction::Done,
             },
             (
                 UserStep::Act {
@@ -208,15 +208,18 @@ impl Job for UserJob {
                 1,
             ) => {
                 let identity = self.identity(*user, *proof, &context.shared.logins);
-                return Turn::AskAs(identity, act(*kind, *from, *to, context.author));
+                return JobAction::SendAs(
+                    identity,
+                    user_request(*kind, *from, *to, context.write_id),
+                );
             }
-            (_, _) => return Turn::Done,
+            (_, _) => return JobAction::Done,
         };
-        Turn::Ask(Request::Auth(request))
+        JobAction::Send(Request::Auth(request))
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
-        let Some(Response::Auth(response)) = answer(outcome) else {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+        let Some(Response::Auth(response)) = ok_response(outcome) else {
             return;
         };
         match (response, &self.step) {
@@ -225,7 +228,7 @@ impl Job for UserJob {
                 logins.revision = logins.revision.max(stored.revision);
                 self.login = stored.hash.is_some().then(|| Login {
                     user: user_name(*user),
-                    token: digest(context.author),
+                    token: digest(context.write_id),
                     revision: stored.revision,
                 });
             }

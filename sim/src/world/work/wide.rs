@@ -6,8 +6,8 @@ use fated_core::kernel::Request;
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
-    Context, Job, Once, Turn,
-    requests::{self, Author, name},
+    Job, JobAction, JobContext, SingleRequestJob,
+    requests::{self, WriteId, name},
     streams,
 };
 use crate::{
@@ -16,27 +16,27 @@ use crate::{
 };
 
 /// Creates the job of a filtered read.
-pub(super) fn look(step: &LookStep) -> Box<dyn Job> {
+pub(super) fn range_job(step: &LookStep) -> Box<dyn Job> {
     let step = step.clone();
     if step.streamed {
-        return Box::new(Streaming { step, job: None });
+        return Box::new(StreamedReadJob { step, job: None });
     }
-    let ask = move |context: &mut Context<'_>| {
+    let build_request = move |context: &mut JobContext<'_>| {
         context.counters.hit("work: filtered read");
-        Turn::Ask(look_request(&step, context.revision))
+        JobAction::Send(range_request(&step, context.revision))
     };
-    Box::new(Once::new(ask))
+    Box::new(SingleRequestJob::new(build_request))
 }
 
 /// Reads the same range in chunks, which are in key order and do not support filters.
 #[derive(Debug)]
-struct Streaming {
+struct StreamedReadJob {
     step: LookStep,
     job: Option<Box<dyn Job>>,
 }
 
-impl Job for Streaming {
-    fn next(&mut self, context: &mut Context<'_>) -> Turn {
+impl Job for StreamedReadJob {
+    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         let job = self.job.get_or_insert_with(|| {
             let step = LookStep {
                 sort_order: 0,
@@ -52,38 +52,38 @@ impl Job for Streaming {
         job.next(context)
     }
 
-    fn hear(&mut self, context: &mut Context<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
         if let Some(job) = &mut self.job {
-            job.hear(context, outcome);
+            job.on_outcome(context, outcome);
         }
     }
 }
 
 /// Creates the job of a large transaction.
-pub(super) fn wide(step: &WideStep) -> Box<dyn Job> {
+pub(super) fn txn_job(step: &WideStep) -> Box<dyn Job> {
     let step = step.clone();
-    let ask = move |context: &mut Context<'_>| {
+    let build_request = move |context: &mut JobContext<'_>| {
         context.counters.hit("work: wide txn");
-        let mut builder = Builder { context, puts: 0 };
+        let mut builder = TxnBuilder { context, puts: 0 };
         let tag = builder.tag();
         let mut request = builder.txn(&step);
         if let Request::Txn(txn) = &mut request {
             txn.compare.push(tag);
         }
-        Turn::Ask(request)
+        JobAction::Send(request)
     };
-    Box::new(Once::new(ask))
+    Box::new(SingleRequestJob::new(build_request))
 }
 
 /// Returns a revision relative to the last known one. Zero stays zero.
-fn at(revision: i64, back: i64) -> i64 {
+fn relative_revision(revision: i64, back: i64) -> i64 {
     match back {
         0 => 0,
         back => (revision - back).max(1),
     }
 }
 
-fn look_request(step: &LookStep, revision: i64) -> Request {
+fn range_request(step: &LookStep, revision: i64) -> Request {
     Request::Range(range_of(step, revision))
 }
 
@@ -94,31 +94,31 @@ fn range_of(step: &LookStep, revision: i64) -> rpc::RangeRequest {
     };
     rpc::RangeRequest {
         limit: step.limit,
-        revision: at(revision, step.back),
+        revision: relative_revision(revision, step.back),
         sort_order: step.sort_order,
         sort_target: step.sort_target,
         serializable: step.serializable,
         keys_only: step.keys_only,
         count_only: step.count_only,
-        min_mod_revision: at(revision, step.mod_from),
-        max_mod_revision: at(revision, step.mod_to),
-        min_create_revision: at(revision, step.create_from),
-        max_create_revision: at(revision, step.create_to),
+        min_mod_revision: relative_revision(revision, step.mod_from),
+        max_mod_revision: relative_revision(revision, step.mod_to),
+        min_create_revision: relative_revision(revision, step.create_from),
+        max_create_revision: relative_revision(revision, step.create_to),
         ..requests::range(key, end)
     }
 }
 
-struct Builder<'b, 'd> {
-    context: &'b Context<'d>,
+struct TxnBuilder<'b, 'd> {
+    context: &'b JobContext<'d>,
     /// Number of puts so far, which makes the values of nested transactions different.
     puts: u64,
 }
 
-impl Builder<'_, '_> {
+impl TxnBuilder<'_, '_> {
     /// Returns a unique comparison that is always true. It identifies transactions that write no
     /// unique value.
     fn tag(&self) -> rpc::Compare {
-        let Author { client, serial } = self.context.author;
+        let WriteId { client, serial } = self.context.write_id;
         let key = format!("{}{client}.{serial}", requests::NEVER_PREFIX);
         requests::compare(key, TargetUnion::Version(0))
     }
@@ -135,7 +135,7 @@ impl Builder<'_, '_> {
     }
 
     fn part(&mut self, part: &Part) -> Request {
-        let author: Author = self.context.author;
+        let write_id: WriteId = self.context.write_id;
         match part {
             Part::Put {
                 key,
@@ -143,7 +143,7 @@ impl Builder<'_, '_> {
                 lease,
             } => {
                 self.puts += 1;
-                let mut put = requests::put(name(*key), author, self.puts);
+                let mut put = requests::put(name(*key), write_id, self.puts);
                 put.prev_kv = *prev_kv;
                 put.lease = lease
                     .and_then(|pick| self.context.shared.leases.pick(pick))
@@ -156,7 +156,7 @@ impl Builder<'_, '_> {
                 ignore_lease: true,
                 ..Default::default()
             }),
-            Part::Delete { key } => requests::delete_own(&name(*key), author),
+            Part::Delete { key } => requests::unique_delete(&name(*key), write_id),
             Part::Read {
                 from,
                 to,
@@ -168,7 +168,7 @@ impl Builder<'_, '_> {
                     false => name(*to).into_bytes(),
                 };
                 Request::Range(rpc::RangeRequest {
-                    revision: at(self.context.revision, *back),
+                    revision: relative_revision(self.context.revision, *back),
                     limit: *limit,
                     ..requests::range(name(*from), end)
                 })
@@ -181,7 +181,9 @@ impl Builder<'_, '_> {
         let context = self.context;
         let union = match condition.of {
             Of::Version(version) => TargetUnion::Version(version),
-            Of::Create(back) => TargetUnion::CreateRevision(at(context.revision, back)),
+            Of::Create(back) => {
+                TargetUnion::CreateRevision(relative_revision(context.revision, back))
+            }
             Of::Seen => {
                 let seen = context.seen.get(&condition.key).copied();
                 TargetUnion::ModRevision(seen.unwrap_or(0))

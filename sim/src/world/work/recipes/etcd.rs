@@ -17,8 +17,8 @@ use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion, mvccp
 
 use super::{
     super::requests::{compare, prefix_range_end, range, txn_of},
-    streams::Order,
-    wire::{ask, try_with, with},
+    runtime::{send, try_with, with},
+    streams::StreamOp,
 };
 use crate::world::operation::Outcome;
 
@@ -59,7 +59,7 @@ pub struct Instant(u64);
 impl Instant {
     /// Returns the current virtual time.
     pub fn now() -> Self {
-        Self(with(|wire| wire.now))
+        Self(with(|runtime| runtime.now))
     }
 
     /// Returns the time since `earlier`, or zero if `earlier` is later.
@@ -80,10 +80,10 @@ impl Add<Duration> for Instant {
 pub fn sleep(time: Duration) -> impl Future<Output = ()> {
     let Instant(until) = Instant::now() + time;
     std::future::poll_fn(move |_| {
-        with(|wire| match wire.now >= until {
+        with(|runtime| match runtime.now >= until {
             true => Poll::Ready(()),
             false => {
-                wire.wake(until);
+                runtime.wake(until);
                 Poll::Pending
             }
         })
@@ -96,14 +96,14 @@ pub struct Client;
 
 /// Options of calls for which the recipes use the defaults.
 #[derive(Clone, Debug)]
-pub enum Standard {}
+pub enum NoOptions {}
 
 /// Key suffix of the barrier of a queue.
 const BARRIER: &[u8] = b"/barrier";
 
-async fn answer(request: Request) -> Result<(u64, Response), Error> {
-    match ask(request).await {
-        (called, Outcome::Ok(response)) => Ok((called, response)),
+async fn call(request: Request) -> Result<(u64, Response), Error> {
+    match send(request).await {
+        (sent_at, Outcome::Ok(response)) => Ok((sent_at, response)),
         (_, Outcome::Failed(ApiError::LeaseNotFound)) => Err(Error::LeaseIsGone),
         (_, Outcome::Failed(error)) => Err(Error::Refused(error)),
         (_, Outcome::Refused | Outcome::Unknown | Outcome::Open) => Err(Error::Unanswered),
@@ -117,11 +117,11 @@ impl Client {
         key: impl Into<Vec<u8>>,
         options: Option<GetOptions>,
     ) -> Result<GetResponse, Error> {
-        let mut range = options.unwrap_or_default().of(key.into());
+        let mut range = options.unwrap_or_default().into_request(key.into());
         if mutant!("recipe-list-from-any-member") && range.key.starts_with(b"services/") {
             range.serializable = true;
         }
-        match answer(Request::Range(range)).await? {
+        match call(Request::Range(range)).await? {
             (_, Response::Range(mut range)) => {
                 let forgotten = mutant!("recipe-barrier-forgotten");
                 range
@@ -136,20 +136,20 @@ impl Client {
     /// Executes a transaction.
     pub async fn txn(&mut self, txn: Txn) -> Result<TxnResponse, Error> {
         let Txn(mut compare, success, failure) = txn;
-        forget(&mut compare);
+        omit_comparisons(&mut compare);
         let puts = success.iter().filter_map(|request| match request {
             Request::Put(put) if put.lease != 0 => Some((put.key.to_vec(), put.lease)),
             _ => None,
         });
         let puts: Vec<_> = puts.collect();
-        match answer(txn_of(compare, success, failure)).await? {
+        match call(txn_of(compare, success, failure)).await? {
             (_, Response::Txn(response)) => {
                 if response.succeeded {
-                    with(|wire| {
+                    with(|runtime| {
                         let puts = puts
                             .into_iter()
-                            .map(|(key, lease)| (key, (lease, wire.now)));
-                        wire.facts.under_lease.extend(puts);
+                            .map(|(key, lease)| (key, (lease, runtime.now)));
+                        runtime.facts.under_lease.extend(puts);
                     });
                 }
                 Ok(TxnResponse(response))
@@ -162,11 +162,16 @@ impl Client {
     pub async fn lease_grant(
         &mut self,
         ttl: i64,
-        _: Option<Standard>,
+        _: Option<NoOptions>,
     ) -> Result<LeaseGrantResponse, Error> {
-        match answer(Request::LeaseGrant(rpc::LeaseGrantRequest { ttl, id: 0 })).await? {
-            (called, Response::LeaseGrant(grant)) => {
-                with(|wire| wire.facts.promises.insert(grant.id, (called, grant.ttl)));
+        match call(Request::LeaseGrant(rpc::LeaseGrantRequest { ttl, id: 0 })).await? {
+            (sent_at, Response::LeaseGrant(grant)) => {
+                with(|runtime| {
+                    runtime
+                        .facts
+                        .confirmed_ttls
+                        .insert(grant.id, (sent_at, grant.ttl))
+                });
                 Ok(LeaseGrantResponse(grant))
             }
             (_, other) => unreachable!("a grant is answered by {other:?}"),
@@ -175,13 +180,18 @@ impl Client {
 
     /// Renews a lease.
     pub async fn lease_keep_alive(&mut self, id: i64) -> Result<(), Error> {
-        let renewed = answer(Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })).await;
+        let renewed = call(Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })).await;
         if mutant!("recipe-renewal-taken-for-granted") && renewed.is_err() {
             return Ok(());
         }
         match renewed? {
-            (called, Response::LeaseKeepAlive(lease)) if lease.ttl > 0 => {
-                with(|wire| wire.facts.promises.insert(id, (called, lease.ttl)));
+            (sent_at, Response::LeaseKeepAlive(lease)) if lease.ttl > 0 => {
+                with(|runtime| {
+                    runtime
+                        .facts
+                        .confirmed_ttls
+                        .insert(id, (sent_at, lease.ttl))
+                });
                 Ok(())
             }
             (_, _) => Err(Error::LeaseIsGone),
@@ -190,9 +200,9 @@ impl Client {
 
     /// Revokes a lease.
     pub async fn lease_revoke(&mut self, id: i64) -> Result<(), Error> {
-        with(|wire| wire.facts.revoked.insert(id));
+        with(|runtime| runtime.facts.revoked.insert(id));
         let revoke = rpc::LeaseRevokeRequest { id };
-        answer(Request::LeaseRevoke(revoke)).await.map(|_| ())
+        call(Request::LeaseRevoke(revoke)).await.map(|_| ())
     }
 
     /// Opens a stream with one watch.
@@ -214,12 +224,12 @@ impl Client {
             start_revision: if from_now { 0 } else { revision },
             ..Default::default()
         };
-        Ok(WatchStream(with(|wire| wire.facts.open(create))))
+        Ok(WatchStream(with(|runtime| runtime.facts.open(create))))
     }
 }
 
 /// Removes comparisons according to the enabled mutant.
-fn forget(compare: &mut Vec<rpc::Compare>) {
+fn omit_comparisons(compare: &mut Vec<rpc::Compare>) {
     let mut without = |forgotten: bool, part: &str| {
         let has = |one: &rpc::Compare| String::from_utf8_lossy(&one.key).contains(part);
         compare.retain(|one| !forgotten || !has(one));
@@ -274,7 +284,7 @@ impl GetOptions {
         self
     }
 
-    fn of(self, key: Vec<u8>) -> rpc::RangeRequest {
+    fn into_request(self, key: Vec<u8>) -> rpc::RangeRequest {
         let end = match self.prefix {
             true => prefix_range_end(&String::from_utf8_lossy(&key)),
             false => Vec::new(),
@@ -342,29 +352,29 @@ pub enum CompareOp {
 pub struct Compare(rpc::Compare);
 
 impl Compare {
-    fn of(key: impl Into<Vec<u8>>, union: TargetUnion) -> Self {
+    fn equal(key: impl Into<Vec<u8>>, union: TargetUnion) -> Self {
         let key = String::from_utf8(key.into()).expect("recipes have readable keys");
         Self(compare(key, union))
     }
 
     /// Compares the version of a key.
     pub fn version(key: impl Into<Vec<u8>>, _: CompareOp, version: i64) -> Self {
-        Self::of(key, TargetUnion::Version(version))
+        Self::equal(key, TargetUnion::Version(version))
     }
 
     /// Compares the creation revision of a key.
     pub fn create_revision(key: impl Into<Vec<u8>>, _: CompareOp, revision: i64) -> Self {
-        Self::of(key, TargetUnion::CreateRevision(revision))
+        Self::equal(key, TargetUnion::CreateRevision(revision))
     }
 
     /// Compares the modification revision of a key.
     pub fn mod_revision(key: impl Into<Vec<u8>>, _: CompareOp, revision: i64) -> Self {
-        Self::of(key, TargetUnion::ModRevision(revision))
+        Self::equal(key, TargetUnion::ModRevision(revision))
     }
 
     /// Compares the lease of a key.
     pub fn lease(key: impl Into<Vec<u8>>, _: CompareOp, lease: i64) -> Self {
-        Self::of(key, TargetUnion::Lease(lease))
+        Self::equal(key, TargetUnion::Lease(lease))
     }
 }
 
@@ -394,11 +404,13 @@ impl TxnOp {
 
     /// Returns a range operation.
     pub fn get(key: impl Into<Vec<u8>>, options: Option<GetOptions>) -> Self {
-        Self(Request::Range(options.unwrap_or_default().of(key.into())))
+        Self(Request::Range(
+            options.unwrap_or_default().into_request(key.into()),
+        ))
     }
 
     /// Returns a delete operation.
-    pub fn delete(key: impl Into<Vec<u8>>, _: Option<Standard>) -> Self {
+    pub fn delete(key: impl Into<Vec<u8>>, _: Option<NoOptions>) -> Self {
         Self(Request::DeleteRange(rpc::DeleteRangeRequest {
             key: key.into().into(),
             ..Default::default()
@@ -445,7 +457,7 @@ impl ResponseHeader {
         self.0
     }
 
-    fn of(header: Option<&rpc::ResponseHeader>) -> Option<Self> {
+    fn from_proto(header: Option<&rpc::ResponseHeader>) -> Option<Self> {
         header.map(|header| Self(header.revision))
     }
 }
@@ -497,7 +509,7 @@ pub struct GetResponse(Option<ResponseHeader>, Vec<KeyValue>);
 
 impl From<rpc::RangeResponse> for GetResponse {
     fn from(range: rpc::RangeResponse) -> Self {
-        let header = ResponseHeader::of(range.header.as_ref());
+        let header = ResponseHeader::from_proto(range.header.as_ref());
         Self(header, range.kvs.into_iter().map(KeyValue).collect())
     }
 }
@@ -535,7 +547,7 @@ impl TxnResponse {
 
     /// Returns the store revision.
     pub fn header(&self) -> Option<ResponseHeader> {
-        ResponseHeader::of(self.0.header.as_ref())
+        ResponseHeader::from_proto(self.0.header.as_ref())
     }
 
     /// Returns the result of each operation.
@@ -572,7 +584,12 @@ pub struct WatchStream(StreamId);
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        try_with(|wire| wire.facts.orders.push(Order::Close { stream: self.0 }));
+        try_with(|runtime| {
+            runtime
+                .facts
+                .stream_ops
+                .push(StreamOp::Close { stream: self.0 })
+        });
     }
 }
 
@@ -580,10 +597,10 @@ impl WatchStream {
     /// Returns the next response, or an error if the connection is lost.
     pub async fn message(&mut self) -> Result<Option<WatchResponse>, Error> {
         let item = std::future::poll_fn(|_| {
-            with(|wire| match wire.facts.read(self.0, wire.now) {
+            with(|runtime| match runtime.facts.read(self.0, runtime.now) {
                 Some(item) => Poll::Ready(item),
                 None => {
-                    wire.schedule_poll();
+                    runtime.schedule_poll();
                     Poll::Pending
                 }
             })
@@ -592,14 +609,14 @@ impl WatchStream {
             return Err(Error::Unanswered);
         };
         if response.compact_revision > 0 {
-            with(|wire| wire.forgotten = true);
+            with(|runtime| runtime.forgotten = true);
         }
-        let keeps_the_dead = mutant!("recipe-table-keeps-the-dead");
+        let ignores_deletes = mutant!("recipe-table-keeps-the-dead");
         let is_kept = |event: &Event| {
             let is_instance = event.1.key().starts_with(b"services/");
-            keeps_the_dead && is_instance && event.0 == EventType::Delete
+            ignores_deletes && is_instance && event.0 == EventType::Delete
         };
-        let events = response.events.into_iter().filter_map(Event::of);
+        let events = response.events.into_iter().filter_map(Event::from_proto);
         let events = events.filter(|event| !is_kept(event));
         Ok(Some(WatchResponse {
             events: events.collect(),
@@ -632,7 +649,7 @@ impl WatchResponse {
 pub struct Event(EventType, KeyValue);
 
 impl Event {
-    fn of(event: mvccpb::Event) -> Option<Self> {
+    fn from_proto(event: mvccpb::Event) -> Option<Self> {
         let kind = event.r#type();
         event.kv.map(|pair| Self(kind, KeyValue(pair)))
     }

@@ -9,14 +9,14 @@ use fated_core::kernel::StreamId;
 use fated_proto::{etcdserverpb as rpc, mvccpb};
 
 use super::{
-    super::{Context, Shared},
-    streams::{Order, Stream},
+    super::{JobContext, JobState},
+    streams::{Stream, StreamOp},
 };
 
 const ONE_HOLDER_AT_A_TIME: &str = "a recipe lets one at a time hold what it gives out";
 const WORKERS_HAVE_THEIR_LEASE: &str = "who works under a lease still has it";
 const FENCING_TOKENS_GROW: &str = "fencing tokens only grow";
-const ONCE: &str = "a queue hands each item to one worker";
+const ITEM_IS_TAKEN_ONCE: &str = "a queue hands each item to one worker";
 const BARRIER_HOLDS_ITEMS: &str = "a barrier holds items back";
 const ANNOUNCED_INSTANCES_ARE_FOUND: &str = "who announces itself is found";
 const ONE_CANDIDATE_WINS: &str = "of all who want their name in a key one gets it";
@@ -25,9 +25,9 @@ const REPORTED_LEASE_LOSS_IS_REAL: &str = "who is told to be lost has lost its l
 
 /// State shared by all recipes.
 #[derive(Default, Debug)]
-pub struct Facts {
+pub struct RecipeState {
     /// Last successful grant or renewal of each lease: send time and TTL in seconds.
-    pub promises: BTreeMap<i64, (u64, i64)>,
+    pub confirmed_ttls: BTreeMap<i64, (u64, i64)>,
     /// Leases with a requested revocation.
     pub revoked: BTreeSet<i64>,
     /// Lease of each key, and the time since which the key is known to exist.
@@ -35,7 +35,7 @@ pub struct Facts {
     /// Open streams of recipes.
     pub streams: BTreeMap<StreamId, Stream>,
     /// Pending operations on streams.
-    pub orders: Vec<Order>,
+    pub stream_ops: Vec<StreamOp>,
     /// Number of streams opened so far.
     pub opened: u64,
     /// Lease of the owner of each exclusive resource.
@@ -62,85 +62,86 @@ struct Barrier {
 
 /// Fact reported by a recipe.
 #[derive(Debug)]
-pub enum Told {
+pub enum Fact {
     /// Event to be counted.
     Count(&'static str),
     /// Violation found by the recipe process.
-    Broken(&'static str, String),
+    Violation(&'static str, String),
     /// The process owns an exclusive resource with this lease.
-    Holds(String, i64),
+    Acquire(String, i64),
     /// The process releases the resource.
-    GivesBack(String, i64),
+    Release(String, i64),
     /// The process works while it relies on this lease.
-    Works(i64),
+    LeaseUse(i64),
     /// The process has written with a fencing token. The last field is the highest token before.
-    Wrote(String, i64, i64),
-    Added(String),
+    FencedWrite(String, i64, i64),
+    Enqueue(String),
     /// The process took an item of a queue, after a search that began at this time.
-    Took(String, u64),
-    Finishing(String),
-    Finished(String),
+    Dequeue(String, u64),
+    RemovalStart(String),
+    RemovalEnd(String),
     /// A barrier exists.
-    Stands(String),
-    /// The barrier is about to be removed. `Lifted` follows after its removal.
-    Lifting(String),
-    Lifted(String),
+    BarrierSet(String),
+    /// The barrier is about to be removed. `BarrierReleaseEnd` follows after its removal.
+    BarrierReleaseStart(String),
+    BarrierReleaseEnd(String),
     /// The process found these instances of a service, in a search that began at this time.
-    Found(String, u64, Vec<String>),
+    Discovery(String, u64, Vec<String>),
     /// The process read this name in a key.
-    Reads(String, String),
+    NameRead(String, String),
     /// The process was notified that the writer of a key is lost.
-    Lost(String),
+    WorkerLoss(String),
 }
 
-impl Facts {
+impl RecipeState {
     /// Returns the highest fencing token of a confirmed write.
-    pub fn token(&self, what: &str) -> i64 {
-        self.tokens.get(what).copied().unwrap_or(0)
+    pub fn token(&self, resource: &str) -> i64 {
+        self.tokens.get(resource).copied().unwrap_or(0)
     }
 }
 
-impl Shared {
+impl JobState {
     /// Returns true if a lease cannot have expired yet.
     fn lease_must_exist(&self, lease: i64, now: u64) -> bool {
         let facts = &self.recipes;
-        let promise = facts.promises.get(&lease);
-        let promise = promise.filter(|_| !facts.revoked.contains(&lease));
-        promise.is_some_and(|(called, seconds)| self.earliest_lease_expiry(*called, *seconds) > now)
+        let confirmed = facts.confirmed_ttls.get(&lease);
+        let confirmed = confirmed.filter(|_| !facts.revoked.contains(&lease));
+        confirmed
+            .is_some_and(|(sent_at, seconds)| self.earliest_lease_expiry(*sent_at, *seconds) > now)
     }
 }
 
 /// Checks a reported fact.
-pub fn check(context: &mut Context<'_>, told: Told) {
+pub fn check(context: &mut JobContext<'_>, reported: Fact) {
     let now = context.now;
     let shared = &mut *context.shared;
     shared.recipes.used = true;
-    let broken = match told {
-        Told::Count(counter) => {
+    let violation = match reported {
+        Fact::Count(counter) => {
             context.counters.hit(counter);
             None
         }
-        Told::Broken(guarantee, message) => Some((guarantee, message)),
-        Told::Holds(what, lease) => {
-            let before = shared.recipes.holds.insert(what.clone(), lease);
+        Fact::Violation(guarantee, message) => Some((guarantee, message)),
+        Fact::Acquire(resource, lease) => {
+            let before = shared.recipes.holds.insert(resource.clone(), lease);
             let before = before.filter(|before| shared.lease_must_exist(*before, now));
             before.map(|before| {
                 (
                     ONE_HOLDER_AT_A_TIME,
-                    format!("{what}: {before:x} and {lease:x}"),
+                    format!("{resource}: {before:x} and {lease:x}"),
                 )
             })
         }
-        Told::GivesBack(what, lease) => {
+        Fact::Release(resource, lease) => {
             let holds = &mut shared.recipes.holds;
-            if holds.get(&what) == Some(&lease) {
-                holds.remove(&what);
+            if holds.get(&resource) == Some(&lease) {
+                holds.remove(&resource);
             }
             None
         }
-        Told::Works(lease) => {
-            let (called, seconds) = shared.recipes.promises[&lease];
-            let ends = called + seconds.unsigned_abs() * 1_000_000_000;
+        Fact::LeaseUse(lease) => {
+            let (sent_at, seconds) = shared.recipes.confirmed_ttls[&lease];
+            let ends = sent_at + seconds.unsigned_abs() * 1_000_000_000;
             (now > ends).then(|| {
                 (
                     WORKERS_HAVE_THEIR_LEASE,
@@ -148,17 +149,17 @@ pub fn check(context: &mut Context<'_>, told: Told) {
                 )
             })
         }
-        Told::Wrote(what, token, before) => {
-            let greatest = shared.recipes.tokens.entry(what.clone()).or_default();
+        Fact::FencedWrite(resource, token, before) => {
+            let greatest = shared.recipes.tokens.entry(resource.clone()).or_default();
             *greatest = token.max(*greatest);
             (token < before).then(|| {
                 (
                     FENCING_TOKENS_GROW,
-                    format!("{what}: {token} behind {before}"),
+                    format!("{resource}: {token} behind {before}"),
                 )
             })
         }
-        Told::Found(service, began, found) => {
+        Fact::Discovery(service, began, found) => {
             let prefix = format!("services/{service}/");
             let facts = &shared.recipes;
             let mut known = facts
@@ -176,7 +177,7 @@ pub fn check(context: &mut Context<'_>, told: Told) {
                 )
             })
         }
-        Told::Reads(key, name) => {
+        Fact::NameRead(key, name) => {
             let first = shared
                 .recipes
                 .names
@@ -184,7 +185,7 @@ pub fn check(context: &mut Context<'_>, told: Told) {
                 .or_insert(name.clone());
             (*first != name).then(|| (ONE_CANDIDATE_WINS, format!("{key}: {first} and {name}")))
         }
-        Told::Lost(key) => {
+        Fact::WorkerLoss(key) => {
             let lease = shared.recipes.under_lease.get(key.as_bytes());
             let lease = lease.map(|(lease, _)| *lease);
             let lives = lease.filter(|lease| shared.lease_must_exist(*lease, now));
@@ -195,20 +196,20 @@ pub fn check(context: &mut Context<'_>, told: Told) {
                 )
             })
         }
-        of_a_queue => shared.recipes.check_queue(of_a_queue, now),
+        queue_fact => shared.recipes.check_queue(queue_fact, now),
     };
-    if let Some((guarantee, message)) = broken {
+    if let Some((guarantee, message)) = violation {
         shared.fail(guarantee, message);
     }
 }
 
-impl Facts {
-    fn check_queue(&mut self, told: Told, now: u64) -> Option<(&'static str, String)> {
-        match told {
-            Told::Added(item) => {
+impl RecipeState {
+    fn check_queue(&mut self, reported: Fact, now: u64) -> Option<(&'static str, String)> {
+        match reported {
+            Fact::Enqueue(item) => {
                 self.added.insert(item);
             }
-            Told::Took(queue, began) => {
+            Fact::Dequeue(queue, began) => {
                 let barrier = self
                     .barriers
                     .get(&queue)
@@ -218,24 +219,24 @@ impl Facts {
                 let message = format!("{queue}: taken since {began}, held since {since}");
                 return Some((BARRIER_HOLDS_ITEMS, message));
             }
-            Told::Finishing(item) => {
+            Fact::RemovalStart(item) => {
                 self.finishing.insert(item);
             }
-            Told::Finished(item) => {
+            Fact::RemovalEnd(item) => {
                 if !self.finished.insert(item.clone()) {
-                    return Some((ONCE, format!("{item} is done twice")));
+                    return Some((ITEM_IS_TAKEN_ONCE, format!("{item} is done twice")));
                 }
             }
-            Told::Stands(queue) => {
+            Fact::BarrierSet(queue) => {
                 self.barriers.entry(queue).or_default().since = Some(now);
             }
-            Told::Lifting(queue) => {
+            Fact::BarrierReleaseStart(queue) => {
                 let barrier = self.barriers.entry(queue).or_default();
                 barrier.since = None;
                 // If the process crashes, its request may still remove the barrier much later.
                 barrier.pending_releases += 1;
             }
-            Told::Lifted(queue) => {
+            Fact::BarrierReleaseEnd(queue) => {
                 let barrier = self.barriers.entry(queue).or_default();
                 barrier.since = None;
                 barrier.pending_releases -= 1;
@@ -277,14 +278,17 @@ impl Facts {
         if let Some(pair) = left.iter().find(half_done) {
             return Some((LEASED_KEYS_ARE_REMOVED, format!("{pair:?} is still there")));
         }
-        let there = |item: &&String| keys.contains(item.as_str());
-        if let Some(item) = self.finished.iter().find(there) {
-            return Some((ONCE, format!("{item} was done and is still there")));
+        let present = |item: &&String| keys.contains(item.as_str());
+        if let Some(item) = self.finished.iter().find(present) {
+            return Some((
+                ITEM_IS_TAKEN_ONCE,
+                format!("{item} was done and is still there"),
+            ));
         }
-        let gone = |item: &&String| !there(item) && !self.finishing.contains(*item);
+        let gone = |item: &&String| !present(item) && !self.finishing.contains(*item);
         let lost = self.added.iter().find(gone)?;
         Some((
-            ONCE,
+            ITEM_IS_TAKEN_ONCE,
             format!("{lost} was added, done by nobody, and is gone"),
         ))
     }

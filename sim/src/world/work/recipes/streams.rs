@@ -6,17 +6,17 @@ use std::collections::VecDeque;
 use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem, StreamRequest};
 use fated_proto::etcdserverpb as rpc;
 
-use super::facts::{Create, Facts};
+use super::facts::{Create, RecipeState};
 use crate::world::{env::Environment, hosts::Hosts, network::Network};
 
 /// First stream ID. Does not overlap with the IDs of watchers.
-const FIRST: u64 = 1 << 40;
+const FIRST_STREAM_ID: u64 = 1 << 40;
 /// Time until a connection to a machine without power is detected as lost, in nanoseconds.
-const UNNOTICED: u64 = 2_000_000_000;
+const LOSS_DETECTION_NANOS: u64 = 2_000_000_000;
 
 /// Operation on a stream of a recipe.
 #[derive(Debug)]
-pub enum Order {
+pub enum StreamOp {
     /// Opens a stream with one watch.
     Open { stream: StreamId, create: Create },
     /// Returns flow-control credit for bytes that were read.
@@ -35,13 +35,13 @@ pub struct Stream {
     lost_at: Option<u64>,
 }
 
-impl Facts {
+impl RecipeState {
     /// Opens a stream.
     pub fn open(&mut self, create: Create) -> StreamId {
         self.opened += 1;
-        let stream = StreamId::new(FIRST + self.opened);
+        let stream = StreamId::new(FIRST_STREAM_ID + self.opened);
         self.streams.insert(stream, Stream::default());
-        self.orders.push(Order::Open { stream, create });
+        self.stream_ops.push(StreamOp::Open { stream, create });
         stream
     }
 
@@ -55,7 +55,7 @@ impl Facts {
             return Some(match item {
                 StreamItem::End(error) => Err(error),
                 StreamItem::Watch { bytes, .. } | StreamItem::Shared { bytes, .. } => {
-                    self.orders.push(Order::Credit { stream, bytes });
+                    self.stream_ops.push(StreamOp::Credit { stream, bytes });
                     Ok(item)
                 }
             });
@@ -65,27 +65,27 @@ impl Facts {
     }
 
     /// Executes the stream operations of recipes. New streams are opened at `member`.
-    pub fn carry_out(
+    pub fn execute_stream_ops(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        orders: Vec<Order>,
+        stream_ops: Vec<StreamOp>,
         member: usize,
     ) {
-        for order in orders {
+        for order in stream_ops {
             match order {
-                Order::Open { stream, create } => {
+                StreamOp::Open { stream, create } => {
                     self.open_recipe_stream(env, hosts, network, stream, create, member)
                 }
-                Order::Credit { stream, bytes } => {
+                StreamOp::Credit { stream, bytes } => {
                     if let Some(at) = self.member_of(stream) {
-                        hosts.event_now(env, at, Event::StreamCredit { stream, bytes });
+                        hosts.deliver(env, at, Event::StreamCredit { stream, bytes });
                     }
                 }
-                Order::Close { stream } => {
+                StreamOp::Close { stream } => {
                     if let Some(at) = self.member_of(stream) {
-                        hosts.event_now(env, at, Event::StreamClosed { stream });
+                        hosts.deliver(env, at, Event::StreamClosed { stream });
                     }
                     self.streams.remove(&stream);
                 }
@@ -108,12 +108,12 @@ impl Facts {
         create: Create,
         at: usize,
     ) {
-        let is_there = hosts[at].serving;
+        let is_available = hosts[at].serving;
         let delay = network.client_delay();
         let Some(open) = self.streams.get_mut(&stream) else {
             return;
         };
-        if !is_there {
+        if !is_available {
             open.lost_at = Some(env.now() + delay);
             return;
         }
@@ -125,7 +125,7 @@ impl Facts {
             ..Credentials::default()
         };
         env.counters.hit("recipe: watch opened");
-        hosts.event_now(
+        hosts.deliver(
             env,
             at,
             Event::StreamOpened {
@@ -136,7 +136,7 @@ impl Facts {
         let union = rpc::watch_request::RequestUnion::CreateRequest(create);
         let request_union = Some(union);
         let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
-        hosts.event_now(env, at, Event::StreamItem { stream, item });
+        hosts.deliver(env, at, Event::StreamItem { stream, item });
     }
 
     /// Queues an item that a member sends on a stream of a recipe.
@@ -169,7 +169,7 @@ impl Facts {
             // unchanged.
             let delay = match hosts[at].powered {
                 true => network.client_delay(),
-                false => UNNOTICED,
+                false => LOSS_DETECTION_NANOS,
             };
             open.lost_at = Some(env.now() + delay);
         }

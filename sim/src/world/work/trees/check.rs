@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::{
     HISTORY,
-    model::{Node, Told, Tree, is_in},
+    model::{Node, Tree, TreeEvent, is_in},
 };
 
 /// Guarantee that this module checks.
@@ -16,7 +16,7 @@ pub const GUARANTEE: &str = "the v2 tree is what its requests make of it";
 
 /// Request about the v2 tree.
 #[derive(Clone, Debug)]
-pub(super) enum Asked {
+pub(super) enum TreeRequest {
     Read {
         path: Path,
         recursive: bool,
@@ -36,9 +36,9 @@ pub(super) enum Asked {
     },
 }
 
-impl Asked {
+impl TreeRequest {
     /// Returns true if the response must not be older than earlier responses to other clients.
-    pub fn must_be_new(&self) -> bool {
+    pub fn is_linearizable(&self) -> bool {
         match self {
             Self::Read { quorum, .. } => *quorum,
             Self::Write { .. } => true,
@@ -49,7 +49,7 @@ impl Asked {
 
 /// Response to a request that changed nothing.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum TreeResponse {
     Found(Found),
     Waited(Waited),
     Refused(Error),
@@ -66,29 +66,29 @@ pub struct Change {
 
 /// Requests and responses of all clients.
 #[derive(Debug, Default)]
-pub struct Trees {
-    sent: BTreeMap<Vec<u8>, Asked>,
+pub struct TreeHistory {
+    sent: BTreeMap<Vec<u8>, TreeRequest>,
     /// Events returned to the clients that made the changes, by index.
     written: BTreeMap<u64, Event>,
     /// Other responses, by the index of the tree that they describe.
-    answers: BTreeMap<u64, Vec<(Asked, Answer)>>,
+    answers: BTreeMap<u64, Vec<(TreeRequest, TreeResponse)>>,
     /// Highest index that any client has received.
-    told: u64,
+    highest_index: u64,
     /// Index of the last confirmed change of each path.
     changed: BTreeMap<Path, u64>,
 }
 
-impl Trees {
-    pub(super) fn told(&self) -> u64 {
-        self.told
+impl TreeHistory {
+    pub(super) fn highest_index(&self) -> u64 {
+        self.highest_index
     }
 
     pub(super) fn changed(&self, path: &Path) -> u64 {
         self.changed.get(path).copied().unwrap_or(1)
     }
 
-    pub(super) fn on_sent(&mut self, tag: Vec<u8>, asked: Asked) {
-        self.sent.insert(tag, asked);
+    pub(super) fn on_sent(&mut self, tag: Vec<u8>, operation: TreeRequest) {
+        self.sent.insert(tag, operation);
     }
 
     pub(super) fn on_written(&mut self, path: Path, written: Written) {
@@ -96,10 +96,18 @@ impl Trees {
         self.written.insert(written.index, written.event);
     }
 
-    pub(super) fn on_told(&mut self, index: u64, asked: Asked, answer: Option<Answer>) {
-        self.told = self.told.max(index);
+    pub(super) fn on_response(
+        &mut self,
+        index: u64,
+        operation: TreeRequest,
+        answer: Option<TreeResponse>,
+    ) {
+        self.highest_index = self.highest_index.max(index);
         if let Some(answer) = answer {
-            self.answers.entry(index).or_default().push((asked, answer));
+            self.answers
+                .entry(index)
+                .or_default()
+                .push((operation, answer));
         }
     }
 
@@ -111,10 +119,10 @@ impl Trees {
     /// Replays the changes, which are in log order, and checks all responses. Returns the final
     /// index, or an error message.
     pub fn check(&self, changes: &[Change]) -> Result<u64, String> {
-        let mut replay = Replay::default();
+        let mut replay = TreeReplay::default();
         self.check_answers(&replay)?;
         for change in changes {
-            let Some(asked) = self.sent.get(&change.tag) else {
+            let Some(operation) = self.sent.get(&change.tag) else {
                 return Err(format!("nobody sent {}", change.tag.escape_ascii()));
             };
             let mut events = Vec::new();
@@ -128,7 +136,7 @@ impl Trees {
                 };
             }
             events.sort_by_key(fated_v2::index_of);
-            self.check_events(&mut replay, asked, &events)?;
+            self.check_events(&mut replay, operation, &events)?;
         }
         if let Some((index, _)) = self.answers.range(replay.tree.index + 1..).next() {
             return Err(format!(
@@ -144,47 +152,49 @@ impl Trees {
     /// the last ones postponed.
     fn check_events(
         &self,
-        replay: &mut Replay,
-        asked: &Asked,
+        replay: &mut TreeReplay,
+        operation: &TreeRequest,
         events: &[Event],
     ) -> Result<(), String> {
-        let (mut writes, now) = match asked {
-            Asked::Write { writes, now } => (writes.iter(), *now),
-            Asked::Read { .. } | Asked::Expire { .. } | Asked::Wait { .. } => ([].iter(), 0),
+        let (mut writes, now) = match operation {
+            TreeRequest::Write { writes, now } => (writes.iter(), *now),
+            TreeRequest::Read { .. } | TreeRequest::Expire { .. } | TreeRequest::Wait { .. } => {
+                ([].iter(), 0)
+            }
         };
         for event in events {
-            let told = match asked {
-                Asked::Write { .. } => writes
+            let expected = match operation {
+                TreeRequest::Write { .. } => writes
                     .find_map(|write| replay.tree.write(write, now).ok())
-                    .ok_or_else(|| format!("{asked:?} had to be refused, and did {event:?}"))?,
-                Asked::Expire { until } => {
+                    .ok_or_else(|| format!("{operation:?} had to be refused, and did {event:?}"))?,
+                TreeRequest::Expire { until } => {
                     let ended = replay.tree.expire(*until);
                     ended.ok_or_else(|| format!("nothing was due at {until}, and {event:?}"))?
                 }
-                Asked::Read { .. } | Asked::Wait { .. } => {
-                    return Err(format!("{asked:?} has changed something"));
+                TreeRequest::Read { .. } | TreeRequest::Wait { .. } => {
+                    return Err(format!("{operation:?} has changed something"));
                 }
             };
-            if reported_event(event) != Some(told.clone()) {
+            if reported_event(event) != Some(expected.clone()) {
                 return Err(format!(
-                    "{asked:?} is told as {event:?} and not as {told:?}"
+                    "{operation:?} is told as {event:?} and not as {expected:?}"
                 ));
             }
-            replay.told.push(told);
-            let heard = self.written.get(&replay.tree.index);
-            if heard.is_some_and(|heard| heard != event) {
-                return Err(format!("a client was told {heard:?} of {event:?}"));
+            replay.events.push(expected);
+            let received = self.written.get(&replay.tree.index);
+            if received.is_some_and(|received| received != event) {
+                return Err(format!("a client was told {received:?} of {event:?}"));
             }
             self.check_answers(replay)?;
         }
         Ok(())
     }
 
-    fn check_answers(&self, replay: &Replay) -> Result<(), String> {
-        for (asked, answer) in self.answers.get(&replay.tree.index).into_iter().flatten() {
+    fn check_answers(&self, replay: &TreeReplay) -> Result<(), String> {
+        for (operation, answer) in self.answers.get(&replay.tree.index).into_iter().flatten() {
             replay
-                .check_answer(asked, answer)
-                .map_err(|reason| format!("{asked:?} was answered {answer:?}: {reason}"))?;
+                .check_answer(operation, answer)
+                .map_err(|reason| format!("{operation:?} was answered {answer:?}: {reason}"))?;
         }
         Ok(())
     }
@@ -192,35 +202,35 @@ impl Trees {
 
 /// Tree after a change, with all events and records up to it.
 #[derive(Debug, Default)]
-struct Replay {
+struct TreeReplay {
     tree: Tree,
-    told: Vec<Told>,
+    events: Vec<TreeEvent>,
     records: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Replay {
-    fn check_answer(&self, asked: &Asked, answer: &Answer) -> Result<(), String> {
-        match (asked, answer) {
-            (Asked::Write { writes, now }, Answer::Refused(error)) => {
-                let right = self.tree.clone().write(&writes[0], *now).map(drop);
-                same(&right, &Err(refusal_of(error)))
+impl TreeReplay {
+    fn check_answer(&self, operation: &TreeRequest, answer: &TreeResponse) -> Result<(), String> {
+        match (operation, answer) {
+            (TreeRequest::Write { writes, now }, TreeResponse::Refused(error)) => {
+                let expected = self.tree.clone().write(&writes[0], *now).map(drop);
+                expect_equal(&expected, &Err(refusal_of(error)))
             }
-            (Asked::Read { path, .. }, Answer::Refused(error)) => {
-                let right = self.tree.get(&text(path.bytes())).map(drop);
-                same(&right, &Err(refusal_of(error)))
+            (TreeRequest::Read { path, .. }, TreeResponse::Refused(error)) => {
+                let expected = self.tree.get(&text(path.bytes())).map(drop);
+                expect_equal(&expected, &Err(refusal_of(error)))
             }
             (
-                Asked::Read {
+                TreeRequest::Read {
                     path, recursive, ..
                 },
-                Answer::Found(found),
+                TreeResponse::Found(found),
             ) => {
                 let mut listed = Vec::new();
                 flatten(&found.listed, &mut listed);
-                same(&self.listed(&text(path.bytes()), *recursive), &listed)
+                expect_equal(&self.listed(&text(path.bytes()), *recursive), &listed)
             }
             (
-                Asked::Wait {
+                TreeRequest::Wait {
                     path,
                     recursive,
                     since,
@@ -230,16 +240,18 @@ impl Replay {
                 let path = text(path.bytes());
                 let oldest = (self.tree.index + 1).saturating_sub(HISTORY).max(1);
                 let cleared = self.tree.index > 0 && *since < oldest;
-                let seen = self.told.iter().find(|told| {
-                    told.now.modified >= *since && is_delivered(told, &path, *recursive)
+                let seen = self.events.iter().find(|expected| {
+                    expected.now.modified >= *since && is_delivered(expected, &path, *recursive)
                 });
                 match answer {
-                    Answer::Refused(error) => same(&cleared, &(error.code as u32 == 401)),
-                    Answer::Waited(waited) => {
-                        let event = waited.event.as_ref().and_then(reported_event);
-                        same(&(false, seen.cloned()), &(cleared, event))
+                    TreeResponse::Refused(error) => {
+                        expect_equal(&cleared, &(error.code as u32 == 401))
                     }
-                    Answer::Found(_) => Err("it was no read".to_owned()),
+                    TreeResponse::Waited(waited) => {
+                        let event = waited.event.as_ref().and_then(reported_event);
+                        expect_equal(&(false, seen.cloned()), &(cleared, event))
+                    }
+                    TreeResponse::Found(_) => Err("it was no read".to_owned()),
                 }
             }
             (_, _) => Err("this is no answer to it".to_owned()),
@@ -271,12 +283,12 @@ impl Replay {
                 events.push(fated_v2::index_of(&event));
             } else if key == layout::HEAD.as_bytes() {
                 let head = Head::decode(&value[..]).map_err(|error| error.to_string())?;
-                same(&self.tree.index, &head.index)?;
+                expect_equal(&self.tree.index, &head.index)?;
             }
         }
-        same(&self.tree.nodes, &nodes)?;
+        expect_equal(&self.tree.nodes, &nodes)?;
         let oldest = (self.tree.index + 1).saturating_sub(HISTORY).max(1);
-        same(&(oldest..=self.tree.index).collect(), &events)?;
+        expect_equal(&(oldest..=self.tree.index).collect(), &events)?;
         for (path, node) in &self.tree.nodes {
             let key = |ends| layout::expiration(ends, &Path::clean(path.as_bytes()));
             if node
@@ -291,16 +303,17 @@ impl Replay {
 }
 
 /// Returns true if a client that waits for a path receives this event.
-fn is_delivered(told: &Told, path: &str, recursive: bool) -> bool {
-    let removed = matches!(told.action, "delete" | "expire") && told.is_dir;
-    let inside = recursive && is_in(&told.key, path);
-    !told.quiet && (told.key == path || inside || (removed && path.starts_with(&told.key)))
+fn is_delivered(expected: &TreeEvent, path: &str, recursive: bool) -> bool {
+    let removed = matches!(expected.action, "delete" | "expire") && expected.is_dir;
+    let inside = recursive && is_in(&expected.key, path);
+    !expected.is_refresh
+        && (expected.key == path || inside || (removed && path.starts_with(&expected.key)))
 }
 
-fn same<T: PartialEq + std::fmt::Debug>(right: &T, found: &T) -> Result<(), String> {
-    match right == found {
+fn expect_equal<T: PartialEq + std::fmt::Debug>(expected: &T, found: &T) -> Result<(), String> {
+    match expected == found {
         true => Ok(()),
-        false => Err(format!("right is {right:?}, and there is {found:?}")),
+        false => Err(format!("right is {expected:?}, and there is {found:?}")),
     }
 }
 
@@ -330,10 +343,10 @@ fn flatten(listed: &Listed, out: &mut Vec<(String, Option<Node>)>) {
     out[at..].sort_by(|one, other| one.0.cmp(&other.0));
 }
 
-fn reported_event(event: &Event) -> Option<Told> {
+fn reported_event(event: &Event) -> Option<TreeEvent> {
     let node = |shown: &Option<Shown>| shown.as_ref().and_then(|shown| shown.node.clone());
     let now = node(&event.node)?;
-    Some(Told {
+    Some(TreeEvent {
         action: match event.action() {
             Action::Unknown => "",
             Action::Get => "get",
@@ -350,6 +363,6 @@ fn reported_event(event: &Event) -> Option<Told> {
         now: node_of(&now),
         before: node(&event.prev_node).as_ref().map(node_of),
         seconds_left: event.node.as_ref()?.ttl,
-        quiet: event.refresh,
+        is_refresh: event.refresh,
     })
 }

@@ -19,7 +19,7 @@ pub struct Node {
 
 /// Event that describes a change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Told {
+pub struct TreeEvent {
     pub action: &'static str,
     pub key: String,
     /// Node after the change. Has no value if the node was removed.
@@ -27,7 +27,7 @@ pub struct Told {
     pub is_dir: bool,
     pub before: Option<Node>,
     pub seconds_left: i64,
-    pub quiet: bool,
+    pub is_refresh: bool,
 }
 
 /// Error code and cause.
@@ -90,27 +90,28 @@ impl Tree {
     }
 
     /// Applies a write. Returns an error and changes nothing if it is rejected.
-    pub fn write(&mut self, write: &Write, now: i64) -> Result<Told, Refusal> {
+    pub fn write(&mut self, write: &Write, now: i64) -> Result<TreeEvent, Refusal> {
         let mut after = self.clone();
         after.index += 1;
-        let told = after.change(write, now)?;
+        let updated = after.change(write, now)?;
         *self = after;
-        Ok(told)
+        Ok(updated)
     }
 
-    fn change(&mut self, write: &Write, now: i64) -> Result<Told, Refusal> {
+    fn change(&mut self, write: &Write, now: i64) -> Result<TreeEvent, Refusal> {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("clients write text");
         let mut path = text(write.path.bytes());
         let index = self.index;
         let found = self.get(&path).cloned();
-        let believed = |node: &Node, condition: &fated_v2::Condition| match node.value.is_some()
-            && condition.index != 0
-            && condition.index != node.modified
-        {
-            true => Err((101, format!("[{} != {}]", condition.index, node.modified))),
-            false if node.value.is_none() => Err((102, text(write.path.bytes()))),
-            false => Ok(()),
-        };
+        let check_condition =
+            |node: &Node, condition: &fated_v2::Condition| match node.value.is_some()
+                && condition.index != 0
+                && condition.index != node.modified
+            {
+                true => Err((101, format!("[{} != {}]", condition.index, node.modified))),
+                false if node.value.is_none() => Err((102, text(write.path.bytes()))),
+                false => Ok(()),
+            };
         let mut value = text(&write.value);
         let (action, dir) = match &write.kind {
             Kind::Delete { recursive, .. } => {
@@ -123,7 +124,7 @@ impl Tree {
             }
             Kind::CompareAndDelete(condition) => {
                 let node = found?;
-                believed(&node, condition)?;
+                check_condition(&node, condition)?;
                 return Ok(self.remove("compareAndDelete", &path, node, now));
             }
             Kind::Update => {
@@ -135,7 +136,7 @@ impl Tree {
             }
             Kind::CompareAndSwap(condition) => {
                 let node = found?;
-                believed(&node, condition)?;
+                check_condition(&node, condition)?;
                 return Ok(self.rewrite("compareAndSwap", &path, node, (write, now)));
             }
             Kind::Set { dir } => {
@@ -167,14 +168,14 @@ impl Tree {
             ends: write.expiration,
         };
         self.nodes.insert(path.clone(), node.clone());
-        Ok(Told {
+        Ok(TreeEvent {
             action,
             key: path,
             seconds_left: seconds(node.ends, now),
             now: node,
             is_dir: dir,
             before,
-            quiet: action == "set" && write.refresh,
+            is_refresh: action == "set" && write.refresh,
         })
     }
 
@@ -184,38 +185,38 @@ impl Tree {
         path: &str,
         before: Node,
         (write, now): (&Write, i64),
-    ) -> Told {
+    ) -> TreeEvent {
         let is_dir = before.value.is_none();
         let given = String::from_utf8(write.value.to_vec()).expect("clients write text");
         let value = match before.value.clone() {
             Some(_) if !write.refresh => Some(given),
             kept => kept,
         };
-        let told = Node {
+        let updated = Node {
             value,
             created: before.created,
             modified: self.index,
             ends: write.expiration,
         };
-        let mut stored = told.clone();
+        let mut stored = updated.clone();
         if is_dir {
             stored.modified = before.modified;
         }
         self.nodes.insert(path.to_owned(), stored);
-        Told {
+        TreeEvent {
             action,
             key: path.to_owned(),
-            seconds_left: seconds(told.ends, now),
-            now: told,
+            seconds_left: seconds(updated.ends, now),
+            now: updated,
             is_dir,
             before: Some(before),
-            quiet: write.refresh,
+            is_refresh: write.refresh,
         }
     }
 
-    fn remove(&mut self, action: &'static str, path: &str, before: Node, _: i64) -> Told {
+    fn remove(&mut self, action: &'static str, path: &str, before: Node, _: i64) -> TreeEvent {
         self.remove_subtree(path);
-        Told {
+        TreeEvent {
             action,
             key: path.to_owned(),
             now: Node {
@@ -227,12 +228,12 @@ impl Tree {
             is_dir: before.value.is_none(),
             before: Some(before),
             seconds_left: 0,
-            quiet: false,
+            is_refresh: false,
         }
     }
 
     /// Removes the node that expired first, if any is due by `until`.
-    pub fn expire(&mut self, until: i64) -> Option<Told> {
+    pub fn expire(&mut self, until: i64) -> Option<TreeEvent> {
         let due = self
             .nodes
             .iter()

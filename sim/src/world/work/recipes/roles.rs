@@ -5,45 +5,45 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     config, discovery, election,
     etcd::{Client, Error, GetOptions, Instant, KeyValue, sleep},
-    facts::Told,
+    facts::Fact,
     follow::{News, follow},
     lease::{Lease, first},
     lock::Lock,
     notify::{self, Report, Reporter},
     queue::Queue,
+    runtime::{report_fact, with},
     swap,
     table::Table,
-    wire::{tell, with},
 };
 use crate::plan::recipes::{RecipeStep, Role};
 
-const MISSED: &str = "who follows a configuration misses no version of it";
+const NO_VERSION_IS_MISSED: &str = "who follows a configuration misses no version of it";
 const LEADERS_DO_NOT_OVERLAP: &str = "leaders come one after the other";
-const WHOLE: &str = "an item of a queue is what was added";
+const ITEM_IS_INTACT: &str = "an item of a queue is what was added";
 const TABLE: &str = "a table has exactly the instances that there are";
 const PROGRESS: &str = "a worker's reports go forward";
 
 /// Runs the role of a process to its end.
-pub async fn run_role(step: RecipeStep, who: String) {
+pub async fn run_role(step: RecipeStep, process: String) {
     let client = Client;
     let done = match step.role {
-        Role::Locker => hold(&client, step, &who, "locks").await,
-        Role::Candidate => hold(&client, step, &who, "elections").await,
+        Role::Locker => hold(&client, step, &process, "locks").await,
+        Role::Candidate => hold(&client, step, &process, "elections").await,
         Role::Monitor => monitor(&client, step).await,
-        Role::Producer => produce(&client, step, &who).await,
+        Role::Producer => produce(&client, step, &process).await,
         Role::Consumer => consume(&client, step).await,
         Role::Barrier => run_barrier(&client, step).await,
-        Role::Publisher => publish(&client, step, &who).await,
+        Role::Publisher => publish(&client, step, &process).await,
         Role::Subscriber => subscribe(&client, step).await,
-        Role::Instance => announce(&client, step, &who).await,
+        Role::Instance => announce(&client, step, &process).await,
         Role::Finder => find(&client, step).await,
         Role::Balancer => balance(&client, step).await,
-        Role::Worker => work(&client, step, &who).await,
+        Role::Worker => work(&client, step, &process).await,
         Role::Overseer => oversee(&client, step).await,
-        Role::Claimant => claim(&client, step, &who).await,
+        Role::Claimant => claim(&client, step, &process).await,
     };
     if done.is_err() {
-        tell(Told::Count("recipe: ended with an error"));
+        report_fact(Fact::Count("recipe: ended with an error"));
     }
 }
 
@@ -53,44 +53,44 @@ fn pause(step: RecipeStep) -> impl Future<Output = ()> {
 
 /// Pauses the process before it sends its next request.
 fn stall(step: RecipeStep) {
-    with(|wire| wire.stalls = step.stalls_ms * 1_000_000);
+    with(|runtime| runtime.stall_nanos = step.stalls_ms * 1_000_000);
 }
 
 /// Acquires a lock or leadership and makes guarded writes.
-async fn hold(client: &Client, step: RecipeStep, who: &str, kind: &str) -> Result<(), Error> {
-    let what = format!("{kind}/{}", step.name);
+async fn hold(client: &Client, step: RecipeStep, process: &str, kind: &str) -> Result<(), Error> {
+    let resource = format!("{kind}/{}", step.name);
     let mut lease = Lease::grant(client, step.ttl).await?;
     let id = lease.id;
     let work = async {
         let lock = match step.role {
-            Role::Candidate => election::stand(client, &step.name.to_string(), who, id).await?,
-            _ => Lock::join_queue(client, &what, who, id).await?,
+            Role::Candidate => election::stand(client, &step.name.to_string(), process, id).await?,
+            _ => Lock::join_queue(client, &resource, process, id).await?,
         };
         if !lock.wait().await? {
-            tell(Told::Count("recipe: lost its place in the line"));
+            report_fact(Fact::Count("recipe: lost its place in the line"));
             return Ok(());
         }
-        tell(Told::Holds(what.clone(), id));
-        tell(Told::Count(match step.role {
+        report_fact(Fact::Acquire(resource.clone(), id));
+        report_fact(Fact::Count(match step.role {
             Role::Candidate => "recipe: led",
             _ => "recipe: held a lock",
         }));
         for _ in 0..step.times {
             pause(step).await;
-            tell(Told::Works(id));
+            report_fact(Fact::LeaseUse(id));
             // The value is the fencing token, so that the job can identify the writer.
             let token = lock.token.to_string();
             stall(step);
-            if !lock.write(&format!("guarded/{what}"), &token).await? {
+            if !lock.write(&format!("guarded/{resource}"), &token).await? {
                 break;
             }
         }
-        tell(Told::GivesBack(what.clone(), id));
+        report_fact(Fact::Release(resource.clone(), id));
         lock.unlock().await
     };
     let done = lease.during(work).await;
     if done.is_none() {
-        tell(Told::Count("recipe: stopped with its lease"));
+        report_fact(Fact::Count("recipe: stopped with its lease"));
     }
     lease.end().await;
     done.unwrap_or(Ok(()))
@@ -99,28 +99,28 @@ async fn hold(client: &Client, step: RecipeStep, who: &str, kind: &str) -> Resul
 async fn monitor(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let mut last = 0;
     election::monitor(client, &step.name.to_string(), |leader| {
-        let came = leader.map_or(last, KeyValue::create_revision);
-        if came < last {
+        let elected_at = leader.map_or(last, KeyValue::create_revision);
+        if elected_at < last {
             let message = format!("{leader:?} behind the one of {last}");
-            tell(Told::Broken(LEADERS_DO_NOT_OVERLAP, message));
+            report_fact(Fact::Violation(LEADERS_DO_NOT_OVERLAP, message));
         }
-        last = came;
-        tell(Told::Count("recipe: saw who leads"));
+        last = elected_at;
+        report_fact(Fact::Count("recipe: saw who leads"));
         None
     })
     .await
 }
 
-async fn produce(client: &Client, step: RecipeStep, who: &str) -> Result<(), Error> {
+async fn produce(client: &Client, step: RecipeStep, process: &str) -> Result<(), Error> {
     let queue = Queue::new(client, &step.name.to_string());
     let mut lease = Lease::grant(client, step.ttl).await?;
     let id = lease.id;
     let work = async {
         for number in 0..step.times {
-            let item = format!("{who}.{number}");
+            let item = format!("{process}.{number}");
             stall(step);
-            queue.add(&item, who, id).await?;
-            tell(Told::Added(format!("queues/{}/items/{item}", step.name)));
+            queue.add(&item, process, id).await?;
+            report_fact(Fact::Enqueue(format!("queues/{}/items/{item}", step.name)));
             pause(step).await;
         }
         Ok(())
@@ -135,22 +135,22 @@ async fn consume(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let id = lease.id;
     let work = async {
         loop {
-            let began = with(|wire| wire.now);
+            let began = with(|runtime| runtime.now);
             let item = queue.take(id).await?;
             let key = format!("queues/{name}/items/{}", item.id);
-            tell(Told::Took(name.clone(), began));
-            tell(Told::Holds(key.clone(), id));
+            report_fact(Fact::Dequeue(name.clone(), began));
+            report_fact(Fact::Acquire(key.clone(), id));
             if !item.id.starts_with(&item.value) {
                 let message = format!("{key} holds {}", item.value);
-                tell(Told::Broken(WHOLE, message));
+                report_fact(Fact::Violation(ITEM_IS_INTACT, message));
             }
             pause(step).await;
-            tell(Told::GivesBack(key.clone(), id));
-            tell(Told::Finishing(key.clone()));
+            report_fact(Fact::Release(key.clone(), id));
+            report_fact(Fact::RemovalStart(key.clone()));
             stall(step);
             if queue.finish(&item).await? {
-                tell(Told::Finished(key));
-                tell(Told::Count("recipe: did an item"));
+                report_fact(Fact::RemovalEnd(key));
+                report_fact(Fact::Count("recipe: did an item"));
             }
         }
     };
@@ -161,18 +161,18 @@ async fn run_barrier(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let name = step.name.to_string();
     let queue = Queue::new(client, &name);
     queue.hold().await?;
-    tell(Told::Stands(name.clone()));
+    report_fact(Fact::BarrierSet(name.clone()));
     pause(step).await;
-    tell(Told::Lifting(name.clone()));
+    report_fact(Fact::BarrierReleaseStart(name.clone()));
     queue.release().await?;
-    tell(Told::Lifted(name));
-    tell(Told::Count("recipe: lifted a barrier"));
+    report_fact(Fact::BarrierReleaseEnd(name));
+    report_fact(Fact::Count("recipe: lifted a barrier"));
     Ok(())
 }
 
-async fn publish(client: &Client, step: RecipeStep, who: &str) -> Result<(), Error> {
+async fn publish(client: &Client, step: RecipeStep, process: &str) -> Result<(), Error> {
     for number in 0..step.times {
-        let value = format!("{who}.{number}");
+        let value = format!("{process}.{number}");
         config::publish(client, &format!("config/{}", step.name), &value).await?;
         pause(step).await;
     }
@@ -183,33 +183,33 @@ async fn publish(client: &Client, step: RecipeStep, who: &str) -> Result<(), Err
 async fn subscribe(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let mut last = 0;
     config::subscribe(client, &format!("config/{}", step.name), |pair| {
-        let forgotten = with(|wire| std::mem::take(&mut wire.forgotten));
+        let forgotten = with(|runtime| std::mem::take(&mut runtime.forgotten));
         let version = pair.version();
         let follows = last == 0 || version == last + 1 || (forgotten && version >= last);
         if !follows {
             let message = format!("version {version} behind {last}: {pair:?}");
-            tell(Told::Broken(MISSED, message));
+            report_fact(Fact::Violation(NO_VERSION_IS_MISSED, message));
         }
         last = version;
-        tell(Told::Count("recipe: heard of a configuration"));
+        report_fact(Fact::Count("recipe: heard of a configuration"));
         None
     })
     .await
 }
 
-async fn announce(client: &Client, step: RecipeStep, who: &str) -> Result<(), Error> {
-    match discovery::announce(client, &step.name.to_string(), who, step.ttl).await? {}
+async fn announce(client: &Client, step: RecipeStep, process: &str) -> Result<(), Error> {
+    match discovery::announce(client, &step.name.to_string(), process, step.ttl).await? {}
 }
 
 async fn find(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let service = step.name.to_string();
     for _ in 0..step.times {
-        let began = with(|wire| wire.now);
+        let began = with(|runtime| runtime.now);
         let found = discovery::find(client, &service).await?;
-        let is_there = !found.is_empty();
-        tell(Told::Found(service.clone(), began, found));
-        if is_there {
-            tell(Told::Count("recipe: found a service"));
+        let is_available = !found.is_empty();
+        report_fact(Fact::Discovery(service.clone(), began, found));
+        if is_available {
+            report_fact(Fact::Count("recipe: found a service"));
         }
         pause(step).await;
     }
@@ -219,7 +219,7 @@ async fn find(client: &Client, step: RecipeStep) -> Result<(), Error> {
 /// Compares its table with the store contents at the same revision.
 async fn balance(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let prefix = discovery::prefix(&step.name.to_string());
-    let enough = Instant::now() + Duration::from_micros(step.pause_us);
+    let deadline = Instant::now() + Duration::from_micros(step.pause_us);
     let mut table = Table::default();
     let mut at = 0;
     let before = follow(client, &prefix, |news| {
@@ -227,7 +227,7 @@ async fn balance(client: &Client, step: RecipeStep) -> Result<(), Error> {
             // Process all changes of a revision before comparing.
             let is_next = pair.mod_revision() > at;
             at = pair.mod_revision();
-            if is_next && Instant::now() >= enough {
+            if is_next && Instant::now() >= deadline {
                 return Some(at - 1);
             }
         }
@@ -249,28 +249,28 @@ async fn balance(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let then: Vec<String> = then.kvs().iter().map(discovery::address).collect();
     if round != then {
         let message = format!("{round:?} and not {then:?} at {before}");
-        tell(Told::Broken(TABLE, message));
+        report_fact(Fact::Violation(TABLE, message));
     }
-    tell(Told::Count("recipe: compared a table"));
+    report_fact(Fact::Count("recipe: compared a table"));
     Ok(())
 }
 
-async fn work(client: &Client, step: RecipeStep, who: &str) -> Result<(), Error> {
+async fn work(client: &Client, step: RecipeStep, process: &str) -> Result<(), Error> {
     let task = step.name.to_string();
     notify::await_task(client, &task).await?;
     let mut lease = Lease::grant(client, step.ttl).await?;
-    let mut reporter = Reporter::new(client, &task, who, lease.id);
+    let mut reporter = Reporter::new(client, &task, process, lease.id);
     let reports = async {
         for part in 1..=step.times {
             pause(step).await;
             stall(step);
             let percent = u32::try_from(part * 100 / step.times).expect("at most 100");
             if !reporter.report(percent).await? {
-                tell(Told::Count("recipe: a late report was refused"));
+                report_fact(Fact::Count("recipe: a late report was refused"));
                 return Ok(());
             }
         }
-        tell(Told::Count("recipe: did a task"));
+        report_fact(Fact::Count("recipe: did a task"));
         Ok(())
     };
     lease.during(reports).await.unwrap_or(Ok(()))
@@ -280,21 +280,21 @@ async fn oversee(client: &Client, step: RecipeStep) -> Result<(), Error> {
     let task = step.name.to_string();
     notify::announce(client, &task, "anything").await?;
     let mut progress: BTreeMap<String, u32> = BTreeMap::new();
-    let overseen = notify::oversee(client, &task, |who, report| {
-        let before = progress.get(who).copied().unwrap_or(0);
+    let overseen = notify::oversee(client, &task, |process, report| {
+        let before = progress.get(process).copied().unwrap_or(0);
         match report {
             Report::At(percent) => {
                 // After a new read, the same progress may be reported again.
                 if percent < before {
-                    let message = format!("{who}: {percent} behind {before}");
-                    tell(Told::Broken(PROGRESS, message));
+                    let message = format!("{process}: {percent} behind {before}");
+                    report_fact(Fact::Violation(PROGRESS, message));
                 }
-                progress.insert(who.to_owned(), percent);
-                tell(Told::Count("recipe: heard of progress"));
+                progress.insert(process.to_owned(), percent);
+                report_fact(Fact::Count("recipe: heard of progress"));
             }
             Report::Lost => {
-                tell(Told::Lost(format!("tasks/{task}/workers/{who}")));
-                tell(Told::Count("recipe: heard that a worker is lost"));
+                report_fact(Fact::WorkerLoss(format!("tasks/{task}/workers/{process}")));
+                report_fact(Fact::Count("recipe: heard that a worker is lost"));
             }
         }
         None
@@ -307,15 +307,15 @@ async fn oversee(client: &Client, step: RecipeStep) -> Result<(), Error> {
     .await
 }
 
-async fn claim(client: &Client, step: RecipeStep, who: &str) -> Result<(), Error> {
+async fn claim(client: &Client, step: RecipeStep, process: &str) -> Result<(), Error> {
     for number in 0..step.times {
         let key = format!("cages/{}.{number}", step.name);
-        let name = swap::claim(client, &key, who).await?;
-        tell(Told::Count(match name == who {
+        let name = swap::claim(client, &key, process).await?;
+        report_fact(Fact::Count(match name == process {
             true => "recipe: got its name into a key",
             false => "recipe: found another name in a key",
         }));
-        tell(Told::Reads(key, name));
+        report_fact(Fact::NameRead(key, name));
         pause(step).await;
     }
     Ok(())

@@ -14,25 +14,25 @@ use std::{
 
 use fated_core::kernel::Request;
 
-use super::facts::{Facts, Told};
+use super::facts::{Fact, RecipeState};
 use crate::world::operation::Outcome;
 
 /// Interval at which a future that waits for a watch is polled, in nanoseconds.
-const LOOK: u64 = 20_000_000;
+const POLL_NANOS: u64 = 20_000_000;
 
 thread_local! {
-    static WIRE: RefCell<Option<Wire>> = const { RefCell::new(None) };
+    static RUNTIME: RefCell<Option<RecipeRuntime>> = const { RefCell::new(None) };
 }
 
 /// State shared between a recipe's future and its job, with pending requests and responses.
 #[derive(Default, Debug)]
-pub struct Wire {
+pub struct RecipeRuntime {
     /// Current virtual time, in nanoseconds.
     pub now: u64,
     /// State shared by all recipes, moved here for the duration of a poll.
-    pub facts: Facts,
+    pub facts: RecipeState,
     /// Facts reported by the recipe for the checks.
-    pub told: Vec<Told>,
+    pub reported: Vec<Fact>,
     /// Requests that have not been sent yet, by number.
     pub unsent: BTreeMap<u64, Request>,
     /// Send time and outcome of answered requests, by number.
@@ -40,29 +40,29 @@ pub struct Wire {
     /// Time of the next poll if no request is pending.
     pub wake_at: u64,
     /// Length of the pause before the next request is sent, in nanoseconds.
-    pub stalls: u64,
+    pub stall_nanos: u64,
     /// Whether a watch ended because its start revision was compacted.
     pub forgotten: bool,
-    asked: u64,
+    last_request: u64,
 }
 
-impl Wire {
+impl RecipeRuntime {
     /// Polls a future with access to this state.
     pub fn poll(&mut self, future: &mut Pin<Box<dyn Future<Output = ()> + Send>>) -> Poll<()> {
         self.wake_at = u64::MAX;
-        WIRE.set(Some(std::mem::take(self)));
+        RUNTIME.set(Some(std::mem::take(self)));
         let polled = future
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()));
-        *self = WIRE.take().expect("nobody else takes it");
+        *self = RUNTIME.take().expect("nobody else takes it");
         polled
     }
 
     /// Drops a future, which closes its open streams.
     pub fn end(&mut self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        WIRE.set(Some(std::mem::take(self)));
+        RUNTIME.set(Some(std::mem::take(self)));
         drop(future);
-        *self = WIRE.take().expect("nobody else takes it");
+        *self = RUNTIME.take().expect("nobody else takes it");
     }
 
     /// Schedules a poll at this time or earlier.
@@ -72,23 +72,23 @@ impl Wire {
 
     /// Schedules a poll for an event whose time is unknown.
     pub fn schedule_poll(&mut self) {
-        self.wake(self.now + LOOK);
+        self.wake(self.now + POLL_NANOS);
     }
 }
 
 /// Runs a function with the current state. Returns `None` outside of a poll.
-pub fn try_with<R>(act: impl FnOnce(&mut Wire) -> R) -> Option<R> {
-    WIRE.with_borrow_mut(|wire| wire.as_mut().map(act))
+pub fn try_with<R>(act: impl FnOnce(&mut RecipeRuntime) -> R) -> Option<R> {
+    RUNTIME.with_borrow_mut(|runtime| runtime.as_mut().map(act))
 }
 
 /// Runs a function with the current state.
-pub fn with<R>(act: impl FnOnce(&mut Wire) -> R) -> R {
+pub fn with<R>(act: impl FnOnce(&mut RecipeRuntime) -> R) -> R {
     try_with(act).expect("recipes run inside their jobs")
 }
 
 /// Reports a fact for the checks.
-pub fn tell(told: Told) {
-    with(|wire| wire.told.push(told));
+pub fn report_fact(reported: Fact) {
+    with(|runtime| runtime.reported.push(reported));
 }
 
 /// Request that is withdrawn when its future is dropped before the request was sent.
@@ -96,18 +96,18 @@ struct Call(u64);
 
 impl Drop for Call {
     fn drop(&mut self) {
-        try_with(|wire| wire.unsent.remove(&self.0));
+        try_with(|runtime| runtime.unsent.remove(&self.0));
     }
 }
 
 /// Sends a request and waits for its outcome. Also returns the time at which it was sent.
-pub async fn ask(request: Request) -> (u64, Outcome) {
-    let call = Call(with(|wire| {
-        wire.asked += 1;
-        wire.unsent.insert(wire.asked, request);
-        wire.asked
+pub async fn send(request: Request) -> (u64, Outcome) {
+    let call = Call(with(|runtime| {
+        runtime.last_request += 1;
+        runtime.unsent.insert(runtime.last_request, request);
+        runtime.last_request
     }));
-    poll_fn(|_| match with(|wire| wire.answers.remove(&call.0)) {
+    poll_fn(|_| match with(|runtime| runtime.answers.remove(&call.0)) {
         Some(answer) => Poll::Ready(answer),
         None => Poll::Pending,
     })
