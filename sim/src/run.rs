@@ -110,7 +110,7 @@ fn on_thread(plan: Plan, keep: Keep, runtime_seed: u64) -> Report {
         .name(format!("seed {}", plan.seed))
         .stack_size(16 << 20)
         .spawn(move || run_on_this_thread(plan, &keep, runtime_seed))
-        .expect("the system gives a thread");
+        .expect("cannot spawn the thread of the run");
     thread.join().expect("a run catches its own panics")
 }
 
@@ -203,7 +203,7 @@ fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     // After a panic in a task, the runtime may hold a partly executed task. Leak the runtime, but
     // not the world.
     if outcome.is_err() {
-        let empty = Trace::new(&Keep::Hash).expect("nothing is written");
+        let empty = Trace::new(&Keep::Hash).expect("a hash-only trace opens no file");
         let mut plan = Plan::clone(&world.env.plan);
         plan.disks.lmdb = false;
         *world = World::new(Arc::new(plan), empty);
@@ -235,7 +235,7 @@ fn meta(world: &World) -> Meta {
 /// Returns the name of a mutant with static lifetime. Leaks each name once.
 fn intern(name: &str) -> &'static str {
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut names = NAMES.lock().expect("no holder panics");
+    let mut names = NAMES.lock().expect("the lock is not poisoned");
     if let Some(known) = names.get(name) {
         return known;
     }
@@ -277,7 +277,7 @@ impl Runner {
                 }
                 assert!(
                     world.env.trace.steps() < STEPS_MAX,
-                    "a run does not come to an end"
+                    "the run exceeds {STEPS_MAX} steps"
                 );
                 world.env.next_time()
             };
@@ -409,7 +409,7 @@ impl Runner {
             let world = self.shared.world();
             let loads: Vec<_> = world.hosts.loads().collect();
             drop(world);
-            let message = format!("nothing is asked, and members count {loads:?}");
+            let message = format!("no calls are pending, but members count {loads:?}");
             self.fail("a call counts until it ends and no longer", message);
         }
     }

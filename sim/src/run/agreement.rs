@@ -28,7 +28,7 @@ impl Runner {
         for linearizable in [true, false] {
             let request = Request::MemberList(rpc::MemberListRequest { linearizable });
             let Some(responses) = self.request_from_voters(&request).await else {
-                let message = "no answer to MemberList".to_owned();
+                let message = "no response to MemberList".to_owned();
                 return self.fail("a healed cluster serves", message);
             };
             let world = self.shared.world();
@@ -40,7 +40,7 @@ impl Runner {
                 _ => false,
             };
             if let Some(other) = responses.iter().find(|response| !agrees(response)) {
-                let message = format!("applied is {applied:?}, a member says {other:?}");
+                let message = format!("expected {applied:?}, but a member returned {other:?}");
                 self.fail("every member lists the members that were applied", message);
             }
         }
@@ -82,7 +82,7 @@ impl Runner {
                 );
             }
             PollOutcome::TimedOut => {
-                self.fail("a healed cluster serves", format!("no answer to {name}"))
+                self.fail("a healed cluster serves", format!("no response to {name}"))
             }
         }
     }

@@ -131,7 +131,7 @@ impl Runner {
         let Some(responses) = self.request_from_voters(&Request::Range(range)).await else {
             return self.fail(
                 "a member that forces a new cluster serves",
-                "no answer to a read".to_owned(),
+                "no response to a read".to_owned(),
             );
         };
         let found: Vec<_> = responses
@@ -173,7 +173,7 @@ impl Runner {
             _ => false,
         };
         if !is_valid {
-            let message = format!("a write came to {written:?}");
+            let message = format!("a write returned {written:?}");
             self.fail("a member that forces a new cluster serves", message);
         }
         self.compare_members().await;

@@ -57,7 +57,10 @@ impl Runner {
                 None
             }
             PollOutcome::TimedOut => {
-                self.fail("a healed cluster serves", "no answer to Status".to_owned());
+                self.fail(
+                    "a healed cluster serves",
+                    "no response to Status".to_owned(),
+                );
                 None
             }
         }

@@ -25,7 +25,7 @@ impl Runner {
         if minimum > 0 && !self.run_until(4 * self.timeout(), enough).await {
             self.fail(
                 "a healed cluster serves",
-                "clients do not come to an end".to_owned(),
+                "client scripts did not finish in time".to_owned(),
             );
         }
     }
@@ -36,7 +36,7 @@ impl Runner {
         let none_open = |world: &World| world.workload.clients.calls_open() == 0;
         assert!(
             self.run_until(timeout + TIMEOUT_NANOS, none_open).await,
-            "the timeout of every client ends"
+            "calls are still pending after the client timeout"
         );
     }
 
@@ -103,7 +103,7 @@ impl Runner {
         let in_time = self.run_until(self.timeout(), answered).await;
         let mut world = self.shared.world();
         let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
-            let message = format!("no answer about queues from m{leader} ({in_time})");
+            let message = format!("m{leader} did not return the queues (responded: {in_time})");
             drop(world);
             return self.fail("a healed cluster serves", message);
         };

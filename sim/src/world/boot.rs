@@ -157,7 +157,7 @@ impl World {
             self.boot_point(at, Point::BootFounded)?;
         }
         if self.hosts[at].must_reject_log {
-            let message = format!("{:x?} starts from it", self.hosts[at].id);
+            let message = format!("{:x?} started from a damaged log", self.hosts[at].id);
             let guarantee = "a damaged log is never accepted";
             self.env.fail(Violation::new(guarantee, message));
         }

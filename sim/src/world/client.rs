@@ -365,7 +365,7 @@ impl Clients {
         act: impl FnOnce(&mut dyn Job, &mut JobContext<'_>) -> R,
     ) -> R {
         let client = &mut self.clients[number];
-        let mut job = client.job.take().expect("a client at work has a job");
+        let mut job = client.job.take().expect("the client has a running job");
         let mut context = JobContext {
             now: env.now(),
             sent_at: client.sent_at,

@@ -129,7 +129,7 @@ impl World {
                 }
             }
             Effect::Ready => hosts[at].serving = true,
-            Effect::Halt(fault) => unreachable!("the event loop keeps {fault} to itself"),
+            Effect::Halt(fault) => unreachable!("the event loop does not pass on a halt: {fault}"),
         }
     }
 

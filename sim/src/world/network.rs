@@ -196,7 +196,7 @@ impl Network {
     pub fn unblock(&mut self, env: &mut Environment, from: usize, to: usize, partition: Partition) {
         if let Some(partitions) = self.blocked.get_mut(&(from, to)) {
             let position = partitions.iter().position(|other| *other == partition);
-            partitions.swap_remove(position.expect("it was put there"));
+            partitions.swap_remove(position.expect("the partition is active"));
             if partitions.is_empty() {
                 self.blocked.remove(&(from, to));
                 self.release(env, from, to);
@@ -526,7 +526,7 @@ impl Network {
     /// power.
     pub fn drop_links(&mut self, env: &mut Environment, hosts: &Hosts, at: usize) {
         for link in self.links_of(at) {
-            let end = self.ends.remove(&(at, link)).expect("just listed");
+            let end = self.ends.remove(&(at, link)).expect("the link exists");
             if hosts[at].powered {
                 self.send_link_reset(env, at, end);
             }

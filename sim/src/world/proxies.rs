@@ -328,7 +328,7 @@ impl ProxyHost {
                 let failure = Failure::Said(error);
                 ProxyEvent::Unwatched { source, failure }
             }
-            StreamItem::Shared { .. } => unreachable!("it was made single"),
+            StreamItem::Shared { .. } => unreachable!("`single` converts shared items"),
         };
         let delay = network.client_delay();
         let last = self.last_arrival.entry(source).or_default();

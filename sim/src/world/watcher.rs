@@ -518,7 +518,7 @@ impl Watchers {
         let watch = watcher.record_response(&response, revision);
         let is_cancelled = watcher.cancelled;
         if let Some(skipped) = skipped {
-            let message = format!("watcher {number} is told of {response:?} before {skipped:?}");
+            let message = format!("watcher {number} received {response:?} before {skipped:?}");
             env.fail(Violation::new(
                 "every watch that is asked for is answered",
                 message,

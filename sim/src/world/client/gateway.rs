@@ -117,7 +117,7 @@ impl GatewayHost {
                         events.push(GatewayEvent::Probed { target, outcome });
                     }
                     GatewayEffect::Refuse { .. } | GatewayEffect::Log(_) => {}
-                    GatewayEffect::Halt(fault) => unreachable!("nobody ends it: {fault}"),
+                    GatewayEffect::Halt(fault) => unreachable!("the gateway halted: {fault}"),
                 }
             }
             if connected.is_some() || events.is_empty() {

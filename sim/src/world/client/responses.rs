@@ -122,7 +122,7 @@ impl Clients {
         };
         let expected = grant.ttl.max(minimum);
         if ttl != expected {
-            let message = format!("m{at} grants {ttl} seconds, and {expected} is right");
+            let message = format!("m{at} grants {ttl} seconds instead of {expected}");
             env.fail(Violation::new(TTL, message));
         }
     }
@@ -171,7 +171,7 @@ impl Clients {
         }
         *times += 1;
         if env.now() > *since + BACKUP_NANOS_MAX && *times > 2 {
-            let message = format!("m{at} takes no backup since {since}");
+            let message = format!("m{at} has rejected backups since {since}");
             env.fail(Violation::new(
                 "a backup is refused only while others are made",
                 message,
@@ -229,14 +229,14 @@ impl Clients {
         let mut statuses = drain_items_of_member(at, &mut reports.statuses);
         let mut physical = drain_items_of_member(at, &mut reports.physical);
         if let Some(status) = statuses.find(|it| !status_matches(it, before, now)) {
-            let message = format!("m{at} went from {before:?} to {now:?} and says {status:?}");
+            let message = format!("m{at} went from {before:?} to {now:?} but reported {status:?}");
             env.fail(Violation::new("a status tells the truth", message));
         }
         self.check_leader(env, hosts, at, before, now);
         let finished = node.machine().store().compaction_finished();
         if let Some(revision) = physical.find(|revision| *revision > finished) {
             let message =
-                format!("m{at} is done with {revision}, and has removed up to {finished}");
+                format!("m{at} confirmed compaction {revision}, but only reached {finished}");
             let guarantee = "a compaction that is to be physical is done when it is answered";
             env.fail(Violation::new(guarantee, message));
         }
@@ -330,7 +330,7 @@ impl Clients {
         }
         let first = !std::mem::replace(&mut self.reports.has_had_leader, true);
         if !first && !env.faults_ended() && !self.shared.transferees.contains(&at) {
-            let message = format!("m{at} leads in term {}, and nobody wanted that", now.term);
+            let message = format!("m{at} leads in term {} without a transfer", now.term);
             let guarantee = "a healthy cluster is led by who is asked to lead";
             env.fail(Violation::new(guarantee, message));
         }
@@ -348,7 +348,7 @@ impl Clients {
             env.counters.hit("check: who wrote a revision");
         }
         if let Some(fault) = self.replica.revision_mismatch(reported) {
-            let message = format!("m{at} says of revision {}: {fault}", reported.revision);
+            let message = format!("m{at} misreports revision {}: {fault}", reported.revision);
             env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
         }
     }
@@ -368,7 +368,7 @@ impl Clients {
         env.counters.hit("check: hash worked out from the log");
         if expected != hash.hash {
             let message = format!(
-                "m{at} says {:08x} up to {revision}, compacted at {compacted}, and {expected:08x} is \
+                "m{at} hash {:08x} up to {revision}, compacted at {compacted}, and {expected:08x} is \
                  right",
                 hash.hash
             );

@@ -120,7 +120,7 @@ impl Client {
             | What::Maintenance(_)
             | What::User(_)
             | What::Recipe(_)
-            | What::V2(_) => unreachable!("a job does this step"),
+            | What::V2(_) => unreachable!("this step is executed by a job"),
         }
     }
 

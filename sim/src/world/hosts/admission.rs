@@ -203,7 +203,7 @@ fn report_late_rejection(env: &mut Environment, at: usize, call: CallId, kind: O
         Some(CallClass::Vital) => VITAL_CALLS_HAVE_OWN_LIMIT,
         Some(CallClass::Read | CallClass::Snapshot | CallClass::Write(_)) | None => LIMITS,
     };
-    let message = format!("m{at} first took call {} and then refused it", call.get());
+    let message = format!("m{at} rejected call {} after admitting it", call.get());
     env.fail(Violation::new(guarantee, message));
 }
 

@@ -128,7 +128,10 @@ impl Hosts {
     fn schedule_io_step(&mut self, env: &mut Environment, at: usize, queue: IoQueue) {
         let plan = &env.plan.disks;
         let member = &mut self.members[at];
-        let state = member.io_queues.get_mut(&queue).expect("a queue at work");
+        let state = member
+            .io_queues
+            .get_mut(&queue)
+            .expect("the I/O queue is active");
         let quick = queue == IoQueue::Wal && state.work.as_ref().is_some_and(|work| work.step == 0);
         let base = if quick { plan.write_us } else { plan.sync_us };
         let factor = 1 << member.entropy.below(4);
@@ -166,7 +169,7 @@ impl Hosts {
     pub fn begin_io_step(&mut self, env: &mut Environment, at: usize, queue: IoQueue) -> IoStep {
         let state = self.members[at].io_queues.get_mut(&queue);
         let work = state.and_then(|state| state.work.take());
-        let mut work = work.expect("a queue at work");
+        let mut work = work.expect("the I/O queue is active");
         let progress = self.execute_io_step(env, at, &mut work);
         if self.members[at].io_misdirected && matches!(progress, IoProgress::More) {
             env.counters.hit("disk: misdirected write");
@@ -193,7 +196,7 @@ impl Hosts {
                 let state = self.members[at]
                     .io_queues
                     .get_mut(&queue)
-                    .expect("a queue at work");
+                    .expect("the I/O queue is active");
                 state.work = Some(work);
                 self.schedule_io_step(env, at, queue);
             }
@@ -217,7 +220,7 @@ impl Hosts {
                     .filter(|_| queue != IoQueue::Snapshot);
                 if let Some(error) = failed {
                     let state = self.members[at].io_queues.get_mut(&queue);
-                    state.expect("a queue at work").failed = Some(error.clone());
+                    state.expect("the I/O queue is active").failed = Some(error.clone());
                 }
                 self.deliver(env, at, Event::DiskDone { ticket, outcome });
                 self.start_next(env, at, queue);

@@ -159,7 +159,7 @@ impl Member {
     pub fn executor(&self) -> &Executor<Store> {
         self.executor
             .as_ref()
-            .expect("a queue works while its member runs")
+            .expect("a running member has an executor")
     }
 
     /// Replaces disk and store with empty ones and clears all pending disk faults.
@@ -186,7 +186,7 @@ impl Member {
 /// Returns the contents of a disk that would survive the worst power cut.
 pub fn disk_image(member: &Member) -> DiskImage<'_> {
     let live = member.store.contents().consistent();
-    let sealed = member.store.sealed().expect("a whole store");
+    let sealed = member.store.sealed().expect("the store is readable");
     DiskImage {
         member: member.id,
         segments: member.disk.worst_case(),

@@ -18,7 +18,7 @@ impl Hosts {
     pub fn restore(&mut self, env: &mut Environment, at: usize, backup: &Contents) {
         let member = &mut self.members[at];
         member.wipe();
-        let saved = import(&member.store, backup).expect("a whole store can be restored");
+        let saved = import(&member.store, backup).expect("the backup can be imported");
         member.restored = Some(restored_cluster_id(CLUSTER, &saved));
         env.schedule_after(0, WorldEvent::Boot { at });
     }

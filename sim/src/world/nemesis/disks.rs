@@ -96,7 +96,7 @@ pub(super) fn inject_disk_fault(
         | FaultKind::ClockRate { .. }
         | FaultKind::CrashAt { .. }
         | FaultKind::CrashFirst { .. }
-        | FaultKind::MoveLeader { .. } => unreachable!("no fault of a disk: {kind:?}"),
+        | FaultKind::MoveLeader { .. } => unreachable!("not a disk fault: {kind:?}"),
     }
 }
 

@@ -47,7 +47,7 @@ impl OutdatedDials {
         }
         if now > first.2 + OUTDATED_DIAL_NANOS_MAX {
             let message = format!(
-                "{id:x?} looks for {peer:x?} at {url} since {}, and knows that it is at {current_urls:?}",
+                "{id:x?} has dialled {peer:x?} at {url} since {}, instead of {current_urls:?}",
                 first.2
             );
             env.fail(Violation::new(

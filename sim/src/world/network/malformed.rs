@@ -47,7 +47,7 @@ impl Network {
         } else if draw::chance(hostile.oversized_ppm, entropy) {
             let limit = limits::FRAME_BYTES_MAX as u64;
             let claimed = entropy.between(limit + 1, u64::from(u32::MAX));
-            let claimed = u32::try_from(claimed).expect("just bounded");
+            let claimed = u32::try_from(claimed).expect("the length fits in u32");
             bytes[..4].copy_from_slice(&claimed.to_le_bytes());
             "network: oversized frame refused"
         } else if draw::chance(hostile.mismatched_ppm, entropy) {
@@ -62,7 +62,7 @@ impl Network {
         };
         match receive(&bytes) {
             Ok(()) => {
-                let message = format!("{name}: it was taken");
+                let message = format!("{name}: the frame was accepted");
                 let guarantee = "a link takes only whole frames";
                 env.fail(Violation::new(guarantee, message));
             }
@@ -169,7 +169,7 @@ impl Network {
 }
 
 fn round_trip(handshake: &Handshake) -> Heard {
-    Handshake::decode(&handshake.encode()).expect("what was encoded can be decoded")
+    Handshake::decode(&handshake.encode()).expect("encoded data decodes")
 }
 
 /// Decodes the bytes of one frame like a receiver whose link ends after them.

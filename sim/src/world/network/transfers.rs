@@ -99,7 +99,7 @@ impl Network {
                 transfer.incarnations = incarnations;
             } else if now > transfer.since + TIMEOUT {
                 let message = format!(
-                    "{:x?} needs a snapshot from {:x?}, and nothing moves since {} (sent {:?}, \
+                    "{:x?} needs a snapshot from {:x?}, without progress since {} (sent {:?}, \
                      acknowledged {:?})",
                     hosts[to].id,
                     hosts[at].id,

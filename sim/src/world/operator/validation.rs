@@ -140,8 +140,8 @@ impl Operator {
             urls.push(url);
         }
         let message = match (duplicate, learners > limit && self.unknown_outcomes == 0) {
-            (Some(url), _) => format!("two members live at {url}"),
-            (None, true) => format!("there are {learners} learners, and {limit} may be"),
+            (Some(url), _) => format!("two members have the peer URL {url}"),
+            (None, true) => format!("there are {learners} learners, but the limit is {limit}"),
             (None, false) => return,
         };
         env.fail(Violation::new(INVALID_CHANGE_IS_REJECTED, message));

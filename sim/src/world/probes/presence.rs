@@ -149,7 +149,7 @@ impl Presence {
                 self.recoveries.insert(at, begin(probe));
                 return;
             }
-            let message = format!("member {at} is up and reached since {since} and serves nobody");
+            let message = format!("member {at} is reachable since {since} but does not serve");
             return env.fail(Violation::new("a member that is back serves soon", message));
         }
         if (probe.is_none() || response.is_some()) && ready {
@@ -284,7 +284,7 @@ fn check_loss(
     }
     let added = add.and_then(|call| hosts.take_response(call));
     if let Some(Ok(_)) = &added {
-        let message = format!("member {from} lets another in while member {to} is gone");
+        let message = format!("member {from} added a voter while member {to} is down");
         let guarantee = "a machine that is gone is no healthy member";
         env.fail(Violation::new(guarantee, message));
     }

@@ -185,7 +185,7 @@ impl Sessions {
             {
                 let message = format!(
                     "lease {lease} of {} s, renewed through m{}, is gone at m{at}; its client was \
-                     last told at {:?}, and has asked since: {:?}; well since {:?}",
+                     last confirmed at {:?}; pending call: {:?}; healthy since {:?}",
                     session.ttl / SECOND,
                     session.at,
                     session.confirmed_at,
@@ -319,7 +319,7 @@ impl Sessions {
                 && env.now() > confirmed.max(since) + session.ttl
             {
                 let message = format!(
-                    "m{} answers nothing since {confirmed} to what was asked then: {:?}",
+                    "m{} has confirmed no renewal since {confirmed}; pending call: {:?}",
                     session.at, session.open
                 );
                 return env.fail(Violation::new(RENEWALS_ARE_TIMELY, message));

@@ -411,7 +411,7 @@ impl ExpectedState {
         let change = changes.and_then(|changes| changes.get(position(sub)));
         let main = main.cast_signed();
         let Some(change) = change.filter(|_| main <= bounds.revision) else {
-            return Err(format!("record {main}.{sub} never was"));
+            return Err(format!("record {main}.{sub} is not in the log"));
         };
         let record = value.strip_prefix(&change.writer_prefix[..]);
         if hash::key(main, position(sub), change.is_tombstone) != key
@@ -487,7 +487,7 @@ impl ExpectedState {
             let below = below.filter(|change| change.key.starts_with(prefix.as_bytes()));
             let records = below.map(|change| {
                 let kv = mvccpb::KeyValue::decode(&change.record[..]);
-                let value = kv.expect("it was just encoded").value.to_vec();
+                let value = kv.expect("the record decodes").value.to_vec();
                 (change.key.clone(), (!change.is_tombstone).then_some(value))
             });
             work::V2Change {
@@ -553,7 +553,10 @@ fn compare_extent(node: &Node<Store>) -> Verdict {
     }
     match snapshot.extent() {
         Ok(extent) if extent == counted => Ok(()),
-        extent => violation(node, format!("it holds {counted:?}, and says {extent:?}")),
+        extent => violation(
+            node,
+            format!("the store has {counted:?}, but reports {extent:?}"),
+        ),
     }
 }
 

@@ -70,7 +70,7 @@ impl Job for Downgrade {
                 let [own, below] = self
                     .cluster_versions
                     .as_ref()
-                    .expect("asked behind the status");
+                    .expect("the status was received");
                 // The response omits the patch version. It is empty until the first leader has set
                 // the cluster version.
                 let reported = format!("{}.0", response.version);

@@ -94,7 +94,7 @@ impl Job for MemberRequestJob {
                 let corrupt =
                     |alarm: &&rpc::AlarmMember| alarm.alarm == rpc::AlarmType::Corrupt as i32;
                 if let Some(alarm) = alarms.alarms.iter().find(corrupt) {
-                    let message = format!("an alarm stands against {:x}", alarm.member_id);
+                    let message = format!("CORRUPT alarm for member {:x}", alarm.member_id);
                     context
                         .shared
                         .fail("no false alarm about corruption", message);

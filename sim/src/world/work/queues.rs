@@ -52,7 +52,7 @@ impl QueueItems {
         };
         let lost = added.find(gone)?;
         Some(format!(
-            "{} was added, taken by nobody, and is gone",
+            "{} was added and never taken, but is missing",
             show(lost)
         ))
     }

@@ -150,7 +150,7 @@ fn request_op(request: Request) -> rpc::RequestOp {
         Request::Put(put) => Op::RequestPut(put),
         Request::DeleteRange(delete) => Op::RequestDeleteRange(delete),
         Request::Txn(txn) => Op::RequestTxn(txn),
-        other => unreachable!("no txn of this client holds {other:?}"),
+        other => unreachable!("not a transaction operation: {other:?}"),
     };
     rpc::RequestOp { request: Some(op) }
 }
@@ -171,7 +171,7 @@ pub fn revision_of(header: Option<&rpc::ResponseHeader>) -> i64 {
 /// Encodes and decodes a request, as on the way from a client to a member.
 pub fn round_trip(request: &Request) -> Request {
     fn reencode<M: Message + Default>(message: &M) -> M {
-        M::decode(message.encode_to_vec().as_slice()).expect("what was encoded can be decoded")
+        M::decode(message.encode_to_vec().as_slice()).expect("encoded data decodes")
     }
     match request {
         Request::Range(range) => Request::Range(reencode(range)),

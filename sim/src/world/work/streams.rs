@@ -87,7 +87,7 @@ impl Job for ChunkReader {
                 });
             }
             None => {
-                let message = format!("{chunk:?} cannot go on");
+                let message = format!("the stream cannot continue after {chunk:?}");
                 context
                     .shared
                     .fail("a list in chunks comes to its end", message);

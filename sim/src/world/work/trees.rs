@@ -309,7 +309,7 @@ impl TreeJob {
         if operation.is_linearizable() && index < self.index_at_start {
             let before = self.index_at_start;
             let message =
-                format!("{operation:?} was answered at {index}, after somebody heard {before}");
+                format!("{operation:?} was answered at {index}, after a client saw {before}");
             context.shared.fail(GUARANTEE, message);
         }
         context.shared.trees.on_response(index, operation, answer);

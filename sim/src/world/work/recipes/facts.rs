@@ -192,7 +192,7 @@ pub fn check(context: &mut JobContext<'_>, reported: Fact) {
             lives.map(|lease| {
                 (
                     REPORTED_LEASE_LOSS_IS_REAL,
-                    format!("{key}, and {lease:x} must live"),
+                    format!("{key}, and lease {lease:x} cannot have expired"),
                 )
             })
         }
@@ -241,7 +241,7 @@ impl RecipeState {
                 barrier.since = None;
                 barrier.pending_releases -= 1;
             }
-            other => unreachable!("{other:?} is no matter of a queue"),
+            other => unreachable!("{other:?} is not a queue fact"),
         }
         None
     }
@@ -289,7 +289,7 @@ impl RecipeState {
         let lost = self.added.iter().find(gone)?;
         Some((
             ITEM_IS_TAKEN_ONCE,
-            format!("{lost} was added, done by nobody, and is gone"),
+            format!("{lost} was added and never processed, but is missing"),
         ))
     }
 }

@@ -54,7 +54,7 @@ impl RecipeRuntime {
         let polled = future
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()));
-        *self = RUNTIME.take().expect("nobody else takes it");
+        *self = RUNTIME.take().expect("the runtime is set during a poll");
         polled
     }
 
@@ -62,7 +62,7 @@ impl RecipeRuntime {
     pub fn end(&mut self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         RUNTIME.set(Some(std::mem::take(self)));
         drop(future);
-        *self = RUNTIME.take().expect("nobody else takes it");
+        *self = RUNTIME.take().expect("the runtime is set during a poll");
     }
 
     /// Schedules a poll at this time or earlier.

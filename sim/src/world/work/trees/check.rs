@@ -123,7 +123,7 @@ impl TreeHistory {
         self.check_answers(&replay)?;
         for change in changes {
             let Some(operation) = self.sent.get(&change.tag) else {
-                return Err(format!("nobody sent {}", change.tag.escape_ascii()));
+                return Err(format!("no client sent {}", change.tag.escape_ascii()));
             };
             let mut events = Vec::new();
             for (key, value) in &change.records {
@@ -140,7 +140,7 @@ impl TreeHistory {
         }
         if let Some((index, _)) = self.answers.range(replay.tree.index + 1..).next() {
             return Err(format!(
-                "somebody was told of {index}, and there is {}",
+                "a client received index {index}, but the tree is at {}",
                 replay.tree.index
             ));
         }
@@ -166,7 +166,7 @@ impl TreeHistory {
             let expected = match operation {
                 TreeRequest::Write { .. } => writes
                     .find_map(|write| replay.tree.write(write, now).ok())
-                    .ok_or_else(|| format!("{operation:?} had to be refused, and did {event:?}"))?,
+                    .ok_or_else(|| format!("{operation:?} must fail, but caused {event:?}"))?,
                 TreeRequest::Expire { until } => {
                     let ended = replay.tree.expire(*until);
                     ended.ok_or_else(|| format!("nothing was due at {until}, and {event:?}"))?
@@ -177,13 +177,13 @@ impl TreeHistory {
             };
             if reported_event(event) != Some(expected.clone()) {
                 return Err(format!(
-                    "{operation:?} is told as {event:?} and not as {expected:?}"
+                    "{operation:?} produced {event:?} instead of {expected:?}"
                 ));
             }
             replay.events.push(expected);
             let received = self.written.get(&replay.tree.index);
             if received.is_some_and(|received| received != event) {
-                return Err(format!("a client was told {received:?} of {event:?}"));
+                return Err(format!("a client received {received:?} for {event:?}"));
             }
             self.check_answers(replay)?;
         }
@@ -251,10 +251,10 @@ impl TreeReplay {
                         let event = waited.event.as_ref().and_then(reported_event);
                         expect_equal(&(false, seen.cloned()), &(cleared, event))
                     }
-                    TreeResponse::Found(_) => Err("it was no read".to_owned()),
+                    TreeResponse::Found(_) => Err("the request is not a read".to_owned()),
                 }
             }
-            (_, _) => Err("this is no answer to it".to_owned()),
+            (_, _) => Err("the response does not match the request".to_owned()),
         }
     }
 
@@ -295,7 +295,7 @@ impl TreeReplay {
                 .ends
                 .is_some_and(|ends| !self.records.contains_key(&key(ends)[..]))
             {
-                return Err(format!("nothing says when {path} ends"));
+                return Err(format!("{path} has no expiration record"));
             }
         }
         Ok(())
@@ -313,7 +313,7 @@ fn is_delivered(expected: &TreeEvent, path: &str, recursive: bool) -> bool {
 fn expect_equal<T: PartialEq + std::fmt::Debug>(expected: &T, found: &T) -> Result<(), String> {
     match expected == found {
         true => Ok(()),
-        false => Err(format!("right is {expected:?}, and there is {found:?}")),
+        false => Err(format!("expected {expected:?}, found {found:?}")),
     }
 }
 
