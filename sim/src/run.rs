@@ -121,14 +121,7 @@ fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     let trace = Trace::new(keep).expect("the trace file can be written");
     let shared = WorldHandle::new(World::new(Arc::new(plan), trace));
     let runtime = Runtime::with_seed_and_config(runtime_seed, madsim::Config::default());
-    let outcome = catch_unwind(AssertUnwindSafe(|| {
-        runtime.block_on(
-            Setup {
-                shared: shared.clone(),
-            }
-            .drive(),
-        )
-    }));
+    let outcome = catch_unwind(AssertUnwindSafe(|| runtime.block_on(drive(shared.clone()))));
     let mut world = shared.world();
     world.hosts.remove_files();
     let panicked = outcome.is_err().then(|| {
@@ -139,27 +132,7 @@ fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     // An unexpected violation may cause a panic later. Such a panic is not reported.
     let panicked = panicked.filter(|panic| unexpected.is_none() || world.env.ends_run(panic));
     let mut violation = world.env.violation().cloned().or(panicked);
-    let end = world.history_end.take();
-    let end = end.unwrap_or_else(|| world.current_history_end());
-    let mut history = record::history(
-        &world.workload.clients.history()[..end.operations],
-        &world.workload.watchers.history()[..end.watched],
-    );
-    let automatic = record::automatic_compactions(end.log.iter(), &mut history.ops);
-    let (commits, refused) = record::commits(end.log.iter(), &history.ops, &automatic);
-    history.commits = commits;
-    world
-        .env
-        .counters
-        .add("space: refused when applied", refused);
-    record::count_unknown(&history, &mut world.env.counters);
-    history.meta = meta(&world);
-    let parts = &mut *world;
-    tally::count(
-        &history,
-        parts.hosts.observer().log.values(),
-        &mut parts.env.counters,
-    );
+    let history = build_history(&mut world);
     if violation.is_none() {
         let options = check::Options {
             plain_ops_max: 0,
@@ -211,6 +184,31 @@ fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     }
     drop(world);
     report
+}
+
+/// Builds the checked history and adds the counters that derive from it.
+fn build_history(world: &mut World) -> History {
+    let end = world.history_end.take();
+    let end = end.unwrap_or_else(|| world.current_history_end());
+    let mut history = record::history(
+        &world.workload.clients.history()[..end.operations],
+        &world.workload.watchers.history()[..end.watched],
+    );
+    let automatic = record::automatic_compactions(end.log.iter(), &mut history.ops);
+    let (commits, refused) = record::commits(end.log.iter(), &history.ops, &automatic);
+    history.commits = commits;
+    world
+        .env
+        .counters
+        .add("space: refused when applied", refused);
+    record::count_unknown(&history, &mut world.env.counters);
+    history.meta = meta(world);
+    tally::count(
+        &history,
+        world.hosts.observer().log.values(),
+        &mut world.env.counters,
+    );
+    history
 }
 
 /// Converts a violation found by the history checkers.
@@ -438,12 +436,7 @@ impl Runner {
             }
             candidates
         };
-        if !self
-            .run_until(self.timeout(), |world| {
-                world.workload.clients.probes_done(&world.hosts)
-            })
-            .await
-        {
+        if !self.run_until(self.timeout(), probes_done).await {
             let open = self.shared.world().workload.clients.probes_open();
             let message = format!(
                 "core {core:?}, not served at {open:?}: {}",
@@ -480,13 +473,7 @@ impl Runner {
                 let member: &Member = &world.hosts[at];
                 member.serving && member.view.applied == committed
             };
-            let acknowledged = world
-                .hosts
-                .observer()
-                .roster
-                .cluster()
-                .unacknowledged()
-                .is_none();
+            let acknowledged = world.hosts.membership().unacknowledged().is_none();
             alive.all(equal)
                 && world.hosts.leader().is_some()
                 && world.hosts.slots_with_unfinished_change().is_empty()
@@ -504,12 +491,7 @@ impl Runner {
                 world.start_probe(at);
             }
         }
-        if !self
-            .run_until(self.timeout(), |world| {
-                world.workload.clients.probes_done(&world.hosts)
-            })
-            .await
-        {
+        if !self.run_until(self.timeout(), probes_done).await {
             let open = self.shared.world().workload.clients.probes_open();
             let message = format!("not served at {open:?}: {}", self.cluster_summary());
             self.fail("a healed cluster serves", message);
@@ -576,7 +558,7 @@ impl Runner {
     fn cluster_summary(&self) -> String {
         let world = self.shared.world();
         let mut message = format!("committed {}", world.hosts.observer().committed());
-        if let Some(removal) = world.hosts.observer().roster.cluster().unacknowledged() {
+        if let Some(removal) = world.hosts.membership().unacknowledged() {
             message += &format!(", the removal at {removal} not acknowledged by a quorum");
         }
         for (at, member) in world.hosts.iter().enumerate() {
@@ -612,30 +594,28 @@ impl Runner {
     }
 }
 
-/// State that is created before the runtime.
-struct Setup {
-    shared: WorldHandle,
-}
-
-impl Setup {
-    async fn drive(self) {
-        let handle = Handle::current();
-        let count = self.shared.world().hosts.len();
-        let name = |at: usize| format!("m{at}");
-        let nodes = (0..count).map(|at| handle.create_node().name(name(at)).build().id());
-        let nodes = nodes.collect();
-        let runner = Runner {
-            shared: self.shared,
-            time: TimeHandle::current(),
-            nodes,
-            handle,
-        };
-        runner.run_phases().await;
-        runner.kill_all_nodes().await;
-    }
+/// Creates a runtime node for each member and runs all phases.
+async fn drive(shared: WorldHandle) {
+    let handle = Handle::current();
+    let count = shared.world().hosts.len();
+    let name = |at: usize| format!("m{at}");
+    let nodes = (0..count).map(|at| handle.create_node().name(name(at)).build().id());
+    let nodes = nodes.collect();
+    let runner = Runner {
+        shared,
+        time: TimeHandle::current(),
+        nodes,
+        handle,
+    };
+    runner.run_phases().await;
+    runner.kill_all_nodes().await;
 }
 
 /// Returns a seed for a new batch, derived from `salt`.
 pub fn fresh_seed(salt: u64) -> u64 {
     Entropy::from_seed(salt).next_u64() >> 16
+}
+
+fn probes_done(world: &World) -> bool {
+    world.workload.clients.probes_done(&world.hosts)
 }

@@ -32,7 +32,7 @@ impl Runner {
                 return self.fail("a healed cluster serves", message);
             };
             let world = self.shared.world();
-            let cluster = world.hosts.observer().roster.cluster();
+            let cluster = world.hosts.membership();
             let applied: Vec<_> = cluster.members().map(|member| member.to_wire()).collect();
             drop(world);
             let agrees = |response: &CallResult| match response {

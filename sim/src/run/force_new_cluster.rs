@@ -111,7 +111,7 @@ impl Runner {
     async fn check_is_only_member(&self, at: usize, kept: &[String]) {
         {
             let world = self.shared.world();
-            let members = world.hosts.observer().roster.cluster().members();
+            let members = world.hosts.membership().members();
             let ids: Vec<_> = members.map(|member| member.id).collect();
             let own = world.hosts[at].id;
             drop(world);

@@ -64,9 +64,9 @@ pub struct Clients {
     was_full: bool,
     /// Whether every member must have free space by now.
     has_space: bool,
-    /// Whether the plan has auth users. `next_identity` is the identity of the next request, if a job set
-    /// one.
+    /// Whether the plan has auth users.
     has_users: bool,
+    /// Identity of the next request, if a job set one.
     next_identity: Option<Identity>,
     identities: users::AuthTracker,
     gateway: GatewayHost,
@@ -202,7 +202,7 @@ impl Clients {
                 true => self.clients[client].next_wait(),
                 false => 0,
             };
-            env.schedule_after(wait, WorldEvent::Client(ClientEvent::NextStep { client }));
+            schedule_step(env, client, wait);
         }
     }
 
@@ -211,7 +211,7 @@ impl Clients {
         let client = self.clients.len();
         let probe = Client::new(Script::Probe { left: 2 }, member);
         self.clients.push(probe);
-        env.schedule_after(0, WorldEvent::Client(ClientEvent::NextStep { client }));
+        schedule_step(env, client, 0);
     }
 
     /// Handles an event between a client and a member.
@@ -323,27 +323,18 @@ impl Clients {
                     job.on_outcome(context, &Outcome::Refused)
                 });
                 let pause = self.pause_nanos(SHORT_PAUSE_NANOS);
-                env.schedule_after(
-                    pause,
-                    WorldEvent::Client(ClientEvent::NextStep { client: number }),
-                );
+                schedule_step(env, number, pause);
             }
             JobAction::Pause(nanos) => {
                 let nanos = self.pause_nanos(nanos);
-                env.schedule_after(
-                    nanos,
-                    WorldEvent::Client(ClientEvent::NextStep { client: number }),
-                );
+                schedule_step(env, number, nanos);
             }
             JobAction::Done => {
                 let client = &mut self.clients[number];
                 client.job = None;
                 let pause = client.next_wait();
                 let pause = self.pause_nanos(pause);
-                env.schedule_after(
-                    pause,
-                    WorldEvent::Client(ClientEvent::NextStep { client: number }),
-                );
+                schedule_step(env, number, pause);
             }
         }
     }
@@ -614,7 +605,7 @@ impl Clients {
         };
         client.open = None;
         let mut pause = 0;
-        let mut is_ok = false;
+        let is_ok = matches!(operation.outcome, Outcome::Ok(_));
         let is_full = operation.outcome == Outcome::Failed(ApiError::NoSpace);
         match &operation.outcome {
             Outcome::Ok(response) => {
@@ -623,7 +614,6 @@ impl Clients {
                 if operation.proxied {
                     proxies.on_written(&operation.request, response);
                 }
-                is_ok = true;
                 env.counters.hit("client: answered");
                 count_response(operation, hosts.observer().elected_at, &mut env.counters);
                 let failed_over = std::mem::take(&mut client.failed_over);
@@ -673,10 +663,7 @@ impl Clients {
             let wait = client.next_wait();
             pause += self.pause_nanos(wait);
         }
-        env.schedule_after(
-            pause,
-            WorldEvent::Client(ClientEvent::NextStep { client: number }),
-        );
+        schedule_step(env, number, pause);
     }
 }
 
@@ -694,4 +681,8 @@ fn count_response(operation: &Operation, elected_at: u64, counters: &mut Counter
         }
         (_, _) => {}
     }
+}
+
+fn schedule_step(env: &mut Environment, client: usize, delay: u64) {
+    env.schedule_after(delay, WorldEvent::Client(ClientEvent::NextStep { client }));
 }

@@ -130,8 +130,7 @@ impl Nemesis {
         match kind {
             FaultKind::Kill { target } => {
                 let at = resolve_target(hosts, *target)?;
-                crash::kill(env, hosts, network, workload, at);
-                Some(block_start(hosts, vec![at]))
+                Some(kill_temporarily(env, hosts, network, workload, at))
             }
             FaultKind::PowerCut { target } => {
                 let at = resolve_target(hosts, *target)?;
@@ -158,40 +157,6 @@ impl Nemesis {
                 }
                 None
             }
-            FaultKind::Block { shape, pairs, hold } => {
-                let kind = shape_counter(*shape);
-                if *shape == Shape::Silence {
-                    for (from, to) in pairs {
-                        network.silence_links(env, *from, *to);
-                    }
-                }
-                Some(block_all(
-                    network,
-                    pairs.clone(),
-                    Partition { kind, hold: *hold },
-                ))
-            }
-            FaultKind::Isolate {
-                target,
-                inbound,
-                outbound,
-                hold,
-            } => {
-                let at = resolve_target(hosts, *target)?;
-                let others = (0..hosts.len()).filter(|other| *other != at);
-                let mut pairs = Vec::new();
-                for other in others {
-                    pairs.extend(inbound.then_some((other, at)));
-                    pairs.extend(outbound.then_some((at, other)));
-                }
-                let kind = "blocked: one member isolated";
-                Some(block_all(network, pairs, Partition { kind, hold: *hold }))
-            }
-            FaultKind::Reset { target } => {
-                let at = resolve_target(hosts, *target)?;
-                network.reset_links(env, at);
-                None
-            }
             FaultKind::MoveLeader { to } => {
                 move_leader(env, hosts, *to);
                 None
@@ -214,18 +179,15 @@ impl Nemesis {
                 self.armed_crashes.push((*point, *power));
                 None
             }
-            FaultKind::ResetSnapshot { target } => {
-                let at = resolve_target(hosts, *target)?;
-                network.break_next_snapshot(at);
-                None
-            }
-            FaultKind::SlowLinks {
-                target,
-                bytes_per_ms,
-            } => {
-                let at = resolve_target(hosts, *target)?;
-                network.throttle(at, *bytes_per_ms);
-                Some(Undo::Unthrottle(at))
+            FaultKind::Block { .. }
+            | FaultKind::Isolate { .. }
+            | FaultKind::Reset { .. }
+            | FaultKind::ResetSnapshot { .. }
+            | FaultKind::SlowLinks { .. } => inject_network_fault(env, hosts, network, kind),
+            FaultKind::ClockJump { .. }
+            | FaultKind::WallJump { .. }
+            | FaultKind::ClockRate { .. } => {
+                inject_clock_fault(env, hosts, &mut workload.clients, kind)
             }
             FaultKind::SlowDisk { .. }
             | FaultKind::StalledDisk { .. }
@@ -236,38 +198,6 @@ impl Nemesis {
             | FaultKind::Misread { .. }
             | FaultKind::LostDisk { .. } => {
                 inject_disk_fault(env, hosts, network, workload, operator, fault)
-            }
-            FaultKind::ClockJump { target, ms } => {
-                let at = resolve_target(hosts, *target)?;
-                env.counters
-                    .add("fault: clock jump", u64::from(hosts[at].up));
-                let now = env.now();
-                hosts[at].clock.jump(now, ms * 1_000_000);
-                if let Ok(forward) = u64::try_from(*ms) {
-                    workload
-                        .clients
-                        .shared
-                        .clock_jumps
-                        .push((now, forward * 1_000_000));
-                }
-                hosts.schedule_turn(env, at);
-                None
-            }
-            FaultKind::WallJump { member, ms } => {
-                if hosts[*member].up {
-                    env.counters.hit("fault: civil time to and fro");
-                }
-                hosts[*member].clock.jump_wall(ms * 1_000_000);
-                None
-            }
-            FaultKind::ClockRate { target, ppm } => {
-                let at = resolve_target(hosts, *target)?;
-                env.counters
-                    .add("fault: clock rate", u64::from(hosts[at].up));
-                let now = env.now();
-                hosts[at].clock.set_rate(now, *ppm);
-                hosts.schedule_turn(env, at);
-                None
             }
         }
     }
@@ -364,6 +294,103 @@ pub fn schedule_faults(env: &mut Environment) {
     env.schedule_after(0, WorldEvent::PresencePoll);
     for (number, fault) in plan.faults.iter().enumerate() {
         env.schedule_after(fault.at_ms * 1_000_000, WorldEvent::FaultStart(number));
+    }
+}
+
+fn inject_network_fault(
+    env: &mut Environment,
+    hosts: &Hosts,
+    network: &mut Network,
+    kind: &FaultKind,
+) -> Option<Undo> {
+    match kind {
+        FaultKind::Block { shape, pairs, hold } => {
+            let kind = shape_counter(*shape);
+            if *shape == Shape::Silence {
+                for (from, to) in pairs {
+                    network.silence_links(env, *from, *to);
+                }
+            }
+            Some(block_all(
+                network,
+                pairs.clone(),
+                Partition { kind, hold: *hold },
+            ))
+        }
+        FaultKind::Isolate {
+            target,
+            inbound,
+            outbound,
+            hold,
+        } => {
+            let at = resolve_target(hosts, *target)?;
+            let others = (0..hosts.len()).filter(|other| *other != at);
+            let mut pairs = Vec::new();
+            for other in others {
+                pairs.extend(inbound.then_some((other, at)));
+                pairs.extend(outbound.then_some((at, other)));
+            }
+            let kind = "blocked: one member isolated";
+            Some(block_all(network, pairs, Partition { kind, hold: *hold }))
+        }
+        FaultKind::Reset { target } => {
+            let at = resolve_target(hosts, *target)?;
+            network.reset_links(env, at);
+            None
+        }
+        FaultKind::ResetSnapshot { target } => {
+            let at = resolve_target(hosts, *target)?;
+            network.break_next_snapshot(at);
+            None
+        }
+        FaultKind::SlowLinks {
+            target,
+            bytes_per_ms,
+        } => {
+            let at = resolve_target(hosts, *target)?;
+            network.throttle(at, *bytes_per_ms);
+            Some(Undo::Unthrottle(at))
+        }
+        _ => unreachable!("not a network fault: {kind:?}"),
+    }
+}
+
+fn inject_clock_fault(
+    env: &mut Environment,
+    hosts: &mut Hosts,
+    clients: &mut Clients,
+    kind: &FaultKind,
+) -> Option<Undo> {
+    match kind {
+        FaultKind::ClockJump { target, ms } => {
+            let at = resolve_target(hosts, *target)?;
+            env.counters
+                .add("fault: clock jump", u64::from(hosts[at].up));
+            let now = env.now();
+            hosts[at].clock.jump(now, ms * 1_000_000);
+            if let Ok(forward) = u64::try_from(*ms) {
+                clients.shared.clock_jumps.push((now, forward * 1_000_000));
+            }
+            hosts.schedule_turn(env, at);
+            None
+        }
+        FaultKind::WallJump { member, ms } => {
+            if hosts[*member].up {
+                env.counters.hit("fault: civil time to and fro");
+            }
+            hosts[*member].clock.jump_wall(ms * 1_000_000);
+            None
+        }
+        FaultKind::ClockRate { target, ppm } => {
+            let at = resolve_target(hosts, *target)?;
+            env.counters
+                .add("fault: clock rate", u64::from(hosts[at].up));
+            let now = env.now();
+            hosts[at].clock.set_rate(now, *ppm);
+            hosts.schedule_turn(env, at);
+            None
+        }
+        _ => unreachable!("not a clock fault: {kind:?}"),
     }
 }
 

@@ -111,7 +111,7 @@ impl Operator {
     pub fn voters_may_change(&self, hosts: &Hosts) -> bool {
         // Until a quorum has acknowledged a removal, the remaining members may still count the
         // removed one.
-        let open = hosts.observer().roster.cluster().unacknowledged().is_some();
+        let open = hosts.membership().unacknowledged().is_some();
         let is_promoting = |at| hosts.awaits_promotion(at);
         open || self.unknown_outcomes > 0
             || self.attempt.is_some()
@@ -121,12 +121,7 @@ impl Operator {
     /// Returns the size of a core: a majority of the voters, or all slots while the set of voters
     /// is uncertain.
     pub fn core_size(&self, hosts: &Hosts) -> usize {
-        let joint = &hosts
-            .observer()
-            .roster
-            .cluster()
-            .conf_state()
-            .voters_outgoing;
+        let joint = &hosts.membership().conf_state().voters_outgoing;
         match self.voters_may_change(hosts) || !joint.is_empty() {
             true => hosts.len(),
             false => hosts.voter_count() / 2 + 1,
@@ -146,7 +141,7 @@ impl Operator {
         // the last one contacts outdated peers, so it does not count as healthy.
         let up_to_date = |at: &usize| {
             let member = &hosts[*at];
-            let cluster = hosts.observer().roster.cluster();
+            let cluster = hosts.membership();
             let mut others = cluster.members().filter(|other| other.id != member.id);
             others.all(|other| member.known_peers.iter().any(|(id, _)| *id == other.id))
         };
@@ -157,12 +152,7 @@ impl Operator {
         let left = hosts.voter_count() - usize::from(removed);
         // A joint configuration also needs a majority of the outgoing voters, and a pending change
         // may add a voter without data.
-        let joint = &hosts
-            .observer()
-            .roster
-            .cluster()
-            .conf_state()
-            .voters_outgoing;
+        let joint = &hosts.membership().conf_state().voters_outgoing;
         let is_settled = joint.is_empty() && !self.voters_may_change(hosts);
         is_settled && 2 * (healthy.saturating_sub(1)) > left
     }
@@ -401,7 +391,7 @@ impl Operator {
             }
             Goal::UpdateUrl { id, url } => {
                 // Some members keep the old URL in addition to the new one.
-                let kept = hosts.observer().roster.cluster().get(*id);
+                let kept = hosts.membership().get(*id);
                 let kept = kept.filter(|_| url.len().is_multiple_of(2));
                 let kept = kept.and_then(|listed| listed.peer_urls.first().cloned());
                 let urls = std::iter::once(url.clone()).chain(kept);
@@ -500,7 +490,7 @@ pub fn schedule_changes(env: &mut Environment) {
 }
 
 fn is_reached(hosts: &Hosts, goal: &Goal) -> bool {
-    let cluster = hosts.observer().roster.cluster();
+    let cluster = hosts.membership();
     match goal {
         Goal::Add { slot, .. } => hosts.list_entry(*slot).is_some(),
         Goal::Promote { slot } => hosts

@@ -61,9 +61,9 @@ pub struct ProxyHost {
     opened: u64,
     /// Last arrival time for each watch, which keeps its items in order.
     last_arrival: BTreeMap<StreamId, u64>,
-    /// Revision of the newest acknowledged write of each key. `min_revision` is the minimum revision that
-    /// pending reads must return.
+    /// Revision of the newest acknowledged write of each key.
     written: BTreeMap<Vec<u8>, i64>,
+    /// Minimum revision that each pending read must return.
     min_revision: BTreeMap<CallId, i64>,
 }
 

@@ -368,8 +368,8 @@ impl Clients {
         env.counters.hit("check: hash worked out from the log");
         if expected != hash.hash {
             let message = format!(
-                "m{at} hash {:08x} up to {revision}, compacted at {compacted}, and {expected:08x} is \
-                 right",
+                "m{at} hash {:08x} up to {revision}, compacted at {compacted}, and {expected:08x} \
+                 is expected",
                 hash.hash
             );
             env.fail(Violation::new(HASH, message));

@@ -121,8 +121,8 @@ impl Hosts {
         env.counters.hit(counter);
         if !full {
             let message = format!(
-                "m{at} refused call {} ({kind:?}) behind {position} others with {before:?} in flight \
-                 and {limits:?}",
+                "m{at} refused call {} ({kind:?}) behind {position} others with {before:?} in \
+                 flight and {limits:?}",
                 call.get()
             );
             let guarantee = if kind == CallClass::Vital {

@@ -1,6 +1,9 @@
 //! Relates the slots to the newest member list that the observer has recorded.
 
-use fated_core::{kernel::MemberId, membership::Member as ClusterMember};
+use fated_core::{
+    kernel::MemberId,
+    membership::{Cluster, Member as ClusterMember},
+};
 
 use super::{
     Hosts,
@@ -8,6 +11,11 @@ use super::{
 };
 
 impl Hosts {
+    /// Returns the newest member list.
+    pub fn membership(&self) -> &Cluster {
+        self.observer.roster.cluster()
+    }
+
     /// Returns the member that considers itself leader. If there are several, returns the one with
     /// the highest term.
     pub fn leader(&self) -> Option<usize> {
@@ -29,7 +37,7 @@ impl Hosts {
 
     /// Returns the entry of a slot's member in the newest member list.
     pub fn list_entry(&self, at: usize) -> Option<&ClusterMember> {
-        self.observer.roster.cluster().get(self.members[at].id)
+        self.membership().get(self.members[at].id)
     }
 
     /// Returns true if the slot's member is part of the cluster, may run and has an intact disk.
@@ -60,7 +68,7 @@ impl Hosts {
 
     /// Returns the number of voters in the member list, healthy or not.
     pub fn voter_count(&self) -> usize {
-        let members = self.observer.roster.cluster().members();
+        let members = self.membership().members();
         members.filter(|member| !member.learner).count()
     }
 
@@ -83,13 +91,13 @@ impl Hosts {
     /// Returns true if the slot's member was removed and its disk still exists.
     pub fn is_removed(&self, at: usize) -> bool {
         let member = &self.members[at];
-        member.slot_state.may_run() && self.observer.roster.cluster().is_removed(member.id)
+        member.slot_state.may_run() && self.membership().is_removed(member.id)
     }
 
     /// Returns true if a quorum has acknowledged the removal. Before that, the removed member may
     /// be the only one that has the entry.
     pub fn is_removal_acknowledged(&self, at: usize) -> bool {
-        let mut acknowledged = self.observer.roster.cluster().acknowledged();
+        let mut acknowledged = self.membership().acknowledged();
         acknowledged.any(|id| id == self.members[at].id)
     }
 
@@ -97,7 +105,7 @@ impl Hosts {
     /// joint configuration, and removed members that still run although a running member could
     /// inform them.
     pub fn slots_with_unfinished_change(&self) -> Vec<usize> {
-        let cluster = self.observer.roster.cluster();
+        let cluster = self.membership();
         // A joint configuration that is never left blocks its leader.
         if !cluster.conf_state().voters_outgoing.is_empty() {
             return self.leader().into_iter().collect();

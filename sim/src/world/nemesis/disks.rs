@@ -81,22 +81,7 @@ pub(super) fn inject_disk_fault(
             }
             Some(block_start(hosts, vec![at]))
         }
-        FaultKind::Kill { .. }
-        | FaultKind::PowerCut { .. }
-        | FaultKind::PowerCutAll
-        | FaultKind::Pause { .. }
-        | FaultKind::Terminate { .. }
-        | FaultKind::Block { .. }
-        | FaultKind::Isolate { .. }
-        | FaultKind::Reset { .. }
-        | FaultKind::ResetSnapshot { .. }
-        | FaultKind::SlowLinks { .. }
-        | FaultKind::ClockJump { .. }
-        | FaultKind::WallJump { .. }
-        | FaultKind::ClockRate { .. }
-        | FaultKind::CrashAt { .. }
-        | FaultKind::CrashFirst { .. }
-        | FaultKind::MoveLeader { .. } => unreachable!("not a disk fault: {kind:?}"),
+        _ => unreachable!("not a disk fault: {kind:?}"),
     }
 }
 

@@ -26,7 +26,7 @@ impl Operator {
         workload: &mut Workload,
     ) -> Option<usize> {
         let members = 0..hosts.len();
-        let cluster = hosts.observer().roster.cluster();
+        let cluster = hosts.membership();
         let gone =
             |at: &usize| cluster.is_removed(hosts[*at].id) && hosts.is_removal_acknowledged(*at);
         let free = |at: &usize| hosts[*at].slot_state == SlotState::Free;
@@ -68,7 +68,7 @@ impl Operator {
         }
         self.check_member_list(env, hosts);
         validation::check_promotions(env, hosts);
-        let cluster = hosts.observer().roster.cluster();
+        let cluster = hosts.membership();
         let all: Vec<ClusterMember> = cluster.members().cloned().collect();
         for listed in &all {
             let of_id = |at: &usize| hosts[*at].id == listed.id;

@@ -33,7 +33,7 @@ impl Operator {
         if self.voters_may_change(hosts) {
             return;
         }
-        let cluster = hosts.observer().roster.cluster();
+        let cluster = hosts.membership();
         let has_role = |learner| move |listed: &&Member| listed.learner == learner;
         let learner = cluster.members().find(has_role(true)).cloned();
         let voter = cluster.members().find(has_role(false)).cloned();
@@ -104,7 +104,7 @@ impl Operator {
         if last_call != call || !is_certain || self.unknown_outcomes > 0 {
             return;
         }
-        let cluster = hosts.observer().roster.cluster();
+        let cluster = hosts.membership();
         let network = &env.plan.network;
         let repeats = network.duplicate_ppm > 0 || network.hostile.replayed_ppm > 0;
         let may_be_duplicate = attempt > 1 && repeats;
@@ -128,7 +128,7 @@ impl Operator {
 
     /// Checks that the newest member list has no duplicate URLs and not too many learners.
     pub(super) fn check_member_list(&self, env: &mut Environment, hosts: &Hosts) {
-        let cluster = hosts.observer().roster.cluster();
+        let cluster = hosts.membership();
         let learners = cluster.members().filter(|listed| listed.learner).count();
         let limit = env.plan.membership.learners_max;
         let mut urls: Vec<&String> = Vec::new();
@@ -151,7 +151,7 @@ impl Operator {
 /// Returns true if the change has become valid since it was sent. A lagging member processes a
 /// request only after it has caught up, and another change may have been applied meanwhile.
 fn has_become_valid(hosts: &Hosts, what: WrongChange, taken: Option<&Member>) -> bool {
-    let cluster = hosts.observer().roster.cluster();
+    let cluster = hosts.membership();
     match what {
         WrongChange::TakenUrl => taken.is_some_and(|taken| {
             let now = cluster.get(taken.id);

@@ -93,8 +93,8 @@ impl Newcomers {
             });
             if let Some(reported) = revision_of(&response).filter(|reported| *reported < revision) {
                 let message = format!(
-                    "m{at} shows revision {reported}, but the others were at {revision} when its run \
-                     {boot} began: {response:?}"
+                    "m{at} shows revision {reported}, but the others were at {revision} when its \
+                     run {boot} began: {response:?}"
                 );
                 return env.fail(Violation::new(NO_STATE_BEFORE_JOIN, message));
             }

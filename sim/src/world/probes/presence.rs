@@ -217,7 +217,7 @@ impl Presence {
     /// Returns true if this member must reject another voter for lack of healthy members. Like
     /// etcd, it counts the new voter as down.
     fn must_reject_new_voter(&self, env: &Environment, hosts: &Hosts, from: usize) -> bool {
-        let cluster = hosts.observer().roster.cluster();
+        let cluster = hosts.membership();
         let votes = |id: &MemberId| cluster.get(*id).is_some_and(|listed| !listed.learner);
         let voters = cluster.members().filter(|listed| votes(&listed.id)).count();
         let detection_nanos = time_limit(env, DETECTION_TIMEOUTS_MAX);

@@ -39,8 +39,8 @@ pub(super) fn writer_prefix(writer: Option<&Writer>) -> Vec<u8> {
     writer_prefix
 }
 
-/// Returns an error message if the response does not match the changes of its revision. `is_complete`
-/// requires that no change is missing because of a compaction.
+/// Returns an error message if the response does not match the changes of its revision.
+/// `is_complete` requires that no change is missing because of a compaction.
 pub(super) fn revision_mismatch(
     response: &RevisionResponse,
     changes: &[Change],
