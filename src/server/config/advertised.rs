@@ -3,12 +3,12 @@
 //! If a member listens on `0.0.0.0` and advertises the default, `localhost`, other machines cannot
 //! reach it. As in etcd, it then advertises the address of its machine.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 
 use serde_json::json;
 
 use super::{args::Args, urls::Url, values};
-use crate::{host::log::Log, startup::listen};
+use crate::host::log::Log;
 
 /// Flags of one kind of URL.
 struct Kind {
@@ -41,7 +41,7 @@ pub(crate) fn with_own_address(args: &Args, log: &Log) -> Args {
         let Some(url) = unreachable(&args, kind) else {
             continue;
         };
-        match listen::own_address() {
+        match own_address() {
             Some(host) => {
                 let fields = [("host", json!(host.to_string()))];
                 log.info("detected default host for advertise", &fields);
@@ -87,6 +87,18 @@ fn unreachable(args: &Args, kind: &Kind) -> Option<UrlWithoutHost> {
             "http"
         },
         port: port.to_owned(),
+    })
+}
+
+/// Returns the address from which this machine reaches other machines. Sends nothing.
+fn own_address() -> Option<IpAddr> {
+    // These addresses only select the route.
+    let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
+    routes.iter().find_map(|(local, remote)| {
+        let socket = UdpSocket::bind(local).ok()?;
+        socket.connect(remote).ok()?;
+        let address = socket.local_addr().ok()?.ip();
+        (!address.is_unspecified() && !address.is_loopback()).then_some(address)
     })
 }
 

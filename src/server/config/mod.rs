@@ -3,6 +3,8 @@
 
 pub(crate) mod advertised;
 pub mod args;
+pub(crate) mod auth_token;
+pub(crate) mod bootstrap;
 mod file;
 mod flags;
 #[cfg(any(test, feature = "fuzz"))]
@@ -28,12 +30,12 @@ use crate::{
     api::ApiLimits,
     config::{
         args::Args,
+        bootstrap::Bootstrap,
         security::{Security, Urls},
         settings::{AutoCompaction, Settings},
         urls::Url,
         values::valid,
     },
-    startup::bootstrap::Bootstrap,
 };
 
 /// Version of etcd with which this program is compatible.

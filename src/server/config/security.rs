@@ -11,10 +11,7 @@ use fated_tls::{
 use serde_json::{Value, json};
 
 use super::{args::Args, urls::Url};
-use crate::{
-    host::{log::Log, wal::create_private},
-    startup::names,
-};
+use crate::host::{log::Log, reverse_dns, wal::create_private};
 
 /// TLS settings for each kind of connection. `None` if it does not use TLS.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -348,7 +345,7 @@ pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> 
                        the CAs that the system trusts are let in";
         log.warn(message, &[]);
     }
-    Tls::open(party, settings.clone(), names::of, write).map_err(Fault::State)
+    Tls::open(party, settings.clone(), reverse_dns::of, write).map_err(Fault::State)
 }
 
 /// Returns the settings for generating a certificate, with the hosts of the listen URLs.

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     args::Args,
+    auth_token,
     gates::FeatureGates,
     logging::audit_output,
     security,
@@ -13,7 +14,6 @@ use super::{
 use crate::{
     api::{Signer, trace},
     host::log::LogOutput,
-    startup::tokens,
 };
 
 const SAMPLES_PER_MILLION_MAX: i64 = 1_000_000;
@@ -265,7 +265,7 @@ fn tracing(args: &Args) -> Result<Option<trace::Settings>, String> {
 fn auth(args: &Args) -> Result<AuthSettings, String> {
     let cost = args.unsigned("bcrypt-cost");
     Ok(AuthSettings {
-        signer: tokens::signer(args.text("auth-token"))?,
+        signer: auth_token::signer(args.text("auth-token"))?,
         token_ttl: match args.unsigned("auth-token-ttl") {
             0 => TOKEN_TTL,
             given => Duration::from_secs(given),

@@ -6,6 +6,7 @@
 
 pub mod clock;
 mod direct_io;
+pub(crate) mod dns;
 mod inline_write;
 pub mod io_queues;
 mod journal_log;
@@ -14,7 +15,9 @@ pub mod lock;
 pub mod log;
 pub mod metrics;
 mod repeat_limiter;
+pub mod reverse_dns;
 mod rotate;
+pub(crate) mod seed;
 pub mod signal;
 pub(crate) mod socket;
 pub mod supervisor;

@@ -17,19 +17,20 @@ use fated_platform::failpoint;
 use serde_json::{Value, json};
 
 use super::{
-    bootstrap::{self, Bootstrap},
+    bootstrap,
     cluster_info::{self, PeerAccess},
     join,
     resolve::Resolver,
     storage::{self, Store},
 };
 use crate::{
-    config::{ClusterState, ServerConfig, security::Secured},
+    config::{ClusterState, ServerConfig, bootstrap::Bootstrap, security::Secured},
     host::{
         io_queues::IoWorkers,
         lock::DirLock,
         log::Log,
         metrics::Metrics,
+        seed::random_seed,
         wal::{WalDir, create_private},
     },
     size_text,
@@ -125,7 +126,7 @@ pub fn boot(
         true => super::failpoints::io_queues(io_queues),
         false => io_queues,
     };
-    let entropy = Entropy::from_seed(seed());
+    let entropy = Entropy::from_seed(random_seed());
     let node = Node::boot(&node_config, recovered, store.clone(), entropy)?;
     // Each record has been read once, and most of them will not be needed soon.
     store.give_back_map();
@@ -422,14 +423,6 @@ pub fn members_of(
         peer_urls: member.peer_urls,
     });
     Ok((cluster, members.collect()))
-}
-
-/// Returns a different seed for each boot. The standard library seeds its hashers from the system's
-/// random number generator.
-pub(crate) fn seed() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    let wall = crate::host::clock::Clock::wall().as_nanos();
-    RandomState::new().hash_one((wall, std::process::id()))
 }
 
 #[cfg(test)]

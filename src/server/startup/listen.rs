@@ -1,10 +1,6 @@
-//! Sockets for the URLs on which a member listens, and the addresses of this machine.
+//! Sockets for the URLs on which a member listens, and its source address.
 
-use std::{
-    io,
-    net::{IpAddr, UdpSocket},
-    path::PathBuf,
-};
+use std::{io, net::IpAddr, path::PathBuf};
 
 use fated_net::{ListenOptions, TcpListener, listen_unix};
 use fated_tls::Bound;
@@ -61,18 +57,6 @@ pub(crate) async fn bind(url: &Url, options: ListenOptions) -> io::Result<Bound>
             listen_unix(&path).map(|listener| Bound::Unix(listener, path))
         }
     }
-}
-
-/// Returns the address from which this machine reaches other machines. Sends nothing.
-pub(crate) fn own_address() -> Option<IpAddr> {
-    // These addresses only select the route.
-    let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
-    routes.iter().find_map(|(local, remote)| {
-        let socket = UdpSocket::bind(local).ok()?;
-        socket.connect(remote).ok()?;
-        let address = socket.local_addr().ok()?.ip();
-        (!address.is_unspecified() && !address.is_loopback()).then_some(address)
-    })
 }
 
 /// Returns the source address for connections to other members if the feature gate

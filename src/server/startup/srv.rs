@@ -1,32 +1,17 @@
 //! Finds members in DNS, by the SRV records of a domain. Initial members have the services
 //! `_etcd-server-ssl._tcp` and `_etcd-server._tcp`.
 //!
-//! Invariants: a response is accepted only if it has the id of the request and comes from the
-//! server that received it. Any content results in records or an error.
-//!
 //! These functions block, so they must not run on the event loop.
 
-use std::{
-    io::{Read, Write},
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket},
-    time::Duration,
-};
-
-use fated_core::kernel::Entropy;
 use serde_json::json;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, rdata::RData};
 
-use crate::{config::urls::Url, host::log::Log};
-
-const RESOLV_CONF: &str = "/etc/resolv.conf";
-const DNS_PORT: u16 = 53;
-/// Timeout of a request, and number of attempts with each server. Both equal those of the system's
-/// resolver.
-const TIMEOUT: Duration = Duration::from_secs(5);
-const ROUNDS: usize = 2;
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
-/// Maximum of the option `ndots`, as in the system's resolver.
-const DOTS_MIN_MAX: usize = 15;
+use crate::{
+    config::urls::Url,
+    host::{
+        dns::{Resolver, addresses},
+        log::Log,
+    },
+};
 
 /// Settings for finding the initial members.
 pub(crate) struct Wanted<'a> {
@@ -40,16 +25,6 @@ pub(crate) struct Wanted<'a> {
     pub name: &'a str,
     /// Value of `--initial-advertise-peer-urls`.
     pub advertised: &'a [Url],
-}
-
-/// Content of an SRV record. The order of fields determines the preference.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Place {
-    priority: u16,
-    /// Inverted weight, so that heavier records come first.
-    lightness: u16,
-    host: String,
-    port: u16,
 }
 
 /// Returns the members as `name=url,name=url`. This one has its name, and the others have numbers.
@@ -183,271 +158,15 @@ fn members_of(
     }
 }
 
-fn addresses(at: &str) -> Result<Vec<SocketAddr>, String> {
-    let found = at
-        .to_socket_addrs()
-        .map_err(|error| format!("lookup {at}: {error}"))?;
-    Ok(found.collect())
-}
-
-/// DNS client with the configuration of the system.
-#[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Resolver {
-    servers: Vec<SocketAddr>,
-    /// Domains that are appended to incomplete names.
-    search: Vec<String>,
-    /// Names with fewer dots are first looked up in the search domains.
-    dots_min: usize,
-}
-
-impl Resolver {
-    /// Reads the system's configuration. `server` replaces its name servers unless it is empty.
-    pub(crate) fn new(server: &str) -> Result<Self, String> {
-        let text = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-        let mut found = Self::read(&text);
-        if !server.is_empty() {
-            let given = addresses(server);
-            found.servers =
-                given.map_err(|reason| format!("--discovery-srv-resolver: {reason}"))?;
-        } else if found.servers.is_empty() {
-            // This is the default without a name server, according to resolv.conf(5).
-            found.servers = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, DNS_PORT))];
-        }
-        Ok(found)
-    }
-
-    fn read(resolv_conf: &str) -> Self {
-        let mut found = Self {
-            servers: Vec::new(),
-            search: Vec::new(),
-            dots_min: 1,
-        };
-        for line in resolv_conf.lines() {
-            let mut words = line.split_whitespace();
-            match words.next() {
-                Some("nameserver") => {
-                    let address = words.next().and_then(|word| word.parse().ok());
-                    let server = address.map(|address| SocketAddr::new(address, DNS_PORT));
-                    found.servers.extend(server);
-                }
-                // The last line of either kind applies.
-                Some("domain" | "search") => {
-                    let domains = words.map(|word| word.trim_matches('.').to_owned());
-                    found.search = domains.filter(|domain| !domain.is_empty()).collect();
-                }
-                Some("options") => {
-                    let dots = words.find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
-                    found.dots_min = dots.unwrap_or(found.dots_min).min(DOTS_MIN_MAX);
-                }
-                Some(_) | None => {}
-            }
-        }
-        found
-    }
-
-    /// Returns the complete names to look up for a name, in this order. A name that ends with a dot
-    /// is complete.
-    fn names(&self, name: &str) -> Vec<String> {
-        if let Some(whole) = name.strip_suffix('.') {
-            return vec![whole.to_owned()];
-        }
-        let mut names: Vec<String> = self
-            .search
-            .iter()
-            .map(|domain| format!("{name}.{domain}"))
-            .collect();
-        let at = match name.matches('.').count() >= self.dots_min {
-            true => 0,
-            false => names.len(),
-        };
-        names.insert(at, name.to_owned());
-        names
-    }
-
-    fn lookup(&self, question: &str) -> Result<Vec<Place>, String> {
-        let mut reasons = Vec::new();
-        for name in self.names(question) {
-            match self.lookup_absolute_name(&name, TYPE::SRV, place) {
-                Ok(mut places) => {
-                    places.sort();
-                    return Ok(places);
-                }
-                Err(reason) => reasons.push(reason),
-            }
-        }
-        Err(reasons.join("; "))
-    }
-
-    /// Returns the records of a complete name. `read` selects and converts them.
-    pub(crate) fn lookup_absolute_name<T>(
-        &self,
-        name: &str,
-        kind: TYPE,
-        read: fn(&RData<'_>) -> Option<T>,
-    ) -> Result<Vec<T>, String> {
-        let mut last = String::new();
-        for _ in 0..ROUNDS {
-            for server in &self.servers {
-                match ask(name, kind, read, *server) {
-                    Ok(Some(found)) => return Ok(found),
-                    Ok(None) => return Err(format!("lookup {name} on {server}: no such host")),
-                    Err(reason) => last = format!("lookup {name} on {server}: {reason}"),
-                }
-            }
-        }
-        Err(last)
-    }
-}
-
-/// Sends a request to one server. Returns `None` if the name has no such records.
-fn ask<T>(
-    question: &str,
-    kind: TYPE,
-    read: fn(&RData<'_>) -> Option<T>,
-    resolver: SocketAddr,
-) -> Result<Option<Vec<T>>, String> {
-    let id = u16::try_from(Entropy::from_seed(super::boot::seed()).next_u64() >> 48)
-        .expect("sixteen bits");
-    let bytes = encode(id, question, kind)?;
-    let text = |error: std::io::Error| error.to_string();
-    let local = match resolver {
-        SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-        SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-    };
-    let socket = UdpSocket::bind(local).map_err(text)?;
-    socket.connect(resolver).map_err(text)?;
-    socket.set_read_timeout(Some(TIMEOUT)).map_err(text)?;
-    socket.send(&bytes).map_err(text)?;
-    let mut buffer = vec![0; ANSWER_BYTES_MAX];
-    let length = socket.recv(&mut buffer).map_err(text)?;
-    match decode(id, &buffer[..length], read)? {
-        Answer::Records(found) => Ok(found),
-        Answer::TooLong => match decode(id, &by_tcp(&bytes, resolver).map_err(text)?, read)? {
-            Answer::Records(found) => Ok(found),
-            Answer::TooLong => Err("the answer was cut off".to_owned()),
-        },
-    }
-}
-
-/// Sends a request over TCP, which has no limit for the response. A length precedes each message.
-fn by_tcp(question: &[u8], resolver: SocketAddr) -> std::io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&resolver, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    let length = u16::try_from(question.len()).expect("a question is short");
-    stream.write_all(&[&length.to_be_bytes(), question].concat())?;
-    let mut length = [0; 2];
-    stream.read_exact(&mut length)?;
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut answer)?;
-    Ok(answer)
-}
-
-fn encode(id: u16, question: &str, kind: TYPE) -> Result<Vec<u8>, String> {
-    let text = |error: simple_dns::SimpleDnsError| format!("{question}: {error}");
-    let name = Name::new(question).map_err(text)?;
-    let mut packet = Packet::new_query(id);
-    packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    let asked = Question::new(name, kind.into(), CLASS::IN.into(), false);
-    packet.questions.push(asked);
-    packet.build_bytes_vec().map_err(text)
-}
-
-enum Answer<T> {
-    /// Records of the name. `None` if it does not exist or has no such records.
-    Records(Option<Vec<T>>),
-    TooLong,
-}
-
-fn decode<T>(
-    id: u16,
-    bytes: &[u8],
-    read: fn(&RData<'_>) -> Option<T>,
-) -> Result<Answer<T>, String> {
-    let packet = Packet::parse(bytes).map_err(|error| format!("a damaged answer: {error}"))?;
-    if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
-        return Err("an answer to another question".to_owned());
-    }
-    if packet.has_flags(PacketFlag::TRUNCATION) {
-        return Ok(Answer::TooLong);
-    }
-    match packet.rcode() {
-        RCODE::NoError => {}
-        RCODE::NameError => return Ok(Answer::Records(None)),
-        other => return Err(format!("the server answers {other:?}")),
-    }
-    let found = packet.answers.iter().map(|record| &record.rdata);
-    let found: Vec<T> = found.filter_map(read).collect();
-    Ok(Answer::Records((!found.is_empty()).then_some(found)))
-}
-
-fn place(data: &RData<'_>) -> Option<Place> {
-    match data {
-        RData::SRV(srv) => Some(Place {
-            priority: srv.priority,
-            lightness: u16::MAX - srv.weight,
-            host: text_of(&srv.target),
-            port: srv.port,
-        }),
-        _ => None,
-    }
-}
-
-/// Returns a name without a dot at its end, as URLs contain it.
-pub(crate) fn text_of(name: &Name<'_>) -> String {
-    name.to_string().trim_end_matches('.').to_owned()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::thread;
-
     use fated_core::kernel::effect::LogLevel;
-    use simple_dns::{ResourceRecord, rdata::SRV};
 
     use super::*;
-    use crate::host::log::{LogFormat, LogOutput};
-
-    type Records = Vec<(&'static str, u16)>;
-
-    fn reply(bytes: &[u8], zone: &[(&str, Records)]) -> Vec<u8> {
-        let question = Packet::parse(bytes).unwrap();
-        let name = question.questions[0].qname.to_string();
-        let mut answer = Packet::new_reply(question.id());
-        answer.questions.extend(question.questions.clone());
-        match zone.iter().find(|(known, _)| *known == name) {
-            None => *answer.rcode_mut() = RCODE::NameError,
-            Some((_, records)) => {
-                for (target, port) in records {
-                    let srv = SRV {
-                        priority: 1,
-                        weight: 1,
-                        port: *port,
-                        target: Name::new(target).unwrap(),
-                    };
-                    let owner = question.questions[0].qname.clone();
-                    let record = ResourceRecord::new(owner, CLASS::IN, 60, RData::SRV(srv));
-                    answer.answers.push(record);
-                }
-            }
-        }
-        answer.build_bytes_vec().unwrap()
-    }
-
-    /// Starts a name server with these records.
-    fn name_server(zone: Vec<(&'static str, Records)>) -> String {
-        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let address = socket.local_addr().unwrap().to_string();
-        thread::spawn(move || {
-            let mut buffer = [0; 512];
-            while let Ok((length, from)) = socket.recv_from(&mut buffer) {
-                socket
-                    .send_to(&reply(&buffer[..length], &zone), from)
-                    .unwrap();
-            }
-        });
-        address
-    }
+    use crate::host::{
+        dns::tests::name_server,
+        log::{LogFormat, LogOutput},
+    };
 
     fn found(resolver: &str, suffix: &str, advertised: &str) -> Result<String, String> {
         let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
@@ -494,58 +213,5 @@ mod tests {
         let nothing = found(&resolver, "red", "http://127.0.0.1:7").unwrap_err();
         assert!(nothing.contains("error querying DNS SRV records for _etcd-server-red"));
         assert!(nothing.contains("error querying DNS SRV records for _etcd-server-ssl-red"));
-    }
-
-    #[test]
-    fn answers_that_do_not_fit_are_refused() {
-        let question = encode(7, "_etcd-server._tcp.example.com", TYPE::SRV).unwrap();
-        let zone = [("_etcd-server._tcp.example.com", vec![("a.example.com", 1)])];
-        let good = reply(&question, &zone);
-        let found = decode(7, &good, place);
-        assert!(matches!(found, Ok(Answer::Records(Some(places))) if places.len() == 1));
-        assert!(decode(8, &good, place).is_err());
-        assert!(decode(7, &question, place).is_err());
-        for end in 0..good.len() {
-            // Damaged responses result in an error or fewer records, never in a panic.
-            let _ = decode(7, &good[..end], place);
-        }
-        for at in 0..good.len() {
-            let mut harmed = good.clone();
-            harmed[at] ^= 0xff;
-            let _ = decode(7, &harmed, place);
-        }
-        assert!(encode(7, &"x".repeat(300), TYPE::SRV).is_err());
-    }
-
-    #[test]
-    fn the_systems_file_is_read() {
-        let text = "# nameserver 9.9.9.9\nsearch x\nnameserver 10.0.0.1\nnameserver ::1\n\
-                    nameserver\n\
-                    search blue.example. example\noptions rotate ndots:2";
-        let found = Resolver::read(text);
-        let servers: Vec<String> = found.servers.iter().map(ToString::to_string).collect();
-        assert_eq!(servers, ["10.0.0.1:53", "[::1]:53"]);
-        assert_eq!(found.names("a"), ["a.blue.example", "a.example", "a"]);
-        assert_eq!(
-            found.names("a.b.c"),
-            ["a.b.c", "a.b.c.blue.example", "a.b.c.example"]
-        );
-        assert_eq!(found.names("a."), ["a"]);
-        assert_eq!(Resolver::read("").names("a"), ["a"]);
-    }
-
-    /// Goal: an incomplete domain is found in the search domains of the machine.
-    #[test]
-    fn records_are_found_in_the_search_domains() {
-        let server = name_server(vec![(
-            "_etcd-server._tcp.blue.example",
-            vec![("localhost", 7)],
-        )]);
-        let mut resolver = Resolver::read("search nowhere.example example");
-        resolver.servers = addresses(&server).unwrap();
-        let found = resolver.lookup("_etcd-server._tcp.blue").unwrap();
-        assert_eq!(found[0].port, 7);
-        let refused = resolver.lookup("_etcd-server._tcp.blue.").unwrap_err();
-        assert!(refused.contains("no such host"), "{refused}");
     }
 }

@@ -21,7 +21,7 @@ use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 use super::{
     boot::{self, Booted},
-    data_dir, hashes, listen, reporting, tokens,
+    data_dir, hashes, listen, reporting,
 };
 use crate::{
     api::{
@@ -32,7 +32,7 @@ use crate::{
     config::{
         self, ServerConfig, advertised,
         args::{Args, Stop},
-        logging,
+        auth_token, logging,
         security::Secured,
         shown::shown_token,
         urls::Url,
@@ -187,11 +187,11 @@ fn log_arguments(args: &Args, log: &Log) {
         let fields = [("flag-name", json!(flag)), ("instead", json!(message))];
         log.warn("flag of a former version", &fields);
     }
-    let unknown = tokens::unknown_options(args.text("auth-token"));
+    let unknown = auth_token::unknown_options(args.text("auth-token"));
     if !unknown.is_empty() {
         let fields = [
             ("options", json!(unknown)),
-            ("valid", json!(tokens::OPTIONS)),
+            ("valid", json!(auth_token::OPTIONS)),
         ];
         log.warn("unknown options of --auth-token have no effect", &fields);
     }

@@ -4,7 +4,7 @@ use std::{fs, net::IpAddr};
 
 use simple_dns::{TYPE, rdata::RData};
 
-use super::srv::{Resolver, text_of};
+use super::dns::{Resolver, text_of};
 
 const HOSTS: &str = "/etc/hosts";
 

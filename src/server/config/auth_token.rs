@@ -4,13 +4,11 @@ use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
 use fated_core::kernel::redact::REDACTED;
 
-use crate::{
-    api::Signer,
-    config::{
-        shown::shown_path,
-        values::{parse_nanos, valid},
-    },
+use super::{
+    shown::shown_path,
+    values::{parse_nanos, valid},
 };
+use crate::api::Signer;
 
 /// Default validity of a signed token.
 const TIME_TO_LIVE: Duration = Duration::from_secs(5 * 60);
