@@ -16,6 +16,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
     config::{
+        self,
         args::{Args, Stop},
         logging,
     },
@@ -93,9 +94,7 @@ impl Server {
         let args = Args::parse(flags, []).map_err(|stop| match stop {
             Stop::Print(text) | Stop::Usage(text) | Stop::Fatal(text) => ServerError(text),
         })?;
-        let log = logging::log_config(&args).map_err(ServerError)?;
-        let log = Log::open(log.level_min, log.format, &log.outputs);
-        let log = log.map_err(|error| ServerError(error.to_string()))?;
+        let log = logging::open_log(&args).map_err(ServerError)?;
         let ((started, starts), (readied, ready)) = (channel(), channel());
         let owner = Owner {
             supervisor: Supervisor::default(),
@@ -103,7 +102,8 @@ impl Server {
         };
         let thread = thread::Builder::new().name("fated".to_owned());
         let thread = thread.spawn(move || {
-            let result = start::run(&args, &log, owner);
+            let result =
+                config::load(&args, &log).and_then(|config| start::run(&config, &log, owner));
             log.flush();
             result
         });

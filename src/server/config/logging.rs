@@ -3,7 +3,7 @@
 use fated_core::kernel::effect::LogLevel;
 
 use super::{args::Args, values::valid};
-use crate::host::log::{LogFormat, LogOutput, Rotation};
+use crate::host::log::{Log, LogFormat, LogOutput, Rotation};
 
 /// Format and outputs of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -14,6 +14,12 @@ pub struct LogConfig {
     pub format: LogFormat,
     /// Outputs, each of which receives all lines.
     pub outputs: Vec<LogOutput>,
+}
+
+/// Opens the log that the flags configure.
+pub(crate) fn open_log(args: &Args) -> Result<Log, String> {
+    let config = log_config(args)?;
+    Log::open(config.level_min, config.format, &config.outputs).map_err(|error| error.to_string())
 }
 
 /// Returns the settings of the log from the flags.

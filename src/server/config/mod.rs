@@ -1,15 +1,16 @@
 //! The configuration of a server. It is created from flags and validated by etcd's rules, with
 //! etcd's error texts.
 
-pub(crate) mod advertised;
+mod advertised;
 pub mod args;
-pub(crate) mod auth_token;
+mod auth_token;
 pub(crate) mod bootstrap;
 mod file;
 mod flags;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
-pub(crate) mod gates;
+mod gates;
+mod load;
 pub(crate) mod logging;
 pub mod manual;
 pub mod security;
@@ -26,6 +27,7 @@ use fated_core::{
     node::{NodeConfig, maintenance},
 };
 
+pub(crate) use self::load::load;
 use crate::{
     api::ApiLimits,
     config::{
@@ -419,8 +421,7 @@ fn api_limits(args: &Args, settings: &Settings) -> Result<ApiLimits, String> {
 }
 
 /// Upper limit of `--max-request-bytes`. A request must fit into one frame between members.
-pub(crate) const REQUEST_BYTES_LIMIT: usize =
-    limits::FRAME_BYTES_MAX - limits::REQUEST_OVERHEAD_BYTES - 1;
+const REQUEST_BYTES_LIMIT: usize = limits::FRAME_BYTES_MAX - limits::REQUEST_OVERHEAD_BYTES - 1;
 
 fn request_bytes(args: &Args) -> usize {
     let given = usize::try_from(args.unsigned("max-request-bytes")).unwrap_or(usize::MAX);

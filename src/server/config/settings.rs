@@ -1,6 +1,6 @@
 //! Settings outside of the core: HTTP, checks, compaction, authentication and traces.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use super::{
     args::Args,
@@ -108,6 +108,10 @@ pub struct Settings {
     pub raft_read_timeout: Duration,
     /// `--raft-write-timeout`, at least five seconds.
     pub raft_write_timeout: Duration,
+    /// Whether `--data-dir` is unset, so that the directory is derived from the name.
+    pub(crate) data_dir_is_default: bool,
+    /// Log outputs and the configuration file, which may be inside the data directory.
+    pub(crate) configured_files: Vec<PathBuf>,
 }
 
 impl Settings {
@@ -124,7 +128,11 @@ impl Settings {
             0 => Duration::from_millis(300),
             _ => args.duration("warning-unary-request-duration"),
         };
+        let outputs = args.list("log-outputs").into_iter();
+        let files = outputs.chain(args.file.as_deref());
         Ok(Self {
+            data_dir_is_default: args.text("data-dir").is_empty(),
+            configured_files: files.map(PathBuf::from).collect(),
             gates: gates(args)?,
             auto_compaction: auto_compaction(args)?,
             http: http(args)?,

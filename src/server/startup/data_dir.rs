@@ -13,10 +13,7 @@ use fated_core::{kernel::Fault, wal::parse_segment_name};
 use fated_lmdb::disk_error;
 use serde_json::json;
 
-use crate::{
-    config::{ServerConfig, args::Args},
-    host::log::Log,
-};
+use crate::{config::ServerConfig, host::log::Log};
 
 /// Names that do not prevent a new member: those of the file system, of etcd's generated
 /// certificates, and of an earlier attempt.
@@ -36,7 +33,7 @@ const MARKERS: [&str; 8] = [
 const SHOWN_MAX: usize = 5;
 
 /// Rejects a directory with other data, in which no member may be founded.
-pub(crate) fn check(config: &ServerConfig, args: &Args, log: &Log) -> Result<(), Fault> {
+pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
     let etcds = find_etcd_data(dir)?.or(etcds_log(&config.wal_dir)?);
     // A log in a separate directory does not turn etcd's data into that of a member.
@@ -53,7 +50,7 @@ pub(crate) fn check(config: &ServerConfig, args: &Args, log: &Log) -> Result<(),
     if let Some(found) = etcds {
         return Err(Fault::State(etcd_data_error(dir, &found, "")));
     }
-    if args.text("data-dir").is_empty() {
+    if config.settings.data_dir_is_default {
         let beside = PathBuf::from(format!("{}.etcd", config.node.name));
         if let Some(found) = find_etcd_data(&beside)? {
             let anyway = format!(
@@ -63,7 +60,7 @@ pub(crate) fn check(config: &ServerConfig, args: &Args, log: &Log) -> Result<(),
             return Err(Fault::State(etcd_data_error(&beside, &found, &anyway)));
         }
     }
-    reject_foreign_data(config, args, log)
+    reject_foreign_data(config, log)
 }
 
 /// Formats the error for a directory with etcd's data. It explains how to migrate.
@@ -86,14 +83,14 @@ pub fn etcd_data_error(dir: &Path, found: &Path, more: &str) -> String {
 /// Rejects files that identify other stores, and a directory whose subdirectory contains a member.
 /// Other files cause only a warning, as in etcd: images and administrators store notes and backups
 /// there.
-fn reject_foreign_data(config: &ServerConfig, args: &Args, log: &Log) -> Result<(), Fault> {
+fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
     let mut others = Vec::new();
     for name in names(dir)? {
         let path = dir.join(&name);
         if IGNORED_FILE_NAMES.contains(&&*name)
             || name.starts_with('.')
-            || is_configured(&path, config, args)
+            || is_configured(&path, config)
         {
             continue;
         }
@@ -137,10 +134,9 @@ fn reject_foreign_data(config: &ServerConfig, args: &Args, log: &Log) -> Result<
 
 /// Returns true if the path is or contains something that the configuration names: the directory of
 /// the log, log files, or the configuration file.
-fn is_configured(path: &Path, config: &ServerConfig, args: &Args) -> bool {
-    let outputs = args.list("log-outputs").into_iter().map(Path::new);
-    let file = args.file.as_deref().map(Path::new);
-    let mut given = outputs.chain(file).chain([config.wal_dir.as_path()]);
+fn is_configured(path: &Path, config: &ServerConfig) -> bool {
+    let files = config.settings.configured_files.iter();
+    let mut given = files.chain([&config.wal_dir]);
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     given.any(|given| absolute(given).starts_with(absolute(path)))
 }
@@ -203,6 +199,7 @@ fn is_bolt(path: &Path) -> bool {
     read.is_ok() && start[AT..] == MAGIC
 }
 
+/// Returns true if the directory contains the store or the log of a member.
 pub fn has_member(dir: &Path) -> Result<bool, Fault> {
     let member = dir.join("member");
     let has_store = names(&member)?

@@ -11,12 +11,13 @@ mod failpoints;
 mod hashes;
 mod join;
 mod listen;
+mod process;
 mod reporting;
 mod resolve;
 pub mod srv;
 pub mod start;
 mod storage;
 
-pub use start::main;
+pub use process::main;
 
 pub use crate::host::reverse_dns as names;

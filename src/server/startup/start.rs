@@ -1,12 +1,9 @@
-//! Runs a server from its command line to its shutdown.
+//! Runs a server from its validated configuration to its shutdown.
 
-use std::{io::Write, net::IpAddr, process::ExitCode, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use fated_core::{
-    kernel::{
-        ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem,
-        redact::redact,
-    },
+    kernel::{ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem},
     reactor,
 };
 use fated_net::ListenOptions;
@@ -29,14 +26,7 @@ use crate::{
         metrics::{Detail, FEATURES, Feature, Instruments},
         serve::{Listener, Service, Traffic},
     },
-    config::{
-        self, ServerConfig, advertised,
-        args::{Args, Stop},
-        auth_token, logging,
-        security::Secured,
-        shown::shown_token,
-        urls::Url,
-    },
+    config::{self, ServerConfig, security::Secured, shown::shown_token, urls::Url},
     embedded::Owner,
     host::{
         Answers, TokioHost, events,
@@ -44,75 +34,16 @@ use crate::{
         log::Log,
         metrics::Metrics,
         socket::PeerListener,
-        supervisor::Supervisor,
     },
 };
 
 /// Time for clients to receive their last responses. An unresponsive client uses all of it, and the
 /// whole shutdown must take at most two seconds.
 const GOODBYE: Duration = Duration::from_secs(1);
-/// Runs the program. Reports its state to the supervisor.
-pub fn main(supervisor: &Supervisor) -> ExitCode {
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let arguments = std::env::args_os()
-        .skip(1)
-        .map(|argument| argument.to_string_lossy().into_owned());
-    let args = match Args::parse(arguments, variables) {
-        Ok(args) => args,
-        Err(Stop::Print(text)) => {
-            // The reader may have closed the pipe.
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            return ExitCode::SUCCESS;
-        }
-        Err(Stop::Usage(text)) => {
-            eprint!("{}", redact(&text));
-            return ExitCode::from(2);
-        }
-        Err(Stop::Fatal(text)) => return refuse(&text),
-    };
-    if failpoint::ENABLED
-        && let Err(text) = super::failpoints::start()
-    {
-        return refuse(&text);
-    }
-    let opened = logging::log_config(&args).and_then(|log| {
-        let opened = Log::open(log.level_min, log.format, &log.outputs);
-        opened.map_err(|error| error.to_string())
-    });
-    let log = match opened {
-        Ok(log) => log,
-        Err(text) => return refuse(&text),
-    };
-    let owner = Owner {
-        supervisor: supervisor.clone(),
-        program: None,
-    };
-    let code = match run(&args, &log, owner) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(text) => {
-            supervisor.status(&redact(&text));
-            log.error(&text, &[]);
-            ExitCode::FAILURE
-        }
-    };
-    log.flush();
-    code
-}
-
-/// Prints an error that occurs before the log is open.
-fn refuse(text: &str) -> ExitCode {
-    eprintln!("fated: {}", redact(text));
-    ExitCode::FAILURE
-}
 
 /// Runs a server until it has stopped. Returns the reason if it has failed.
-pub(crate) fn run(args: &Args, log: &Log, owner: Owner) -> Result<(), String> {
-    log_arguments(args, log);
-    let args = &advertised::with_own_address(args, log);
-    let config = ServerConfig::from_args(args)
-        .map_err(|reason| format!("failed to verify flags: {reason}"))?;
-    data_dir::check(&config, args, log).map_err(|fault| fault.to_string())?;
+pub(crate) fn run(config: &ServerConfig, log: &Log, owner: Owner) -> Result<(), String> {
+    data_dir::check(config, log).map_err(|fault| fault.to_string())?;
     raise_file_limit();
     if config.settings.memory_lock {
         lock_memory()?;
@@ -121,7 +52,7 @@ pub(crate) fn run(args: &Args, log: &Log, owner: Owner) -> Result<(), String> {
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
-    match serve(&config, log, owner, &runtime).unwrap_or_else(|fault| fault) {
+    match serve(config, log, owner, &runtime).unwrap_or_else(|fault| fault) {
         Fault::Stopped => {
             log.info("closed the server", &[]);
             Ok(())
@@ -153,58 +84,6 @@ fn lock_memory() -> Result<(), String> {
              (ulimit -l, or LimitMEMLOCK=infinity), or remove the flag"
         )
     })
-}
-
-fn log_arguments(args: &Args, log: &Log) {
-    if let Some(path) = &args.file {
-        let message = "loaded server configuration, other configuration command line flags and \
-                     environment variables will be ignored if provided";
-        log.info(message, &[("path", json!(path))]);
-    }
-    for key in &args.unknown_keys {
-        log.warn(
-            "this key of the configuration file means nothing",
-            &[("key", json!(key))],
-        );
-    }
-    for (name, value) in &args.used_variables {
-        let fields = [
-            ("variable-name", json!(name)),
-            ("variable-value", json!(value)),
-        ];
-        log.info("recognized and used environment variable", &fields);
-    }
-    for variable in &args.unknown_variables {
-        let message = "unrecognized environment variable; it has no effect";
-        let name = ("environment-variable", json!(variable));
-        let advice = "users and passwords are set with fatedctl user add and fatedctl auth enable";
-        match variable.contains("PASSWORD") {
-            true => log.warn(message, &[name, ("advice", json!(advice))]),
-            false => log.warn(message, &[name]),
-        }
-    }
-    for (flag, message) in &args.former {
-        let fields = [("flag-name", json!(flag)), ("instead", json!(message))];
-        log.warn("flag of a former version", &fields);
-    }
-    let unknown = auth_token::unknown_options(args.text("auth-token"));
-    if !unknown.is_empty() {
-        let fields = [
-            ("options", json!(unknown)),
-            ("valid", json!(auth_token::OPTIONS)),
-        ];
-        log.warn("unknown options of --auth-token have no effect", &fields);
-    }
-    let limit = config::REQUEST_BYTES_LIMIT;
-    if usize::try_from(args.unsigned("max-request-bytes")).map_or(true, |given| given > limit) {
-        let message = "--max-request-bytes exceeds what members can exchange; the limit counts";
-        log.warn(message, &[("limit", json!(limit))]);
-    }
-    let inert = args.inert();
-    if !inert.is_empty() {
-        let fields = [("flags", json!(inert))];
-        log.warn("these flags have no effect yet", &fields);
-    }
 }
 
 /// Sockets for members and for clients.

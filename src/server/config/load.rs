@@ -1,0 +1,65 @@
+//! Turns parsed flags into the configuration of a server, and logs the ignored settings.
+
+use serde_json::json;
+
+use super::{REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token};
+use crate::host::log::Log;
+
+/// Validates the flags, after completing the advertised URLs with the address of this machine.
+pub(crate) fn load(args: &Args, log: &Log) -> Result<ServerConfig, String> {
+    log_arguments(args, log);
+    let args = advertised::with_own_address(args, log);
+    ServerConfig::from_args(&args).map_err(|reason| format!("failed to verify flags: {reason}"))
+}
+
+fn log_arguments(args: &Args, log: &Log) {
+    if let Some(path) = &args.file {
+        let message = "loaded server configuration, other configuration command line flags and \
+                     environment variables will be ignored if provided";
+        log.info(message, &[("path", json!(path))]);
+    }
+    for key in &args.unknown_keys {
+        log.warn(
+            "this key of the configuration file means nothing",
+            &[("key", json!(key))],
+        );
+    }
+    for (name, value) in &args.used_variables {
+        let fields = [
+            ("variable-name", json!(name)),
+            ("variable-value", json!(value)),
+        ];
+        log.info("recognized and used environment variable", &fields);
+    }
+    for variable in &args.unknown_variables {
+        let message = "unrecognized environment variable; it has no effect";
+        let name = ("environment-variable", json!(variable));
+        let advice = "users and passwords are set with fatedctl user add and fatedctl auth enable";
+        match variable.contains("PASSWORD") {
+            true => log.warn(message, &[name, ("advice", json!(advice))]),
+            false => log.warn(message, &[name]),
+        }
+    }
+    for (flag, message) in &args.former {
+        let fields = [("flag-name", json!(flag)), ("instead", json!(message))];
+        log.warn("flag of a former version", &fields);
+    }
+    let unknown = auth_token::unknown_options(args.text("auth-token"));
+    if !unknown.is_empty() {
+        let fields = [
+            ("options", json!(unknown)),
+            ("valid", json!(auth_token::OPTIONS)),
+        ];
+        log.warn("unknown options of --auth-token have no effect", &fields);
+    }
+    let limit = REQUEST_BYTES_LIMIT;
+    if usize::try_from(args.unsigned("max-request-bytes")).map_or(true, |given| given > limit) {
+        let message = "--max-request-bytes exceeds what members can exchange; the limit counts";
+        log.warn(message, &[("limit", json!(limit))]);
+    }
+    let inert = args.inert();
+    if !inert.is_empty() {
+        let fields = [("flags", json!(inert))];
+        log.warn("these flags have no effect yet", &fields);
+    }
+}

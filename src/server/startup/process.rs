@@ -1,0 +1,69 @@
+//! Entry point of the `fated` process: reads arguments and variables, and sets the exit code.
+
+use std::{io::Write, process::ExitCode};
+
+use fated_core::kernel::redact::redact;
+use fated_platform::failpoint;
+
+use super::start;
+use crate::{
+    config::{
+        self,
+        args::{Args, Stop},
+        logging::open_log,
+    },
+    embedded::Owner,
+    host::supervisor::Supervisor,
+};
+
+/// Runs the program. Reports its state to the supervisor.
+pub fn main(supervisor: &Supervisor) -> ExitCode {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let arguments = std::env::args_os()
+        .skip(1)
+        .map(|argument| argument.to_string_lossy().into_owned());
+    let args = match Args::parse(arguments, variables) {
+        Ok(args) => args,
+        Err(Stop::Print(text)) => {
+            // The reader may have closed the pipe.
+            let _ = std::io::stdout().write_all(text.as_bytes());
+            return ExitCode::SUCCESS;
+        }
+        Err(Stop::Usage(text)) => {
+            eprint!("{}", redact(&text));
+            return ExitCode::from(2);
+        }
+        Err(Stop::Fatal(text)) => return refuse(&text),
+    };
+    if failpoint::ENABLED
+        && let Err(text) = super::failpoints::start()
+    {
+        return refuse(&text);
+    }
+    let log = match open_log(&args) {
+        Ok(log) => log,
+        Err(text) => return refuse(&text),
+    };
+    let owner = Owner {
+        supervisor: supervisor.clone(),
+        program: None,
+    };
+    let result = config::load(&args, &log).and_then(|config| start::run(&config, &log, owner));
+    let code = match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(text) => {
+            supervisor.status(&redact(&text));
+            log.error(&text, &[]);
+            ExitCode::FAILURE
+        }
+    };
+    log.flush();
+    code
+}
+
+/// Prints an error that occurs before the log is open.
+fn refuse(text: &str) -> ExitCode {
+    eprintln!("fated: {}", redact(text));
+    ExitCode::FAILURE
+}
