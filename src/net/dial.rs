@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{ProxyRules, prepare, split};
+use super::{ProxyRules, address::split, prepare};
 
 /// Time from the start of one attempt to the start of the next, concurrent one. Equals that of Go.
 const HEAD_START: Duration = Duration::from_millis(300);

@@ -13,7 +13,7 @@ use std::{
 use rustix::net::sockopt;
 use tokio::net::{TcpSocket, TcpStream, UnixListener, UnixSocket, lookup_host};
 
-use super::{prepare, split};
+use super::{address::split, prepare};
 
 /// Length of the accept queue. The system reduces it to its maximum (`net.core.somaxconn`).
 const BACKLOG: u32 = i32::MAX.cast_unsigned();

@@ -14,7 +14,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::split;
+use super::address::split;
 
 /// Port of a proxy that is given without one.
 const PORT_DEFAULT: u16 = 443;

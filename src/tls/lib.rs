@@ -1,4 +1,4 @@
-//! TLS: certificate files, verification, handshakes and connections.
+//! TLS for members, proxies and tools, with the certificate rules and error texts of etcd.
 //!
 //! [`Tls`] is the TLS configuration for one kind of traffic, either of clients or of members.
 //! `state` has the current configuration and reloads changed files, which `pem` parses. `checker`
