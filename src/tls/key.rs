@@ -15,7 +15,7 @@ use super::{
 /// Object identifier of RSA keys, 1.2.840.113549.1.1.1.
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
 /// Object identifier of EC keys, 1.2.840.10045.2.1.
-pub const EC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
+pub(crate) const EC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 /// Object identifiers of the supported curves: P-256, P-384 and P-521.
 const CURVES: [&[u8]; 3] = [
     &[0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7],
@@ -57,7 +57,7 @@ impl fmt::Display for KeyFault {
 }
 
 /// Loads a private key for signing handshakes.
-pub fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, KeyFault> {
+pub(crate) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, KeyFault> {
     any_supported_type(key).or_else(|_| {
         let short = ShortKey::read(key).ok_or_else(|| fault_of(key))?;
         Ok(Arc::new(short) as Arc<dyn SigningKey>)
@@ -106,7 +106,7 @@ fn fault_of_curve(parameters: &[u8]) -> Option<KeyFault> {
 }
 
 /// Returns true if the parameters of an EC key name a supported curve.
-pub fn is_known_curve(parameters: &[u8]) -> bool {
+pub(crate) fn is_known_curve(parameters: &[u8]) -> bool {
     let curve = Elements::new(parameters).expect(tag::OBJECT_ID);
     curve.is_some_and(|curve| CURVES.contains(&curve))
 }

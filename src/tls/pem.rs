@@ -152,7 +152,7 @@ impl PemFile {
     }
 
     /// Returns the damaged blocks, which Go skips silently.
-    pub fn damaged(&self) -> &[PemError] {
+    pub(crate) fn damaged(&self) -> &[PemError] {
         &self.damaged
     }
 
@@ -163,7 +163,9 @@ impl PemFile {
     }
 
     /// Returns all revocation lists. Fails if there is none.
-    pub fn revocation_lists(self) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
+    pub(crate) fn revocation_lists(
+        self,
+    ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
         let found = self.all(Wanted::RevocationList)?;
         Ok(found.into_iter().map(Into::into).collect())
     }

@@ -15,7 +15,7 @@ use rustls::{
 use sha2::{Sha256, Sha384, Sha512};
 
 /// Minimum length of a key in bits, as in Go.
-pub const BITS_MIN: usize = 1024;
+pub(crate) const BITS_MIN: usize = 1024;
 /// Minimum length of the keys that `aws-lc-rs` supports.
 const BITS_END: usize = 2048;
 
@@ -128,7 +128,7 @@ pub fn is_signed(key: &[u8], scheme: SignatureScheme, text: &[u8], signature: &[
 }
 
 /// Returns the signature scheme of an algorithm identifier.
-pub fn scheme_of(algorithm: AlgorithmIdentifier) -> Option<SignatureScheme> {
+pub(crate) fn scheme_of(algorithm: AlgorithmIdentifier) -> Option<SignatureScheme> {
     let known = [
         (alg_id::RSA_PSS_SHA256, SignatureScheme::RSA_PSS_SHA256),
         (alg_id::RSA_PSS_SHA384, SignatureScheme::RSA_PSS_SHA384),

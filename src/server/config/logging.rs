@@ -7,7 +7,7 @@ use crate::host::log::{Log, LogFormat, LogOutput, Rotation};
 
 /// Format and outputs of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LogConfig {
+pub(crate) struct LogConfig {
     /// Lowest level that is written.
     pub level_min: LogLevel,
     /// Format of the lines.
@@ -23,7 +23,7 @@ pub(crate) fn open_log(args: &Args) -> Result<Log, String> {
 }
 
 /// Returns the settings of the log from the flags.
-pub fn log_config(args: &Args) -> Result<LogConfig, String> {
+pub(crate) fn log_config(args: &Args) -> Result<LogConfig, String> {
     match args.text("logger") {
         "zap" => {}
         "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),

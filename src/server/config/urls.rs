@@ -106,7 +106,7 @@ impl Url {
     }
 
     /// Rejects names except `localhost`, because a socket is bound to an address.
-    pub fn check_bind(&self) -> Result<(), String> {
+    pub(crate) fn check_bind(&self) -> Result<(), String> {
         let host = self.host();
         if !self.is_tcp() || host == "localhost" || host.parse::<IpAddr>().is_ok() {
             return Ok(());
@@ -115,7 +115,7 @@ impl Url {
     }
 
     /// Rejects an empty host, which other machines cannot reach.
-    pub fn check_advertised(&self) -> Result<(), String> {
+    pub(crate) fn check_advertised(&self) -> Result<(), String> {
         if self.is_tcp() && self.host().is_empty() {
             return Err(format!("unexpected empty host ({self})"));
         }

@@ -24,7 +24,7 @@ impl Clock {
     }
 
     /// Converts a time to an instant of the runtime's timer.
-    pub fn deadline(&self, at: Instant) -> tokio::time::Instant {
+    pub(crate) fn deadline(&self, at: Instant) -> tokio::time::Instant {
         let span = at.since(Instant::ZERO);
         self.boot.checked_add(span).unwrap_or_else(far_future)
     }

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// Error for a member with TLS if this member has no TLS configuration.
-pub const NO_TLS: &str = "TLS is spoken there, and this member has no certificate and no CA for \
+pub(crate) const NO_TLS: &str = "TLS is spoken there, and this member has no certificate and no CA for \
                           it; give --peer-trusted-ca-file, and --peer-cert-file with \
                           --peer-key-file, or --peer-auto-tls";
 
@@ -49,7 +49,7 @@ impl Limits {
 
 /// The address of a member's peer endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Address<'a> {
+pub(crate) struct Address<'a> {
     /// TCP address or socket path.
     pub place: Place<'a>,
     /// Whether the endpoint uses TLS.
@@ -58,7 +58,7 @@ pub struct Address<'a> {
 
 /// A TCP address or the path of a unix socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place<'a> {
+pub(crate) enum Place<'a> {
     /// `host:port`.
     Tcp(&'a str),
     /// Path of a unix socket.

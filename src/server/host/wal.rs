@@ -67,7 +67,7 @@ impl WalDir {
     }
 
     /// Returns the path of a segment.
-    pub fn file(&self, segment: SegmentId) -> PathBuf {
+    pub(crate) fn file(&self, segment: SegmentId) -> PathBuf {
         self.path.join(segment_name(segment))
     }
 
