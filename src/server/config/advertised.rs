@@ -11,23 +11,23 @@ use super::{args::Args, urls::Url, values};
 use crate::host::log::Log;
 
 /// Flags of one kind of URL.
-struct Kind {
-    listened: &'static str,
+struct UrlFlags {
+    listen: &'static str,
     advertised: &'static str,
     default: &'static str,
     /// Whether the flag must be set explicitly unless a configuration file is used.
     is_required: bool,
 }
 
-const KINDS: [Kind; 2] = [
-    Kind {
-        listened: "listen-peer-urls",
+const URL_FLAGS: [UrlFlags; 2] = [
+    UrlFlags {
+        listen: "listen-peer-urls",
         advertised: "initial-advertise-peer-urls",
         default: "http://localhost:2380",
         is_required: false,
     },
-    Kind {
-        listened: "listen-client-urls",
+    UrlFlags {
+        listen: "listen-client-urls",
         advertised: "advertise-client-urls",
         default: "http://localhost:2379",
         is_required: true,
@@ -35,17 +35,17 @@ const KINDS: [Kind; 2] = [
 ];
 
 /// Replaces default URLs that other machines cannot reach by the address of this machine.
-pub(crate) fn with_own_address(args: &Args, log: &Log) -> Args {
+pub(crate) fn with_default_host(args: &Args, log: &Log) -> Args {
     let mut args = args.clone();
-    for kind in &KINDS {
-        let Some(url) = unreachable(&args, kind) else {
+    for flags in &URL_FLAGS {
+        let Some(url) = unreachable_default(&args, flags) else {
             continue;
         };
-        match own_address() {
+        match default_host() {
             Some(host) => {
                 let fields = [("host", json!(host.to_string()))];
                 log.info("detected default host for advertise", &fields);
-                args.replace(kind.advertised, url.at(host));
+                args.replace(flags.advertised, url.with_host(host));
             }
             None => log.info("failed to detect default host", &[]),
         }
@@ -61,7 +61,7 @@ struct UrlWithoutHost {
 }
 
 impl UrlWithoutHost {
-    fn at(&self, host: IpAddr) -> String {
+    fn with_host(&self, host: IpAddr) -> String {
         let Self { scheme, port } = self;
         match host {
             IpAddr::V4(host) => format!("{scheme}://{host}:{port}"),
@@ -72,13 +72,13 @@ impl UrlWithoutHost {
 
 /// Returns scheme and port of the first listen URL if it covers all IPv4 addresses and the default
 /// URL is advertised.
-fn unreachable(args: &Args, kind: &Kind) -> Option<UrlWithoutHost> {
-    let is_missing = kind.is_required && args.file.is_none() && !args.is_set(kind.advertised);
-    if is_missing || args.text(kind.advertised) != kind.default {
+fn unreachable_default(args: &Args, flags: &UrlFlags) -> Option<UrlWithoutHost> {
+    let is_missing = flags.is_required && args.file.is_none() && !args.is_set(flags.advertised);
+    if is_missing || args.text(flags.advertised) != flags.default {
         return None;
     }
-    let listened = values::urls(args.text(kind.listened)).ok()?;
-    let first = listened.first().filter(|url| url.is_tcp())?;
+    let listen = values::urls(args.text(flags.listen)).ok()?;
+    let first = listen.first().filter(|url| url.is_tcp())?;
     let port = first.address.strip_prefix("0.0.0.0:")?;
     Some(UrlWithoutHost {
         scheme: if Url::is_secure(first) {
@@ -91,7 +91,7 @@ fn unreachable(args: &Args, kind: &Kind) -> Option<UrlWithoutHost> {
 }
 
 /// Returns the address from which this machine reaches other machines. Sends nothing.
-fn own_address() -> Option<IpAddr> {
+fn default_host() -> Option<IpAddr> {
     // These addresses only select the route.
     let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
     routes.iter().find_map(|(local, remote)| {
@@ -108,9 +108,9 @@ mod tests {
 
     fn found(args: &Args) -> [Option<String>; 2] {
         let host = "10.9.8.7".parse().unwrap();
-        KINDS
+        URL_FLAGS
             .each_ref()
-            .map(|kind| unreachable(args, kind).map(|url| url.at(host)))
+            .map(|flags| unreachable_default(args, flags).map(|url| url.with_host(host)))
     }
 
     #[test]

@@ -10,15 +10,15 @@ use fated_core::kernel::redact::redact_url;
 
 use super::{
     file,
-    flags::{self, Flag, GROUPS, Kind, Use},
-    shown::{is_secret, shown},
+    flags::{self, Flag, FlagKind, FlagSupport, GROUPS},
+    redaction::{is_secret, redact_flag},
     values::{check, is_path, parse_bool, parse_nanos, signed, unsigned},
 };
 
 /// Given flags and variables, checked for their syntax.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Args {
-    given: BTreeMap<&'static str, String>,
+    values: BTreeMap<&'static str, String>,
     /// Variables that set a flag, with their values in the form that may be logged.
     pub used_variables: Vec<(String, String)>,
     /// Names of variables that look like flags but are not. Their values are not kept, because they
@@ -34,7 +34,7 @@ pub struct Args {
 
 /// Flags whose variables are not read as flags. Images set `ETCD_VERSION` to their own version, and
 /// `config_file` reads `ETCD_CONFIG_FILE`.
-const NO_VARIABLES: [&str; 2] = ["version", "config-file"];
+const FLAGS_WITHOUT_VARIABLE: [&str; 2] = ["version", "config-file"];
 
 /// Reason why the program ends before the server starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -63,20 +63,20 @@ impl Args {
             Some(path) => Self::from_file(path),
             None => {
                 args.read_variables(variables)?;
-                args.checked()
+                args.validate()
             }
         }
     }
 
-    fn checked(mut self) -> Result<Self, Stop> {
-        self.translate_former();
+    fn validate(mut self) -> Result<Self, Stop> {
+        self.translate_deprecated();
         self.reject_unsupported_flags()?;
         Ok(self)
     }
 
     /// Returns the path of the configuration file. The flag takes precedence over the variable.
     fn config_file(&self, variables: &[(String, String)]) -> Option<String> {
-        let flag = self.given.get("config-file").cloned();
+        let flag = self.values.get("config-file").cloned();
         let variable = || {
             let found = variables
                 .iter()
@@ -90,7 +90,7 @@ impl Args {
 
     fn from_file(path: String) -> Result<Self, Stop> {
         let bytes =
-            std::fs::read(&path).map_err(|error| Stop::Fatal(cannot_open(&path, &error)))?;
+            std::fs::read(&path).map_err(|error| Stop::Fatal(open_error_text(&path, &error)))?;
         Self::from_content(path, &bytes)
     }
 
@@ -99,23 +99,23 @@ impl Args {
         let content = file::parse(bytes)
             .map_err(|reason| Stop::Fatal(format!("failed to verify flags: {path}: {reason}")))?;
         let args = Self {
-            given: content.given,
+            values: content.values,
             file: Some(path),
             unknown_keys: content.unknown,
             ..Self::default()
         };
-        args.checked()
+        args.validate()
     }
 
     /// Returns true if the flag was set by an argument, a variable or the file.
     pub fn is_set(&self, name: &str) -> bool {
-        self.given.contains_key(name)
+        self.values.contains_key(name)
     }
 
     /// Returns the value of any flag, or its default.
     pub fn text(&self, name: &str) -> &str {
         let flag = flags::find(name).expect("flags are asked for by names of the table");
-        self.given.get(name).map_or(flag.default, String::as_str)
+        self.values.get(name).map_or(flag.default, String::as_str)
     }
 
     /// Returns the parts of a list without empty and repeated ones.
@@ -156,50 +156,55 @@ impl Args {
 
     /// Returns the flags without effect that are set to a value other than their default.
     pub fn inert(&self) -> Vec<&'static str> {
-        let unusual = |flag: &&Flag| {
-            let given = self.given.get(flag.name);
-            flag.used == Use::Inert && given.is_some_and(|value| value != flag.default)
+        let non_default = |flag: &&Flag| {
+            let value = self.values.get(flag.name);
+            flag.support == FlagSupport::Ignored && value.is_some_and(|value| value != flag.default)
         };
-        flags::all().filter(unusual).map(|flag| flag.name).collect()
+        flags::all()
+            .filter(non_default)
+            .map(|flag| flag.name)
+            .collect()
     }
 
     /// Replaces the value of a flag.
     pub(crate) fn replace(&mut self, name: &'static str, value: String) {
-        self.given.insert(name, value);
+        self.values.insert(name, value);
     }
 
     fn read_arguments(&mut self, mut arguments: impl Iterator<Item = String>) -> Result<(), Stop> {
-        let mut before: Option<&Flag> = None;
+        let mut previous_flag: Option<&Flag> = None;
         while let Some(argument) = arguments.next() {
             let (name, inline) = match flag_body(&argument).map(|body| body.split_once('=')) {
                 Some(Some((name, value))) => (name, Some(value.to_owned())),
                 Some(None) => (flag_body(&argument).unwrap_or_default(), None),
                 None if argument == "--" => match arguments.next() {
-                    Some(rest) => return Err(positional(&rest, before)),
+                    Some(rest) => return Err(positional_error(&rest, previous_flag)),
                     None => return Ok(()),
                 },
-                None => return Err(positional(&argument, before)),
+                None => return Err(positional_error(&argument, previous_flag)),
             };
             if name == "help" || name == "h" {
                 return Err(Stop::Print(help_text()));
             }
-            let flag = flags::find(name).ok_or_else(|| unknown(name, before))?;
-            before = Some(flag);
+            let flag = flags::find(name).ok_or_else(|| unknown_flag_error(name, previous_flag))?;
+            previous_flag = Some(flag);
             let value = match inline {
                 Some(value) => value,
-                None if flag.kind == Kind::Bool => "true".to_owned(),
+                None if flag.kind == FlagKind::Bool => "true".to_owned(),
                 None => match arguments.next() {
                     Some(value) => value,
                     None => return Err(usage(&format!("flag needs an argument: -{name}"))),
                 },
             };
             check(flag, &value).map_err(|reason| {
-                let (what, by) = match flag.kind {
-                    Kind::Bool => ("boolean value", "for"),
+                let (noun, preposition) = match flag.kind {
+                    FlagKind::Bool => ("boolean value", "for"),
                     _ => ("value", "for flag"),
                 };
-                let value = shown(flag, &value);
-                usage(&format!("invalid {what} {value:?} {by} -{name}: {reason}"))
+                let value = redact_flag(flag, &value);
+                usage(&format!(
+                    "invalid {noun} {value:?} {preposition} -{name}: {reason}"
+                ))
             })?;
             self.set(flag, value);
         }
@@ -211,7 +216,7 @@ impl Args {
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<(), Stop> {
         let mut conflict = None;
-        let mut given = Vec::new();
+        let mut values = Vec::new();
         for (name, value) in variables {
             if !name.starts_with("ETCD_") {
                 continue;
@@ -219,26 +224,27 @@ impl Args {
             // A file of variables that was saved on Windows leaves carriage returns in the values.
             let value = value.trim_end_matches(['\r', '\n']).to_owned();
             let flag = flags::all().find(|flag| variable_name(flag) == name);
-            match flag.filter(|flag| !NO_VARIABLES.contains(&flag.name)) {
+            match flag.filter(|flag| !FLAGS_WITHOUT_VARIABLE.contains(&flag.name)) {
                 // etcd no longer has these flags, so it does not check their variables.
                 Some(flag)
-                    if flag.is_former()
-                        && (self.given.contains_key(flag.name) || check(flag, &value).is_err()) =>
+                    if flag.is_deprecated()
+                        && (self.values.contains_key(flag.name)
+                            || check(flag, &value).is_err()) =>
                 {
                     self.unknown_variables.push(name);
                 }
-                Some(flag) if self.given.contains_key(flag.name) => {
+                Some(flag) if self.values.contains_key(flag.name) => {
                     conflict = conflict.or(Some(name));
                 }
                 Some(_) | None if value.is_empty() => {}
                 Some(flag) => {
                     check(flag, &value).map_err(|reason| {
-                        let value = shown(flag, &value);
+                        let value = redact_flag(flag, &value);
                         Stop::Fatal(format!("invalid value {value:?} for {name}: {reason}"))
                     })?;
                     self.used_variables
-                        .push((name, shown(flag, &value).into_owned()));
-                    given.push((flag, value));
+                        .push((name, redact_flag(flag, &value).into_owned()));
+                    values.push((flag, value));
                 }
                 None => self.unknown_variables.push(name),
             }
@@ -249,7 +255,7 @@ impl Args {
                  (either unset environment variable or disable flag)): {name}"
             )));
         }
-        for (flag, value) in given {
+        for (flag, value) in values {
             self.set(flag, value);
         }
         Ok(())
@@ -258,44 +264,47 @@ impl Args {
     fn set(&mut self, flag: &'static Flag, value: String) {
         let value = match flag.kind {
             // An empty list of URLs selects the default, as in etcd.
-            Kind::Urls if value.is_empty() => flag.default.to_owned(),
+            FlagKind::Urls if value.is_empty() => flag.default.to_owned(),
             _ => value,
         };
-        self.given.insert(flag.name, value);
+        self.values.insert(flag.name, value);
     }
 
     /// Sets the replacements of flags from former versions, unless those are set themselves.
-    fn translate_former(&mut self) {
-        for flag in flags::all().filter(|flag| flag.is_former()) {
-            let Some(value) = self.given.get(flag.name).cloned() else {
+    fn translate_deprecated(&mut self) {
+        for flag in flags::all().filter(|flag| flag.is_deprecated()) {
+            let Some(value) = self.values.get(flag.name).cloned() else {
                 continue;
             };
-            let message = match flag.used {
-                Use::Alias(name) => {
-                    self.given.entry(name).or_insert(value);
+            let message = match flag.support {
+                FlagSupport::Alias(name) => {
+                    self.values.entry(name).or_insert(value);
                     format!("use --{name}")
                 }
-                Use::Gate(gate) => {
-                    let on = parse_bool(&value).expect("checked when it was read");
-                    let gates = self.given.entry("feature-gates").or_default();
-                    let named = |part: &str| part.split('=').next().map(str::trim) == Some(gate);
-                    if !gates.split(',').any(named) {
-                        *gates = format!("{gates},{gate}={on}");
+                FlagSupport::Gate(gate) => {
+                    let enabled = parse_bool(&value).expect("checked when it was read");
+                    let gates = self.values.entry("feature-gates").or_default();
+                    let matches_gate =
+                        |part: &str| part.split('=').next().map(str::trim) == Some(gate);
+                    if !gates.split(',').any(matches_gate) {
+                        *gates = format!("{gates},{gate}={enabled}");
                     }
-                    format!("use --feature-gates={gate}={on}")
+                    format!("use --feature-gates={gate}={enabled}")
                 }
-                Use::Gone => "it has no effect".to_owned(),
-                Use::Works | Use::Inert | Use::Refused => continue,
+                FlagSupport::Removed => "it has no effect".to_owned(),
+                FlagSupport::Supported | FlagSupport::Ignored | FlagSupport::Unsupported => {
+                    continue;
+                }
             };
             self.former.push((flag.name, message));
         }
     }
 
     fn reject_unsupported_flags(&self) -> Result<(), Stop> {
-        for flag in flags::all().filter(|flag| flag.used == Use::Refused) {
+        for flag in flags::all().filter(|flag| flag.support == FlagSupport::Unsupported) {
             // `--initial-cluster` names the members, so discovery is not needed.
-            let is_settled = flag.name == "discovery" && self.is_set("initial-cluster");
-            if self.text(flag.name) != flag.default && !is_settled {
+            let is_overridden = flag.name == "discovery" && self.is_set("initial-cluster");
+            if self.text(flag.name) != flag.default && !is_overridden {
                 let name = flag.name;
                 let text = format!("--{name} is not supported by this version; remove it");
                 return Err(Stop::Fatal(text));
@@ -315,7 +324,7 @@ fn flag_body(argument: &str) -> Option<&str> {
 
 /// Formats the error for an unreadable configuration file. If the value is the content of a file
 /// instead of its path, it is not printed.
-fn cannot_open(path: &str, error: &std::io::Error) -> String {
+fn open_error_text(path: &str, error: &std::io::Error) -> String {
     match is_path(path) && !path.contains(": ") {
         true => format!("open {path}: {error}"),
         false => "the configuration file must be given by its path, not by its content".to_owned(),
@@ -324,8 +333,8 @@ fn cannot_open(path: &str, error: &std::io::Error) -> String {
 
 /// Rejects an argument that belongs to no flag. If it follows a secret, it is not printed, because
 /// it may be a part of that secret.
-fn positional(argument: &str, before: Option<&Flag>) -> Stop {
-    Stop::Fatal(match before.filter(|flag| is_secret(flag)) {
+fn positional_error(argument: &str, previous_flag: Option<&Flag>) -> Stop {
+    Stop::Fatal(match previous_flag.filter(|flag| is_secret(flag)) {
         Some(flag) => unexpected_word_text(flag),
         None => format!("{:?} is not a valid flag", redact_url(argument)),
     })
@@ -333,10 +342,13 @@ fn positional(argument: &str, before: Option<&Flag>) -> Stop {
 
 /// Rejects an unknown flag. If it follows a secret, it is not printed, because it may be a part of
 /// that secret.
-fn unknown(name: &str, before: Option<&Flag>) -> Stop {
-    let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-    let end = name.find(|letter| !is_letter(letter)).unwrap_or(name.len());
-    usage(&match before.filter(|flag| is_secret(flag)) {
+fn unknown_flag_error(name: &str, previous_flag: Option<&Flag>) -> Stop {
+    let is_name_char =
+        |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
+    let end = name
+        .find(|character| !is_name_char(character))
+        .unwrap_or(name.len());
+    usage(&match previous_flag.filter(|flag| is_secret(flag)) {
         Some(flag) => unexpected_word_text(flag),
         None if name.is_empty() || name.starts_with('-') => {
             format!("bad flag syntax: --{}", &name[..end])
@@ -383,11 +395,11 @@ fn help_text() -> String {
         Each flag can also be given as a variable: --some-flag is ETCD_SOME_FLAG.\n"
         .to_owned();
     for (group, flags) in GROUPS {
-        if flags.iter().all(Flag::is_former) {
+        if flags.iter().all(Flag::is_deprecated) {
             continue;
         }
         text += &format!("\n{group}:\n");
-        for flag in flags.iter().filter(|flag| !flag.is_former()) {
+        for flag in flags.iter().filter(|flag| !flag.is_deprecated()) {
             let (name, default, help) = (flag.name, flag.default, flag.full_help());
             text += &format!("  --{name} '{default}'\n    {help}\n");
         }
@@ -537,11 +549,11 @@ mod tests {
         };
         let inert = "Log files to keep; here the log keeps what it needs. Accepted; has no effect";
         assert!(help.contains(inert));
-        let now = flags::all().filter(|flag| !flag.is_former());
+        let now = flags::all().filter(|flag| !flag.is_deprecated());
         assert!(now.count() > 100);
         for flag in flags::all() {
-            let named = help.contains(&format!("\n  --{} '", flag.name));
-            assert_eq!(named, !flag.is_former(), "{}", flag.name);
+            let matches_gate = help.contains(&format!("\n  --{} '", flag.name));
+            assert_eq!(matches_gate, !flag.is_deprecated(), "{}", flag.name);
         }
     }
 
@@ -607,12 +619,12 @@ mod tests {
         assert_eq!(args.signed("compaction-batch-limit"), 8);
         let gates = FeatureGates::parse(args.text("feature-gates")).unwrap();
         assert_eq!(
-            gates.unusual(),
+            gates.non_default(),
             ["InitialCorruptCheck=true", "LeaseCheckpointPersist=true"]
         );
         assert_eq!(args.former.len(), 5);
         for flag in flags::all() {
-            if let Use::Alias(name) = flag.used {
+            if let FlagSupport::Alias(name) = flag.support {
                 let target = flags::find(name).expect("an alias stands for a flag");
                 assert_eq!((target.kind, target.default), (flag.kind, flag.default));
             }

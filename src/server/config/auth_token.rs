@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 use fated_core::kernel::redact::REDACTED;
 
 use super::{
-    shown::shown_path,
-    values::{parse_nanos, valid},
+    redaction::redact_path,
+    values::{parse_nanos, valid_values_text},
 };
 use crate::api::Signer;
 
@@ -17,28 +17,28 @@ const TIME_TO_LIVE: Duration = Duration::from_secs(5 * 60);
 pub(crate) const OPTIONS: [&str; 4] = ["sign-method", "priv-key", "pub-key", "ttl"];
 
 /// Maximum length of an unknown option's name in an error text.
-const OPTION_SHOWN_MAX: usize = 16;
+const OPTION_NAME_BYTES_MAX: usize = 16;
 
 /// Parses the flag and reads the key files that it names. Returns `None` for simple tokens, which
 /// the cluster stores.
-pub(crate) fn signer(given: &str) -> Result<Option<Arc<Signer>>, String> {
-    let (kind, options) = parse(given).map_err(wrong)?;
+pub(crate) fn signer(text: &str) -> Result<Option<Arc<Signer>>, String> {
+    let (kind, options) = parse(text).map_err(flag_error)?;
     match kind {
         "" | "simple" => {
             let Some(name) = options.keys().next() else {
                 return Ok(None);
             };
-            return Err(wrong(format!(
+            return Err(flag_error(format!(
                 "unknown option {}; \"simple\" has none, options belong to \"jwt\"",
-                shown_option(name)
+                redact_option(name)
             )));
         }
         "jwt" => {}
         // The value may be a secret, so the error does not contain it.
         _ => {
-            return Err(wrong(format!(
+            return Err(flag_error(format!(
                 "unknown kind of token; {}",
-                valid(&["simple", "jwt"])
+                valid_values_text(&["simple", "jwt"])
             )));
         }
     }
@@ -47,8 +47,8 @@ pub(crate) fn signer(given: &str) -> Result<Option<Arc<Signer>>, String> {
         Some(path) => match fs::read(path) {
             Ok(key) => Ok(Some(key)),
             Err(error) => {
-                let path = shown_path(path);
-                Err(wrong(format!("{name}: cannot read {path}: {error}")))
+                let path = redact_path(path);
+                Err(flag_error(format!("{name}: cannot read {path}: {error}")))
             }
         },
     };
@@ -56,25 +56,27 @@ pub(crate) fn signer(given: &str) -> Result<Option<Arc<Signer>>, String> {
         None | Some(&"") => TIME_TO_LIVE,
         Some(ttl) => {
             let nanos = parse_nanos(ttl);
-            let nanos = nanos.ok_or_else(|| wrong("ttl is no duration such as 5m".to_owned()))?;
+            let nanos =
+                nanos.ok_or_else(|| flag_error("ttl is no duration such as 5m".to_owned()))?;
             Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
         }
     };
     let method = options.get("sign-method").copied();
-    let method = method.ok_or_else(|| wrong("jwt needs sign-method, such as ES256".to_owned()))?;
+    let method =
+        method.ok_or_else(|| flag_error("jwt needs sign-method, such as ES256".to_owned()))?;
     let (private, public) = (file("priv-key")?, file("pub-key")?);
     Signer::new(method, private.as_deref(), public.as_deref(), time_to_live)
         .map(|signer| Some(Arc::new(signer)))
-        .map_err(wrong)
+        .map_err(flag_error)
 }
 
-fn wrong(reason: String) -> String {
+fn flag_error(reason: String) -> String {
     format!("--auth-token: {reason}")
 }
 
 /// Parses `kind,option=value,option=value`. Errors do not contain the text, which may be a key.
-fn parse(given: &str) -> Result<(&str, BTreeMap<&str, &str>), String> {
-    let mut parts = given.split(',');
+fn parse(text: &str) -> Result<(&str, BTreeMap<&str, &str>), String> {
+    let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options = BTreeMap::new();
     for (index, part) in parts.enumerate() {
@@ -94,16 +96,16 @@ fn parse(given: &str) -> Result<(&str, BTreeMap<&str, &str>), String> {
 }
 
 /// Returns the options of `jwt` that do not exist. The server starts with them, because etcd does.
-pub(crate) fn unknown_options(given: &str) -> Vec<String> {
-    let options = parse(given).map(|(_, options)| options).unwrap_or_default();
+pub(crate) fn unknown_options(text: &str) -> Vec<String> {
+    let options = parse(text).map(|(_, options)| options).unwrap_or_default();
     let unknown = options.into_keys().filter(|name| !OPTIONS.contains(name));
-    unknown.map(shown_option).collect()
+    unknown.map(redact_option).collect()
 }
 
 /// Returns the name of an option, or `***` if it may be a part of a key.
-fn shown_option(name: &str) -> String {
+fn redact_option(name: &str) -> String {
     let is_word = |byte: u8| byte.is_ascii_lowercase() || b" -".contains(&byte);
-    match name.len() <= OPTION_SHOWN_MAX && name.bytes().all(is_word) {
+    match name.len() <= OPTION_NAME_BYTES_MAX && name.bytes().all(is_word) {
         true => format!("{name:?}"),
         false => REDACTED.to_owned(),
     }
@@ -115,7 +117,7 @@ mod tests {
 
     #[test]
     fn wrong_options_are_named() {
-        let refused = |given| signer(given).unwrap_err();
+        let refused = |text| signer(text).unwrap_err();
         assert!(signer("simple").unwrap().is_none());
         assert!(signer("").unwrap().is_none());
         assert!(refused("jot").contains("valid values are \"simple\", \"jwt\""));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::args::Args;
 
-const CONFLICT: &str = "multiple discovery or bootstrap flags are set. Choose one of \
+const CONFLICT_ERROR: &str = "multiple discovery or bootstrap flags are set. Choose one of \
                         \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
 
 /// Source of the initial members.
@@ -49,9 +49,9 @@ impl Bootstrap {
     pub(crate) fn from_args(args: &Args) -> Result<Self, String> {
         let endpoints = args.text("discovery-endpoints");
         let domain = args.text("discovery-srv");
-        let ways = [args.text("initial-cluster"), endpoints, domain];
-        if ways.iter().filter(|way| !way.is_empty()).count() > 1 {
-            return Err(CONFLICT.to_owned());
+        let sources = [args.text("initial-cluster"), endpoints, domain];
+        if sources.iter().filter(|source| !source.is_empty()).count() > 1 {
+            return Err(CONFLICT_ERROR.to_owned());
         }
         let token = args.text("discovery-token");
         if token.is_empty() != endpoints.is_empty() {
@@ -75,7 +75,7 @@ impl Bootstrap {
         }
         let time = |name: &str| match args.duration(name) {
             Duration::ZERO => Duration::from_secs(3600),
-            given => given,
+            value => value,
         };
         Ok(Self::Discovery(Discovery {
             endpoints: args
@@ -117,9 +117,9 @@ mod tests {
         let cases: [(&[&str], &str); 5] = [
             (
                 &["--initial-cluster=a=http://h:1", "--discovery-srv=x"],
-                CONFLICT,
+                CONFLICT_ERROR,
             ),
-            (&["--discovery-srv=x", endpoints], CONFLICT),
+            (&["--discovery-srv=x", endpoints], CONFLICT_ERROR),
             (
                 &[endpoints],
                 "both --discovery-token and --discovery-endpoints must be set",
@@ -137,12 +137,12 @@ mod tests {
             assert_eq!(bootstrap(arguments).unwrap_err(), reason, "{arguments:?}");
         }
         assert_eq!(bootstrap(&[]), Ok(Bootstrap::Static));
-        let given = bootstrap(&["--discovery-token=t", endpoints, "--discovery-user=u:p:q"]);
-        let Ok(Bootstrap::Discovery(given)) = given else {
-            panic!("{given:?}");
+        let value = bootstrap(&["--discovery-token=t", endpoints, "--discovery-user=u:p:q"]);
+        let Ok(Bootstrap::Discovery(value)) = value else {
+            panic!("{value:?}");
         };
-        assert_eq!(given.endpoints, ["a:1", "b:2"]);
-        assert_eq!(given.user, Some(("u".to_owned(), "p:q".to_owned())));
-        assert_eq!(given.dial_timeout, Duration::from_secs(2));
+        assert_eq!(value.endpoints, ["a:1", "b:2"]);
+        assert_eq!(value.user, Some(("u".to_owned(), "p:q".to_owned())));
+        assert_eq!(value.dial_timeout, Duration::from_secs(2));
     }
 }

@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 
 use super::{
-    flags::{self, Flag, Kind, Use},
-    shown::shown,
+    flags::{self, Flag, FlagKind, FlagSupport},
+    redaction::redact_flag,
     values::{check, signed, unsigned},
-    yaml::{self, Node, Value},
+    yaml::{self, YamlNode, YamlValue},
 };
 
 /// Content of a configuration file.
 #[derive(Debug, Default)]
 pub(crate) struct FileContent {
     /// Values by the name of their flag.
-    pub given: BTreeMap<&'static str, String>,
+    pub values: BTreeMap<&'static str, String>,
     /// Unknown keys, in the order of the file.
     pub unknown: Vec<String>,
 }
@@ -113,16 +113,16 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<FileContent, String> {
 }
 
 impl FileContent {
-    fn read_section(&mut self, path: &str, section: &Node) -> Result<(), String> {
-        let Value::Section(entries) = &section.value else {
-            let place = if path.is_empty() { "the file" } else { path };
+    fn read_section(&mut self, path: &str, section: &YamlNode) -> Result<(), String> {
+        let YamlValue::Section(entries) = &section.value else {
+            let key_path = if path.is_empty() { "the file" } else { path };
             return Err(format!(
-                "line {}: invalid {place}: it must consist of keys and values",
+                "line {}: invalid {key_path}: it must consist of keys and values",
                 section.line
             ));
         };
         for (key, value) in entries.iter() {
-            let place = match path {
+            let key_path = match path {
                 "" => key.name.clone(),
                 path => format!("{path}/{}", key.name),
             };
@@ -130,43 +130,48 @@ impl FileContent {
                 continue;
             }
             // Keys are not case-sensitive, as in Go.
-            let lower = place.to_lowercase();
+            let lower = key_path.to_lowercase();
             if SECTIONS.iter().any(|(section, _)| *section == lower) {
                 self.read_section(&lower, value)?;
                 continue;
             }
-            match flag_at(path, &key.name.to_lowercase()) {
+            match flag_for_key(path, &key.name.to_lowercase()) {
                 Some("") => {}
                 Some(name) => {
                     let flag = flags::find(name).expect("sections name flags of the table");
-                    self.read_flag(flag, &place, value)?;
+                    self.read_flag(flag, &key_path, value)?;
                 }
-                None => self.unknown.push(place),
+                None => self.unknown.push(key_path),
             }
         }
         Ok(())
     }
 
-    fn read_flag(&mut self, flag: &'static Flag, place: &str, value: &Node) -> Result<(), String> {
+    fn read_flag(
+        &mut self,
+        flag: &'static Flag,
+        key_path: &str,
+        value: &YamlNode,
+    ) -> Result<(), String> {
         // A setting without effect may have any form.
-        if flag.used == Use::Gone {
-            self.given.insert(flag.name, String::new());
+        if flag.support == FlagSupport::Removed {
+            self.values.insert(flag.name, String::new());
             return Ok(());
         }
-        if flag.kind == Kind::Deprecation {
+        if flag.kind == FlagKind::Deprecation {
             return Ok(());
         }
         let line = value.line;
-        let text = text_of(flag, &value.value).ok_or_else(|| {
+        let text = to_flag_value(flag, &value.value).ok_or_else(|| {
             format!(
-                "line {line}: {place}: the value must be {}",
-                form(flag.kind)
+                "line {line}: {key_path}: the value must be {}",
+                expected_type(flag.kind)
             )
         })?;
-        if let Some(letter) = yaml::lookalike(&text) {
-            let text = shown(flag, &text);
+        if let Some(character) = yaml::find_confusable(&text) {
+            let text = redact_flag(flag, &text);
             return Err(format!(
-                "line {line}: {place}: the value {text:?} has a {letter:?}, which a word processor \
+                "line {line}: {key_path}: the value {text:?} has a {character:?}, which a word processor \
                  or a web page has put in the place of a usual quote or space; type it anew"
             ));
         }
@@ -175,97 +180,97 @@ impl FileContent {
             return Ok(());
         }
         check(flag, &text).map_err(|reason| {
-            let text = shown(flag, &text);
-            format!("line {line}: {place}: invalid value {text:?}: {reason}")
+            let text = redact_flag(flag, &text);
+            format!("line {line}: {key_path}: invalid value {text:?}: {reason}")
         })?;
-        self.given.insert(flag.name, text);
+        self.values.insert(flag.name, text);
         Ok(())
     }
 }
 
 /// Flags that are useful only on a command line. etcd has no keys for them either.
-const NO_KEYS: [&str; 3] = ["config-file", "version", "discovery-fallback"];
+const FLAGS_WITHOUT_KEY: [&str; 3] = ["config-file", "version", "discovery-fallback"];
 
 /// Returns the name of the flag for a key. Empty if the key has no effect, `None` if it is unknown.
-fn flag_at(path: &str, key: &str) -> Option<&'static str> {
+fn flag_for_key(path: &str, key: &str) -> Option<&'static str> {
     if path.is_empty() {
         let flag = flags::find(key).map(|flag| flag.name);
-        return flag.filter(|name| !NO_KEYS.contains(name));
+        return flag.filter(|name| !FLAGS_WITHOUT_KEY.contains(name));
     }
     let (_, keys) = SECTIONS.iter().find(|(section, _)| *section == path)?;
-    let (_, name) = keys.iter().find(|(of, _)| *of == key)?;
+    let (_, name) = keys.iter().find(|(candidate, _)| *candidate == key)?;
     Some(name)
 }
 
 /// Returns the value in the form of the command line, or `None` if its type does not fit the flag.
-fn text_of(flag: &Flag, value: &Value) -> Option<String> {
+fn to_flag_value(flag: &Flag, value: &YamlValue) -> Option<String> {
     let text = match (flag.kind, value) {
         // Text in a block ends with a line break.
-        (_, Value::Text(text) | Value::Plain(text)) => text.trim_end_matches(['\r', '\n']),
-        (Kind::List | Kind::Urls | Kind::Origins, Value::List(parts)) => {
-            let part = |part: &Node| match &part.value {
-                Value::Text(text) | Value::Plain(text) => Some(text.clone()),
-                Value::List(_) | Value::Section(_) => None,
+        (_, YamlValue::Text(text) | YamlValue::Plain(text)) => text.trim_end_matches(['\r', '\n']),
+        (FlagKind::List | FlagKind::Urls | FlagKind::Origins, YamlValue::List(parts)) => {
+            let part = |part: &YamlNode| match &part.value {
+                YamlValue::Text(text) | YamlValue::Plain(text) => Some(text.clone()),
+                YamlValue::List(_) | YamlValue::Section(_) => None,
             };
             let parts: Option<Vec<String>> = parts.iter().map(part).collect();
             return Some(parts?.join(","));
         }
-        (_, Value::List(_) | Value::Section(_)) => return None,
+        (_, YamlValue::List(_) | YamlValue::Section(_)) => return None,
     };
     if text.is_empty() {
         return Some(String::new());
     }
     match flag.kind {
-        Kind::Duration => match whole_number(text) {
+        FlagKind::Duration => match parse_integer(text) {
             Some(nanos) => Some(format!("{nanos}ns")),
             None => Some(text.to_owned()),
         },
-        Kind::Bool => match text.to_ascii_lowercase().as_str() {
+        FlagKind::Bool => match text.to_ascii_lowercase().as_str() {
             "true" | "on" | "yes" | "y" => Some("true".to_owned()),
             "false" | "off" | "no" | "n" => Some("false".to_owned()),
             _ => None,
         },
-        Kind::Unsigned | Kind::Unsigned32 | Kind::Signed => whole_number(text),
-        Kind::Text
-        | Kind::File
-        | Kind::List
-        | Kind::Urls
-        | Kind::Origins
-        | Kind::Gates
-        | Kind::State
-        | Kind::Fallback
-        | Kind::Deprecation => Some(text.to_owned()),
+        FlagKind::Unsigned | FlagKind::Unsigned32 | FlagKind::Signed => parse_integer(text),
+        FlagKind::Text
+        | FlagKind::File
+        | FlagKind::List
+        | FlagKind::Urls
+        | FlagKind::Origins
+        | FlagKind::Gates
+        | FlagKind::ClusterState
+        | FlagKind::Fallback
+        | FlagKind::Deprecation => Some(text.to_owned()),
     }
 }
 
 /// Returns a whole number in decimal digits. Accepts exponents, because Helm charts write
 /// 8.589934592e+09 for a large number.
-fn whole_number(text: &str) -> Option<String> {
+fn parse_integer(text: &str) -> Option<String> {
     /// Limit up to which `f64` represents every whole number.
     const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
     let plain = text.replace('_', "");
-    let given = signed(&plain).map(|number| number.to_string());
-    let given = given.or_else(|_| unsigned(&plain).map(|number| number.to_string()));
-    if let Ok(digits) = given {
+    let integer = signed(&plain).map(|number| number.to_string());
+    let integer = integer.or_else(|_| unsigned(&plain).map(|number| number.to_string()));
+    if let Ok(digits) = integer {
         return Some(digits);
     }
     let number: f64 = plain.parse().ok()?;
-    let is_whole = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
-    is_whole.then(|| format!("{number:.0}"))
+    let is_integer = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
+    is_integer.then(|| format!("{number:.0}"))
 }
 
-fn form(kind: Kind) -> &'static str {
+fn expected_type(kind: FlagKind) -> &'static str {
     match kind {
-        Kind::Bool => "true or false",
-        Kind::Unsigned | Kind::Unsigned32 | Kind::Signed => "a whole number",
-        Kind::Duration => "a number of nanoseconds, or a text such as \"5s\"",
-        Kind::List | Kind::Urls | Kind::Origins => "a list, or a text with commas",
-        Kind::Text
-        | Kind::File
-        | Kind::Gates
-        | Kind::State
-        | Kind::Fallback
-        | Kind::Deprecation => "a text",
+        FlagKind::Bool => "true or false",
+        FlagKind::Unsigned | FlagKind::Unsigned32 | FlagKind::Signed => "a whole number",
+        FlagKind::Duration => "a number of nanoseconds, or a text such as \"5s\"",
+        FlagKind::List | FlagKind::Urls | FlagKind::Origins => "a list, or a text with commas",
+        FlagKind::Text
+        | FlagKind::File
+        | FlagKind::Gates
+        | FlagKind::ClusterState
+        | FlagKind::Fallback
+        | FlagKind::Deprecation => "a text",
     }
 }
 
@@ -336,12 +341,12 @@ mod tests {
             ("socket-reuse-port", "true"),
             ("watch-progress-notify-interval", "5000000000ns"),
         ];
-        let given: Vec<(&str, &str)> = content
-            .given
+        let values: Vec<(&str, &str)> = content
+            .values
             .iter()
             .map(|(name, value)| (*name, value.as_str()))
             .collect();
-        assert_eq!(given, expected);
+        assert_eq!(values, expected);
         assert!(content.unknown.is_empty());
     }
 
@@ -393,7 +398,7 @@ mod tests {
             ["nonsense", "client-transport-security/nope", "version"]
         );
         for empty in ["", "# only words\n", "---\n"] {
-            assert!(parse(empty).unwrap().given.is_empty());
+            assert!(parse(empty).unwrap().values.is_empty());
         }
     }
 

@@ -11,7 +11,7 @@ enum Stage {
 }
 
 /// Name, stage and default of each gate.
-const KNOWN: &[(&str, Stage, bool)] = &[
+const GATES: &[(&str, Stage, bool)] = &[
     ("CompactHashCheck", Stage::Alpha, false),
     ("FastLeaseKeepAlive", Stage::Beta, true),
     ("InitialCorruptCheck", Stage::Alpha, false),
@@ -24,7 +24,7 @@ const KNOWN: &[(&str, Stage, bool)] = &[
 ];
 
 /// Gates that set all gates of a stage.
-const SPECIAL: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
+const STAGE_GATES: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
 
 /// State of all feature gates.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,7 +34,10 @@ pub struct FeatureGates {
 
 impl Default for FeatureGates {
     fn default() -> Self {
-        let enabled = KNOWN.iter().map(|(name, _, on)| (*name, *on)).collect();
+        let enabled = GATES
+            .iter()
+            .map(|(name, _, is_enabled)| (*name, *is_enabled))
+            .collect();
         Self { enabled }
     }
 }
@@ -43,7 +46,7 @@ impl FeatureGates {
     /// Parses `Name=true,Name=false`. The gate of a feature takes precedence over that of its
     /// stage.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut named: BTreeMap<&str, bool> = BTreeMap::new();
+        let mut overrides: BTreeMap<&str, bool> = BTreeMap::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let name = name.trim();
@@ -51,34 +54,36 @@ impl FeatureGates {
                 return Err(format!("missing bool value for {name}"));
             }
             let value = value.trim();
-            let on = parse_bool(value).ok_or_else(|| {
+            let is_enabled = parse_bool(value).ok_or_else(|| {
                 format!(
                     "invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: \
                      invalid syntax"
                 )
             })?;
-            let special = SPECIAL.iter().map(|special| special.0);
-            let known: Vec<&str> = special.chain(KNOWN.iter().map(|known| known.0)).collect();
+            let stage_gate = STAGE_GATES.iter().map(|stage_gate| stage_gate.0);
+            let known: Vec<&str> = stage_gate
+                .chain(GATES.iter().map(|known| known.0))
+                .collect();
             if !known.contains(&name) {
                 let known = known.join(", ");
                 return Err(format!(
                     "unrecognized feature gate: {name}; there are {known}"
                 ));
             }
-            named.insert(name, on);
+            overrides.insert(name, is_enabled);
         }
         let mut gates = Self::default();
-        for (special, stage) in SPECIAL {
-            let Some(on) = named.get(special) else {
+        for (stage_gate, stage) in STAGE_GATES {
+            let Some(is_enabled) = overrides.get(stage_gate) else {
                 continue;
             };
-            for (name, _, _) in KNOWN.iter().filter(|known| known.1 == stage) {
-                gates.enabled.insert(name, *on);
+            for (name, _, _) in GATES.iter().filter(|known| known.1 == stage) {
+                gates.enabled.insert(name, *is_enabled);
             }
         }
-        for (name, _, _) in KNOWN {
-            if let Some(on) = named.get(name) {
-                gates.enabled.insert(name, *on);
+        for (name, _, _) in GATES {
+            if let Some(is_enabled) = overrides.get(name) {
+                gates.enabled.insert(name, *is_enabled);
             }
         }
         Ok(gates)
@@ -94,16 +99,20 @@ impl FeatureGates {
 
     /// Returns all gates with their states, ordered by name.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, bool)> {
-        self.enabled.iter().map(|(name, on)| (*name, *on))
+        self.enabled
+            .iter()
+            .map(|(name, is_enabled)| (*name, *is_enabled))
     }
 
     /// Returns the gates that differ from their defaults, ordered by name.
-    pub fn unusual(&self) -> Vec<String> {
-        let standard = Self::default();
-        let unusual = self
+    pub fn non_default(&self) -> Vec<String> {
+        let defaults = Self::default();
+        let non_default = self
             .all()
-            .filter(|(name, on)| standard.enabled(name) != *on);
-        unusual.map(|(name, on)| format!("{name}={on}")).collect()
+            .filter(|(name, is_enabled)| defaults.enabled(name) != *is_enabled);
+        non_default
+            .map(|(name, is_enabled)| format!("{name}={is_enabled}"))
+            .collect()
     }
 }
 
@@ -117,12 +126,12 @@ mod tests {
             FeatureGates::parse("InitialCorruptCheck=true, FastLeaseKeepAlive = 0,").unwrap();
         assert!(gates.enabled("InitialCorruptCheck") && !gates.enabled("FastLeaseKeepAlive"));
         assert_eq!(
-            gates.unusual(),
+            gates.non_default(),
             ["FastLeaseKeepAlive=false", "InitialCorruptCheck=true"]
         );
         let all = FeatureGates::parse("CompactHashCheck=false,AllAlpha=true").unwrap();
         assert!(all.enabled("PriorityRequest") && !all.enabled("CompactHashCheck"));
-        assert!(FeatureGates::parse("").unwrap().unusual().is_empty());
+        assert!(FeatureGates::parse("").unwrap().non_default().is_empty());
     }
 
     #[test]

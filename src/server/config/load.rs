@@ -8,7 +8,7 @@ use crate::host::log::Log;
 /// Validates the flags, after completing the advertised URLs with the address of this machine.
 pub(crate) fn load(args: &Args, log: &Log) -> Result<ServerConfig, String> {
     log_arguments(args, log);
-    let args = advertised::with_own_address(args, log);
+    let args = advertised::with_default_host(args, log);
     ServerConfig::from_args(&args).map_err(|reason| format!("failed to verify flags: {reason}"))
 }
 

@@ -2,7 +2,7 @@
 
 use fated_core::kernel::effect::LogLevel;
 
-use super::{args::Args, values::valid};
+use super::{args::Args, values::valid_values_text};
 use crate::host::log::{Log, LogFormat, LogOutput, Rotation};
 
 /// Format and outputs of the log.
@@ -30,7 +30,7 @@ pub(crate) fn log_config(args: &Args) -> Result<LogConfig, String> {
         other => {
             return Err(format!(
                 "unknown logger option {other:?}; {}",
-                valid(&["zap"])
+                valid_values_text(&["zap"])
             ));
         }
     }
@@ -43,7 +43,7 @@ pub(crate) fn log_config(args: &Args) -> Result<LogConfig, String> {
         // For etcd's panic and fatal, this server writes one line of level error before it exits.
         "error" | "dpanic" | "panic" | "fatal" => LogLevel::Error,
         _ => {
-            let levels = valid(&["debug", "info", "warn", "error", "panic", "fatal"]);
+            let levels = valid_values_text(&["debug", "info", "warn", "error", "panic", "fatal"]);
             return Err(format!("unrecognized level: {level:?}; {levels}"));
         }
     };
@@ -77,7 +77,7 @@ pub(crate) fn audit_output(args: &Args) -> Result<Option<LogOutput>, String> {
     }
 }
 
-const ROTATES_ONE_FILE: &str =
+const ROTATION_OUTPUT_ERROR: &str =
     "--log-outputs requires a single file path when --log-rotate-config-json is defined";
 const JOURNAL: &str = "systemd/journal";
 /// If this file is among the outputs, the others receive nothing either, as in etcd.
@@ -104,7 +104,7 @@ fn log_outputs(args: &Args) -> Result<Vec<LogOutput>, String> {
     let is_file = |output: &&&str| !["default", "stderr", "stdout"].contains(*output);
     let files = outputs.iter().filter(is_file).count();
     if rotation.is_some() && (files > 1 || (outputs.len() == 1 && files == 0)) {
-        return Err(ROTATES_ONE_FILE.to_owned());
+        return Err(ROTATION_OUTPUT_ERROR.to_owned());
     }
     if outputs.contains(&NULL_DEVICE) {
         return Ok(vec![LogOutput::File(NULL_DEVICE.to_owned())]);
@@ -141,13 +141,13 @@ fn file_path(output: &str) -> Result<String, String> {
 fn rotation(text: &str) -> Result<Rotation, String> {
     let json: serde_json::Value = serde_json::from_str(text)
         .map_err(|error| format!("improperly formatted log rotation config: {error}"))?;
-    let wrong = |name: &str| {
+    let invalid_field = |name: &str| {
         format!("invalid log rotation config: json: cannot unmarshal the value of {name}")
     };
     let no_fields = serde_json::Map::new();
     let fields = match &json {
         serde_json::Value::Null => &no_fields,
-        json => json.as_object().ok_or_else(|| wrong("the whole"))?,
+        json => json.as_object().ok_or_else(|| invalid_field("the whole"))?,
     };
     let field = |name: &str| {
         let exact = fields.get(name);
@@ -162,16 +162,17 @@ fn rotation(text: &str) -> Result<Rotation, String> {
     let number = |name: &str| match field(name) {
         None => Ok(0),
         Some(value) if value.as_i64().is_some_and(i64::is_negative) => Ok(0),
-        Some(value) => value.as_u64().ok_or_else(|| wrong(name)),
+        Some(value) => value.as_u64().ok_or_else(|| invalid_field(name)),
     };
     let flag = |name: &str| match field(name) {
         None => Ok(false),
-        Some(value) => value.as_bool().ok_or_else(|| wrong(name)),
+        Some(value) => value.as_bool().ok_or_else(|| invalid_field(name)),
     };
     Ok(Rotation {
         megabytes_max: number("maxsize")?,
-        days_max: u32::try_from(number("maxage")?).map_err(|_| wrong("maxage"))?,
-        files_max: usize::try_from(number("maxbackups")?).map_err(|_| wrong("maxbackups"))?,
+        days_max: u32::try_from(number("maxage")?).map_err(|_| invalid_field("maxage"))?,
+        files_max: usize::try_from(number("maxbackups")?)
+            .map_err(|_| invalid_field("maxbackups"))?,
         local_time: flag("localtime")?,
         compress: flag("compress")?,
     })
@@ -221,7 +222,7 @@ mod tests {
             let outputs = log(&[&format!("--log-outputs={given}")]).unwrap().outputs;
             assert_eq!(outputs, [LogOutput::File(path.to_owned())]);
         }
-        for wrong in [
+        for invalid_field in [
             "--log-level=loud",
             "--log-format=xml",
             "--logger=capnslog",
@@ -230,7 +231,7 @@ mod tests {
             "--log-outputs=file://a/b",
             "--log-outputs=systemd/journal,stdout",
         ] {
-            assert!(log(&[wrong]).is_err(), "{wrong}");
+            assert!(log(&[invalid_field]).is_err(), "{invalid_field}");
         }
     }
 
@@ -262,8 +263,8 @@ mod tests {
             [LogOutput::Stderr, rotated]
         );
         for (names, json, reason) in [
-            ("stderr", "{}", ROTATES_ONE_FILE),
-            ("/x,/y", "{}", ROTATES_ONE_FILE),
+            ("stderr", "{}", ROTATION_OUTPUT_ERROR),
+            ("/x,/y", "{}", ROTATION_OUTPUT_ERROR),
             ("/x", "{", "improperly formatted log rotation config: "),
             (
                 "/x",

@@ -6,10 +6,10 @@ use std::{fs, io, path::Path};
 use clap::{Arg, Command};
 use clap_mangen::Man;
 
-use super::flags::{Flag, GROUPS, Kind};
+use super::flags::{Flag, FlagKind, GROUPS};
 
 const ABOUT: &str = "A member of a strongly consistent key-value store with etcd's v3 API";
-const MORE: &str = "Each flag can also be given as a variable: --data-dir is ETCD_DATA_DIR. With \
+const DESCRIPTION: &str = "Each flag can also be given as a variable: --data-dir is ETCD_DATA_DIR. With \
                     --config-file everything comes from a YAML file, by etcd's keys, and other \
                     flags and variables do not count.";
 /// Replaces the generated synopsis, which would fill a page with a hundred flags.
@@ -44,7 +44,7 @@ fn page() -> io::Result<Vec<u8>> {
 /// Returns a command with all flags except those of former versions, grouped by headings.
 fn command() -> Command {
     let flags = GROUPS.iter().flat_map(|(group, flags)| {
-        let flags = flags.iter().filter(|flag| !flag.is_former());
+        let flags = flags.iter().filter(|flag| !flag.is_deprecated());
         flags.map(|flag| arg(flag).help_heading(*group))
     });
     Command::new("fated")
@@ -52,21 +52,21 @@ fn command() -> Command {
         .disable_version_flag(true)
         .disable_help_flag(true)
         .about(ABOUT)
-        .long_about(format!("{ABOUT}\n\n{MORE}"))
+        .long_about(format!("{ABOUT}\n\n{DESCRIPTION}"))
         .after_help(SEE_ALSO_TEXT)
         .args(flags)
 }
 
 fn arg(flag: &Flag) -> Arg {
     let value = match flag.kind {
-        Kind::Text | Kind::List => "TEXT",
-        Kind::File => "FILE",
-        Kind::Bool => "BOOL",
-        Kind::Unsigned | Kind::Unsigned32 | Kind::Signed => "NUMBER",
-        Kind::Duration => "DURATION",
-        Kind::Urls | Kind::Origins => "URLS",
-        Kind::Gates => "GATES",
-        Kind::State | Kind::Fallback | Kind::Deprecation => "WORD",
+        FlagKind::Text | FlagKind::List => "TEXT",
+        FlagKind::File => "FILE",
+        FlagKind::Bool => "BOOL",
+        FlagKind::Unsigned | FlagKind::Unsigned32 | FlagKind::Signed => "NUMBER",
+        FlagKind::Duration => "DURATION",
+        FlagKind::Urls | FlagKind::Origins => "URLS",
+        FlagKind::Gates => "GATES",
+        FlagKind::ClusterState | FlagKind::Fallback | FlagKind::Deprecation => "WORD",
     };
     let arg = Arg::new(flag.name).long(flag.name).value_name(value);
     let arg = arg.help(flag.full_help());
@@ -86,7 +86,7 @@ mod tests {
         let page = page.replace('\\', "");
         for flag in GROUPS.iter().flat_map(|(_, flags)| *flags) {
             let shown = page.contains(&format!("--{}", flag.name));
-            assert!(shown || flag.is_former(), "{}", flag.name);
+            assert!(shown || flag.is_deprecated(), "{}", flag.name);
         }
         assert!(page.contains("ETCD_DATA_DIR"));
     }

@@ -13,9 +13,9 @@ mod gates;
 mod load;
 pub(crate) mod logging;
 pub mod manual;
+pub(crate) mod redaction;
 pub mod security;
 pub(crate) mod settings;
-pub(crate) mod shown;
 pub mod urls;
 pub mod values;
 mod yaml;
@@ -33,10 +33,10 @@ use crate::{
     config::{
         args::Args,
         bootstrap::Bootstrap,
-        security::{Security, Urls},
-        settings::{AutoCompaction, Settings},
+        security::{ConfiguredUrls, Security},
+        settings::{AutoCompaction, ServerSettings},
         urls::Url,
-        values::valid,
+        values::valid_values_text,
     },
 };
 
@@ -44,11 +44,11 @@ use crate::{
 pub const ETCD_VERSION: &str = "3.7.1";
 
 /// Interval between compactions in the mode `revision`.
-const REVISION_EVERY: Duration = Duration::from_secs(300);
+const REVISION_COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 const ELECTION_MILLIS_MAX: u64 = 50_000;
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Timeout of a health check, without the time for two elections.
-const HEALTH_BASE: Duration = Duration::from_secs(5);
+const HEALTH_TIMEOUT_BASE: Duration = Duration::from_secs(5);
 
 /// Whether a cluster is founded or joined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,7 +91,7 @@ pub struct ServerConfig {
     /// Settings of the API layer.
     pub api: ApiLimits,
     /// Settings of all other parts.
-    pub settings: Settings,
+    pub settings: ServerSettings,
     /// TLS settings.
     pub security: Security,
 }
@@ -104,10 +104,10 @@ impl ServerConfig {
         for url in listen_peer.iter().chain(&listen_client) {
             url.check_bind()?;
         }
-        let advertise_peer = advertised(args, "initial-advertise-peer-urls", "\"host:port\"")?;
+        let advertise_peer = advertised_urls(args, "initial-advertise-peer-urls", "\"host:port\"")?;
         let form = "in the format \"host:port\", \"unix:/path/to/socket\" or \
                     \"unixs:/path/to/socket\"";
-        let advertise_client = advertised(args, "advertise-client-urls", form)?;
+        let advertise_client = advertised_urls(args, "advertise-client-urls", form)?;
         let cluster_state = match args.text("initial-cluster-state") {
             "new" => ClusterState::New,
             "existing" => ClusterState::Existing,
@@ -124,23 +124,23 @@ impl ServerConfig {
                     .to_owned(),
             );
         }
-        let settings = Settings::from_args(args)?;
+        let settings = ServerSettings::from_args(args)?;
         let listen_http = &settings.http.listen;
         reject_shared_addresses(&listen_client, listen_http)?;
         let name = args.text("name");
         let data_dir = match args.text("data-dir") {
             "" => PathBuf::from(format!("{name}.fated")),
-            given => PathBuf::from(given),
+            value => PathBuf::from(value),
         };
         let wal_dir = match args.text("wal-dir") {
             "" => data_dir.join("member").join("wal"),
-            given => PathBuf::from(given),
+            value => PathBuf::from(value),
         };
         let initial_cluster = match args.text("initial-cluster") {
-            "" => own_cluster(name, &advertise_peer),
-            given => without_users(given)?,
+            "" => single_member_cluster(name, &advertise_peer),
+            value => strip_userinfo(value)?,
         };
-        let urls = Urls {
+        let urls = ConfiguredUrls {
             listen_peer: &listen_peer,
             advertise_peer: &advertise_peer,
             initial_cluster: &initial_cluster,
@@ -208,12 +208,12 @@ fn join_urls(args: &Args) -> Result<Vec<Url>, String> {
     }
 }
 
-fn advertised(args: &Args, name: &str, form: &str) -> Result<Vec<Url>, String> {
+fn advertised_urls(args: &Args, name: &str, form: &str) -> Result<Vec<Url>, String> {
     let urls = urls(args, name)?;
     for url in &urls {
         url.check_advertised().map_err(|reason| {
-            let given = args.text(name);
-            format!("--{name} {given:?} must be {form} ({reason})")
+            let value = args.text(name);
+            format!("--{name} {value:?} must be {form} ({reason})")
         })?;
     }
     Ok(urls)
@@ -221,7 +221,7 @@ fn advertised(args: &Args, name: &str, form: &str) -> Result<Vec<Url>, String> {
 
 /// Returns `name=url,name=url` with this member only, which is etcd's default for the initial
 /// cluster.
-pub(crate) fn own_cluster(name: &str, advertise_peer: &[Url]) -> String {
+pub(crate) fn single_member_cluster(name: &str, advertise_peer: &[Url]) -> String {
     let parts: Vec<String> = advertise_peer
         .iter()
         .map(|url| format!("{name}={url}"))
@@ -230,7 +230,7 @@ pub(crate) fn own_cluster(name: &str, advertise_peer: &[Url]) -> String {
 }
 
 /// Removes user names and passwords from the URLs of `--initial-cluster`, as [`Url`] does.
-fn without_users(initial_cluster: &str) -> Result<String, String> {
+fn strip_userinfo(initial_cluster: &str) -> Result<String, String> {
     if !initial_cluster.contains('@') {
         return Ok(initial_cluster.to_owned());
     }
@@ -288,33 +288,33 @@ fn reject_shared_addresses(clients: &[Url], http: &[Url]) -> Result<(), String> 
 fn node_config(
     args: &Args,
     advertise_client: &[Url],
-    settings: &Settings,
+    settings: &ServerSettings,
 ) -> Result<NodeConfig, String> {
-    let standard = NodeConfig::default();
+    let defaults = NodeConfig::default();
     let batch_interval = match args.duration("backend-batch-interval") {
-        Duration::ZERO => standard.batch_interval,
-        given => given,
+        Duration::ZERO => defaults.batch_interval,
+        value => value,
     };
     let batch_operations_max = match args.signed("backend-batch-limit") {
-        0 => standard.batch_operations_max,
+        0 => defaults.batch_operations_max,
         // etcd commits after each operation in this case.
-        given => usize::try_from(given).unwrap_or(1),
+        value => usize::try_from(value).unwrap_or(1),
     };
     let compaction_slice = match usize::try_from(args.signed("compaction-batch-limit")) {
-        Ok(0) | Err(_) => standard.compaction_slice,
-        Ok(given) => given,
+        Ok(0) | Err(_) => defaults.compaction_slice,
+        Ok(value) => value,
     };
     let compaction_pause = match args.nanos("compaction-sleep-interval") {
-        0 => standard.compaction_pause,
+        0 => defaults.compaction_pause,
         _ => args.duration("compaction-sleep-interval"),
     };
-    let or = |name: &str, default| match args.unsigned(name) {
+    let or_default = |name: &str, default| match args.unsigned(name) {
         0 => default,
-        given => given,
+        value => value,
     };
     let quota_bytes = match args.signed("quota-backend-bytes") {
-        0 => standard.quota_bytes,
-        given => given,
+        0 => defaults.quota_bytes,
+        value => value,
     };
     Ok(NodeConfig {
         name: args.text("name").to_owned(),
@@ -327,8 +327,8 @@ fn node_config(
         promote_itself: !args.text("join").is_empty(),
         learners_max: learners_max(args)?,
         advance_ticks: args.bool("initial-election-tick-advance"),
-        snapshot_count: or("snapshot-count", standard.snapshot_count),
-        catchup_entries: or("snapshot-catchup-entries", standard.catchup_entries),
+        snapshot_count: or_default("snapshot-count", defaults.snapshot_count),
+        catchup_entries: or_default("snapshot-catchup-entries", defaults.catchup_entries),
         request_bytes_max: request_bytes(args),
         txn_ops_max: size("max-txn-ops", args.unsigned("max-txn-ops"))?,
         batch_interval,
@@ -344,13 +344,13 @@ fn node_config(
         lease_checkpoints: settings.gates.enabled("LeaseCheckpoint"),
         token_time_to_live: settings.auth.token_ttl,
         version: ETCD_VERSION.to_owned(),
-        ..standard
+        ..defaults
     })
 }
 
 fn learners_max(args: &Args) -> Result<usize, String> {
-    let given = args.signed("max-learners");
-    usize::try_from(given).map_err(|_| format!("--max-learners must be >=0 (set to {given})"))
+    let value = args.signed("max-learners");
+    usize::try_from(value).map_err(|_| format!("--max-learners must be >=0 (set to {value})"))
 }
 
 /// Returns true if this member clears the NOSPACE alarm itself when space is available again, false
@@ -361,32 +361,32 @@ fn quota_alarm_clears(args: &Args) -> Result<bool, String> {
         "manual" => Ok(false),
         other => Err(format!(
             "--quota-alarm-clear is {other:?}; {}",
-            valid(&["auto", "manual"])
+            valid_values_text(&["auto", "manual"])
         )),
     }
 }
 
-fn auto_compaction(given: AutoCompaction) -> Option<maintenance::AutoCompaction> {
-    match given {
+fn auto_compaction(value: AutoCompaction) -> Option<maintenance::AutoCompaction> {
+    match value {
         AutoCompaction::Off => None,
         AutoCompaction::Periodic(keep) => Some(maintenance::AutoCompaction::Periodic { keep }),
         AutoCompaction::Revision(keep) => Some(maintenance::AutoCompaction::Revision {
             keep: i64::try_from(keep).unwrap_or(i64::MAX),
-            every: REVISION_EVERY,
+            every: REVISION_COMPACTION_INTERVAL,
         }),
     }
 }
 
 /// Returns the interval that etcd would use: it raises short ones to a minimum, and replaces zero
 /// by its default.
-fn progress_interval(given: Duration) -> Duration {
-    match given {
+fn progress_interval(value: Duration) -> Duration {
+    match value {
         Duration::ZERO => Duration::from_secs(600),
-        given => given.max(PROGRESS_INTERVAL_MIN),
+        value => value.max(PROGRESS_INTERVAL_MIN),
     }
 }
 
-fn api_limits(args: &Args, settings: &Settings) -> Result<ApiLimits, String> {
+fn api_limits(args: &Args, settings: &ServerSettings) -> Result<ApiLimits, String> {
     let http = &settings.http;
     let election = Duration::from_millis(args.unsigned("election-timeout"));
     let streams = args.unsigned("max-concurrent-streams");
@@ -398,15 +398,15 @@ fn api_limits(args: &Args, settings: &Settings) -> Result<ApiLimits, String> {
         txn_ops_max: size("max-txn-ops", args.unsigned("max-txn-ops"))?,
         streams_max: match u32::try_from(streams).expect("checked when it was read") {
             0 => u32::MAX,
-            given => given,
+            value => value,
         },
         keepalive_min_time: match args.duration("grpc-keepalive-min-time") {
             Duration::ZERO => Duration::from_secs(5 * 60),
-            given => given,
+            value => value,
         },
         keepalive_interval: pings.then_some(interval),
         keepalive_timeout: timeout,
-        health_timeout: HEALTH_BASE + 2 * election,
+        health_timeout: HEALTH_TIMEOUT_BASE + 2 * election,
         version: ETCD_VERSION.to_owned(),
         bcrypt_cost: settings.auth.bcrypt_cost,
         token_time_to_live: settings.auth.token_ttl,
@@ -424,8 +424,8 @@ fn api_limits(args: &Args, settings: &Settings) -> Result<ApiLimits, String> {
 const REQUEST_BYTES_LIMIT: usize = limits::FRAME_BYTES_MAX - limits::REQUEST_OVERHEAD_BYTES - 1;
 
 fn request_bytes(args: &Args) -> usize {
-    let given = usize::try_from(args.unsigned("max-request-bytes")).unwrap_or(usize::MAX);
-    given.min(REQUEST_BYTES_LIMIT)
+    let value = usize::try_from(args.unsigned("max-request-bytes")).unwrap_or(usize::MAX);
+    value.min(REQUEST_BYTES_LIMIT)
 }
 
 fn size(name: &str, value: u64) -> Result<usize, String> {
@@ -476,11 +476,11 @@ mod tests {
         assert_eq!(config.initial_cluster, "default=http://localhost:2380");
         assert_eq!(config.node.client_urls, ["http://localhost:2379"]);
         assert!(config.fsync);
-        let standard = NodeConfig {
+        let defaults = NodeConfig {
             client_urls: vec!["http://localhost:2379".to_owned()],
             ..Default::default()
         };
-        assert_eq!(config.node, standard);
+        assert_eq!(config.node, defaults);
         assert_eq!(config.api, ApiLimits::default());
     }
 
@@ -509,7 +509,7 @@ mod tests {
         assert_eq!(config.wal_dir, PathBuf::from("/d/member/wal"));
         assert_eq!(config.node.quota_bytes, -1);
         assert!(!config.node.quota_alarm_clears);
-        let every = REVISION_EVERY;
+        let every = REVISION_COMPACTION_INTERVAL;
         let kept = maintenance::AutoCompaction::Revision { keep: 1000, every };
         assert_eq!(config.node.auto_compaction, Some(kept));
         assert_eq!(config.node.election, Duration::from_millis(50));
@@ -523,8 +523,8 @@ mod tests {
     /// Goal: values that etcd replaces do not cause errors.
     #[test]
     fn values_outside_of_their_range_are_replaced() {
-        let standard = NodeConfig::default();
-        let given = config(&[
+        let defaults = NodeConfig::default();
+        let value = config(&[
             "--backend-batch-limit=-3",
             "--compaction-batch-limit=0",
             "--compaction-sleep-interval=0",
@@ -537,18 +537,18 @@ mod tests {
             "--watch-progress-notify-interval=-1s",
             "--initial-cluster=default=http://u:p@localhost:2380",
         ]);
-        let given = given.unwrap();
-        assert_eq!(given.node.batch_operations_max, 1);
-        assert_eq!(given.node.compaction_slice, standard.compaction_slice);
-        assert_eq!(given.node.compaction_pause, standard.compaction_pause);
-        assert_eq!(given.api.streams_max, u32::MAX);
-        assert_eq!(given.node.learners_max, 0);
-        assert_eq!(given.node.request_bytes_max, REQUEST_BYTES_LIMIT);
-        assert_eq!(given.node.snapshot_count, standard.snapshot_count);
-        assert_eq!(given.node.catchup_entries, standard.catchup_entries);
-        assert_eq!(given.api.keepalive_interval, None);
-        assert_eq!(given.node.progress_interval, standard.progress_interval);
-        assert_eq!(given.initial_cluster, "default=http://localhost:2380");
+        let value = value.unwrap();
+        assert_eq!(value.node.batch_operations_max, 1);
+        assert_eq!(value.node.compaction_slice, defaults.compaction_slice);
+        assert_eq!(value.node.compaction_pause, defaults.compaction_pause);
+        assert_eq!(value.api.streams_max, u32::MAX);
+        assert_eq!(value.node.learners_max, 0);
+        assert_eq!(value.node.request_bytes_max, REQUEST_BYTES_LIMIT);
+        assert_eq!(value.node.snapshot_count, defaults.snapshot_count);
+        assert_eq!(value.node.catchup_entries, defaults.catchup_entries);
+        assert_eq!(value.api.keepalive_interval, None);
+        assert_eq!(value.node.progress_interval, defaults.progress_interval);
+        assert_eq!(value.initial_cluster, "default=http://localhost:2380");
     }
 
     #[test]

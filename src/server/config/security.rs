@@ -27,7 +27,7 @@ pub struct Security {
 }
 
 /// URLs that determine where TLS is used.
-pub(crate) struct Urls<'a> {
+pub(crate) struct ConfiguredUrls<'a> {
     pub listen_peer: &'a [Url],
     pub advertise_peer: &'a [Url],
     pub initial_cluster: &'a str,
@@ -47,7 +47,7 @@ pub struct Secured {
 }
 
 /// Names of the flags for one kind of connection.
-struct Names {
+struct TlsFlagNames {
     certificate: &'static str,
     key: &'static str,
     client_certificate: &'static str,
@@ -60,7 +60,7 @@ struct Names {
     auto: &'static str,
 }
 
-const CLIENT_FLAG_NAMES: Names = Names {
+const CLIENT_FLAG_NAMES: TlsFlagNames = TlsFlagNames {
     certificate: "cert-file",
     key: "key-file",
     client_certificate: "client-cert-file",
@@ -73,7 +73,7 @@ const CLIENT_FLAG_NAMES: Names = Names {
     auto: "auto-tls",
 };
 
-const PEER_FLAG_NAMES: Names = Names {
+const PEER_FLAG_NAMES: TlsFlagNames = TlsFlagNames {
     certificate: "peer-cert-file",
     key: "peer-key-file",
     client_certificate: "peer-client-cert-file",
@@ -88,45 +88,49 @@ const PEER_FLAG_NAMES: Names = Names {
 
 impl Security {
     /// Validates the flags as far as possible without reading files.
-    pub(crate) fn from_args(args: &Args, urls: &Urls<'_>, data_dir: &Path) -> Result<Self, String> {
+    pub(crate) fn from_args(
+        args: &Args,
+        urls: &ConfiguredUrls<'_>,
+        data_dir: &Path,
+    ) -> Result<Self, String> {
         let protocol = protocol(args)?;
         ciphers::check(&protocol.ciphers)?;
         let mut security = Self {
             discovery: discovery(args, &protocol)?,
             ..Self::default()
         };
-        security.peers = security.of_peers(args, urls, data_dir, &protocol)?;
-        security.clients = security.of_clients(args, urls, data_dir, &protocol)?;
+        security.peers = security.peer_settings(args, urls, data_dir, &protocol)?;
+        security.clients = security.client_settings(args, urls, data_dir, &protocol)?;
         Ok(security)
     }
 
-    fn of_peers(
+    fn peer_settings(
         &mut self,
         args: &Args,
-        urls: &Urls<'_>,
+        urls: &ConfiguredUrls<'_>,
         data_dir: &Path,
         protocol: &Protocol,
     ) -> Result<Option<Settings>, String> {
         let is_secure = |urls: &[Url]| urls.iter().any(Url::is_secure);
-        let given = |names: &Names| {
+        let is_configured = |names: &TlsFlagNames| {
             let files = [names.certificate, names.key, names.trusted_ca];
             files.iter().any(|name| !args.text(name).is_empty()) || args.bool(names.auto)
         };
         let others = ["https://", "unixs://"].iter();
-        let speak = is_secure(urls.listen_peer)
+        let uses_tls = is_secure(urls.listen_peer)
             || is_secure(urls.advertise_peer)
             || others
                 .into_iter()
                 .any(|scheme| urls.initial_cluster.contains(scheme));
-        if !speak && !given(&PEER_FLAG_NAMES) {
+        if !uses_tls && !is_configured(&PEER_FLAG_NAMES) {
             return Ok(None);
         }
-        let made = own_made(
+        let self_signed = self_signed_params(
             args,
             &data_dir.join("fixtures").join("peer"),
             &[urls.listen_peer],
         );
-        let mut settings = self.settings(args, &PEER_FLAG_NAMES, made, protocol)?;
+        let mut settings = self.settings(args, &PEER_FLAG_NAMES, self_signed, protocol)?;
         settings.checks_origin = !args.bool("peer-skip-client-san-verification");
         let domain = args.text("discovery-srv");
         if !domain.is_empty() && settings.trusted_ca.is_none() {
@@ -134,12 +138,15 @@ impl Security {
         }
         if settings.own_made.is_some() {
             // Members that generate their certificates have no common CA to verify them.
-            let asked = [
+            let verification_flags = [
                 PEER_FLAG_NAMES.client_cert_auth,
                 PEER_FLAG_NAMES.trusted_ca,
                 PEER_FLAG_NAMES.revoked,
             ];
-            for name in asked.into_iter().filter(|name| args.is_set(name)) {
+            for name in verification_flags
+                .into_iter()
+                .filter(|name| args.is_set(name))
+            {
                 let reason = "members that make their certificates themselves cannot verify each \
                               other; ignoring what asks for it";
                 self.ignored.push((reason, format!("--{name}")));
@@ -172,19 +179,19 @@ impl Security {
         Ok(Some(settings))
     }
 
-    fn of_clients(
+    fn client_settings(
         &mut self,
         args: &Args,
-        urls: &Urls<'_>,
+        urls: &ConfiguredUrls<'_>,
         data_dir: &Path,
         protocol: &Protocol,
     ) -> Result<Option<Settings>, String> {
         let clients = || urls.listen_client.iter().chain(urls.listen_http);
-        let given = !args.text(CLIENT_FLAG_NAMES.certificate).is_empty();
+        let is_configured = !args.text(CLIENT_FLAG_NAMES.certificate).is_empty();
         for url in clients().filter(|url| !url.is_secure()) {
             let reason = "scheme is http or unix while key and cert files are present; ignoring \
                           key and cert files";
-            if given {
+            if is_configured {
                 self.ignored.push((reason, url.to_string()));
             }
             let reason = "scheme is http or unix while --client-cert-auth is enabled; ignoring \
@@ -197,9 +204,13 @@ impl Security {
         if !all.any(Url::is_secure) {
             return Ok(None);
         }
-        let listens = [urls.listen_client, urls.listen_http];
-        let made = own_made(args, &data_dir.join("fixtures").join("client"), &listens);
-        let mut settings = self.settings(args, &CLIENT_FLAG_NAMES, made, protocol)?;
+        let listen_urls = [urls.listen_client, urls.listen_http];
+        let self_signed = self_signed_params(
+            args,
+            &data_dir.join("fixtures").join("client"),
+            &listen_urls,
+        );
+        let mut settings = self.settings(args, &CLIENT_FLAG_NAMES, self_signed, protocol)?;
         let cannot_verify = settings.own_made.is_some() && settings.trusted_ca.is_none();
         if cannot_verify && settings.client_cert_auth {
             let reason = "no CA of clients is named beside --auto-tls; ignoring client cert auth";
@@ -229,7 +240,7 @@ impl Security {
     fn settings(
         &mut self,
         args: &Args,
-        names: &Names,
+        names: &TlsFlagNames,
         own_made: Result<OwnMade, String>,
         protocol: &Protocol,
     ) -> Result<Settings, String> {
@@ -261,13 +272,13 @@ impl Security {
                 ));
             }
         };
-        let makes = args.bool(names.auto);
-        if makes && server.is_some() {
+        let auto_tls = args.bool(names.auto);
+        if auto_tls && server.is_some() {
             let reason = "ignoring auto TLS since certs given";
             self.ignored.push((reason, format!("--{}", names.auto)));
         }
         Ok(Settings {
-            own_made: match makes && server.is_none() {
+            own_made: match auto_tls && server.is_none() {
                 true => Some(own_made?),
                 false => None,
             },
@@ -284,10 +295,10 @@ impl Security {
 
     /// Reads all files, and generates certificates if the flags require it.
     pub(crate) fn open(&self, log: &Log) -> Result<Secured, Fault> {
-        for (reason, what) in &self.ignored {
-            log.warn(reason, &[("ignored-for", json!(what))]);
+        for (reason, subject) in &self.ignored {
+            log.warn(reason, &[("ignored-for", json!(subject))]);
         }
-        let opened = |party, settings: &Option<Settings>| {
+        let open_optional = |party, settings: &Option<Settings>| {
             let Some(settings) = settings else {
                 return Ok(None);
             };
@@ -299,16 +310,16 @@ impl Security {
             open(party, settings, log).map(Some)
         };
         Ok(Secured {
-            clients: opened(Party::Clients, &self.clients)?,
-            peers: opened(Party::Members, &self.peers)?,
+            clients: open_optional(Party::Clients, &self.clients)?,
+            peers: open_optional(Party::Members, &self.peers)?,
         })
     }
 }
 
 /// Returns the fields of a log line that helps to diagnose failed connections.
 fn summary(settings: &Settings) -> [(&'static str, Value); 2] {
-    let made = settings.own_made.as_ref().map(OwnMade::files);
-    let server = settings.server.clone().or(made);
+    let self_signed = settings.own_made.as_ref().map(OwnMade::files);
+    let server = settings.server.clone().or(self_signed);
     let files = |pair: Option<KeyPair>| {
         let files = pair.map(|pair| (pair.certificate, pair.key));
         let (certificate, key) = files.unwrap_or_default();
@@ -330,15 +341,15 @@ fn summary(settings: &Settings) -> [(&'static str, Value); 2] {
 
 /// Reads the files of these settings, and reloads them when they change.
 pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> {
-    if let Some(made) = &settings.own_made {
-        create_private(&made.directory)?;
+    if let Some(self_signed) = &settings.own_made {
+        create_private(&self_signed.directory)?;
     }
-    let own = log.clone();
+    let logger = log.clone();
     let write: tls::Write = std::sync::Arc::new(move |level, message, fields| match level {
-        LogLevel::Debug => own.debug(message, fields),
-        LogLevel::Info => own.info(message, fields),
-        LogLevel::Warn => own.warn(message, fields),
-        LogLevel::Error => own.error(message, fields),
+        LogLevel::Debug => logger.debug(message, fields),
+        LogLevel::Info => logger.info(message, fields),
+        LogLevel::Warn => logger.warn(message, fields),
+        LogLevel::Error => logger.error(message, fields),
     });
     if settings.client_cert_auth && settings.trusted_ca.is_none() {
         let message = "client certificates are asked for and no CA of theirs is named: those of \
@@ -349,7 +360,11 @@ pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> 
 }
 
 /// Returns the settings for generating a certificate, with the hosts of the listen URLs.
-fn own_made(args: &Args, directory: &Path, listens: &[&[Url]]) -> Result<OwnMade, String> {
+fn self_signed_params(
+    args: &Args,
+    directory: &Path,
+    listen_urls: &[&[Url]],
+) -> Result<OwnMade, String> {
     let years = match args.unsigned("self-signed-cert-validity") {
         // In a configuration file, zero selects the default, as in etcd.
         0 if args.file.is_some() => 1,
@@ -359,7 +374,7 @@ fn own_made(args: &Args, directory: &Path, listens: &[&[Url]]) -> Result<OwnMade
         }
         years => years,
     };
-    let hosts = listens.iter().copied().flatten();
+    let hosts = listen_urls.iter().copied().flatten();
     let mut hosts: Vec<String> = hosts.map(|url| url.host().to_owned()).collect();
     hosts.retain(|host| !host.is_empty());
     hosts.dedup();
@@ -370,7 +385,7 @@ fn own_made(args: &Args, directory: &Path, listens: &[&[Url]]) -> Result<OwnMade
     })
 }
 
-fn allowed(args: &Args, names: &Names) -> Result<Allowed, String> {
+fn allowed(args: &Args, names: &TlsFlagNames) -> Result<Allowed, String> {
     let list = |name: &str| -> Vec<String> {
         let names = args.list(name).into_iter();
         names.map(str::to_owned).collect()
@@ -383,14 +398,14 @@ fn allowed(args: &Args, names: &Names) -> Result<Allowed, String> {
         (true, false) => Ok(Allowed::Hostnames(hostnames)),
         (false, false) => Err(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
-            quoted(&common_names),
-            quoted(&hostnames)
+            quote_list(&common_names),
+            quote_list(&hostnames)
         )),
     }
 }
 
 /// Formats a list like Go.
-fn quoted(texts: &[String]) -> String {
+fn quote_list(texts: &[String]) -> String {
     let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
     format!("[{}]", texts.join(" "))
 }
@@ -402,10 +417,10 @@ fn discovery(args: &Args, protocol: &Protocol) -> Result<Option<Settings>, Strin
     let (certificate, key) = (file("discovery-cert"), file("discovery-key"));
     let (trusted_ca, name) = (file("discovery-cacert"), file("discovery-server-name"));
     let insecure = args.bool("discovery-insecure-skip-tls-verify");
-    let named = [certificate, key, trusted_ca, name]
+    let has_tls_flags = [certificate, key, trusted_ca, name]
         .iter()
         .any(Option::is_some);
-    if !named && !insecure && args.bool("discovery-insecure-transport") {
+    if !has_tls_flags && !insecure && args.bool("discovery-insecure-transport") {
         return Ok(None);
     }
     let client = match (certificate, key) {
@@ -440,7 +455,7 @@ pub(crate) fn protocol(args: &Args) -> Result<Protocol, String> {
 
 /// Returns TLS versions and ciphers from the values of flags. Does not check the names of the
 /// ciphers.
-pub fn protocol_of(min_given: &str, max_given: &str, ciphers: &[&str]) -> Result<Protocol, String> {
+pub fn protocol_of(min_text: &str, max_text: &str, ciphers: &[&str]) -> Result<Protocol, String> {
     let version = |text: &str| match text {
         "" => Ok(0),
         "TLS1.2" => Ok(12),
@@ -449,10 +464,10 @@ pub fn protocol_of(min_given: &str, max_given: &str, ciphers: &[&str]) -> Result
             "unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"
         )),
     };
-    let (min, max) = (version(min_given)?, version(max_given)?);
+    let (min, max) = (version(min_text)?, version(max_text)?);
     if max != 0 && min > max {
         return Err(format!(
-            "min version ({min_given}) is greater than max version ({max_given})"
+            "min version ({min_text}) is greater than max version ({max_text})"
         ));
     }
     if min == 13 && !ciphers.is_empty() {
@@ -490,7 +505,7 @@ mod tests {
 
     #[test]
     fn what_is_given_arrives() {
-        let given = security(&[
+        let is_configured = security(&[
             SECURE,
             ADVERTISED_URL_FLAG,
             "--cert-file=c",
@@ -504,8 +519,8 @@ mod tests {
             "--initial-cluster=default=https://localhost:2380",
             "--discovery-cacert=d",
         ]);
-        let given = given.unwrap();
-        let clients = given.clients.unwrap();
+        let is_configured = is_configured.unwrap();
+        let clients = is_configured.clients.unwrap();
         let pair = |certificate: &str, key: &str| {
             let (certificate, key) = (certificate.into(), key.into());
             Some(KeyPair { certificate, key })
@@ -517,9 +532,12 @@ mod tests {
         let names = vec!["a".to_owned(), "b".to_owned()];
         assert_eq!(clients.allowed, Allowed::CommonNames(names));
         assert!(clients.protocol.tls12 && !clients.protocol.tls13);
-        let peers = given.peers.expect("others speak TLS");
+        let peers = is_configured.peers.expect("others speak TLS");
         assert!(peers.checks_origin && !peers.can_serve());
-        assert_eq!(given.discovery.unwrap().trusted_ca, Some("d".into()));
+        assert_eq!(
+            is_configured.discovery.unwrap().trusted_ca,
+            Some("d".into())
+        );
     }
 
     /// Goal: the sections of etcd's configuration file have the same effect as the flags.
@@ -539,11 +557,11 @@ mod tests {
                       allowed-hostname: [h]\n  \
                       skip-client-san-verification: true\n";
         std::fs::write(&path, text).unwrap();
-        let given = security(&[&format!("--config-file={}", path.display())]).unwrap();
-        let clients = given.clients.unwrap();
+        let is_configured = security(&[&format!("--config-file={}", path.display())]).unwrap();
+        let clients = is_configured.clients.unwrap();
         assert_eq!(clients.own_made.unwrap().hosts, ["127.0.0.1"]);
         assert_eq!(clients.allowed, Allowed::CommonNames(vec!["a".to_owned()]));
-        let peers = given.peers.unwrap();
+        let peers = is_configured.peers.unwrap();
         assert!(peers.client_cert_auth && !peers.checks_origin);
         assert_eq!(peers.allowed, Allowed::Hostnames(vec!["h".to_owned()]));
     }

@@ -9,7 +9,7 @@ use super::{
     logging::audit_output,
     security,
     urls::Url,
-    values::{parse_duration, urls, valid},
+    values::{parse_duration, urls, valid_values_text},
 };
 use crate::{
     api::{Signer, trace},
@@ -55,7 +55,7 @@ pub struct HttpSettings {
 
 /// Intervals of checks between members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CheckTimes {
+pub struct CheckIntervals {
     /// `--corrupt-check-time`; zero means never.
     pub corrupt: Duration,
     /// `--compact-hash-check-time`.
@@ -77,7 +77,7 @@ pub struct AuthSettings {
 
 /// Settings outside of the core.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Settings {
+pub struct ServerSettings {
     /// `--feature-gates`.
     pub gates: FeatureGates,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`.
@@ -85,7 +85,7 @@ pub struct Settings {
     /// Settings of HTTP.
     pub http: HttpSettings,
     /// Intervals of checks.
-    pub checks: CheckTimes,
+    pub checks: CheckIntervals,
     /// Settings of traces. `None` if they are disabled.
     pub tracing: Option<trace::Settings>,
     /// `--audit-log`. `None` if it is disabled.
@@ -114,7 +114,7 @@ pub struct Settings {
     pub(crate) configured_files: Vec<PathBuf>,
 }
 
-impl Settings {
+impl ServerSettings {
     /// Validates the flags. Errors have etcd's texts.
     pub fn from_args(args: &Args) -> Result<Self, String> {
         if args.text("discovery-fallback") == "proxy" {
@@ -170,17 +170,17 @@ fn gates(args: &Args) -> Result<FeatureGates, String> {
 fn auto_compaction(args: &Args) -> Result<AutoCompaction, String> {
     let retention = match args.text("auto-compaction-retention") {
         "" => "0",
-        given => given,
+        value => value,
     };
     let bare = bare_number(retention);
-    let modes = valid(&["periodic", "revision"]);
+    let modes = valid_values_text(&["periodic", "revision"]);
     let by_revisions = match args.text("auto-compaction-mode") {
         "periodic" => false,
         "revision" => true,
         "" => return Err(format!("undefined auto-compaction-mode; {modes}")),
         other => return Err(format!("unknown auto-compaction-mode {other:?}; {modes}")),
     };
-    let given = match bare {
+    let value = match bare {
         Some(count) if by_revisions => Duration::from_nanos(count),
         Some(count) => u32::try_from(count)
             .ok()
@@ -190,12 +190,12 @@ fn auto_compaction(args: &Args) -> Result<AutoCompaction, String> {
             format!("error parsing CompactionRetention: time: invalid duration {retention:?}")
         })?,
     };
-    Ok(match (given, by_revisions) {
+    Ok(match (value, by_revisions) {
         (Duration::ZERO, _) => AutoCompaction::Off,
-        (given, true) => {
-            AutoCompaction::Revision(u64::try_from(given.as_nanos()).unwrap_or(u64::MAX))
+        (value, true) => {
+            AutoCompaction::Revision(u64::try_from(value.as_nanos()).unwrap_or(u64::MAX))
         }
-        (given, false) => AutoCompaction::Periodic(given),
+        (value, false) => AutoCompaction::Periodic(value),
     })
 }
 
@@ -227,22 +227,22 @@ fn http(args: &Args) -> Result<HttpSettings, String> {
 fn optional_urls(args: &Args, name: &str) -> Result<Vec<Url>, String> {
     match args.text(name) {
         "" => Ok(Vec::new()),
-        given => urls(given).map_err(|reason| format!("--{name}: {reason}")),
+        value => urls(value).map_err(|reason| format!("--{name}: {reason}")),
     }
 }
 
-fn checks(args: &Args) -> Result<CheckTimes, String> {
+fn checks(args: &Args) -> Result<CheckIntervals, String> {
     let compact_hash = args.duration("compact-hash-check-time");
     if compact_hash.is_zero() {
-        let given = match args.nanos("compact-hash-check-time") {
+        let value = match args.nanos("compact-hash-check-time") {
             0 => "0s",
             _ => args.text("compact-hash-check-time"),
         };
         return Err(format!(
-            "--compact-hash-check-time must be >0 (set to {given})"
+            "--compact-hash-check-time must be >0 (set to {value})"
         ));
     }
-    Ok(CheckTimes {
+    Ok(CheckIntervals {
         corrupt: args.duration("corrupt-check-time"),
         compact_hash,
         downgrade: args.duration("downgrade-check-time"),
@@ -254,13 +254,13 @@ fn tracing(args: &Args) -> Result<Option<trace::Settings>, String> {
         return Ok(None);
     }
     let rate = args.signed("distributed-tracing-sampling-rate");
-    let wrong =
+    let invalid =
         |reason: &str| format!("distributed tracing configurition is not valid: ({reason})");
     if rate < 0 {
-        return Err(wrong("tracing sampling rate must be positive"));
+        return Err(invalid("tracing sampling rate must be positive"));
     }
     if rate > SAMPLES_PER_MILLION_MAX {
-        return Err(wrong("tracing sampling rate must be less than 1000000"));
+        return Err(invalid("tracing sampling rate must be less than 1000000"));
     }
     Ok(Some(trace::Settings {
         address: args.text("distributed-tracing-address").to_owned(),
@@ -276,7 +276,7 @@ fn auth(args: &Args) -> Result<AuthSettings, String> {
         signer: auth_token::signer(args.text("auth-token"))?,
         token_ttl: match args.unsigned("auth-token-ttl") {
             0 => TOKEN_TTL,
-            given => Duration::from_secs(given),
+            value => Duration::from_secs(value),
         },
         // etcd uses its default if bcrypt does not support the cost.
         bcrypt_cost: match u32::try_from(cost) {
@@ -290,9 +290,9 @@ fn auth(args: &Args) -> Result<AuthSettings, String> {
 mod tests {
     use super::*;
 
-    fn settings(arguments: &[&str]) -> Result<Settings, String> {
+    fn settings(arguments: &[&str]) -> Result<ServerSettings, String> {
         let arguments = arguments.iter().map(|text| (*text).to_owned());
-        Settings::from_args(&Args::parse(arguments, []).unwrap())
+        ServerSettings::from_args(&Args::parse(arguments, []).unwrap())
     }
 
     #[test]
@@ -327,8 +327,8 @@ mod tests {
             (&["--auto-compaction-retention="], AutoCompaction::Off),
         ];
         for (arguments, expected) in cases {
-            let given = settings(arguments).unwrap().auto_compaction;
-            assert_eq!(given, expected, "{arguments:?}");
+            let value = settings(arguments).unwrap().auto_compaction;
+            assert_eq!(value, expected, "{arguments:?}");
         }
     }
 
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn what_is_given_arrives() {
-        let given = settings(&[
+        let value = settings(&[
             "--listen-client-http-urls=http://127.0.0.1:8080",
             "--cors=http://a:1,http://b:2",
             "--host-whitelist=x,y,x",
@@ -413,14 +413,14 @@ mod tests {
             "--enable-distributed-tracing",
             "--distributed-tracing-sampling-rate=7",
         ]);
-        let given = given.unwrap();
-        assert_eq!(given.http.listen.len(), 1);
-        assert_eq!(given.http.cors, ["http://a:1", "http://b:2"]);
-        assert_eq!(given.http.host_whitelist, ["x", "y"]);
-        assert!(given.http.extensive_metrics && !given.http.gateway);
-        assert_eq!(given.auth.bcrypt_cost, 10);
-        assert_eq!(given.raft_read_timeout, RAFT_TIMEOUT_MIN);
-        assert_eq!(given.slow_request, Duration::from_millis(300));
-        assert_eq!(given.tracing.unwrap().samples_per_million, 7);
+        let value = value.unwrap();
+        assert_eq!(value.http.listen.len(), 1);
+        assert_eq!(value.http.cors, ["http://a:1", "http://b:2"]);
+        assert_eq!(value.http.host_whitelist, ["x", "y"]);
+        assert!(value.http.extensive_metrics && !value.http.gateway);
+        assert_eq!(value.auth.bcrypt_cost, 10);
+        assert_eq!(value.raft_read_timeout, RAFT_TIMEOUT_MIN);
+        assert_eq!(value.slow_request, Duration::from_millis(300));
+        assert_eq!(value.tracing.unwrap().samples_per_million, 7);
     }
 }

@@ -32,21 +32,21 @@ impl Url {
     /// Parses a URL. The scheme may contain capitals. A query or fragment is removed.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let shown = || redact_url(text);
-        let wrong_scheme = || {
+        let redacted = || redact_url(text);
+        let scheme_error = || {
             format!(
                 "URL scheme must be http, https, unix, or unixs: {}",
-                shown()
+                redacted()
             )
         };
-        let (scheme, rest) = text.split_once(':').ok_or_else(wrong_scheme)?;
+        let (scheme, rest) = text.split_once(':').ok_or_else(scheme_error)?;
         let name = scheme.to_ascii_lowercase();
         let scheme = match &*name {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
             "unix" => Scheme::Unix,
             "unixs" => Scheme::Unixs,
-            _ => return Err(wrong_scheme()),
+            _ => return Err(scheme_error()),
         };
         let (slashes, rest) = match rest.strip_prefix("//") {
             Some(rest) => ("//", rest),
@@ -63,20 +63,20 @@ impl Url {
         };
         if url.is_tcp() {
             if rest.contains('/') {
-                return Err(format!("URL must not contain a path: {}", shown()));
+                return Err(format!("URL must not contain a path: {}", redacted()));
             }
-            let form = || {
-                let text = shown();
+            let format_error = || {
+                let text = redacted();
                 format!("URL address does not have the form \"host:port\": {text}")
             };
-            let (host, port) = rest.rsplit_once(':').ok_or_else(form)?;
+            let (host, port) = rest.rsplit_once(':').ok_or_else(format_error)?;
             let bare_ipv6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
             let is_port = port.parse::<u16>().is_ok() && !port.starts_with('+');
             if bare_ipv6 || !is_port {
-                return Err(form());
+                return Err(format_error());
             }
         } else if rest.is_empty() {
-            return Err(format!("URL does not name a socket: {}", shown()));
+            return Err(format!("URL does not name a socket: {}", redacted()));
         }
         Ok(url)
     }

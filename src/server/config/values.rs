@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use super::{
-    flags::{Flag, Kind, Use},
+    flags::{Flag, FlagKind, FlagSupport},
     gates::FeatureGates,
     urls::Url,
 };
 
 /// Values of `--v2-deprecation`, including that of version 3.5, which Compose files still contain.
-const STAGES: [&str; 5] = [
+const V2_DEPRECATION_STAGES: [&str; 5] = [
     "not-yet",
     "write-only",
     "write-only-skip-check",
@@ -24,44 +24,46 @@ const NAME_BYTES_MAX: usize = 255;
 
 /// Rejects an invalid value of a flag.
 pub(crate) fn check(flag: &Flag, value: &str) -> Result<(), String> {
-    if flag.used == Use::Gone {
+    if flag.support == FlagSupport::Removed {
         return Ok(());
     }
-    let parsed = |fits: bool| if fits { Ok(()) } else { Err("parse error") };
+    let parsed = |is_valid: bool| if is_valid { Ok(()) } else { Err("parse error") };
     let checked = match flag.kind {
-        Kind::Text | Kind::List => Ok(()),
-        Kind::File if is_path(value) => Ok(()),
-        Kind::File => Err("it is the content of a file; write that to a file and give its path"),
-        Kind::Bool => parsed(parse_bool(value).is_some()),
-        Kind::Duration => parsed(parse_nanos(value).is_some()),
-        Kind::Unsigned => unsigned(value).map(drop),
-        Kind::Signed => signed(value).map(drop),
-        Kind::Unsigned32 => return unsigned32(value).map(drop),
-        Kind::Urls if value.is_empty() => Ok(()), // the default applies, as in etcd
-        Kind::Urls => return urls(value).map(drop),
-        Kind::Origins if value == "*" => Ok(()),
-        Kind::Origins => return urls(value).map(drop),
-        Kind::Gates => return FeatureGates::parse(value).map(drop),
-        Kind::State => return choice(value, &["new", "existing"]),
-        Kind::Fallback => return choice(value, &["exit", "proxy"]),
-        Kind::Deprecation => {
+        FlagKind::Text | FlagKind::List => Ok(()),
+        FlagKind::File if is_path(value) => Ok(()),
+        FlagKind::File => {
+            Err("it is the content of a file; write that to a file and give its path")
+        }
+        FlagKind::Bool => parsed(parse_bool(value).is_some()),
+        FlagKind::Duration => parsed(parse_nanos(value).is_some()),
+        FlagKind::Unsigned => unsigned(value).map(drop),
+        FlagKind::Signed => signed(value).map(drop),
+        FlagKind::Unsigned32 => return unsigned32(value).map(drop),
+        FlagKind::Urls if value.is_empty() => Ok(()), // the default applies, as in etcd
+        FlagKind::Urls => return urls(value).map(drop),
+        FlagKind::Origins if value == "*" => Ok(()),
+        FlagKind::Origins => return urls(value).map(drop),
+        FlagKind::Gates => return FeatureGates::parse(value).map(drop),
+        FlagKind::ClusterState => return check_choice(value, &["new", "existing"]),
+        FlagKind::Fallback => return check_choice(value, &["exit", "proxy"]),
+        FlagKind::Deprecation => {
             return value
                 .split(',')
-                .try_for_each(|stage| choice(stage, &STAGES));
+                .try_for_each(|stage| check_choice(stage, &V2_DEPRECATION_STAGES));
         }
     };
     checked.map_err(str::to_owned)
 }
 
-fn choice(value: &str, of: &[&str]) -> Result<(), String> {
-    match of.contains(&value) {
+fn check_choice(value: &str, choices: &[&str]) -> Result<(), String> {
+    match choices.contains(&value) {
         true => Ok(()),
-        false => Err(format!("invalid value; {}", valid(of))),
+        false => Err(format!("invalid value; {}", valid_values_text(choices))),
     }
 }
 
 /// Returns the part of an error text that lists the valid values.
-pub(crate) fn valid(values: &[&str]) -> String {
+pub(crate) fn valid_values_text(values: &[&str]) -> String {
     let quoted: Vec<String> = values.iter().map(|value| format!("{value:?}")).collect();
     format!("valid values are {}", quoted.join(", "))
 }
@@ -177,13 +179,13 @@ pub(crate) fn parse_nanos(text: &str) -> Option<i64> {
             "h" => 3_600_000_000_000,
             _ => return None,
         };
-        nanos = nanos.checked_add(scaled(number, scale)?)?;
+        nanos = nanos.checked_add(scale_decimal(number, scale)?)?;
         rest = tail;
     }
     i64::try_from(if is_negative { -nanos } else { nanos }).ok()
 }
 
-fn scaled(number: &str, scale: i128) -> Option<i128> {
+fn scale_decimal(number: &str, scale: i128) -> Option<i128> {
     /// Further digits amount to less than a nanosecond, even in hours.
     const FRACTION_DIGITS_MAX: usize = 18;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));

@@ -19,42 +19,42 @@ const DEPTH_MAX: usize = 64;
 
 /// A value with its line.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct YamlNode {
     /// Line number, starting at 1.
     pub line: usize,
-    pub value: Value,
+    pub value: YamlValue,
 }
 
 /// Content of a node.
 #[derive(Clone, Debug)]
-pub(crate) enum Value {
+pub(crate) enum YamlValue {
     /// A string in quotes or in a block.
     Text(String),
     /// Any other scalar: a string, a number, a boolean, or null.
     Plain(String),
-    List(Rc<Vec<Node>>),
-    Section(Rc<Vec<(Key, Node)>>),
+    List(Rc<Vec<YamlNode>>),
+    Section(Rc<Vec<(YamlKey, YamlNode)>>),
 }
 
 /// A key with its line.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Key {
+pub(crate) struct YamlKey {
     pub line: usize,
     pub name: String,
 }
 
-impl Node {
+impl YamlNode {
     /// Returns true if the value is null or missing.
     pub fn is_null(&self) -> bool {
         const NULLS: [&str; 5] = ["", "~", "null", "Null", "NULL"];
-        matches!(&self.value, Value::Plain(text) if NULLS.contains(&text.as_str()))
+        matches!(&self.value, YamlValue::Plain(text) if NULLS.contains(&text.as_str()))
     }
 }
 
 /// Parses the first document of a file. Returns `None` if there is none.
-pub(crate) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
+pub(crate) fn read(bytes: &[u8]) -> Result<Option<YamlNode>, String> {
     let text = decode(bytes)?;
-    let read = Tree::default().read(&text);
+    let read = TreeBuilder::default().read(&text);
     read.map_err(|(line, reason)| {
         let reason =
             likely_syntax_error(&text, line).unwrap_or_else(|| format!("line {line}: {reason}"));
@@ -64,36 +64,37 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
 
 /// Decodes a file in UTF-8 or UTF-16.
 fn decode(bytes: &[u8]) -> Result<String, String> {
-    let wide = |order: fn([u8; 2]) -> u16, bytes: &[u8]| {
+    let decode_wide = |order: fn([u8; 2]) -> u16, bytes: &[u8]| {
         let units = bytes.chunks_exact(2).map(|pair| order([pair[0], pair[1]]));
         let text: Result<String, _> = char::decode_utf16(units).collect();
         text.map_err(|_| "the file is damaged UTF-16; save it as UTF-8".to_owned())
     };
     match bytes {
-        [0xFF, 0xFE, rest @ ..] => return wide(u16::from_le_bytes, rest),
-        [0xFE, 0xFF, rest @ ..] => return wide(u16::from_be_bytes, rest),
+        [0xFF, 0xFE, rest @ ..] => return decode_wide(u16::from_le_bytes, rest),
+        [0xFE, 0xFF, rest @ ..] => return decode_wide(u16::from_be_bytes, rest),
         // The byte-order mark may be missing. No configuration begins with a NUL character.
-        [_, 0, ..] => return wide(u16::from_le_bytes, bytes),
-        [0, _, ..] => return wide(u16::from_be_bytes, bytes),
+        [_, 0, ..] => return decode_wide(u16::from_le_bytes, bytes),
+        [0, _, ..] => return decode_wide(u16::from_be_bytes, bytes),
         _ => {}
     }
     let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
     std::str::from_utf8(bytes)
         .map(str::to_owned)
         .map_err(|error| {
-            let before = &bytes[..error.valid_up_to()];
-            let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
+            let siblings = &bytes[..error.valid_up_to()];
+            let line = siblings.iter().filter(|byte| **byte == b'\n').count() + 1;
             format!("line {line}: a character that is not UTF-8; save the file as UTF-8")
         })
 }
 
 /// Returns a quote or space that only looks like the ASCII character. Word processors and web pages
 /// insert them.
-pub(crate) fn lookalike(text: &str) -> Option<char> {
-    const KNOWN: [char; 6] = [
+pub(crate) fn find_confusable(text: &str) -> Option<char> {
+    const CONFUSABLES: [char; 6] = [
         '\u{201C}', '\u{201D}', '\u{2018}', '\u{2019}', '\u{A0}', '\u{200B}',
     ];
-    text.chars().find(|letter| KNOWN.contains(letter))
+    text.chars()
+        .find(|character| CONFUSABLES.contains(character))
 }
 
 /// Returns the likely cause of an error if a line that could not be parsed, or one next to it,
@@ -121,29 +122,29 @@ fn likely_syntax_error(text: &str, line: usize) -> Option<String> {
 }
 
 /// Line and reason of an error.
-type Refused = (usize, String);
+type ParseError = (usize, String);
 
 /// An incomplete list or section.
-struct Open {
+struct OpenCollection {
     anchor: usize,
     line: usize,
-    parts: Parts,
+    parts: Children,
 }
 
-enum Parts {
-    List(Vec<Node>),
-    Section(Vec<(Key, Node)>, Option<Key>),
+enum Children {
+    List(Vec<YamlNode>),
+    Section(Vec<(YamlKey, YamlNode)>, Option<YamlKey>),
 }
 
 #[derive(Default)]
-struct Tree {
-    open: Vec<Open>,
-    anchors: BTreeMap<usize, Node>,
-    root: Option<Node>,
+struct TreeBuilder {
+    open: Vec<OpenCollection>,
+    anchors: BTreeMap<usize, YamlNode>,
+    root: Option<YamlNode>,
 }
 
-impl Tree {
-    fn read(mut self, text: &str) -> Result<Option<Node>, Refused> {
+impl TreeBuilder {
+    fn read(mut self, text: &str) -> Result<Option<YamlNode>, ParseError> {
         let mut parser = Parser::new_from_str(text);
         loop {
             let (event, mark) = parser
@@ -155,41 +156,48 @@ impl Tree {
                 Event::DocumentEnd | Event::StreamEnd => return Ok(self.root),
                 Event::Scalar(text, style, anchor, _) => {
                     let value = match style {
-                        TScalarStyle::Plain => Value::Plain(text),
-                        _ => Value::Text(text),
+                        TScalarStyle::Plain => YamlValue::Plain(text),
+                        _ => YamlValue::Text(text),
                     };
-                    self.add(anchor, Node { line, value })?;
+                    self.add(anchor, YamlNode { line, value })?;
                 }
                 Event::Alias(anchor) => {
                     let node = self.anchors.get(&anchor).cloned();
                     // A node cannot contain itself.
                     let node = node.ok_or((line, "an alias within what it names".to_owned()))?;
-                    self.add(0, Node { line, ..node })?;
+                    self.add(0, YamlNode { line, ..node })?;
                 }
                 Event::SequenceStart(anchor, _) => {
-                    self.begin(anchor, line, Parts::List(Vec::new()))?;
+                    self.open_collection(anchor, line, Children::List(Vec::new()))?;
                 }
                 Event::MappingStart(anchor, _) => {
-                    self.begin(anchor, line, Parts::Section(Vec::new(), None))?;
+                    self.open_collection(anchor, line, Children::Section(Vec::new(), None))?;
                 }
                 Event::SequenceEnd | Event::MappingEnd => {
                     let open = self.open.pop().expect("the parser ends what it has begun");
                     let value = match open.parts {
-                        Parts::List(parts) => Value::List(Rc::new(parts)),
-                        Parts::Section(parts, _) => Value::Section(Rc::new(merged(parts)?)),
+                        Children::List(parts) => YamlValue::List(Rc::new(parts)),
+                        Children::Section(parts, _) => {
+                            YamlValue::Section(Rc::new(apply_merges(parts)?))
+                        }
                     };
                     let line = open.line;
-                    self.add(open.anchor, Node { line, value })?;
+                    self.add(open.anchor, YamlNode { line, value })?;
                 }
             }
         }
     }
 
-    fn begin(&mut self, anchor: usize, line: usize, parts: Parts) -> Result<(), Refused> {
+    fn open_collection(
+        &mut self,
+        anchor: usize,
+        line: usize,
+        parts: Children,
+    ) -> Result<(), ParseError> {
         if self.open.len() >= DEPTH_MAX {
             return Err((line, "too many sections within each other".to_owned()));
         }
-        self.open.push(Open {
+        self.open.push(OpenCollection {
             anchor,
             line,
             parts,
@@ -197,40 +205,40 @@ impl Tree {
         Ok(())
     }
 
-    fn add(&mut self, anchor: usize, node: Node) -> Result<(), Refused> {
+    fn add(&mut self, anchor: usize, node: YamlNode) -> Result<(), ParseError> {
         if anchor > 0 {
             self.anchors.insert(anchor, node.clone());
         }
         match self.open.last_mut().map(|open| &mut open.parts) {
             None => self.root = Some(node),
-            Some(Parts::List(parts)) => parts.push(node),
-            Some(Parts::Section(parts, key)) => match key.take() {
+            Some(Children::List(parts)) => parts.push(node),
+            Some(Children::Section(parts, key)) => match key.take() {
                 Some(key) => parts.push((key, node)),
-                None => *key = Some(Key::of(node, parts)?),
+                None => *key = Some(YamlKey::from_node(node, parts)?),
             },
         }
         Ok(())
     }
 }
 
-impl Key {
-    fn of(node: Node, before: &[(Self, Node)]) -> Result<Self, Refused> {
+impl YamlKey {
+    fn from_node(node: YamlNode, siblings: &[(Self, YamlNode)]) -> Result<Self, ParseError> {
         let line = node.line;
         let name = match node.value {
-            Value::Text(text) | Value::Plain(text) => text,
-            Value::List(_) | Value::Section(_) => {
+            YamlValue::Text(text) | YamlValue::Plain(text) => text,
+            YamlValue::List(_) | YamlValue::Section(_) => {
                 return Err((line, "a key must be a text".to_owned()));
             }
         };
-        if let Some(letter) = lookalike(&name) {
+        if let Some(character) = find_confusable(&name) {
             let reason = format!(
-                "key {name:?} has a {letter:?} that a word processor or a web page has put there"
+                "key {name:?} has a {character:?} that a word processor or a web page has put there"
             );
             return Err((line, reason));
         }
         // With duplicate keys, one of the values would be lost without notice.
-        match before.iter().find(|(key, _)| key.name == name) {
-            Some((first, _)) if name != MERGE => Err((
+        match siblings.iter().find(|(key, _)| key.name == name) {
+            Some((first, _)) if name != MERGE_KEY => Err((
                 line,
                 format!("key {name:?} stands here and in line {}", first.line),
             )),
@@ -239,32 +247,37 @@ impl Key {
     }
 }
 
-const MERGE: &str = "<<";
+const MERGE_KEY: &str = "<<";
 
 /// Adds the entries of merged sections whose keys this section does not have.
-fn merged(parts: Vec<(Key, Node)>) -> Result<Vec<(Key, Node)>, Refused> {
-    let (merges, mut own): (Vec<_>, Vec<_>) =
-        parts.into_iter().partition(|(key, _)| key.name == MERGE);
-    let add = |own: &mut Vec<(Key, Node)>, from: &Node| match &from.value {
-        Value::Section(others) => {
+fn apply_merges(parts: Vec<(YamlKey, YamlNode)>) -> Result<Vec<(YamlKey, YamlNode)>, ParseError> {
+    let (merges, mut entries): (Vec<_>, Vec<_>) = parts
+        .into_iter()
+        .partition(|(key, _)| key.name == MERGE_KEY);
+    let add = |entries: &mut Vec<(YamlKey, YamlNode)>, from: &YamlNode| match &from.value {
+        YamlValue::Section(others) => {
             for (key, node) in others.iter() {
-                if !own.iter().any(|(known, _)| known.name == key.name) {
-                    own.push((key.clone(), node.clone()));
+                if !entries.iter().any(|(known, _)| known.name == key.name) {
+                    entries.push((key.clone(), node.clone()));
                 }
             }
             Ok(())
         }
-        Value::Text(_) | Value::Plain(_) | Value::List(_) => {
+        YamlValue::Text(_) | YamlValue::Plain(_) | YamlValue::List(_) => {
             Err((from.line, "only a section can be merged".to_owned()))
         }
     };
     for (_, from) in &merges {
         match &from.value {
-            Value::List(several) => several.iter().try_for_each(|one| add(&mut own, one))?,
-            Value::Text(_) | Value::Plain(_) | Value::Section(_) => add(&mut own, from)?,
+            YamlValue::List(sources) => sources
+                .iter()
+                .try_for_each(|source| add(&mut entries, source))?,
+            YamlValue::Text(_) | YamlValue::Plain(_) | YamlValue::Section(_) => {
+                add(&mut entries, from)?
+            }
         }
     }
-    Ok(own)
+    Ok(entries)
 }
 
 #[cfg(test)]
@@ -273,11 +286,11 @@ mod tests {
 
     fn keys(bytes: &[u8]) -> Vec<(String, String)> {
         let node = read(bytes).unwrap().unwrap();
-        let Value::Section(parts) = node.value else {
+        let YamlValue::Section(parts) = node.value else {
             panic!("no section");
         };
-        let text = |node: &Node| match &node.value {
-            Value::Text(text) | Value::Plain(text) => text.clone(),
+        let text = |node: &YamlNode| match &node.value {
+            YamlValue::Text(text) | YamlValue::Plain(text) => text.clone(),
             other => format!("{other:?}"),
         };
         parts
@@ -292,7 +305,7 @@ mod tests {
         let text = "name: m1\ndata-dir: '/ü'\n";
         let expected = keys(text.as_bytes());
         assert_eq!(expected[1], ("data-dir".to_owned(), "/ü".to_owned()));
-        let wide = |order: fn(u16) -> [u8; 2], mark: bool| {
+        let decode_wide = |order: fn(u16) -> [u8; 2], mark: bool| {
             let text = if mark {
                 format!("\u{FEFF}{text}")
             } else {
@@ -304,10 +317,10 @@ mod tests {
             format!("\u{FEFF}{text}").into_bytes(),
             text.replace('\n', "\r\n").into_bytes(),
             text.replace('\n', "\r").into_bytes(),
-            wide(u16::to_le_bytes, true),
-            wide(u16::to_be_bytes, true),
-            wide(u16::to_le_bytes, false),
-            wide(u16::to_be_bytes, false),
+            decode_wide(u16::to_le_bytes, true),
+            decode_wide(u16::to_be_bytes, true),
+            decode_wide(u16::to_le_bytes, false),
+            decode_wide(u16::to_be_bytes, false),
             format!("---\n{text}---\nname: other\n").into_bytes(),
         ] {
             assert_eq!(keys(&saved), expected, "{saved:?}");
@@ -317,11 +330,11 @@ mod tests {
     #[test]
     fn merged_sections_give_what_is_missing() {
         let text = "x: &a {name: one, b: 2}\ny: &b {c: 3, b: 4}\nz:\n  <<: [*a, *b]\n  name: own\n";
-        let Some(Value::Section(parts)) = read(text.as_bytes()).unwrap().map(|node| node.value)
+        let Some(YamlValue::Section(parts)) = read(text.as_bytes()).unwrap().map(|node| node.value)
         else {
             panic!("no section");
         };
-        let Value::Section(parts) = &parts[2].1.value else {
+        let YamlValue::Section(parts) = &parts[2].1.value else {
             panic!("no section");
         };
         let names: Vec<String> = parts

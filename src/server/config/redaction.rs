@@ -5,47 +5,48 @@ use std::borrow::Cow;
 use fated_core::kernel::redact::{REDACTED, redact, redact_url};
 
 use super::{
-    flags::{self, Flag, Kind},
+    flags::{self, Flag, FlagKind},
     values::is_path,
 };
 
 /// Returns true if the value is or may contain a secret in any form.
 pub(crate) fn is_secret(flag: &Flag) -> bool {
-    const SECRET: [&str; 5] = [
+    const SECRET_FLAGS: [&str; 5] = [
         "auth-token",
         "discovery-password",
         "discovery-token",
         "discovery-user",
         "initial-cluster-token",
     ];
-    SECRET.contains(&flag.name)
+    SECRET_FLAGS.contains(&flag.name)
 }
 
 /// Returns the value of a flag with its secrets replaced.
-pub(crate) fn shown<'v>(flag: &Flag, value: &'v str) -> Cow<'v, str> {
+pub(crate) fn redact_flag<'v>(flag: &Flag, value: &'v str) -> Cow<'v, str> {
     if value == flag.default {
         return Cow::Borrowed(value);
     }
     match flag.kind {
         _ if is_secret(flag) => Cow::Borrowed(REDACTED),
-        Kind::File if !is_path(value) => Cow::Borrowed(REDACTED),
-        Kind::Urls | Kind::Origins | Kind::List => redact_url(value),
+        FlagKind::File if !is_path(value) => Cow::Borrowed(REDACTED),
+        FlagKind::Urls | FlagKind::Origins | FlagKind::List => redact_url(value),
         _ if value.contains("://") => redact_url(value),
         _ => redact(value),
     }
 }
 
 /// Returns the token of a cluster, hidden unless it is the default.
-pub(crate) fn shown_token(token: &str) -> Cow<'_, str> {
+pub(crate) fn redact_token(token: &str) -> Cow<'_, str> {
     let flag = flags::find("initial-cluster-token").expect("it is in the table");
-    shown(flag, token)
+    redact_flag(flag, token)
 }
 
 /// Returns the path of a file, hidden if the value may be the secret itself.
-pub(crate) fn shown_path(value: &str) -> &str {
-    const ENDINGS: [&str; 6] = [".crt", ".jwt", ".key", ".pem", ".pub", ".txt"];
-    let is_named = value.starts_with(['/', '.']) || ENDINGS.iter().any(|end| value.ends_with(end));
-    match is_named && is_path(value) {
+pub(crate) fn redact_path(value: &str) -> &str {
+    const EXTENSIONS: [&str; 6] = [".crt", ".jwt", ".key", ".pem", ".pub", ".txt"];
+    let looks_like_path =
+        value.starts_with(['/', '.']) || EXTENSIONS.iter().any(|end| value.ends_with(end));
+    match looks_like_path && is_path(value) {
         true => value,
         false => REDACTED,
     }
@@ -71,9 +72,9 @@ mod tests {
             ("key-file", "-----BEGIN PRIVATE KEY-----\nMC4=", "***"),
         ] {
             let flag = flags::find(name).unwrap();
-            assert_eq!(shown(flag, value), expected, "--{name}={value}");
+            assert_eq!(redact_flag(flag, value), expected, "--{name}={value}");
         }
-        assert_eq!(shown_path("/etc/jwt.key"), "/etc/jwt.key");
-        assert_eq!(shown_path("hunter2"), "***");
+        assert_eq!(redact_path("/etc/jwt.key"), "/etc/jwt.key");
+        assert_eq!(redact_path("hunter2"), "***");
     }
 }
