@@ -27,7 +27,7 @@ const READ_BYTES: usize = 2 * 1024 * 1024;
 
 /// The I/O mode of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Way {
+pub(super) enum IoMode {
     /// Direct I/O in whole sectors.
     Direct,
     /// I/O through the page cache, with any offset and length.
@@ -36,29 +36,29 @@ pub(super) enum Way {
 
 /// A file that is open for writing.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct OutputFile {
     file: File,
-    way: Way,
+    io_mode: IoMode,
     /// Aligned buffer for direct writes. It is reused, because an allocation for each write costs
     /// more than the copy.
     memory: Vec<u8>,
 }
 
-impl Way {
+impl IoMode {
     /// Returns `Direct` if a trial shows that single sectors can be written directly, and `Cached`
     /// otherwise. The trial creates the file `path`, which the caller has to remove.
-    pub(super) fn of(path: &Path) -> Self {
+    pub(super) fn probe(path: &Path) -> Self {
         if UNCACHED.is_none() {
             return Self::Cached;
         }
-        let trial = || -> io::Result<()> {
+        let probe = || -> io::Result<()> {
             let mut output = Self::Direct.create(path)?;
             output.write_all_at(&[0; SECTOR_BYTES], 0)?;
             // Writes the second sector of a page, which fails if the file system requires larger
             // units.
             output.write_all_at(&[0; SECTOR_BYTES], SECTOR_BYTES as u64)
         };
-        match trial() {
+        match probe() {
             Ok(()) => Self::Direct,
             // An error that is not specific to direct I/O recurs in the next write, which reports
             // it.
@@ -98,17 +98,17 @@ impl Way {
     }
 
     /// Creates a file, or truncates an existing one.
-    pub(super) fn create(self, path: &Path) -> io::Result<Output> {
+    pub(super) fn create(self, path: &Path) -> io::Result<OutputFile> {
         self.output(OpenOptions::new().create(true).truncate(true), path)
     }
 
     /// Opens an existing file for writing.
-    pub(super) fn open(self, path: &Path) -> io::Result<Output> {
+    pub(super) fn open(self, path: &Path) -> io::Result<OutputFile> {
         self.output(&mut OpenOptions::new(), path)
     }
 
     /// Opens an existing file for writing `bytes` bytes at its beginning.
-    pub(super) fn open_for_write(self, path: &Path, bytes: usize) -> io::Result<Output> {
+    pub(super) fn open_for_write(self, path: &Path, bytes: usize) -> io::Result<OutputFile> {
         match bytes.is_multiple_of(SECTOR_BYTES) {
             true => self.open(path),
             false => Self::Cached.open(path),
@@ -127,30 +127,30 @@ impl Way {
         }
     }
 
-    fn output(self, options: &mut OpenOptions, path: &Path) -> io::Result<Output> {
-        Ok(Output {
+    fn output(self, options: &mut OpenOptions, path: &Path) -> io::Result<OutputFile> {
+        Ok(OutputFile {
             file: options.write(true).custom_flags(self.flags()).open(path)?,
-            way: self,
+            io_mode: self,
             memory: Vec::new(),
         })
     }
 }
 
-impl Output {
+impl OutputFile {
     /// Writes all bytes. They must be whole sectors if the file uses direct I/O.
     pub(super) fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self.way == Way::Cached {
+        if self.io_mode == IoMode::Cached {
             return self.file.write_all_at(bytes, offset);
         }
         let sector = SECTOR_BYTES as u64;
         let whole = bytes.len().is_multiple_of(SECTOR_BYTES) && offset.is_multiple_of(sector);
         assert!(whole, "a direct write of a part of a sector");
         let mut at = offset;
-        for piece in bytes.chunks(limits::WAL_PIECE_BYTES_MAX) {
-            let buffer = aligned(&mut self.memory, piece.len());
-            buffer.copy_from_slice(piece);
+        for chunk in bytes.chunks(limits::WAL_PIECE_BYTES_MAX) {
+            let buffer = aligned(&mut self.memory, chunk.len());
+            buffer.copy_from_slice(chunk);
             self.file.write_all_at(buffer, at)?;
-            at += piece.len() as u64;
+            at += chunk.len() as u64;
         }
         Ok(())
     }
@@ -181,9 +181,9 @@ impl Output {
 
 /// Returns a page-aligned slice of `memory`, which is reallocated with zeros if it is too small.
 fn aligned(memory: &mut Vec<u8>, bytes: usize) -> &mut [u8] {
-    let wanted = bytes + PAGE_BYTES;
-    if memory.len() < wanted {
-        *memory = vec![0; wanted];
+    let capacity = bytes + PAGE_BYTES;
+    if memory.len() < capacity {
+        *memory = vec![0; capacity];
     }
     let start = memory.as_ptr().align_offset(PAGE_BYTES);
     &mut memory[start..start + bytes]
@@ -200,8 +200,8 @@ mod tests {
     fn direct_writes_store_the_source_bytes() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("direct");
-        let way = Way::of(&path);
-        let mut output = way.create(&path).unwrap();
+        let io_mode = IoMode::probe(&path);
+        let mut output = io_mode.create(&path).unwrap();
         let source: Vec<u8> = (0..limits::WAL_PIECE_BYTES_MAX * 2)
             .map(|at| (at % 251) as u8)
             .collect();
@@ -212,15 +212,18 @@ mod tests {
             expected.extend_from_slice(bytes);
         }
         assert_eq!(fs::read(&path).unwrap(), expected);
-        assert_eq!(way.read(&path).unwrap(), expected);
+        assert_eq!(io_mode.read(&path).unwrap(), expected);
         fs::write(home.path().join("odd"), &source[..700]).unwrap();
-        assert_eq!(way.read(&home.path().join("odd")).unwrap(), &source[..700]);
+        assert_eq!(
+            io_mode.read(&home.path().join("odd")).unwrap(),
+            &source[..700]
+        );
         for (name, bytes) in [("odd", SECTOR_BYTES), ("small", 300), ("empty", 0)] {
             let path = home.path().join(name);
             if bytes < SECTOR_BYTES {
                 fs::write(&path, &source[..bytes]).unwrap();
             }
-            assert_eq!(way.read_start(&path).unwrap(), &source[..bytes]);
+            assert_eq!(io_mode.read_start(&path).unwrap(), &source[..bytes]);
         }
         output.write_zeros(600 * SECTOR_BYTES as u64).unwrap();
         expected[..600 * SECTOR_BYTES].fill(0);
@@ -230,6 +233,9 @@ mod tests {
     #[test]
     fn unwritable_directories_use_cached_io() {
         let home = tempfile::tempdir().unwrap();
-        assert_eq!(Way::of(&home.path().join("none/direct")), Way::Cached);
+        assert_eq!(
+            IoMode::probe(&home.path().join("none/direct")),
+            IoMode::Cached
+        );
     }
 }

@@ -19,40 +19,40 @@ const DNS_PORT: u16 = 53;
 /// Timeout of a request, and number of attempts with each server. Both equal those of the system's
 /// resolver.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const ROUNDS: usize = 2;
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const ATTEMPTS: usize = 2;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum of the option `ndots`, as in the system's resolver.
-const DOTS_MIN_MAX: usize = 15;
+const NDOTS_MAX: usize = 15;
 
 /// Content of an SRV record. The order of fields determines the preference.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Place {
+pub(crate) struct SrvRecord {
     pub priority: u16,
     /// Inverted weight, so that heavier records come first.
-    pub lightness: u16,
+    pub inverse_weight: u16,
     pub host: String,
     pub port: u16,
 }
 
 /// DNS client with the configuration of the system.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Resolver {
+pub(crate) struct DnsClient {
     servers: Vec<SocketAddr>,
     /// Domains that are appended to incomplete names.
     search: Vec<String>,
     /// Names with fewer dots are first looked up in the search domains.
-    dots_min: usize,
+    ndots: usize,
 }
 
-impl Resolver {
+impl DnsClient {
     /// Reads the system's configuration. `server` replaces its name servers unless it is empty.
     pub(crate) fn new(server: &str) -> Result<Self, String> {
         let text = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
         let mut found = Self::read(&text);
         if !server.is_empty() {
-            let given = addresses(server);
+            let resolved = resolve_address(server);
             found.servers =
-                given.map_err(|reason| format!("--discovery-srv-resolver: {reason}"))?;
+                resolved.map_err(|reason| format!("--discovery-srv-resolver: {reason}"))?;
         } else if found.servers.is_empty() {
             // This is the default without a name server, according to resolv.conf(5).
             found.servers = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, DNS_PORT))];
@@ -64,7 +64,7 @@ impl Resolver {
         let mut found = Self {
             servers: Vec::new(),
             search: Vec::new(),
-            dots_min: 1,
+            ndots: 1,
         };
         for line in resolv_conf.lines() {
             let mut words = line.split_whitespace();
@@ -81,7 +81,7 @@ impl Resolver {
                 }
                 Some("options") => {
                     let dots = words.find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
-                    found.dots_min = dots.unwrap_or(found.dots_min).min(DOTS_MIN_MAX);
+                    found.ndots = dots.unwrap_or(found.ndots).min(NDOTS_MAX);
                 }
                 Some(_) | None => {}
             }
@@ -92,15 +92,15 @@ impl Resolver {
     /// Returns the complete names to look up for a name, in this order. A name that ends with a dot
     /// is complete.
     fn names(&self, name: &str) -> Vec<String> {
-        if let Some(whole) = name.strip_suffix('.') {
-            return vec![whole.to_owned()];
+        if let Some(absolute) = name.strip_suffix('.') {
+            return vec![absolute.to_owned()];
         }
         let mut names: Vec<String> = self
             .search
             .iter()
             .map(|domain| format!("{name}.{domain}"))
             .collect();
-        let at = match name.matches('.').count() >= self.dots_min {
+        let at = match name.matches('.').count() >= self.ndots {
             true => 0,
             false => names.len(),
         };
@@ -109,13 +109,13 @@ impl Resolver {
     }
 
     /// Returns the SRV records of a name in the order of preference.
-    pub(crate) fn lookup(&self, question: &str) -> Result<Vec<Place>, String> {
+    pub(crate) fn lookup(&self, question: &str) -> Result<Vec<SrvRecord>, String> {
         let mut reasons = Vec::new();
         for name in self.names(question) {
-            match self.lookup_absolute_name(&name, TYPE::SRV, place) {
-                Ok(mut places) => {
-                    places.sort();
-                    return Ok(places);
+            match self.lookup_absolute_name(&name, TYPE::SRV, srv_record) {
+                Ok(mut records) => {
+                    records.sort();
+                    return Ok(records);
                 }
                 Err(reason) => reasons.push(reason),
             }
@@ -130,22 +130,22 @@ impl Resolver {
         kind: TYPE,
         read: fn(&RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>, String> {
-        let mut last = String::new();
-        for _ in 0..ROUNDS {
+        let mut last_error = String::new();
+        for _ in 0..ATTEMPTS {
             for server in &self.servers {
-                match ask(name, kind, read, *server) {
+                match query(name, kind, read, *server) {
                     Ok(Some(found)) => return Ok(found),
                     Ok(None) => return Err(format!("lookup {name} on {server}: no such host")),
-                    Err(reason) => last = format!("lookup {name} on {server}: {reason}"),
+                    Err(reason) => last_error = format!("lookup {name} on {server}: {reason}"),
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 /// Sends a request to one server. Returns `None` if the name has no such records.
-fn ask<T>(
+fn query<T>(
     question: &str,
     kind: TYPE,
     read: fn(&RData<'_>) -> Option<T>,
@@ -163,19 +163,21 @@ fn ask<T>(
     socket.connect(resolver).map_err(text)?;
     socket.set_read_timeout(Some(TIMEOUT)).map_err(text)?;
     socket.send(&bytes).map_err(text)?;
-    let mut buffer = vec![0; ANSWER_BYTES_MAX];
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     let length = socket.recv(&mut buffer).map_err(text)?;
     match decode(id, &buffer[..length], read)? {
-        Answer::Records(found) => Ok(found),
-        Answer::TooLong => match decode(id, &by_tcp(&bytes, resolver).map_err(text)?, read)? {
-            Answer::Records(found) => Ok(found),
-            Answer::TooLong => Err("the answer was cut off".to_owned()),
-        },
+        DnsResponse::Records(found) => Ok(found),
+        DnsResponse::Truncated => {
+            match decode(id, &query_tcp(&bytes, resolver).map_err(text)?, read)? {
+                DnsResponse::Records(found) => Ok(found),
+                DnsResponse::Truncated => Err("the answer was cut off".to_owned()),
+            }
+        }
     }
 }
 
 /// Sends a request over TCP, which has no limit for the response. A length precedes each message.
-fn by_tcp(question: &[u8], resolver: SocketAddr) -> std::io::Result<Vec<u8>> {
+fn query_tcp(question: &[u8], resolver: SocketAddr) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&resolver, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
@@ -193,45 +195,45 @@ fn encode(id: u16, question: &str, kind: TYPE) -> Result<Vec<u8>, String> {
     let name = Name::new(question).map_err(text)?;
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    let asked = Question::new(name, kind.into(), CLASS::IN.into(), false);
-    packet.questions.push(asked);
+    let entry = Question::new(name, kind.into(), CLASS::IN.into(), false);
+    packet.questions.push(entry);
     packet.build_bytes_vec().map_err(text)
 }
 
-enum Answer<T> {
+enum DnsResponse<T> {
     /// Records of the name. `None` if it does not exist or has no such records.
     Records(Option<Vec<T>>),
-    TooLong,
+    Truncated,
 }
 
 fn decode<T>(
     id: u16,
     bytes: &[u8],
     read: fn(&RData<'_>) -> Option<T>,
-) -> Result<Answer<T>, String> {
+) -> Result<DnsResponse<T>, String> {
     let packet = Packet::parse(bytes).map_err(|error| format!("a damaged answer: {error}"))?;
     if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
         return Err("an answer to another question".to_owned());
     }
     if packet.has_flags(PacketFlag::TRUNCATION) {
-        return Ok(Answer::TooLong);
+        return Ok(DnsResponse::Truncated);
     }
     match packet.rcode() {
         RCODE::NoError => {}
-        RCODE::NameError => return Ok(Answer::Records(None)),
+        RCODE::NameError => return Ok(DnsResponse::Records(None)),
         other => return Err(format!("the server answers {other:?}")),
     }
     let found = packet.answers.iter().map(|record| &record.rdata);
     let found: Vec<T> = found.filter_map(read).collect();
-    Ok(Answer::Records((!found.is_empty()).then_some(found)))
+    Ok(DnsResponse::Records((!found.is_empty()).then_some(found)))
 }
 
-fn place(data: &RData<'_>) -> Option<Place> {
+fn srv_record(data: &RData<'_>) -> Option<SrvRecord> {
     match data {
-        RData::SRV(srv) => Some(Place {
+        RData::SRV(srv) => Some(SrvRecord {
             priority: srv.priority,
-            lightness: u16::MAX - srv.weight,
-            host: text_of(&srv.target),
+            inverse_weight: u16::MAX - srv.weight,
+            host: name_to_string(&srv.target),
             port: srv.port,
         }),
         _ => None,
@@ -239,12 +241,12 @@ fn place(data: &RData<'_>) -> Option<Place> {
 }
 
 /// Returns a name without a dot at its end, as URLs contain it.
-pub(crate) fn text_of(name: &Name<'_>) -> String {
+pub(crate) fn name_to_string(name: &Name<'_>) -> String {
     name.to_string().trim_end_matches('.').to_owned()
 }
 
 /// Resolves `host:port` with the resolver of the system.
-pub(crate) fn addresses(at: &str) -> Result<Vec<SocketAddr>, String> {
+pub(crate) fn resolve_address(at: &str) -> Result<Vec<SocketAddr>, String> {
     let found = at
         .to_socket_addrs()
         .map_err(|error| format!("lookup {at}: {error}"))?;
@@ -305,18 +307,18 @@ pub(crate) mod tests {
         let question = encode(7, "_etcd-server._tcp.example.com", TYPE::SRV).unwrap();
         let zone = [("_etcd-server._tcp.example.com", vec![("a.example.com", 1)])];
         let good = reply(&question, &zone);
-        let found = decode(7, &good, place);
-        assert!(matches!(found, Ok(Answer::Records(Some(places))) if places.len() == 1));
-        assert!(decode(8, &good, place).is_err());
-        assert!(decode(7, &question, place).is_err());
+        let found = decode(7, &good, srv_record);
+        assert!(matches!(found, Ok(DnsResponse::Records(Some(records))) if records.len() == 1));
+        assert!(decode(8, &good, srv_record).is_err());
+        assert!(decode(7, &question, srv_record).is_err());
         for end in 0..good.len() {
             // Damaged responses result in an error or fewer records, never in a panic.
-            let _ = decode(7, &good[..end], place);
+            let _ = decode(7, &good[..end], srv_record);
         }
         for at in 0..good.len() {
-            let mut harmed = good.clone();
-            harmed[at] ^= 0xff;
-            let _ = decode(7, &harmed, place);
+            let mut corrupted = good.clone();
+            corrupted[at] ^= 0xff;
+            let _ = decode(7, &corrupted, srv_record);
         }
         assert!(encode(7, &"x".repeat(300), TYPE::SRV).is_err());
     }
@@ -326,7 +328,7 @@ pub(crate) mod tests {
         let text = "# nameserver 9.9.9.9\nsearch x\nnameserver 10.0.0.1\nnameserver ::1\n\
                     nameserver\n\
                     search blue.example. example\noptions rotate ndots:2";
-        let found = Resolver::read(text);
+        let found = DnsClient::read(text);
         let servers: Vec<String> = found.servers.iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["10.0.0.1:53", "[::1]:53"]);
         assert_eq!(found.names("a"), ["a.blue.example", "a.example", "a"]);
@@ -335,7 +337,7 @@ pub(crate) mod tests {
             ["a.b.c", "a.b.c.blue.example", "a.b.c.example"]
         );
         assert_eq!(found.names("a."), ["a"]);
-        assert_eq!(Resolver::read("").names("a"), ["a"]);
+        assert_eq!(DnsClient::read("").names("a"), ["a"]);
     }
 
     /// Goal: an incomplete domain is found in the search domains of the machine.
@@ -345,8 +347,8 @@ pub(crate) mod tests {
             "_etcd-server._tcp.blue.example",
             vec![("localhost", 7)],
         )]);
-        let mut resolver = Resolver::read("search nowhere.example example");
-        resolver.servers = addresses(&server).unwrap();
+        let mut resolver = DnsClient::read("search nowhere.example example");
+        resolver.servers = resolve_address(&server).unwrap();
         let found = resolver.lookup("_etcd-server._tcp.blue").unwrap();
         assert_eq!(found[0].port, 7);
         let refused = resolver.lookup("_etcd-server._tcp.blue.").unwrap_err();

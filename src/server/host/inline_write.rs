@@ -30,8 +30,8 @@ const BYTES_MAX: usize = 16 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct InlineWritePolicy {
     /// Whether the step received only one call and has had no other effects so far.
-    fits: bool,
-    held: Option<(Ticket, DiskOp)>,
+    is_eligible: bool,
+    deferred: Option<(Ticket, DiskOp)>,
     queued_writes_left: u32,
     /// Moving average of the duration of writes. Initially zero.
     average_duration: Duration,
@@ -39,35 +39,35 @@ pub(super) struct InlineWritePolicy {
 
 impl InlineWritePolicy {
     /// Starts a step with these events.
-    pub(super) fn begin(&mut self, events: &[Event]) {
-        assert!(self.held.is_none(), "a write was left behind");
+    pub(super) fn begin_step(&mut self, events: &[Event]) {
+        assert!(self.deferred.is_none(), "a write was left behind");
         // Tests with failpoints observe the event loop while a disk operation hangs, so they need
         // the queue.
-        let apart = failpoint::in_use();
-        self.fits = !apart && matches!(events, [Event::Call { .. }]);
+        let needs_queue = failpoint::in_use();
+        self.is_eligible = !needs_queue && matches!(events, [Event::Call { .. }]);
     }
 
     /// Holds a write if the event loop may run it. Returns operations that are not held. `idle` is
     /// whether the queue of the log has no operations.
-    pub(super) fn keep(&mut self, ticket: Ticket, op: DiskOp, idle: bool) -> Option<DiskOp> {
+    pub(super) fn try_defer(&mut self, ticket: Ticket, op: DiskOp, idle: bool) -> Option<DiskOp> {
         let DiskOp::WalWrite { bytes, .. } = &op else {
             return Some(op);
         };
         let small = bytes.len() <= BYTES_MAX;
-        if !self.fits || !idle || self.held.is_some() || !small {
+        if !self.is_eligible || !idle || self.deferred.is_some() || !small {
             return Some(op);
         }
         if self.queued_writes_left > 0 {
             self.queued_writes_left -= 1;
             return Some(op);
         }
-        self.held = Some((ticket, op));
+        self.deferred = Some((ticket, op));
         None
     }
 
     /// Records another effect of the step. Returns the held write if this effect would wait for it.
-    pub(super) fn beside(&mut self, effect: &Effect) -> Option<(Ticket, DiskOp)> {
-        let harmless = match effect {
+    pub(super) fn on_effect(&mut self, effect: &Effect) -> Option<(Ticket, DiskOp)> {
+        let is_independent = match effect {
             Effect::Log(LogLine { .. }) | Effect::Ready | Effect::Halt(_) => true,
             // Segments are created and removed on a different I/O queue.
             Effect::Disk { op, .. } => {
@@ -75,23 +75,23 @@ impl InlineWritePolicy {
             }
             Effect::Link(_) | Effect::Reply { .. } | Effect::Stream { .. } => false,
         };
-        if harmless {
+        if is_independent {
             return None;
         }
-        if self.held.is_some() || !matches!(effect, Effect::Disk { .. }) {
-            self.fits = false;
+        if self.deferred.is_some() || !matches!(effect, Effect::Disk { .. }) {
+            self.is_eligible = false;
         }
-        self.held.take()
+        self.deferred.take()
     }
 
     /// Removes and returns the held write.
     pub(super) fn take(&mut self) -> Option<(Ticket, DiskOp)> {
-        self.fits = false;
-        self.held.take()
+        self.is_eligible = false;
+        self.deferred.take()
     }
 
     /// Records the duration of a write on the event loop.
-    pub(super) fn took(&mut self, time: Duration) {
+    pub(super) fn record_duration(&mut self, time: Duration) {
         self.average_duration =
             self.average_duration - self.average_duration / AVERAGE_WEIGHT + time / AVERAGE_WEIGHT;
         if self.average_duration > AVERAGE_DURATION_MAX {
@@ -114,14 +114,14 @@ mod tests {
             credentials: Credentials::default(),
             request: Request::Health,
         };
-        lone.begin(&[call]);
+        lone.begin_step(&[call]);
         let op = DiskOp::WalWrite {
             segment: SegmentId::new(1),
             offset: 0,
             bytes: Bytes::from_static(b"x"),
             sync: true,
         };
-        lone.keep(Ticket::new(1), op, true);
+        lone.try_defer(Ticket::new(1), op, true);
         lone.take().is_some()
     }
 
@@ -132,11 +132,11 @@ mod tests {
         for round in 1..200 {
             assert!(is_kept(&mut lone));
             let slow = round % 20 == 0;
-            lone.took(Duration::from_micros(if slow { 6000 } else { 80 }));
+            lone.record_duration(Duration::from_micros(if slow { 6000 } else { 80 }));
         }
         let mut slow = 0;
         while is_kept(&mut lone) {
-            lone.took(Duration::from_millis(4));
+            lone.record_duration(Duration::from_millis(4));
             slow += 1;
         }
         assert!((1..=6).contains(&slow), "{slow} slow writes in a row");

@@ -38,7 +38,7 @@ pub struct IoWorkers {
 #[derive(Debug)]
 pub(super) struct IoQueues {
     wal: IoQueueHandle,
-    keep: IoQueueHandle,
+    segments: IoQueueHandle,
     backend: IoQueueHandle,
     snapshot: IoQueueHandle,
 }
@@ -47,38 +47,38 @@ pub(super) struct IoQueues {
 #[derive(Debug)]
 struct IoQueueHandle {
     operations: Sender<(Ticket, DiskOp)>,
-    worker: Arc<Mutex<Worker>>,
+    worker: Arc<Mutex<QueueWorker>>,
     /// Number of submitted operations whose completion has not been reported yet.
-    waiting: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
 }
 
 /// The worker of an I/O queue, with the error that stopped it.
-struct Worker {
-    work: Box<dyn IoWorker>,
-    failed: Option<DiskError>,
+struct QueueWorker {
+    inner: Box<dyn IoWorker>,
+    failure: Option<DiskError>,
     metrics: Metrics,
 }
 
 impl IoQueues {
     /// Starts the threads. They end when the returned value is dropped.
     pub(super) fn start(
-        set: IoWorkers,
+        workers: IoWorkers,
         events: &UnboundedSender<Event>,
         metrics: &Metrics,
     ) -> io::Result<Self> {
-        let start = |name, work| start(name, work, events.clone(), metrics.clone());
+        let start = |name, inner| start(name, inner, events.clone(), metrics.clone());
         Ok(Self {
-            wal: start("wal", set.wal)?,
-            keep: start("keep", set.keep)?,
-            backend: start("backend", set.backend)?,
-            snapshot: start("snapshot", set.snapshot)?,
+            wal: start("wal", workers.wal)?,
+            segments: start("keep", workers.keep)?,
+            backend: start("backend", workers.backend)?,
+            snapshot: start("snapshot", workers.snapshot)?,
         })
     }
 
     pub(super) fn submit(&self, ticket: Ticket, op: DiskOp) {
         let queue = match op.queue() {
             IoQueue::Wal => &self.wal,
-            IoQueue::Keep => &self.keep,
+            IoQueue::Keep => &self.segments,
             IoQueue::Backend => &self.backend,
             IoQueue::Snapshot => &self.snapshot,
         };
@@ -87,7 +87,7 @@ impl IoQueues {
 
     /// Returns true if the completion of all operations on the log's queue has been reported.
     pub(super) fn wal_is_idle(&self) -> bool {
-        self.wal.waiting.load(Ordering::Acquire) == 0
+        self.wal.in_flight.load(Ordering::Acquire) == 0
     }
 
     /// Runs a log write on the calling thread. The queue of the log must be idle.
@@ -99,7 +99,7 @@ impl IoQueues {
 
 impl IoQueueHandle {
     fn submit(&self, ticket: Ticket, op: DiskOp) {
-        self.waiting.fetch_add(1, Ordering::AcqRel);
+        self.in_flight.fetch_add(1, Ordering::AcqRel);
         // The thread of an I/O queue ends only with the process or after a panic, which is a bug.
         self.operations
             .send((ticket, op))
@@ -107,77 +107,77 @@ impl IoQueueHandle {
     }
 }
 
-impl Worker {
+impl QueueWorker {
     fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
         let queue = op.queue();
-        let rewrite = matches!(op, DiskOp::Defragment { .. });
-        let began = self.metrics.moment();
-        let outcome = match &self.failed {
+        let is_defragment = matches!(op, DiskOp::Defragment { .. });
+        let start_time = self.metrics.uptime();
+        let outcome = match &self.failure {
             // Operations after a failed one do not run, because they would leave a gap.
             Some(error) => Err(DiskError::clone(error)),
             None => self
                 .metrics
-                .disk(DiskMeasurement::of(&op), || self.work.run(op)),
+                .measure_disk_op(DiskMeasurement::for_op(&op), || self.inner.run(op)),
         };
-        if rewrite {
-            let over = !matches!(outcome, Ok(DiskOutcome::Defragmentation));
-            self.metrics.on_defragmentation(began, over);
+        if is_defragment {
+            let is_complete = !matches!(outcome, Ok(DiskOutcome::Defragmentation));
+            self.metrics.on_defragmentation(start_time, is_complete);
         }
         // A defragmentation without space for its copy has not changed the store.
         if let Err(error) = &outcome
             && queue != IoQueue::Snapshot
-            && !(rewrite && error.kind == DiskErrorKind::Full)
+            && !(is_defragment && error.kind == DiskErrorKind::Full)
         {
-            self.failed = Some(error.clone());
+            self.failure = Some(error.clone());
         }
         outcome
     }
 }
 
-impl fmt::Debug for Worker {
+impl fmt::Debug for QueueWorker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Worker")
-            .field("failed", &self.failed)
+            .field("failed", &self.failure)
             .finish_non_exhaustive()
     }
 }
 
 fn start(
     name: &str,
-    work: Box<dyn IoWorker>,
+    inner: Box<dyn IoWorker>,
     events: UnboundedSender<Event>,
     metrics: Metrics,
 ) -> io::Result<IoQueueHandle> {
-    let (operations, taken) = channel::<(Ticket, DiskOp)>();
-    let failed = None;
-    let worker = Worker {
-        work,
-        failed,
+    let (operations, receiver) = channel::<(Ticket, DiskOp)>();
+    let failure = None;
+    let worker = QueueWorker {
+        inner,
+        failure,
         metrics,
     };
     let queue = IoQueueHandle {
         operations,
         worker: Arc::new(Mutex::new(worker)),
-        waiting: Arc::default(),
+        in_flight: Arc::default(),
     };
-    let (worker, waiting) = (Arc::clone(&queue.worker), Arc::clone(&queue.waiting));
+    let (worker, in_flight) = (Arc::clone(&queue.worker), Arc::clone(&queue.in_flight));
     thread::Builder::new()
         .name(format!("io-{name}"))
         .spawn(move || {
-            while let Ok((ticket, op)) = taken.recv() {
+            while let Ok((ticket, op)) = receiver.recv() {
                 let outcome = lock(&worker).run(op);
                 if events.send(Event::DiskDone { ticket, outcome }).is_err() {
                     return; // the event loop has ended
                 }
                 // Decremented after the event is sent, so that `write_inline` cannot report a later
                 // write first.
-                waiting.fetch_sub(1, Ordering::AcqRel);
+                in_flight.fetch_sub(1, Ordering::AcqRel);
             }
         })?;
     Ok(queue)
 }
 
-fn lock(worker: &Mutex<Worker>) -> MutexGuard<'_, Worker> {
+fn lock(worker: &Mutex<QueueWorker>) -> MutexGuard<'_, QueueWorker> {
     worker.lock().expect("no holder of the lock panics")
 }
 

@@ -39,7 +39,7 @@ use super::{
     log::Log,
     metrics::{LinkMetrics, Metrics},
     repeat_limiter::RepeatLimiter,
-    socket::{Address, Limits, PeerListener, Socket},
+    socket::{LinkTimeouts, PeerAddress, PeerListener, PeerSocket},
     wire::{self, Handshake, Heard, Verdict},
 };
 
@@ -59,7 +59,7 @@ const COPY_BYTES_MAX: usize = 16 * 1024;
 /// system.
 const HANDSHAKES_MAX: usize = 128;
 /// Delay after a failed accept, for example if no file descriptors are left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Returns the member list as an encoded `MemberListResponse`, for a process that joins the
 /// cluster.
 pub type Directory =
@@ -81,10 +81,10 @@ pub struct Identity {
 /// All links of this member.
 #[derive(Debug)]
 pub struct Links {
-    shared: Arc<Shared>,
+    registry: Arc<LinkRegistry>,
 }
 
-struct Shared {
+struct LinkRegistry {
     identity: Identity,
     /// TLS configuration for members with TLS, or `None` if there is none.
     tls: Option<Tls>,
@@ -97,7 +97,7 @@ struct Shared {
     next_accepted: AtomicU64,
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for LinkRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared")
             .field("identity", &self.identity)
@@ -109,13 +109,13 @@ impl fmt::Debug for Shared {
 struct Link {
     task: Option<AbortHandle>,
     frames: UnboundedSender<Bytes>,
-    flow: Arc<Flow>,
+    flow: Arc<LinkFlowControl>,
     metrics: LinkMetrics,
 }
 
 /// Flow control of one link.
 #[derive(Debug)]
-struct Flow {
+struct LinkFlowControl {
     /// Bytes queued for sending.
     queued: AtomicUsize,
     /// Number of frames dropped because the queue was full.
@@ -135,7 +135,7 @@ impl Links {
         log: Log,
         metrics: Metrics,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let registry = Arc::new(LinkRegistry {
             identity,
             tls,
             events,
@@ -147,9 +147,9 @@ impl Links {
             next_accepted: AtomicU64::new(ACCEPTED_FIRST.get()),
         });
         for listener in listeners {
-            tokio::spawn(accept(Arc::clone(&shared), listener));
+            tokio::spawn(accept(Arc::clone(&registry), listener));
         }
-        Self { shared }
+        Self { registry }
     }
 
     /// Runs a link operation of the core without blocking.
@@ -157,14 +157,14 @@ impl Links {
         match op {
             LinkOp::Dial { link, peer, urls } => {
                 assert!(link < ACCEPTED_FIRST, "ids of dials come from the core");
-                let shared = Arc::clone(&self.shared);
-                self.shared.begin(link, peer, move |line| {
-                    dialled(shared, link, peer, urls, line)
+                let registry = Arc::clone(&self.registry);
+                self.registry.spawn_link(link, peer, move |channel| {
+                    run_outgoing(registry, link, peer, urls, channel)
                 });
             }
-            LinkOp::Send { link, bytes } => self.shared.send(link, bytes),
+            LinkOp::Send { link, bytes } => self.registry.send(link, bytes),
             LinkOp::Close { link } => {
-                let closed = self.shared.table().remove(&link);
+                let closed = self.registry.table().remove(&link);
                 if let Some(task) = closed.and_then(|link| link.task) {
                     task.abort();
                 }
@@ -177,12 +177,12 @@ impl Links {
     pub fn on_handover(&self, event: &Event) {
         match event {
             Event::Frame { link, bytes } => {
-                if let Some(link) = self.shared.table().get(link) {
+                if let Some(link) = self.registry.table().get(link) {
                     link.flow.credit.add_permits(bytes.len());
                 }
             }
             Event::LinkDown { link, .. } => {
-                self.shared.table().remove(link);
+                self.registry.table().remove(link);
             }
             Event::Call { .. }
             | Event::Cancel { .. }
@@ -198,32 +198,32 @@ impl Links {
     }
 }
 
-impl Shared {
+impl LinkRegistry {
     fn table(&self) -> MutexGuard<'_, BTreeMap<LinkId, Link>> {
         self.table.lock().expect("no holder of the lock panics")
     }
 
     /// Adds a link to the table and starts its task. The table remains locked during both, so that
     /// the task cannot end before the link is in the table.
-    fn begin<F, T>(&self, id: LinkId, peer: MemberId, task: T)
+    fn spawn_link<F, T>(&self, id: LinkId, peer: MemberId, task: T)
     where
-        T: FnOnce(Line) -> F,
+        T: FnOnce(LinkChannel) -> F,
         F: Future<Output = ()> + Send + 'static,
     {
         let (frames, queue) = unbounded_channel();
-        let flow = Arc::new(Flow {
+        let flow = Arc::new(LinkFlowControl {
             queued: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
             credit: Semaphore::new(RECEIVED_BYTES_MAX),
         });
         let metrics = self.metrics.link(peer);
-        let line = Line {
+        let channel = LinkChannel {
             queue,
             flow: Arc::clone(&flow),
             metrics: metrics.clone(),
         };
         let mut table = self.table();
-        let running = tokio::spawn(task(line));
+        let running = tokio::spawn(task(channel));
         let task = Some(running.abort_handle());
         let link = Link {
             task,
@@ -231,8 +231,8 @@ impl Shared {
             flow,
             metrics,
         };
-        let before = table.insert(id, link);
-        assert!(before.is_none(), "a link id was used twice");
+        let previous = table.insert(id, link);
+        assert!(previous.is_none(), "a link id was used twice");
     }
 
     fn send(&self, id: LinkId, bytes: Bytes) {
@@ -251,22 +251,22 @@ impl Shared {
         let _ = link.frames.send(bytes);
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         // Fails only if the event loop has ended, which happens only at shutdown.
         let _ = self.events.send(event);
     }
 }
 
 /// The parts of a link that its task uses.
-struct Line {
+struct LinkChannel {
     queue: UnboundedReceiver<Bytes>,
-    flow: Arc<Flow>,
+    flow: Arc<LinkFlowControl>,
     metrics: LinkMetrics,
 }
 
-async fn accept(shared: Arc<Shared>, mut listener: PeerListener) {
+async fn accept(registry: Arc<LinkRegistry>, mut listener: PeerListener) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let limits = Limits::of(shared.identity.timeout);
+    let limits = LinkTimeouts::from_election(registry.identity.timeout);
     loop {
         let permit = Arc::clone(&handshakes)
             .acquire_owned()
@@ -276,38 +276,41 @@ async fn accept(shared: Arc<Shared>, mut listener: PeerListener) {
             Ok(accepted) => accepted,
             Err(error) => {
                 let fields = [("error", json!(error.to_string()))];
-                shared.log.warn("cannot accept a peer connection", &fields);
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                registry
+                    .log
+                    .warn("cannot accept a peer connection", &fields);
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let shared = Arc::clone(&shared);
+        let registry = Arc::clone(&registry);
         tokio::spawn(async move {
-            let timeout = shared.identity.timeout;
+            let timeout = registry.identity.timeout;
             let first = wire::read_first(&mut socket.reader);
             // Health checks of load balancers connect without sending data.
             let Ok(Some(first)) = tokio::time::timeout(timeout, first).await else {
                 return;
             };
-            let answered = tokio::time::timeout(timeout, answer(&shared, first, socket)).await;
+            let result =
+                tokio::time::timeout(timeout, accept_handshake(&registry, first, socket)).await;
             drop(permit);
-            match answered.unwrap_or_else(|_| Err("no handshake arrived in time".to_owned())) {
+            match result.unwrap_or_else(|_| Err("no handshake arrived in time".to_owned())) {
                 Ok(None) => {}
                 Ok(Some((socket, peer))) => {
-                    let raw = shared.next_accepted.fetch_add(1, Ordering::Relaxed);
+                    let raw = registry.next_accepted.fetch_add(1, Ordering::Relaxed);
                     let link = LinkId::new(raw);
-                    let inner = Arc::clone(&shared);
-                    shared.begin(link, peer, move |line| {
-                        accepted(inner, link, peer, socket, line)
+                    let inner = Arc::clone(&registry);
+                    registry.spawn_link(link, peer, move |channel| {
+                        run_incoming(inner, link, peer, socket, channel)
                     });
                 }
                 Err(reason) => {
                     let host = from.rsplit_once(':').map_or(&*from, |(host, _)| host);
-                    let repeated = format!("{host} {reason}");
-                    if shared.rejections.is_due(&repeated, Instant::now()) {
+                    let key = format!("{host} {reason}");
+                    if registry.rejections.is_due(&key, Instant::now()) {
                         let fields = [("remote-addr", json!(from)), ("error", json!(reason))];
                         let message = "rejected connection on peer endpoint";
-                        shared.log.warn(message, &fields);
+                        registry.log.warn(message, &fields);
                     }
                 }
             }
@@ -316,16 +319,16 @@ async fn accept(shared: Arc<Shared>, mut listener: PeerListener) {
 }
 
 /// Runs the accepting side of the handshake after its first byte.
-async fn answer(
-    shared: &Shared,
+async fn accept_handshake(
+    registry: &LinkRegistry,
     first: u8,
-    mut socket: Socket,
-) -> Result<Option<(Socket, MemberId)>, String> {
-    let identity = &shared.identity;
-    let heard = wire::read_handshake(first, &mut socket.reader).await?;
-    let answer = Handshake::answer(heard, identity.cluster, identity.member);
-    if heard == Heard::Handshake(Handshake::INQUIRY) {
-        let members = (shared.directory)().await;
+    mut socket: PeerSocket,
+) -> Result<Option<(PeerSocket, MemberId)>, String> {
+    let identity = &registry.identity;
+    let received = wire::read_handshake(first, &mut socket.reader).await?;
+    let answer = Handshake::answer(received, identity.cluster, identity.member);
+    if received == Heard::Handshake(Handshake::INQUIRY) {
+        let members = (registry.directory)().await;
         // The remote process may have closed the connection.
         if let Some(members) = members
             && wire::write_handshake(&mut socket.writer, &answer)
@@ -350,63 +353,81 @@ async fn answer(
         }
         Verdict::Welcome => Ok(Some((socket, sender))),
         refusal @ (Verdict::Version | Verdict::Cluster | Verdict::Receiver) => {
-            Err(Handshake::refusal(heard, identity.cluster, refusal))
+            Err(Handshake::refusal(received, identity.cluster, refusal))
         }
     }
 }
 
-async fn accepted(shared: Arc<Shared>, link: LinkId, peer: MemberId, socket: Socket, line: Line) {
-    shared.tell(Event::LinkUp {
+async fn run_incoming(
+    registry: Arc<LinkRegistry>,
+    link: LinkId,
+    peer: MemberId,
+    socket: PeerSocket,
+    channel: LinkChannel,
+) {
+    registry.emit(Event::LinkUp {
         link,
         peer,
         outgoing: false,
     });
-    let reason = carry(&shared, link, socket, line).await;
-    shared.tell(Event::LinkDown { link, reason });
+    let reason = transfer_frames(&registry, link, socket, channel).await;
+    registry.emit(Event::LinkDown { link, reason });
 }
 
-async fn dialled(shared: Arc<Shared>, link: LinkId, peer: MemberId, urls: Vec<String>, line: Line) {
-    let reason = match dial(&shared, peer, &urls).await {
+async fn run_outgoing(
+    registry: Arc<LinkRegistry>,
+    link: LinkId,
+    peer: MemberId,
+    urls: Vec<String>,
+    channel: LinkChannel,
+) {
+    let reason = match dial(&registry, peer, &urls).await {
         Ok(socket) => {
-            shared.tell(Event::LinkUp {
+            registry.emit(Event::LinkUp {
                 link,
                 peer,
                 outgoing: true,
             });
-            carry(&shared, link, socket, line).await
+            transfer_frames(&registry, link, socket, channel).await
         }
         Err(reason) => reason,
     };
-    shared.tell(Event::LinkDown { link, reason });
+    registry.emit(Event::LinkDown { link, reason });
 }
 
 /// Tries the URLs one after another. Returns the reason of the last failure if all fail.
-async fn dial(shared: &Shared, peer: MemberId, urls: &[String]) -> Result<Socket, String> {
-    let mut last = "the member has no peer URL".to_owned();
+async fn dial(
+    registry: &LinkRegistry,
+    peer: MemberId,
+    urls: &[String],
+) -> Result<PeerSocket, String> {
+    let mut last_error = "the member has no peer URL".to_owned();
     for url in urls {
-        let Some(address) = Address::of(url) else {
-            last = format!("{url}: only http(s)://host:port and unix(s)://path can be dialled");
+        let Some(address) = PeerAddress::parse(url) else {
+            last_error =
+                format!("{url}: only http(s)://host:port and unix(s)://path can be dialled");
             continue;
         };
-        let timeout = shared.identity.timeout;
-        let attempt = tokio::time::timeout(timeout, shake_hands(shared, peer, address)).await;
+        let timeout = registry.identity.timeout;
+        let attempt = tokio::time::timeout(timeout, dial_handshake(registry, peer, address)).await;
         match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
             Ok(socket) => return Ok(socket),
-            Err(reason) => last = format!("{url}: {reason}"),
+            Err(reason) => last_error = format!("{url}: {reason}"),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Connects and runs the dialing side of the handshake.
-async fn shake_hands(
-    shared: &Shared,
+async fn dial_handshake(
+    registry: &LinkRegistry,
     peer: MemberId,
-    address: Address<'_>,
-) -> Result<Socket, String> {
-    let identity = &shared.identity;
-    let limits = Limits::of(identity.timeout);
-    let connected = Socket::connect(address, limits, identity.source, shared.tls.as_ref()).await;
+    address: PeerAddress<'_>,
+) -> Result<PeerSocket, String> {
+    let identity = &registry.identity;
+    let limits = LinkTimeouts::from_election(identity.timeout);
+    let connected =
+        PeerSocket::connect(address, limits, identity.source, registry.tls.as_ref()).await;
     let mut socket = connected.map_err(|error| error.to_string())?;
     let handshake = Handshake {
         verdict: Verdict::Welcome,
@@ -417,25 +438,30 @@ async fn shake_hands(
     wire::write_handshake(&mut socket.writer, &handshake).await?;
     let first = wire::read_first(&mut socket.reader).await;
     let first = first.ok_or_else(|| "the member ended the connection".to_owned())?;
-    let heard = wire::read_handshake(first, &mut socket.reader).await?;
-    match Handshake::accept(heard, identity.cluster, peer) {
+    let received = wire::read_handshake(first, &mut socket.reader).await?;
+    match Handshake::accept(received, identity.cluster, peer) {
         Verdict::Welcome => Ok(socket),
         refusal @ (Verdict::Version | Verdict::Cluster | Verdict::Receiver) => {
-            Err(Handshake::refusal(heard, identity.cluster, refusal))
+            Err(Handshake::refusal(received, identity.cluster, refusal))
         }
     }
 }
 
 /// Sends and receives frames until the link ends, and returns the reason of its end.
-async fn carry(shared: &Shared, link: LinkId, socket: Socket, line: Line) -> String {
-    let Socket { reader, mut writer } = socket;
-    let Line {
+async fn transfer_frames(
+    registry: &LinkRegistry,
+    link: LinkId,
+    socket: PeerSocket,
+    channel: LinkChannel,
+) -> String {
+    let PeerSocket { reader, mut writer } = socket;
+    let LinkChannel {
         mut queue,
         flow,
         metrics,
-    } = line;
+    } = channel;
     let reason = tokio::select! {
-        reason = receive(shared, link, reader, &flow, &metrics) => reason,
+        reason = receive(registry, link, reader, &flow, &metrics) => reason,
         reason = transmit(&mut writer, &mut queue, &flow, &metrics) => reason,
     };
     match flow.dropped.load(Ordering::Relaxed) {
@@ -445,10 +471,10 @@ async fn carry(shared: &Shared, link: LinkId, socket: Socket, line: Line) -> Str
 }
 
 async fn receive<R: AsyncRead + Unpin>(
-    shared: &Shared,
+    registry: &LinkRegistry,
     link: LinkId,
     reader: R,
-    flow: &Flow,
+    flow: &LinkFlowControl,
     metrics: &LinkMetrics,
 ) -> String {
     let mut reader = BufReader::with_capacity(64 * 1024, reader);
@@ -456,10 +482,10 @@ async fn receive<R: AsyncRead + Unpin>(
         match wire::read_frame(&mut reader).await {
             Ok(Some(bytes)) => {
                 let length = u32::try_from(bytes.len()).expect("bounded by FRAME_BYTES_MAX");
-                let taken = flow.credit.acquire_many(length).await;
-                taken.expect("the semaphore is never closed").forget();
+                let permits = flow.credit.acquire_many(length).await;
+                permits.expect("the semaphore is never closed").forget();
                 metrics.received.inc_by(bytes.len() as u64);
-                shared.tell(Event::Frame { link, bytes });
+                registry.emit(Event::Frame { link, bytes });
             }
             Ok(None) => return "the peer ended the link".to_owned(),
             Err(reason) => return reason,
@@ -470,17 +496,17 @@ async fn receive<R: AsyncRead + Unpin>(
 async fn transmit<W: AsyncWrite + Unpin>(
     writer: &mut W,
     queue: &mut UnboundedReceiver<Bytes>,
-    flow: &Flow,
+    flow: &LinkFlowControl,
     metrics: &LinkMetrics,
 ) -> String {
     let mut frames = Vec::new();
-    let mut together = BytesMut::new();
+    let mut buffer = BytesMut::new();
     loop {
         if queue.recv_many(&mut frames, FRAMES_PER_WRITE_MAX).await == 0 {
             return "the link was closed here".to_owned();
         }
         let bytes: usize = frames.iter().map(Bytes::len).sum();
-        if let Err(error) = write_frames(writer, &frames, &mut together).await {
+        if let Err(error) = write_frames(writer, &frames, &mut buffer).await {
             return error.to_string();
         }
         frames.clear();
@@ -492,20 +518,20 @@ async fn transmit<W: AsyncWrite + Unpin>(
 async fn write_frames<W: AsyncWrite + Unpin>(
     writer: &mut W,
     frames: &[Bytes],
-    together: &mut BytesMut,
+    buffer: &mut BytesMut,
 ) -> std::io::Result<()> {
-    together.clear();
+    buffer.clear();
     for frame in frames {
-        together.extend_from_slice(&wire::header(frame));
+        buffer.extend_from_slice(&wire::header(frame));
         if frame.len() <= COPY_BYTES_MAX {
-            together.extend_from_slice(frame);
+            buffer.extend_from_slice(frame);
         } else {
-            writer.write_all(together).await?;
-            together.clear();
+            writer.write_all(buffer).await?;
+            buffer.clear();
             writer.write_all(frame).await?;
         }
     }
-    writer.write_all(together).await?;
+    writer.write_all(buffer).await?;
     writer.flush().await
 }
 
@@ -549,13 +575,13 @@ mod tests {
         for bytes in [large.clone(), large, Bytes::from_static(b"small")] {
             links.execute(LinkOp::Send { link, bytes });
         }
-        let flow = Arc::clone(&links.shared.table().get(&link).unwrap().flow);
+        let flow = Arc::clone(&links.registry.table().get(&link).unwrap().flow);
         assert_eq!(flow.dropped.load(Ordering::Relaxed), 1);
         let queued = flow.queued.load(Ordering::Relaxed);
         assert_eq!(queued, SEND_QUEUE_BYTES_MAX / 2 + 1 + b"small".len());
         links.execute(LinkOp::Close { link });
         let bytes = Bytes::from_static(b"late");
         links.execute(LinkOp::Send { link, bytes });
-        assert!(links.shared.table().is_empty());
+        assert!(links.registry.table().is_empty());
     }
 }

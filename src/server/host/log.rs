@@ -68,44 +68,44 @@ pub struct Log {
     /// Rank of the minimum level.
     rank_min: Arc<AtomicU8>,
     format: LogFormat,
-    lines: SyncSender<Job>,
+    lines: SyncSender<WriterCommand>,
     dropped: Arc<AtomicU64>,
     /// Another file that [`Log::reopen`] reopens together with the log.
-    beside: Arc<OnceLock<Records>>,
+    records: Arc<OnceLock<Records>>,
 }
 
 /// Writes preformatted lines, such as the audit log, to a file on a separate thread.
 #[derive(Clone, Debug)]
-pub struct Records(SyncSender<Job>);
+pub struct Records(SyncSender<WriterCommand>);
 
 impl Records {
     /// Opens the file and starts the writer thread.
     pub fn open(output: &LogOutput) -> io::Result<Self> {
-        let sinks = vec![Sink::open(output)?];
-        let (lines, jobs) = sync_channel(RECORDS_QUEUED_MAX);
+        let sinks = vec![LogSink::open(output)?];
+        let (lines, commands) = sync_channel(RECORDS_QUEUED_MAX);
         thread::Builder::new()
             .name("records".to_owned())
-            .spawn(move || write_lines(&jobs, sinks))?;
+            .spawn(move || write_lines(&commands, sinks))?;
         Ok(Self(lines))
     }
 
     /// Writes whole lines. Blocks while the queue is full.
     pub fn write(&self, lines: String) {
         // Cannot fail, because the writer thread runs until the process ends.
-        let _ = self.0.send(Job::Line(lines));
+        let _ = self.0.send(WriterCommand::Line(lines));
     }
 
     /// Waits until all lines are written, for at most one second.
     pub fn flush(&self) {
-        let (done, wait) = sync_channel(1);
-        if self.0.send(Job::Flush(done)).is_ok() {
-            let _ = wait.recv_timeout(Duration::from_secs(1));
+        let (done, receiver) = sync_channel(1);
+        if self.0.send(WriterCommand::Flush(done)).is_ok() {
+            let _ = receiver.recv_timeout(Duration::from_secs(1));
         }
     }
 }
 
 #[derive(Debug)]
-enum Job {
+enum WriterCommand {
     Line(String),
     Flush(SyncSender<()>),
     /// Reopens the outputs. The reply contains the errors.
@@ -113,7 +113,7 @@ enum Job {
 }
 
 /// An open output.
-struct Sink {
+struct LogSink {
     writer: Box<dyn Write + Send>,
     /// Configuration of the output, for reopening it.
     output: LogOutput,
@@ -122,21 +122,24 @@ struct Sink {
 impl Log {
     /// Opens the outputs and starts the writer thread.
     pub fn open(level_min: LogLevel, format: LogFormat, outputs: &[LogOutput]) -> io::Result<Self> {
-        let sinks = outputs.iter().map(Sink::open).collect::<Result<_, _>>()?;
-        Self::to(level_min, format, sinks)
+        let sinks = outputs
+            .iter()
+            .map(LogSink::open)
+            .collect::<Result<_, _>>()?;
+        Self::with_sinks(level_min, format, sinks)
     }
 
-    fn to(level_min: LogLevel, format: LogFormat, sinks: Vec<Sink>) -> io::Result<Self> {
-        let (lines, jobs) = sync_channel(LINES_QUEUED_MAX);
+    fn with_sinks(level_min: LogLevel, format: LogFormat, sinks: Vec<LogSink>) -> io::Result<Self> {
+        let (lines, commands) = sync_channel(LINES_QUEUED_MAX);
         thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || write_lines(&jobs, sinks))?;
+            .spawn(move || write_lines(&commands, sinks))?;
         Ok(Self {
             rank_min: Arc::new(AtomicU8::new(rank(level_min))),
             format,
             lines,
             dropped: Arc::default(),
-            beside: Arc::default(),
+            records: Arc::default(),
         })
     }
 
@@ -188,10 +191,14 @@ impl Log {
     pub fn flush(&self) {
         // Both steps have a time limit, so that a blocked terminal cannot prevent the process from
         // exiting.
-        let (done, wait) = sync_channel(1);
+        let (done, receiver) = sync_channel(1);
         for _ in 0..100 {
-            if self.lines.try_send(Job::Flush(done.clone())).is_ok() {
-                let _ = wait.recv_timeout(Duration::from_secs(1));
+            if self
+                .lines
+                .try_send(WriterCommand::Flush(done.clone()))
+                .is_ok()
+            {
+                let _ = receiver.recv_timeout(Duration::from_secs(1));
                 return;
             }
             thread::sleep(Duration::from_millis(10));
@@ -201,20 +208,20 @@ impl Log {
     /// Reopens the files, for example after a log rotation tool has renamed them. Returns the
     /// errors. A file that cannot be reopened remains in use.
     pub fn reopen(&self) -> Vec<String> {
-        let beside = self.beside.get().map(|Records(lines)| lines);
-        let mut problems = Vec::new();
-        for lines in [Some(&self.lines), beside].into_iter().flatten() {
-            let (done, wait) = sync_channel(1);
-            let asked = lines.send(Job::Reopen(done));
-            let told = asked.ok().and_then(|()| wait.recv().ok());
-            problems.extend(told.unwrap_or_default());
+        let records = self.records.get().map(|Records(lines)| lines);
+        let mut errors = Vec::new();
+        for lines in [Some(&self.lines), records].into_iter().flatten() {
+            let (done, receiver) = sync_channel(1);
+            let sent = lines.send(WriterCommand::Reopen(done));
+            let reply = sent.ok().and_then(|()| receiver.recv().ok());
+            errors.extend(reply.unwrap_or_default());
         }
-        problems
+        errors
     }
 
     /// Registers `records` for [`Log::reopen`]. Only the first call has an effect.
     pub fn reopen_with(&self, records: Records) {
-        let _ = self.beside.set(records);
+        let _ = self.records.set(records);
     }
 
     fn write(&self, level: LogLevel, caller: Caller, message: &str, fields: &[(&str, Value)]) {
@@ -239,13 +246,13 @@ impl Log {
             );
         }
         render(&mut text, self.format, wall, level, caller, message, fields);
-        if self.lines.try_send(Job::Line(text)).is_err() {
+        if self.lines.try_send(WriterCommand::Line(text)).is_err() {
             self.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
         }
     }
 }
 
-impl Sink {
+impl LogSink {
     fn open(output: &LogOutput) -> io::Result<Self> {
         Ok(Self {
             writer: open_output(output)?,
@@ -271,7 +278,7 @@ fn open_output(output: &LogOutput) -> io::Result<Box<dyn Write + Send>> {
         LogOutput::File(path) => Box::new(open_append(path)?),
         LogOutput::Rotated(path, rotation) => {
             let opened = RotatingFile::open(path, *rotation);
-            Box::new(opened.map_err(|error| cannot_open(path, &error))?)
+            Box::new(opened.map_err(|error| open_error(path, &error))?)
         }
         LogOutput::Journal => Box::new(Journal::connect(journal_log::SOCKET)?),
     })
@@ -282,38 +289,38 @@ fn open_append(path: &str) -> io::Result<File> {
         .create(true)
         .append(true)
         .open(path)
-        .map_err(|error| cannot_open(path, &error))
+        .map_err(|error| open_error(path, &error))
 }
 
-fn cannot_open(path: &str, error: &io::Error) -> io::Error {
+fn open_error(path: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot open log {path}: {error}"))
 }
 
-fn write_lines(jobs: &Receiver<Job>, mut sinks: Vec<Sink>) {
-    while let Ok(job) = jobs.recv() {
+fn write_lines(commands: &Receiver<WriterCommand>, mut sinks: Vec<LogSink>) {
+    while let Ok(command) = commands.recv() {
         // Write errors are ignored, because a failing log output must not stop the member.
-        match job {
-            Job::Line(text) => {
-                let mut taken = false;
+        match command {
+            WriterCommand::Line(text) => {
+                let mut is_written = false;
                 for sink in &mut sinks {
-                    taken |= sink.writer.write_all(text.as_bytes()).is_ok();
+                    is_written |= sink.writer.write_all(text.as_bytes()).is_ok();
                 }
                 // Falls back to standard error, so that the reason of a shutdown is visible even if
                 // the disk of the log is full.
-                if !taken {
+                if !is_written {
                     let _ = io::stderr().write_all(text.as_bytes());
                 }
             }
-            Job::Flush(done) => {
+            WriterCommand::Flush(done) => {
                 for sink in &mut sinks {
                     let _ = sink.writer.flush();
                 }
                 let _ = done.send(());
             }
-            Job::Reopen(done) => {
-                let reopened = sinks.iter_mut().map(Sink::reopen);
-                let problems = reopened.filter_map(|opened| opened.err().map(|e| e.to_string()));
-                let _ = done.send(problems.collect());
+            WriterCommand::Reopen(done) => {
+                let reopened = sinks.iter_mut().map(LogSink::reopen);
+                let errors = reopened.filter_map(|opened| opened.err().map(|e| e.to_string()));
+                let _ = done.send(errors.collect());
             }
         }
     }
@@ -451,11 +458,11 @@ mod tests {
 
     fn logged(level: LogLevel, format: LogFormat, act: impl FnOnce(&Log)) -> String {
         let memory = Memory::default();
-        let sink = Sink {
+        let sink = LogSink {
             writer: Box::new(memory.clone()),
             output: LogOutput::Stderr,
         };
-        let log = Log::to(level, format, vec![sink]).unwrap();
+        let log = Log::with_sinks(level, format, vec![sink]).unwrap();
         act(&log);
         log.flush();
         let bytes = memory.0.lock().unwrap().clone();

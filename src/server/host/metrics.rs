@@ -22,22 +22,22 @@ use prometheus::{
 /// The metrics of the host.
 #[derive(Clone)]
 pub struct Metrics {
-    shared: Arc<Shared>,
+    collectors: Arc<HostCollectors>,
 }
 
-struct Shared {
-    began: Instant,
-    /// Start of the running log write, in nanoseconds since `began`, or zero if there is none.
-    /// `committing` is the same for backend commits.
-    writing: AtomicU64,
-    committing: AtomicU64,
+struct HostCollectors {
+    start_time: Instant,
+    /// Start of the running log write, in nanoseconds since `start_time`, or zero if there is none.
+    /// `commit_start` is the same for backend commits.
+    write_start: AtomicU64,
+    commit_start: AtomicU64,
     wal_write: Histogram,
     wal_fsync: Histogram,
     wal_bytes: IntGauge,
     commit: Histogram,
     defragment: Histogram,
-    part: Histogram,
-    /// Start of the first part of the running defragmentation, relative to `began`.
+    defragment_part: Histogram,
+    /// Start of the first part of the running defragmentation, relative to `start_time`.
     defragmentation: Mutex<Option<Duration>>,
     seal: Histogram,
     sent: IntCounterVec,
@@ -74,7 +74,7 @@ pub(super) enum DiskMeasurement {
 }
 
 impl DiskMeasurement {
-    pub(super) fn of(op: &DiskOp) -> Self {
+    pub(super) fn for_op(op: &DiskOp) -> Self {
         match op {
             DiskOp::WalWrite { .. } => Self::Write,
             DiskOp::Commit { .. } => Self::Commit,
@@ -106,8 +106,11 @@ impl Metrics {
     /// Creates metrics and registers them. Panics if called twice with the same registry.
     pub fn new(registry: &Registry) -> Self {
         let peers = |name, help, label| {
-            let made = IntCounterVec::new(Opts::new(name, help), &[label]);
-            register(registry, made.expect("the name and the label are plain"))
+            let collector = IntCounterVec::new(Opts::new(name, help), &[label]);
+            register(
+                registry,
+                collector.expect("the name and the label are plain"),
+            )
         };
         // Always empty, because there are no separate snapshot files. The log contains this
         // information.
@@ -121,10 +124,10 @@ impl Metrics {
             "etcd_disk_wal_write_bytes_total",
             "Bytes written to the log.",
         );
-        let shared = Shared {
-            began: Instant::now(),
-            writing: AtomicU64::new(0),
-            committing: AtomicU64::new(0),
+        let collectors = HostCollectors {
+            start_time: Instant::now(),
+            write_start: AtomicU64::new(0),
+            commit_start: AtomicU64::new(0),
             wal_write: histogram(
                 registry,
                 "etcd_disk_wal_write_duration_seconds",
@@ -150,7 +153,7 @@ impl Metrics {
                 "How long defragmentation of the store took.",
                 (0.1, 13),
             ),
-            part: histogram(
+            defragment_part: histogram(
                 registry,
                 "fated_disk_backend_defrag_part_duration_seconds",
                 "How long parts of a defragmentation took; commits wait for one at most.",
@@ -180,50 +183,54 @@ impl Metrics {
             ),
         };
         Self {
-            shared: Arc::new(shared),
+            collectors: Arc::new(collectors),
         }
     }
 
     /// Returns the metrics of links to and from a member.
     pub(super) fn link(&self, peer: MemberId) -> LinkMetrics {
         let id = format!("{:x}", peer.get());
-        let of = |all: &IntCounterVec| all.with_label_values(&[&id]);
+        let counter = |all: &IntCounterVec| all.with_label_values(&[&id]);
         LinkMetrics {
-            sent: of(&self.shared.sent),
-            received: of(&self.shared.received),
-            failures: of(&self.shared.send_failures),
+            sent: counter(&self.collectors.sent),
+            received: counter(&self.collectors.received),
+            failures: counter(&self.collectors.send_failures),
         }
     }
 
     /// Records a write to the log.
-    pub(super) fn on_write(&self, bytes: usize, took: Duration) {
-        self.shared.wal_write.observe(took.as_secs_f64());
+    pub(super) fn on_write(&self, bytes: usize, duration: Duration) {
+        self.collectors.wal_write.observe(duration.as_secs_f64());
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.shared.wal_bytes.add(bytes);
+        self.collectors.wal_bytes.add(bytes);
     }
 
     /// Records a sync of the log.
-    pub(super) fn on_fsync(&self, took: Duration) {
-        self.shared.wal_fsync.observe(took.as_secs_f64());
+    pub(super) fn on_fsync(&self, duration: Duration) {
+        self.collectors.wal_fsync.observe(duration.as_secs_f64());
     }
 
     /// Runs a disk operation and records its metrics.
-    pub(super) fn disk<T>(&self, timed: DiskMeasurement, run: impl FnOnce() -> T) -> T {
-        let shared = &self.shared;
-        let (running, histogram) = match timed {
-            DiskMeasurement::Write => (Some(&shared.writing), None),
-            DiskMeasurement::Commit => (Some(&shared.committing), Some(&shared.commit)),
-            DiskMeasurement::Seal => (None, Some(&shared.seal)),
-            DiskMeasurement::Defragment => (None, Some(&shared.part)),
+    pub(super) fn measure_disk_op<T>(
+        &self,
+        measurement: DiskMeasurement,
+        run: impl FnOnce() -> T,
+    ) -> T {
+        let collectors = &self.collectors;
+        let (running, histogram) = match measurement {
+            DiskMeasurement::Write => (Some(&collectors.write_start), None),
+            DiskMeasurement::Commit => (Some(&collectors.commit_start), Some(&collectors.commit)),
+            DiskMeasurement::Seal => (None, Some(&collectors.seal)),
+            DiskMeasurement::Defragment => (None, Some(&collectors.defragment_part)),
             DiskMeasurement::Other => (None, None),
         };
         if let Some(running) = running {
-            running.store(shared.elapsed().max(1), Ordering::Relaxed);
+            running.store(collectors.elapsed().max(1), Ordering::Relaxed);
         }
-        let began = Instant::now();
+        let start_time = Instant::now();
         let result = run();
         if let Some(histogram) = histogram {
-            histogram.observe(began.elapsed().as_secs_f64());
+            histogram.observe(start_time.elapsed().as_secs_f64());
         }
         if let Some(running) = running {
             running.store(0, Ordering::Relaxed);
@@ -231,52 +238,52 @@ impl Metrics {
         result
     }
 
-    /// Records a part of a defragmentation that started at `began`. After the last part, also
+    /// Records a part of a defragmentation that started at `start_time`. After the last part, also
     /// records the time since the start of the first part.
-    pub(super) fn on_defragmentation(&self, began: Duration, is_over: bool) {
-        let shared = &self.shared;
-        let mut since = shared
+    pub(super) fn on_defragmentation(&self, start_time: Duration, is_complete: bool) {
+        let collectors = &self.collectors;
+        let mut since = collectors
             .defragmentation
             .lock()
             .expect("no holder of the lock panics");
-        let first = *since.get_or_insert(began);
-        if is_over {
+        let first = *since.get_or_insert(start_time);
+        if is_complete {
             *since = None;
-            let took = shared.began.elapsed().saturating_sub(first);
-            shared.defragment.observe(took.as_secs_f64());
+            let duration = collectors.start_time.elapsed().saturating_sub(first);
+            collectors.defragment.observe(duration.as_secs_f64());
         }
     }
 
     /// Returns the current time for `on_defragmentation`.
-    pub(super) fn moment(&self) -> Duration {
-        self.shared.began.elapsed()
+    pub(super) fn uptime(&self) -> Duration {
+        self.collectors.start_time.elapsed()
     }
 
     /// Returns the time for which a log write or backend commit has been running, or zero if there
     /// is none.
     pub fn stalled(&self) -> Duration {
-        let shared = &self.shared;
-        let longest = [&shared.writing, &shared.committing]
+        let collectors = &self.collectors;
+        let longest = [&collectors.write_start, &collectors.commit_start]
             .map(|running| running.load(Ordering::Relaxed))
             .into_iter()
             .filter(|since| *since > 0)
-            .map(|since| shared.elapsed().saturating_sub(since))
+            .map(|since| collectors.elapsed().saturating_sub(since))
             .max();
         Duration::from_nanos(longest.unwrap_or(0))
     }
 }
 
-impl Shared {
+impl HostCollectors {
     fn elapsed(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.start_time.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
 fn histogram(registry: &Registry, name: &str, help: &str, scale: (f64, usize)) -> Histogram {
     let buckets = exponential_buckets(scale.0, 2.0, scale.1);
     let options = HistogramOpts::new(name, help).buckets(buckets.expect("bounds that rise"));
-    let made = Histogram::with_opts(options);
-    register(registry, made.expect("the name is plain"))
+    let collector = Histogram::with_opts(options);
+    register(registry, collector.expect("the name is plain"))
 }
 
 fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
@@ -294,7 +301,7 @@ mod tests {
     #[test]
     fn only_a_running_write_is_a_stall() {
         let metrics = Metrics::default();
-        let within = metrics.disk(DiskMeasurement::Write, || {
+        let within = metrics.measure_disk_op(DiskMeasurement::Write, || {
             while metrics.stalled() < Duration::from_millis(2) {
                 std::thread::yield_now();
             }
@@ -302,7 +309,7 @@ mod tests {
         });
         assert!(within >= Duration::from_millis(2));
         assert_eq!(metrics.stalled(), Duration::ZERO);
-        let defragmentation = metrics.disk(DiskMeasurement::Defragment, || {
+        let defragmentation = metrics.measure_disk_op(DiskMeasurement::Defragment, || {
             std::thread::sleep(Duration::from_millis(2));
             metrics.stalled()
         });

@@ -46,7 +46,7 @@ use self::{
     metrics::Metrics,
     supervisor::{Supervisor, Watchdog},
     time_slice::TimeSlice,
-    timer::Alarm,
+    timer::DeadlineTimer,
 };
 
 /// Receives the responses to clients. Implemented by the API layer.
@@ -72,15 +72,15 @@ pub struct TokioHost {
     events: UnboundedReceiver<Event>,
     io_queues: IoQueues,
     links: Links,
-    answers: Box<dyn Answers>,
+    responder: Box<dyn Answers>,
     log: Log,
     /// Duration above which a step is logged.
     slow_step: Option<Duration>,
     /// Start of the running step.
-    step_began: Option<std::time::Instant>,
-    lone: InlineWritePolicy,
-    alarm: Alarm,
-    stint: TimeSlice,
+    step_start: Option<std::time::Instant>,
+    inline_writes: InlineWritePolicy,
+    timer: DeadlineTimer,
+    time_slice: TimeSlice,
     watchdog: Watchdog,
 }
 
@@ -90,7 +90,7 @@ impl TokioHost {
         queue: (UnboundedSender<Event>, UnboundedReceiver<Event>),
         io_queues: IoWorkers,
         links: Links,
-        answers: Box<dyn Answers>,
+        responder: Box<dyn Answers>,
         log: Log,
         metrics: &Metrics,
     ) -> io::Result<Self> {
@@ -100,13 +100,13 @@ impl TokioHost {
             events,
             io_queues: IoQueues::start(io_queues, &sender, metrics)?,
             links,
-            answers,
+            responder,
             log,
             slow_step: None,
-            step_began: None,
-            lone: InlineWritePolicy::default(),
-            alarm: Alarm::default(),
-            stint: TimeSlice::begin(),
+            step_start: None,
+            inline_writes: InlineWritePolicy::default(),
+            timer: DeadlineTimer::default(),
+            time_slice: TimeSlice::start(),
             watchdog: Watchdog::default(),
         })
     }
@@ -119,7 +119,7 @@ impl TokioHost {
 
     /// Sends watchdog notifications to the supervisor, if it requires them.
     pub fn watched_by(mut self, supervisor: Supervisor) -> Self {
-        self.watchdog = Watchdog::of(supervisor);
+        self.watchdog = Watchdog::new(supervisor);
         self
     }
 
@@ -127,46 +127,52 @@ impl TokioHost {
     async fn receive(&mut self, until: Option<Instant>, events: &mut Vec<Event>, limit: usize) {
         let until = until.map(|at| self.clock.deadline(at));
         loop {
-            let next = [until, self.watchdog.look()].into_iter().flatten().min();
+            let next = [until, self.watchdog.maybe_notify()]
+                .into_iter()
+                .flatten()
+                .min();
             let receive = self.events.recv_many(events, limit);
             let Some(at) = next else {
                 receive.await;
                 return;
             };
             // An event has arrived or the deadline has passed.
-            if self.alarm.before(at, receive).await.is_some() || next == until {
+            if self.timer.timeout_at(at, receive).await.is_some() || next == until {
                 return;
             }
         }
     }
 
     fn begin_step(&mut self, events: &[Event]) {
-        self.lone.begin(events);
-        self.step_began = self.slow_step.map(|_| std::time::Instant::now());
+        self.inline_writes.begin_step(events);
+        self.step_start = self.slow_step.map(|_| std::time::Instant::now());
     }
 
     /// Runs the held write on this thread if no events are waiting, or else submits it to its
     /// queue.
-    fn run_held_write(&mut self) -> Option<Event> {
-        let (ticket, op) = self.lone.take()?;
+    fn run_deferred_write(&mut self) -> Option<Event> {
+        let (ticket, op) = self.inline_writes.take()?;
         if !self.events.is_empty() {
             self.io_queues.submit(ticket, op);
             return None;
         }
-        let began = std::time::Instant::now();
+        let start_time = std::time::Instant::now();
         let outcome = self.io_queues.write_inline(op);
-        self.lone.took(began.elapsed());
+        self.inline_writes.record_duration(start_time.elapsed());
         Some(Event::DiskDone { ticket, outcome })
     }
 
     fn log_slow_step(&mut self) {
-        let took = self.step_began.take().map(|began| began.elapsed());
-        let (Some(took), Some(limit)) = (took, self.slow_step) else {
+        let duration = self
+            .step_start
+            .take()
+            .map(|start_time| start_time.elapsed());
+        let (Some(duration), Some(limit)) = (duration, self.slow_step) else {
             return;
         };
-        if took > limit {
+        if duration > limit {
             let fields = [
-                ("took", json!(format!("{took:?}"))),
+                ("took", json!(format!("{duration:?}"))),
                 ("expected-duration", json!(format!("{limit:?}"))),
                 ("prefix", json!("")),
                 ("request", json!("a step of the event loop")),
@@ -188,7 +194,7 @@ impl Host for TokioHost {
 
     async fn wait(&mut self, until: Option<Instant>, events: &mut Vec<Event>) {
         self.log_slow_step();
-        if let Some(done) = self.run_held_write() {
+        if let Some(done) = self.run_deferred_write() {
             events.push(done);
             self.begin_step(events);
             return;
@@ -199,7 +205,7 @@ impl Host for TokioHost {
         let is_due = until.is_some_and(|at| at <= self.clock.now());
         if is_due || !self.events.is_empty() {
             tokio::task::yield_now().await;
-            self.stint.look();
+            self.time_slice.maybe_yield();
         }
         let first = events.len();
         let limit = limits::EVENTS_PER_STEP_MAX.saturating_sub(first);
@@ -212,21 +218,21 @@ impl Host for TokioHost {
     }
 
     fn execute(&mut self, effect: Effect) {
-        if let Some((ticket, op)) = self.lone.beside(&effect) {
+        if let Some((ticket, op)) = self.inline_writes.on_effect(&effect) {
             self.io_queues.submit(ticket, op);
         }
         match effect {
             Effect::Disk { ticket, op } => {
                 let idle = self.io_queues.wal_is_idle();
-                if let Some(op) = self.lone.keep(ticket, op, idle) {
+                if let Some(op) = self.inline_writes.try_defer(ticket, op, idle) {
                     self.io_queues.submit(ticket, op);
                 }
             }
             Effect::Link(op) => self.links.execute(op),
-            Effect::Reply { call, result } => self.answers.reply(call, result),
-            Effect::Stream { stream, item } => self.answers.stream(stream, item),
+            Effect::Reply { call, result } => self.responder.reply(call, result),
+            Effect::Stream { stream, item } => self.responder.stream(stream, item),
             Effect::Log(line) => self.log.line(&line),
-            Effect::Ready => self.answers.ready(),
+            Effect::Ready => self.responder.ready(),
             Effect::Halt(fault) => unreachable!("the event loop keeps {fault} to itself"),
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Time after which the same text is logged again.
-const PAUSE: Duration = Duration::from_secs(60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of remembered texts. Beyond it, all are removed and can be logged again.
 const TEXTS_MAX: usize = 64;
 
@@ -21,7 +21,7 @@ impl RepeatLimiter {
     /// Returns true if the text was not logged within the last minute, and counts it as logged.
     pub(super) fn is_due(&self, text: &str, now: Instant) -> bool {
         let mut logged = self.logged.lock().expect("no holder of the lock panics");
-        let recent = |at: &Instant| now.saturating_duration_since(*at) < PAUSE;
+        let recent = |at: &Instant| now.saturating_duration_since(*at) < REPEAT_INTERVAL;
         if logged.get(text).is_some_and(recent) {
             return false;
         }
@@ -43,9 +43,9 @@ mod tests {
         let limiter = RepeatLimiter::default();
         let begin = Instant::now();
         assert!(limiter.is_due("a", begin));
-        assert!(!limiter.is_due("a", begin + PAUSE / 2));
-        assert!(limiter.is_due("b", begin + PAUSE / 2));
-        assert!(limiter.is_due("a", begin + PAUSE));
+        assert!(!limiter.is_due("a", begin + REPEAT_INTERVAL / 2));
+        assert!(limiter.is_due("b", begin + REPEAT_INTERVAL / 2));
+        assert!(limiter.is_due("a", begin + REPEAT_INTERVAL));
         for number in 0..3 * TEXTS_MAX {
             assert!(limiter.is_due(&number.to_string(), begin));
             assert!(limiter.logged.lock().unwrap().len() <= TEXTS_MAX);

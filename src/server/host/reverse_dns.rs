@@ -4,37 +4,38 @@ use std::{fs, net::IpAddr};
 
 use simple_dns::{TYPE, rdata::RData};
 
-use super::dns::{Resolver, text_of};
+use super::dns::{DnsClient, name_to_string};
 
-const HOSTS: &str = "/etc/hosts";
+const HOSTS_PATH: &str = "/etc/hosts";
 
 /// Returns all names of an address. May block on name servers.
 pub fn of(address: IpAddr) -> Result<Vec<String>, String> {
-    let listed = listed(&fs::read_to_string(HOSTS).unwrap_or_default(), address);
-    if !listed.is_empty() {
-        return Ok(listed);
+    let hosts_file_names =
+        hosts_file_names(&fs::read_to_string(HOSTS_PATH).unwrap_or_default(), address);
+    if !hosts_file_names.is_empty() {
+        return Ok(hosts_file_names);
     }
-    Resolver::new("")?.lookup_absolute_name(&reverse(address), TYPE::PTR, |data| match data {
-        RData::PTR(name) => Some(text_of(&name.0)),
+    DnsClient::new("")?.lookup_absolute_name(&ptr_name(address), TYPE::PTR, |data| match data {
+        RData::PTR(name) => Some(name_to_string(&name.0)),
         _ => None,
     })
 }
 
 /// Returns the names of an address in the content of `/etc/hosts`.
-fn listed(hosts: &str, address: IpAddr) -> Vec<String> {
-    let mut found = Vec::new();
+fn hosts_file_names(hosts: &str, address: IpAddr) -> Vec<String> {
+    let mut names = Vec::new();
     for line in hosts.lines() {
         let line = line.split('#').next().unwrap_or_default();
         let mut words = line.split_whitespace();
         if words.next().and_then(|word| word.parse().ok()) == Some(address) {
-            found.extend(words.map(str::to_owned));
+            names.extend(words.map(str::to_owned));
         }
     }
-    found
+    names
 }
 
 /// Returns the DNS name whose records contain the names of an address.
-fn reverse(address: IpAddr) -> String {
+fn ptr_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
             let [a, b, c, d] = address.octets();
@@ -57,11 +58,11 @@ mod tests {
     fn names_are_found_where_the_system_has_them() {
         let hosts = "127.0.0.1 localhost # 10.0.0.1 no\n10.0.0.1\tm1.example m1\n::1 localhost\n\
                      10.0.0.1 again";
-        let found = |address: &str| listed(hosts, address.parse().unwrap());
-        assert_eq!(found("10.0.0.1"), ["m1.example", "m1", "again"]);
-        assert_eq!(found("::1"), ["localhost"]);
-        assert!(found("10.0.0.2").is_empty());
-        let name = |address: &str| reverse(address.parse().unwrap());
+        let names = |address: &str| hosts_file_names(hosts, address.parse().unwrap());
+        assert_eq!(names("10.0.0.1"), ["m1.example", "m1", "again"]);
+        assert_eq!(names("::1"), ["localhost"]);
+        assert!(names("10.0.0.2").is_empty());
+        let name = |address: &str| ptr_name(address.parse().unwrap());
         assert_eq!(name("10.1.2.3"), "3.2.1.10.in-addr.arpa");
         let six = "b.a.9.8.7.6.5.0.4.0.0.0.3.0.0.0.2.0.0.0.1.0.0.0.0.0.0.0.1.2.3.4.ip6.arpa";
         assert_eq!(name("4321:0:1:2:3:4:567:89ab"), six);

@@ -48,7 +48,7 @@ impl Rotation {
     fn bytes_max(&self) -> u64 {
         let megabytes = match self.megabytes_max {
             0 => MEGABYTES_DEFAULT,
-            given => given,
+            value => value,
         };
         megabytes.saturating_mul(MEGABYTE)
     }
@@ -64,7 +64,7 @@ pub(super) struct RotatingFile {
     bytes: u64,
     /// Thread that removes and compresses old files. At most one runs at a time. Files it misses
     /// are handled after the next rotation.
-    tidying: Option<JoinHandle<()>>,
+    cleanup_thread: Option<JoinHandle<()>>,
 }
 
 impl RotatingFile {
@@ -85,23 +85,23 @@ impl RotatingFile {
             bytes_max,
             file,
             bytes,
-            tidying: None,
+            cleanup_thread: None,
         })
     }
 
     fn rotate_file(&mut self) -> io::Result<()> {
-        let aside = self.free_name();
+        let backup_path = self.unused_backup_path();
         let mode = self.file.metadata()?.permissions().mode();
-        fs::rename(&self.path, aside)?;
+        fs::rename(&self.path, backup_path)?;
         self.file = open_append(&self.path, mode)?;
         self.bytes = 0;
-        self.tidy();
+        self.clean_up();
         Ok(())
     }
 
     /// Returns an unused name for the full file. If two files are full within a millisecond, the
     /// time in the second name is increased.
-    fn free_name(&self) -> PathBuf {
+    fn unused_backup_path(&self) -> PathBuf {
         let mut now = Utc::now();
         loop {
             let stamp = match self.rotation.local_time {
@@ -111,20 +111,20 @@ impl RotatingFile {
                     .to_string(),
                 false => now.format(TIMESTAMP_FORMAT).to_string(),
             };
-            let (stem, extension) = parts(&self.path);
+            let (stem, extension) = split_file_name(&self.path);
             let name = self
                 .path
                 .with_file_name(format!("{stem}-{stamp}{extension}"));
-            if !name.exists() && !packed(&name).exists() {
+            if !name.exists() && !compressed(&name).exists() {
                 return name;
             }
             now += TimeDelta::milliseconds(1);
         }
     }
 
-    fn tidy(&mut self) {
+    fn clean_up(&mut self) {
         if self
-            .tidying
+            .cleanup_thread
             .as_ref()
             .is_some_and(|thread| !thread.is_finished())
         {
@@ -133,9 +133,9 @@ impl RotatingFile {
         let (path, rotation) = (self.path.clone(), self.rotation);
         let thread = thread::Builder::new().name("log-tidy".to_owned());
         // After an error, the remaining files are handled after the next rotation.
-        self.tidying = thread
+        self.cleanup_thread = thread
             .spawn(move || {
-                let _ = tidy(&path, rotation);
+                let _ = clean_up(&path, rotation);
             })
             .ok();
     }
@@ -168,7 +168,7 @@ fn open_append(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 /// Splits a file name into the stem and the extension with its dot.
-fn parts(path: &Path) -> (String, String) {
+fn split_file_name(path: &Path) -> (String, String) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match name.rfind('.') {
         Some(dot) => (name[..dot].to_owned(), name[dot..].to_owned()),
@@ -176,21 +176,21 @@ fn parts(path: &Path) -> (String, String) {
     }
 }
 
-fn packed(path: &Path) -> PathBuf {
+fn compressed(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(COMPRESSED_SUFFIX);
     PathBuf::from(name)
 }
 
 /// A full file.
-struct Old {
+struct RotatedFile {
     path: PathBuf,
     at: NaiveDateTime,
-    packed: bool,
+    compressed: bool,
 }
 
 /// Removes full files above the limits of age and number, and compresses the others.
-fn tidy(path: &Path, rotation: Rotation) -> io::Result<()> {
+fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
     let mut old = rotated_files(path)?;
     old.sort_by_key(|file| std::cmp::Reverse(file.at));
     let now = match rotation.local_time {
@@ -204,16 +204,16 @@ fn tidy(path: &Path, rotation: Rotation) -> io::Result<()> {
         let too_old = rotation.days_max > 0 && now.signed_duration_since(file.at) > age_max;
         if too_many || too_old {
             fs::remove_file(&file.path)?;
-        } else if rotation.compress && !file.packed {
-            pack(&file.path)?;
+        } else if rotation.compress && !file.compressed {
+            compress(&file.path)?;
         }
     }
     Ok(())
 }
 
 /// Returns the full files of the log, compressed and uncompressed.
-fn rotated_files(path: &Path) -> io::Result<Vec<Old>> {
-    let (stem, extension) = parts(path);
+fn rotated_files(path: &Path) -> io::Result<Vec<RotatedFile>> {
+    let (stem, extension) = split_file_name(path);
     let directory = match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
         Some(_) | None => Path::new("."),
@@ -222,7 +222,7 @@ fn rotated_files(path: &Path) -> io::Result<Vec<Old>> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_packed = name.ends_with(COMPRESSED_SUFFIX);
+        let is_compressed = name.ends_with(COMPRESSED_SUFFIX);
         let stamp = name
             .strip_suffix(COMPRESSED_SUFFIX)
             .unwrap_or(&name)
@@ -233,9 +233,9 @@ fn rotated_files(path: &Path) -> io::Result<Vec<Old>> {
         let at =
             stamp.and_then(|stamp| NaiveDateTime::parse_from_str(stamp, TIMESTAMP_FORMAT).ok());
         if let Some(at) = at {
-            old.push(Old {
+            old.push(RotatedFile {
                 at,
-                packed: is_packed,
+                compressed: is_compressed,
                 path,
             });
         }
@@ -245,21 +245,21 @@ fn rotated_files(path: &Path) -> io::Result<Vec<Old>> {
 
 /// Compresses a file. The compressed file is renamed to its final name when it is complete, and
 /// then the original is removed.
-fn pack(path: &Path) -> io::Result<()> {
-    let target = packed(path);
-    let unfinished = target.with_extension("gz-unfinished");
+fn compress(path: &Path) -> io::Result<()> {
+    let target = compressed(path);
+    let temporary = target.with_extension("gz-unfinished");
     let mode = fs::metadata(path)?.permissions().mode();
     let mut options = OpenOptions::new();
-    let into = options
+    let output = options
         .create(true)
         .write(true)
         .truncate(true)
         .mode(mode)
-        .open(&unfinished)?;
-    let mut encoder = GzEncoder::new(into, Compression::default());
+        .open(&temporary)?;
+    let mut encoder = GzEncoder::new(output, Compression::default());
     io::copy(&mut File::open(path)?, &mut encoder)?;
     encoder.finish()?.sync_all()?;
-    fs::rename(&unfinished, &target)?;
+    fs::rename(&temporary, &target)?;
     fs::remove_file(path)
 }
 
@@ -290,8 +290,8 @@ mod tests {
         let mut file = RotatingFile::with_size(path, rotation, 100).unwrap();
         for line in 0..lines {
             writeln!(file, "{line:019}").unwrap();
-            if let Some(tidying) = file.tidying.take() {
-                tidying.join().unwrap();
+            if let Some(cleanup_thread) = file.cleanup_thread.take() {
+                cleanup_thread.join().unwrap();
             }
         }
         file

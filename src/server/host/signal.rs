@@ -74,12 +74,12 @@ fn reopen_logs_on_hangup(log: Log, supervisor: Supervisor) -> io::Result<()> {
         while hangup.recv().await.is_some() {
             let (log, supervisor) = (log.clone(), supervisor.clone());
             let reload = spawn_blocking(move || {
-                let begun = supervisor.reloading();
-                for problem in log.reopen() {
-                    log.warn(&problem, &[]);
+                let notified = supervisor.reloading();
+                for reason in log.reopen() {
+                    log.warn(&reason, &[]);
                 }
                 log.info("opened the files of the log anew", &[]);
-                if let Err(error) = begun.and_then(|()| supervisor.ready()) {
+                if let Err(error) = notified.and_then(|()| supervisor.ready()) {
                     let fields = [("error", json!(error.to_string()))];
                     log.error("failed to notify systemd of a reload", &fields);
                 }

@@ -2,7 +2,7 @@
 //!
 //! A machine that loses power or its network does not close its connections. The core detects
 //! unreachable peers itself, but not on all connections, such as abandoned incoming ones and those
-//! with much data in flight. The operating system closes these after [`Limits::silence`] without a
+//! with much data in flight. The operating system closes these after [`LinkTimeouts::silence`] without a
 //! packet from the other machine. Machines with slow or stopped processes still send
 //! acknowledgements, so their connections remain open.
 
@@ -18,13 +18,13 @@ use tokio::{
 };
 
 /// Error for a member with TLS if this member has no TLS configuration.
-pub(crate) const NO_TLS: &str = "TLS is spoken there, and this member has no certificate and no CA for \
+pub(crate) const NO_TLS_ERROR: &str = "TLS is spoken there, and this member has no certificate and no CA for \
                           it; give --peer-trusted-ca-file, and --peer-cert-file with \
                           --peer-key-file, or --peer-auto-tls";
 
 /// Time limits for connections to other members, derived from the election timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct LinkTimeouts {
     /// Time limit of a dial. A tenth of the election timeout remains for the handshake.
     pub connect: Duration,
     /// Interval of repeated connection attempts while a dial is unanswered.
@@ -33,12 +33,12 @@ pub(crate) struct Limits {
     pub silence: Duration,
 }
 
-impl Limits {
+impl LinkTimeouts {
     /// Lower bound of `silence`, independent of the election timeout.
     const SILENCE_MIN: Duration = Duration::from_secs(3);
 
     /// Returns the limits for an election timeout.
-    pub(crate) fn of(election: Duration) -> Self {
+    pub(crate) fn from_election(election: Duration) -> Self {
         Self {
             connect: election - election / 10,
             retry: election / 4,
@@ -49,29 +49,29 @@ impl Limits {
 
 /// The address of a member's peer endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Address<'a> {
+pub(crate) struct PeerAddress<'a> {
     /// TCP address or socket path.
-    pub place: Place<'a>,
+    pub target: SocketTarget<'a>,
     /// Whether the endpoint uses TLS.
     pub is_secure: bool,
 }
 
 /// A TCP address or the path of a unix socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place<'a> {
+pub(crate) enum SocketTarget<'a> {
     /// `host:port`.
     Tcp(&'a str),
     /// Path of a unix socket.
     Unix(&'a str),
 }
 
-impl<'a> Address<'a> {
+impl<'a> PeerAddress<'a> {
     /// Parses a peer URL. Returns `None` if it is not supported.
-    pub fn of(url: &'a str) -> Option<Self> {
+    pub fn parse(url: &'a str) -> Option<Self> {
         for (scheme, is_secure) in [("unix://", false), ("unixs://", true)] {
             if let Some(path) = url.strip_prefix(scheme) {
-                let place = Place::Unix(path);
-                return (!path.is_empty()).then_some(Self { place, is_secure });
+                let target = SocketTarget::Unix(path);
+                return (!path.is_empty()).then_some(Self { target, is_secure });
             }
         }
         let (address, is_secure) = match url.strip_prefix("https://") {
@@ -81,18 +81,18 @@ impl<'a> Address<'a> {
         let address = address.trim_end_matches('/');
         let (host, port) = address.rsplit_once(':')?;
         port.parse::<u16>().ok()?;
-        let place = Place::Tcp(address);
-        (!host.is_empty() && !host.contains('/')).then_some(Self { place, is_secure })
+        let target = SocketTarget::Tcp(address);
+        (!host.is_empty() && !host.contains('/')).then_some(Self { target, is_secure })
     }
 
     /// Returns the host name that the certificate of this endpoint must contain.
     pub fn host(&self) -> &'a str {
-        let address = match self.place {
-            Place::Tcp(address) => address,
+        let address = match self.target {
+            SocketTarget::Tcp(address) => address,
             // The host of an absolute path is `localhost`. URLs such as `unixs://localhost:name`
             // contain a host.
-            Place::Unix(path) if path.starts_with('/') => "localhost:",
-            Place::Unix(path) => path,
+            SocketTarget::Unix(path) if path.starts_with('/') => "localhost:",
+            SocketTarget::Unix(path) => path,
         };
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']')
@@ -112,15 +112,18 @@ pub enum PeerListener {
 
 impl PeerListener {
     /// Waits for the next connection and returns it with the address of the remote end.
-    pub(super) async fn accept(&mut self, limits: Limits) -> io::Result<(Socket, String)> {
+    pub(super) async fn accept(
+        &mut self,
+        timeouts: LinkTimeouts,
+    ) -> io::Result<(PeerSocket, String)> {
         Ok(match self {
             Self::Tcp(listener) => {
                 let (socket, from) = listener.accept().await?;
-                (Socket::tcp(socket, limits), from.to_string())
+                (PeerSocket::tcp(socket, timeouts), from.to_string())
             }
             Self::Unix(listener) => {
                 let (socket, _) = listener.accept().await?;
-                (Socket::unix(socket), "unix".to_owned())
+                (PeerSocket::unix(socket), "unix".to_owned())
             }
             Self::Tls(listener) => {
                 let accepted = listener.accept().await?;
@@ -129,48 +132,50 @@ impl PeerListener {
                 let Transport::Tls(stream) = accepted.transport else {
                     unreachable!("members that use TLS accept nothing else");
                 };
-                (Socket::tls(stream, limits), from)
+                (PeerSocket::tls(stream, timeouts), from)
             }
         })
     }
 }
 
 /// A connection, split into reader and writer.
-pub(super) struct Socket {
+pub(super) struct PeerSocket {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
-impl Socket {
+impl PeerSocket {
     pub(super) async fn connect(
-        address: Address<'_>,
-        limits: Limits,
+        address: PeerAddress<'_>,
+        timeouts: LinkTimeouts,
         source: Option<IpAddr>,
         tls: Option<&Tls>,
     ) -> io::Result<Self> {
         let tls = match address.is_secure {
-            true => Some(tls.ok_or_else(|| io::Error::other(NO_TLS))?),
+            true => Some(tls.ok_or_else(|| io::Error::other(NO_TLS_ERROR))?),
             false => None,
         };
         let host = address.host();
-        let dialer = dialer(limits, source);
-        Ok(match (address.place, tls) {
-            (Place::Tcp(address), None) => Self::tcp(dialer.connect(address).await?, limits),
-            (Place::Unix(path), None) => Self::unix(UnixStream::connect(path).await?),
-            (Place::Tcp(address), Some(tls)) => {
-                let socket = dialer.connect(address).await?;
-                Self::tls(tls.connect(socket, host, Protocol::Link).await?, limits)
+        let dialer = dialer(timeouts, source);
+        Ok(match (address.target, tls) {
+            (SocketTarget::Tcp(address), None) => {
+                Self::tcp(dialer.connect(address).await?, timeouts)
             }
-            (Place::Unix(path), Some(tls)) => {
+            (SocketTarget::Unix(path), None) => Self::unix(UnixStream::connect(path).await?),
+            (SocketTarget::Tcp(address), Some(tls)) => {
+                let socket = dialer.connect(address).await?;
+                Self::tls(tls.connect(socket, host, Protocol::Link).await?, timeouts)
+            }
+            (SocketTarget::Unix(path), Some(tls)) => {
                 let socket = UnixStream::connect(path).await?;
-                Self::tls(tls.connect(socket, host, Protocol::Link).await?, limits)
+                Self::tls(tls.connect(socket, host, Protocol::Link).await?, timeouts)
             }
         })
     }
 
-    fn tls(stream: tls::Stream, limits: Limits) -> Self {
+    fn tls(stream: tls::Stream, timeouts: LinkTimeouts) -> Self {
         if let Some(socket) = stream.tcp() {
-            prepare(socket, limits);
+            prepare(socket, timeouts);
         }
         let (reader, writer) = split(stream);
         Self {
@@ -179,8 +184,8 @@ impl Socket {
         }
     }
 
-    fn tcp(socket: TcpStream, limits: Limits) -> Self {
-        prepare(&socket, limits);
+    fn tcp(socket: TcpStream, timeouts: LinkTimeouts) -> Self {
+        prepare(&socket, timeouts);
         let (reader, writer) = socket.into_split();
         Self {
             reader: Box::new(reader),
@@ -197,15 +202,15 @@ impl Socket {
     }
 }
 
-fn prepare(socket: &TcpStream, limits: Limits) {
+fn prepare(socket: &TcpStream, timeouts: LinkTimeouts) {
     // Fails only for a broken connection, which the handshake then reports.
-    let _ = end_if_silent(socket, limits.silence);
+    let _ = end_if_silent(socket, timeouts.silence);
 }
 
 /// Returns the dialer for connections to other members, with an optional source address.
-pub(crate) fn dialer(limits: Limits, source: Option<IpAddr>) -> Dialer {
-    Dialer::within(limits.connect)
-        .resending(limits.retry)
+pub(crate) fn dialer(timeouts: LinkTimeouts, source: Option<IpAddr>) -> Dialer {
+    Dialer::within(timeouts.connect)
+        .resending(timeouts.retry)
         .from(source)
 }
 
@@ -215,10 +220,10 @@ mod tests {
 
     #[test]
     fn limits_depend_on_the_election_timeout() {
-        let limits = Limits::of(Duration::from_secs(2));
-        assert_eq!(limits.silence, Duration::from_secs(6));
-        let brief = Limits::of(Duration::from_millis(50));
-        assert_eq!(brief.silence, Limits::SILENCE_MIN);
+        let timeouts = LinkTimeouts::from_election(Duration::from_secs(2));
+        assert_eq!(timeouts.silence, Duration::from_secs(6));
+        let brief = LinkTimeouts::from_election(Duration::from_millis(50));
+        assert_eq!(brief.silence, LinkTimeouts::SILENCE_MIN);
     }
 
     #[test]
@@ -234,9 +239,9 @@ mod tests {
             ("https://10.0.0.1:2380", "10.0.0.1:2380", true, "10.0.0.1"),
         ];
         for (url, address, is_secure, host) in tcp {
-            let place = Place::Tcp(address);
-            let found = Address::of(url);
-            assert_eq!(found, Some(Address { place, is_secure }));
+            let target = SocketTarget::Tcp(address);
+            let found = PeerAddress::parse(url);
+            assert_eq!(found, Some(PeerAddress { target, is_secure }));
             assert_eq!(found.unwrap().host(), host);
         }
         for (url, path, is_secure, host) in [
@@ -244,9 +249,9 @@ mod tests {
             ("unixs:///run/m0.sock", "/run/m0.sock", true, "localhost"),
             ("unixs://m0.example:m0", "m0.example:m0", true, "m0.example"),
         ] {
-            let place = Place::Unix(path);
-            let found = Address::of(url);
-            assert_eq!(found, Some(Address { place, is_secure }));
+            let target = SocketTarget::Unix(path);
+            let found = PeerAddress::parse(url);
+            assert_eq!(found, Some(PeerAddress { target, is_secure }));
             assert_eq!(found.unwrap().host(), host);
         }
         for url in [
@@ -259,7 +264,7 @@ mod tests {
             "unixs://",
             "",
         ] {
-            assert_eq!(Address::of(url), None, "{url}");
+            assert_eq!(PeerAddress::parse(url), None, "{url}");
         }
     }
 }

@@ -23,24 +23,24 @@ use std::{
 use tokio::time::Instant;
 
 /// Time limit for sending a notification if the supervisor does not read.
-const WRITE_LIMIT: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Environment variables that systemd sets for this process only.
 pub const VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 
 /// Connection to the supervisor, if there is one. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor {
-    sockets: Option<Arc<Sockets>>,
+    sockets: Option<Arc<NotifySockets>>,
     /// Maximum interval between watchdog notifications, or `None` if the watchdog is disabled.
     watchdog: Option<Duration>,
     /// Error if the address of the supervisor is invalid.
-    problem: Option<String>,
+    address_error: Option<String>,
 }
 
 #[derive(Debug)]
-struct Sockets {
+struct NotifySockets {
     address: SocketAddr,
-    /// Socket for state notifications. Sending blocks for at most `WRITE_LIMIT`.
+    /// Socket for state notifications. Sending blocks for at most `WRITE_TIMEOUT`.
     states: UnixDatagram,
     /// Non-blocking socket for watchdog notifications.
     pings: UnixDatagram,
@@ -51,21 +51,21 @@ impl Supervisor {
     /// Reads the environment variables. The caller removes them afterwards, so that child processes
     /// do not inherit them.
     pub fn from_environment() -> Self {
-        let [socket, interval, of] = VARIABLES.map(env::var_os);
+        let [socket, interval, pid] = VARIABLES.map(env::var_os);
         let Some(socket) = socket.filter(|socket| !socket.is_empty()) else {
             return Self::default();
         };
         let number = |text: Option<std::ffi::OsString>| text?.to_str()?.parse::<u64>().ok();
-        let is_ours = of.is_none() || number(of) == Some(u64::from(process::id()));
-        let interval = number(interval).filter(|micros| is_ours && *micros > 0);
-        match address(socket.as_bytes()).and_then(Sockets::to) {
+        let pid_matches = pid.is_none() || number(pid) == Some(u64::from(process::id()));
+        let interval = number(interval).filter(|micros| pid_matches && *micros > 0);
+        match address(socket.as_bytes()).and_then(NotifySockets::new) {
             Ok(sockets) => Self {
                 sockets: Some(Arc::new(sockets)),
                 watchdog: interval.map(Duration::from_micros),
-                problem: None,
+                address_error: None,
             },
             Err(error) => Self {
-                problem: Some(format!(
+                address_error: Some(format!(
                     "NOTIFY_SOCKET={}: {error}",
                     socket.to_string_lossy()
                 )),
@@ -81,21 +81,22 @@ impl Supervisor {
 
     /// Reports that the member can serve requests, or that a reload is complete.
     pub fn ready(&self) -> io::Result<()> {
-        self.tell("READY=1\nSTATUS=ready to serve client requests")
+        self.notify("READY=1\nSTATUS=ready to serve client requests")
     }
 
     /// Reports the start of a reload. A call of `ready` must follow.
     pub fn reloading(&self) -> io::Result<()> {
         let now = monotonic_micros().map(|now| format!("\nMONOTONIC_USEC={now}"));
-        self.tell(&format!("RELOADING=1{}", now.unwrap_or_default()))
+        self.notify(&format!("RELOADING=1{}", now.unwrap_or_default()))
     }
 
     /// Reports that the process is stopping. Only the first call sends a notification.
     pub fn stopping(&self) {
-        let first = |sockets: &Arc<Sockets>| !sockets.is_stopping.swap(true, Ordering::Relaxed);
+        let first =
+            |sockets: &Arc<NotifySockets>| !sockets.is_stopping.swap(true, Ordering::Relaxed);
         if self.sockets.as_ref().is_some_and(first) {
             // An error does not delay the shutdown.
-            let _ = self.tell("STOPPING=1\nSTATUS=shutting down");
+            let _ = self.notify("STOPPING=1\nSTATUS=shutting down");
         }
     }
 
@@ -103,12 +104,12 @@ impl Supervisor {
     pub fn status(&self, text: &str) {
         let line = text.replace('\n', " ");
         // Errors are ignored, because the text is only informative.
-        let _ = self.tell(&format!("STATUS={line}"));
+        let _ = self.notify(&format!("STATUS={line}"));
     }
 
-    fn tell(&self, state: &str) -> io::Result<()> {
-        if let Some(problem) = &self.problem {
-            return Err(io::Error::other(problem.clone()));
+    fn notify(&self, state: &str) -> io::Result<()> {
+        if let Some(address_error) = &self.address_error {
+            return Err(io::Error::other(address_error.clone()));
         }
         match &self.sockets {
             Some(sockets) => {
@@ -122,12 +123,12 @@ impl Supervisor {
     }
 }
 
-impl Sockets {
+impl NotifySockets {
     /// Creates the sockets. They are not connected, because the supervisor can restart and create a
     /// new socket at the same address.
-    fn to(address: SocketAddr) -> io::Result<Self> {
+    fn new(address: SocketAddr) -> io::Result<Self> {
         let (states, pings) = (UnixDatagram::unbound()?, UnixDatagram::unbound()?);
-        states.set_write_timeout(Some(WRITE_LIMIT))?;
+        states.set_write_timeout(Some(WRITE_TIMEOUT))?;
         pings.set_nonblocking(true)?;
         Ok(Self {
             address,
@@ -163,14 +164,14 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     /// Creates the watchdog. It sends nothing if the supervisor has no watchdog interval.
-    pub(super) fn of(supervisor: Supervisor) -> Self {
+    pub(super) fn new(supervisor: Supervisor) -> Self {
         let due = supervisor.watchdog.map(|_| Instant::now());
         Self { supervisor, due }
     }
 
     /// Sends a notification if it is due. Returns the time of the next one, or `None` if the
     /// watchdog is disabled.
-    pub(super) fn look(&mut self) -> Option<Instant> {
+    pub(super) fn maybe_notify(&mut self) -> Option<Instant> {
         let (due, interval) = (self.due?, self.supervisor.watchdog?);
         let now = Instant::now();
         if now >= due {

@@ -18,15 +18,15 @@ const TIME_SLICE: Duration = Duration::from_micros(200);
 pub(super) struct TimeSlice(Instant);
 
 impl TimeSlice {
-    pub(super) fn begin() -> Self {
+    pub(super) fn start() -> Self {
         Self(Instant::now())
     }
 
     /// Yields the core if the time slice has been used up.
-    pub(super) fn look(&mut self) {
+    pub(super) fn maybe_yield(&mut self) {
         if self.0.elapsed() >= TIME_SLICE {
             thread::yield_now();
-            *self = Self::begin();
+            *self = Self::start();
         }
     }
 }

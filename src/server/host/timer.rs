@@ -14,13 +14,17 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// A reusable timer that is reset as rarely as possible.
 #[derive(Debug, Default)]
-pub(super) struct Alarm {
+pub(super) struct DeadlineTimer {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Alarm {
+impl DeadlineTimer {
     /// Waits for a future until a deadline. Returns `None` if the deadline passes first.
-    pub(super) async fn before<F: Future>(&mut self, at: Instant, future: F) -> Option<F::Output> {
+    pub(super) async fn timeout_at<F: Future>(
+        &mut self,
+        at: Instant,
+        future: F,
+    ) -> Option<F::Output> {
         let mut future = std::pin::pin!(future);
         std::future::poll_fn(|cx| {
             if let Poll::Ready(output) = future.as_mut().poll(cx) {
@@ -57,8 +61,8 @@ mod tests {
     /// A time limit of 60 s detects a missed one.
     #[tokio::test]
     async fn the_timer_expires_at_its_new_deadline() {
-        let mut alarm = Alarm::default();
-        for (before, wanted) in [(3_600_000, 20), (10, 40), (5, 0), (0, 30), (3_600_000, 0)] {
+        let mut timer = DeadlineTimer::default();
+        for (timeout_at, wanted) in [(3_600_000, 20), (10, 40), (5, 0), (0, 30), (3_600_000, 0)] {
             let mut polls = 0;
             let once = future::poll_fn(|cx| {
                 polls += 1;
@@ -69,10 +73,10 @@ mod tests {
                     Poll::Pending
                 }
             });
-            let given_up = alarm.before(after(before), once).await;
-            assert!(before == 0 || given_up.is_some());
+            let given_up = timer.timeout_at(after(timeout_at), once).await;
+            assert!(timeout_at == 0 || given_up.is_some());
             let at = after(wanted);
-            let wait = alarm.before(at, future::pending::<()>());
+            let wait = timer.timeout_at(at, future::pending::<()>());
             let rung = tokio::time::timeout(Duration::from_secs(60), wait).await;
             assert_eq!(rung, Ok(None), "it never rang");
             assert!(Instant::now() >= at, "it rang too early");

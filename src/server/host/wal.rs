@@ -22,7 +22,7 @@ use fated_lmdb::{disk_error, sync_path};
 use fated_platform::failpoint;
 
 use super::{
-    direct_io::{Output, Way},
+    direct_io::{IoMode, OutputFile},
     io_queues::IoWorker,
     metrics::Metrics,
 };
@@ -31,14 +31,14 @@ use super::{
 const SEGMENTS_OPEN_MAX: usize = 2;
 /// Name of the file for the trial of direct I/O. If a crash leaves it, it is removed like an
 /// incomplete segment.
-const TRIAL: &str = "trial.tmp";
+const PROBE_FILE: &str = "trial.tmp";
 
 /// The directory of the log.
 #[derive(Clone, Debug)]
 pub struct WalDir {
     path: PathBuf,
     fsync: bool,
-    way: Way,
+    io_mode: IoMode,
 }
 
 impl WalDir {
@@ -48,12 +48,12 @@ impl WalDir {
         let mut dir = Self {
             path: path.to_owned(),
             fsync,
-            way: Way::Cached,
+            io_mode: IoMode::Cached,
         };
         remove_unfinished(&mut dir.files())?;
         // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
         if fsync {
-            dir.way = io_mode_of(path)?;
+            dir.io_mode = io_mode_of(path)?;
         }
         Ok(dir)
     }
@@ -75,7 +75,7 @@ impl WalDir {
         let target = self.file(segment);
         let temporary = self.path.join(unfinished_name(&segment_name(segment)));
         let write = || -> io::Result<()> {
-            let mut output = self.way.create(&temporary)?;
+            let mut output = self.io_mode.create(&temporary)?;
             output.write_zeros(bytes)?;
             if self.fsync {
                 output.sync_all()?;
@@ -125,17 +125,17 @@ pub struct SegmentFiles<'a> {
     dir: &'a WalDir,
     /// File that was written last. It is synced with the same descriptor, so that no write error is
     /// missed.
-    rewritten: Option<Output>,
+    rewritten: Option<OutputFile>,
 }
 
 impl SegmentFiles<'_> {
-    fn attempt<T>(
+    fn with_path<T>(
         &self,
         segment: SegmentId,
-        act: impl FnOnce(&Path) -> io::Result<T>,
+        operation: impl FnOnce(&Path) -> io::Result<T>,
     ) -> Result<T, Fault> {
         let path = self.dir.file(segment);
-        act(&path).map_err(|error| disk_error(&path, &error).into())
+        operation(&path).map_err(|error| disk_error(&path, &error).into())
     }
 }
 
@@ -155,25 +155,25 @@ impl LogFiles for SegmentFiles<'_> {
     }
 
     fn is_begun(&mut self, segment: SegmentId) -> Result<bool, Fault> {
-        let start = self.attempt(segment, |path| self.dir.way.read_start(path))?;
+        let start = self.with_path(segment, |path| self.dir.io_mode.read_start(path))?;
         Ok(start.iter().any(|byte| *byte != 0))
     }
 
     fn read_durable(&mut self, segment: SegmentId) -> Result<Vec<u8>, Fault> {
         if self.dir.fsync {
-            self.attempt(segment, |path| File::open(path)?.sync_data())?;
+            self.with_path(segment, |path| File::open(path)?.sync_data())?;
         }
         self.read(segment)
     }
 
     fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, Fault> {
-        self.attempt(segment, |path| self.dir.way.read(path))
+        self.with_path(segment, |path| self.dir.io_mode.read(path))
     }
 
     fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), Fault> {
         if self.dir.fsync {
-            self.rewritten = Some(self.attempt(segment, |path| {
-                let mut output = self.dir.way.open_for_write(path, content.len())?;
+            self.rewritten = Some(self.with_path(segment, |path| {
+                let mut output = self.dir.io_mode.open_for_write(path, content.len())?;
                 output.write_all_at(content, 0)?;
                 Ok(output)
             })?);
@@ -183,7 +183,7 @@ impl LogFiles for SegmentFiles<'_> {
 
     fn sync(&mut self, segment: SegmentId) -> Result<(), Fault> {
         match self.rewritten.take() {
-            Some(output) => self.attempt(segment, |_| output.sync_all()),
+            Some(output) => self.with_path(segment, |_| output.sync_all()),
             None => Ok(()),
         }
     }
@@ -193,7 +193,7 @@ impl LogFiles for SegmentFiles<'_> {
 #[derive(Debug)]
 pub struct WalWriter {
     dir: WalDir,
-    open: BTreeMap<SegmentId, Output>,
+    open: BTreeMap<SegmentId, OutputFile>,
     metrics: Metrics,
 }
 
@@ -215,18 +215,18 @@ impl WalWriter {
         sync: bool,
     ) -> Result<(), DiskError> {
         let path = self.dir.file(segment);
-        let failed = |error: io::Error| disk_error(&path, &error);
+        let to_error = |error: io::Error| disk_error(&path, &error);
         let output = match self.open.entry(segment) {
             Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(vacant) => vacant.insert(self.dir.way.open(&path).map_err(failed)?),
+            Entry::Vacant(vacant) => vacant.insert(self.dir.io_mode.open(&path).map_err(to_error)?),
         };
-        let began = Instant::now();
-        output.write_all_at(bytes, offset).map_err(failed)?;
+        let start_time = Instant::now();
+        output.write_all_at(bytes, offset).map_err(to_error)?;
         let written = Instant::now();
-        self.metrics.on_write(bytes.len(), written - began);
+        self.metrics.on_write(bytes.len(), written - start_time);
         if sync && self.dir.fsync {
             failpoint::hit("walBeforeSync");
-            output.sync_data().map_err(failed)?;
+            output.sync_data().map_err(to_error)?;
             self.metrics.on_fsync(written.elapsed());
             failpoint::hit("walAfterSync");
         }
@@ -247,7 +247,7 @@ impl IoWorker for WalWriter {
                 bytes,
                 sync,
             } => self.write(segment, offset, &bytes, sync)?,
-            other => return Err(foreign("WAL", &other)),
+            other => return Err(wrong_queue_error("WAL", &other)),
         }
         Ok(DiskOutcome::Done)
     }
@@ -271,7 +271,7 @@ impl IoWorker for SegmentWorker {
         match op {
             DiskOp::WalPrepare { segment, bytes } => self.dir.prepare(segment, bytes)?,
             DiskOp::WalRemove { before } => self.dir.remove(before)?,
-            other => return Err(foreign("Keep", &other)),
+            other => return Err(wrong_queue_error("Keep", &other)),
         }
         Ok(DiskOutcome::Done)
     }
@@ -287,10 +287,10 @@ pub fn create_private(path: &Path) -> Result<(), DiskError> {
         .create(path)
         .map_err(|error| disk_error(path, &error))?;
     // A new directory is durable after its parent directory has been synced.
-    for made in missing {
-        match made.parent() {
-            Some(above) if above.as_os_str().is_empty() => sync_path(Path::new("."))?,
-            Some(above) => sync_path(above)?,
+    for directory in missing {
+        match directory.parent() {
+            Some(parent) if parent.as_os_str().is_empty() => sync_path(Path::new("."))?,
+            Some(parent) => sync_path(parent)?,
             None => {}
         }
     }
@@ -298,18 +298,18 @@ pub fn create_private(path: &Path) -> Result<(), DiskError> {
 }
 
 /// Returns the I/O mode for files in the directory.
-fn io_mode_of(directory: &Path) -> Result<Way, DiskError> {
-    let trial = directory.join(TRIAL);
-    let way = Way::of(&trial);
-    match fs::remove_file(&trial) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error(&trial, &error)),
-        Ok(()) | Err(_) => Ok(way),
+fn io_mode_of(directory: &Path) -> Result<IoMode, DiskError> {
+    let probe = directory.join(PROBE_FILE);
+    let io_mode = IoMode::probe(&probe);
+    match fs::remove_file(&probe) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error(&probe, &error)),
+        Ok(()) | Err(_) => Ok(io_mode),
     }
 }
 
 /// Returns the error for an operation on the wrong queue. This is a bug, but a panic of the I/O
 /// thread would not be noticed.
-pub(super) fn foreign(queue: &str, op: &DiskOp) -> DiskError {
+pub(super) fn wrong_queue_error(queue: &str, op: &DiskOp) -> DiskError {
     let detail = format!(
         "an operation of the {:?} queue reached the {queue} queue",
         op.queue()
@@ -318,10 +318,10 @@ pub(super) fn foreign(queue: &str, op: &DiskOp) -> DiskError {
 }
 
 fn names(path: &Path) -> Result<Vec<String>, DiskError> {
-    let failed = |error: io::Error| disk_error(path, &error);
+    let to_error = |error: io::Error| disk_error(path, &error);
     let mut names = Vec::new();
-    for entry in fs::read_dir(path).map_err(failed)? {
-        if let Ok(name) = entry.map_err(failed)?.file_name().into_string() {
+    for entry in fs::read_dir(path).map_err(to_error)? {
+        if let Ok(name) = entry.map_err(to_error)?.file_name().into_string() {
             names.push(name);
         }
     }

@@ -11,9 +11,9 @@ const READ_STEP_BYTES: usize = 1024 * 1024;
 
 /// Waits for the first byte. Returns `None` if the other side closes the connection without sending
 /// data, like a port check.
-pub(super) async fn read_first<R: AsyncRead + Unpin>(from: &mut R) -> Option<u8> {
+pub(super) async fn read_first<R: AsyncRead + Unpin>(reader: &mut R) -> Option<u8> {
     let mut first = [0];
-    let read = from.read(&mut first).await;
+    let read = reader.read(&mut first).await;
     // A reset connection is treated like a closed one.
     read.is_ok_and(|count| count > 0).then_some(first[0])
 }
@@ -21,42 +21,42 @@ pub(super) async fn read_first<R: AsyncRead + Unpin>(from: &mut R) -> Option<u8>
 /// Reads the rest of the other side's handshake after its first byte.
 pub(super) async fn read_handshake<R: AsyncRead + Unpin>(
     first: u8,
-    from: &mut R,
+    reader: &mut R,
 ) -> Result<Heard, String> {
     let mut bytes = [0; HANDSHAKE_BYTES];
     bytes[0] = first;
-    from.read_exact(&mut bytes[1..]).await.map_err(text)?;
+    reader.read_exact(&mut bytes[1..]).await.map_err(text)?;
     Handshake::decode(&bytes)
 }
 
 /// Sends a handshake.
 pub(super) async fn write_handshake<W: AsyncWrite + Unpin>(
-    to: &mut W,
+    writer: &mut W,
     handshake: &Handshake,
 ) -> Result<(), String> {
-    to.write_all(&handshake.encode()).await.map_err(text)?;
-    to.flush().await.map_err(text)
+    writer.write_all(&handshake.encode()).await.map_err(text)?;
+    writer.flush().await.map_err(text)
 }
 
 /// Sends one frame.
 pub(super) async fn write_frame<W: AsyncWrite + Unpin>(
-    to: &mut W,
+    writer: &mut W,
     payload: &[u8],
 ) -> Result<(), String> {
-    to.write_all(&header(payload)).await.map_err(text)?;
-    to.write_all(payload).await.map_err(text)?;
-    to.flush().await.map_err(text)
+    writer.write_all(&header(payload)).await.map_err(text)?;
+    writer.write_all(payload).await.map_err(text)?;
+    writer.flush().await.map_err(text)
 }
 
 /// Reads one frame. Returns `None` if the other side closed the link between two frames.
 pub(super) async fn read_frame<R: AsyncRead + Unpin>(
-    from: &mut R,
+    reader: &mut R,
 ) -> Result<Option<Bytes>, String> {
     let mut header = [0; HEADER_BYTES];
-    if from.read(&mut header[..1]).await.map_err(text)? == 0 {
+    if reader.read(&mut header[..1]).await.map_err(text)? == 0 {
         return Ok(None);
     }
-    from.read_exact(&mut header[1..]).await.map_err(text)?;
+    reader.read_exact(&mut header[1..]).await.map_err(text)?;
     let header = Header::decode(&header)?;
     let length = header.length();
     let mut payload = BytesMut::new();
@@ -64,7 +64,7 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
         let left = length - payload.len();
         payload.reserve(left.min(READ_STEP_BYTES));
         let step = payload.capacity() - payload.len();
-        let mut part = (&mut *from).take(left.min(step) as u64);
+        let mut part = (&mut *reader).take(left.min(step) as u64);
         if part.read_buf(&mut payload).await.map_err(text)? == 0 {
             break; // The link ended within the frame, which `Header::check` reports.
         }
