@@ -95,20 +95,23 @@ impl Server {
             Stop::Print(text) | Stop::Usage(text) | Stop::Fatal(text) => ServerError(text),
         })?;
         let log = logging::open_log(&args).map_err(ServerError)?;
-        let ((started, starts), (readied, ready)) = (channel(), channel());
-        let owner = Owner {
+        let ((start_sender, start_receiver), (ready_sender, ready)) = (channel(), channel());
+        let lifecycle = Lifecycle {
             supervisor: Supervisor::default(),
-            program: Some(Program { started, readied }),
+            embedder: Some(EmbedderChannels {
+                start_sender,
+                ready_sender,
+            }),
         };
         let thread = thread::Builder::new().name("fated".to_owned());
         let thread = thread.spawn(move || {
             let result =
-                config::load(&args, &log).and_then(|config| start::run(&config, &log, owner));
+                config::load(&args, &log).and_then(|config| start::run(&config, &log, lifecycle));
             log.flush();
             result
         });
         let thread = thread.map_err(|error| ServerError(format!("cannot start: {error}")))?;
-        match starts.recv() {
+        match start_receiver.recv() {
             Ok(events) => Ok(Self {
                 events,
                 ready,
@@ -116,7 +119,7 @@ impl Server {
                 thread: Some(thread),
             }),
             // The thread has ended and dropped the sender.
-            Err(_) => Err(joined(thread).err().unwrap_or_else(ended)),
+            Err(_) => Err(join_thread(thread).err().unwrap_or_else(stopped_error)),
         }
     }
 
@@ -136,56 +139,56 @@ impl Server {
             ))),
             Err(RecvTimeoutError::Disconnected) => {
                 let thread = self.thread.take();
-                let result = thread.map_or(Ok(()), joined);
-                Err(result.err().unwrap_or_else(ended))
+                let result = thread.map_or(Ok(()), join_thread);
+                Err(result.err().unwrap_or_else(stopped_error))
             }
         }
     }
 
     /// Stops the member and waits until its data are closed. Returns the error if it has failed.
     pub fn stop(mut self) -> Result<(), ServerError> {
-        self.end()
+        self.shut_down()
     }
 
-    fn end(&mut self) -> Result<(), ServerError> {
+    fn shut_down(&mut self) -> Result<(), ServerError> {
         // Fails if the member has ended already.
         let _ = self.events.send(Event::Signal(Signal::Terminate));
-        self.thread.take().map_or(Ok(()), joined)
+        self.thread.take().map_or(Ok(()), join_thread)
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         // An error has no receiver here.
-        let _ = self.end();
+        let _ = self.shut_down();
     }
 }
 
-fn joined(thread: JoinHandle<Result<(), String>>) -> Result<(), ServerError> {
+fn join_thread(thread: JoinHandle<Result<(), String>>) -> Result<(), ServerError> {
     let result = thread.join();
     let result = result.unwrap_or_else(|_| Err("the member has panicked".to_owned()));
     result.map_err(ServerError)
 }
 
-fn ended() -> ServerError {
+fn stopped_error() -> ServerError {
     ServerError("the member has ended".to_owned())
 }
 
 /// Recipients of the state of a server.
-pub(crate) struct Owner {
+pub(crate) struct Lifecycle {
     /// Service manager of the process, absent for an embedded server.
     pub supervisor: Supervisor,
     /// Program that embeds the server.
-    pub program: Option<Program>,
+    pub embedder: Option<EmbedderChannels>,
 }
 
-impl Owner {
+impl Lifecycle {
     /// Passes the event queue to the signal handlers or to the program. Either can stop the member.
     pub fn on_started(&self, events: &UnboundedSender<Event>, log: &Log) -> io::Result<()> {
-        match &self.program {
-            Some(program) => {
+        match &self.embedder {
+            Some(embedder) => {
                 // The program waits for it.
-                let _ = program.started.send(events.clone());
+                let _ = embedder.start_sender.send(events.clone());
                 Ok(())
             }
             None => signal::listen(events.clone(), log.clone(), self.supervisor.clone()),
@@ -194,14 +197,14 @@ impl Owner {
 }
 
 /// Channels to a [`Server`].
-pub(crate) struct Program {
-    started: Sender<UnboundedSender<Event>>,
-    readied: Sender<()>,
+pub(crate) struct EmbedderChannels {
+    start_sender: Sender<UnboundedSender<Event>>,
+    ready_sender: Sender<()>,
 }
 
-impl Program {
+impl EmbedderChannels {
     /// Reports that the member serves clients.
     pub fn on_ready(&self) {
-        let _ = self.readied.send(());
+        let _ = self.ready_sender.send(());
     }
 }

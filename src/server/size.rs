@@ -4,11 +4,11 @@
 pub fn size_text(bytes: u64) -> String {
     let mut value = bytes as f64;
     for unit in ["B", "kB", "MB", "GB", "TB", "PB"] {
-        let shown = (value * 10.0 + 0.5).floor() / 10.0;
+        let rounded = (value * 10.0 + 0.5).floor() / 10.0;
         if value < 1000.0 {
-            return match unit != "B" && shown < 10.0 {
-                true => format!("{shown:.1} {unit}"),
-                false => format!("{shown:.0} {unit}"),
+            return match unit != "B" && rounded < 10.0 {
+                true => format!("{rounded:.1} {unit}"),
+                false => format!("{rounded:.0} {unit}"),
             };
         }
         value /= 1000.0;

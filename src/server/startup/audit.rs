@@ -28,55 +28,55 @@ use crate::{
 };
 
 /// Time for which calls are collected before they are written.
-const PAUSE: Duration = Duration::from_millis(20);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for requesting the user of a token from the core.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
+const USER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of tokens whose users are cached.
-const NAMES_MAX: usize = 10_000;
+const CACHED_USERS_MAX: usize = 10_000;
 /// Size in bytes from which collected lines are written.
-const PIECE_BYTES: usize = 64 * 1024;
+const WRITE_BYTES: usize = 64 * 1024;
 
 /// Thread that formats the lines.
-pub(crate) struct Writer {
+pub(crate) struct AuditWriter {
     audit: Arc<Audit>,
     thread: JoinHandle<()>,
 }
 
-impl Writer {
+impl AuditWriter {
     /// Starts the thread. From now on, all connections record their calls.
-    pub fn begin(handle: &Handle, output: &LogOutput, log: &Log) -> io::Result<Self> {
+    pub fn start(handle: &Handle, output: &LogOutput, log: &Log) -> io::Result<Self> {
         let records = Records::open(output)?;
         log.reopen_with(records.clone());
         let audit = Arc::new(Audit::default());
         handle.tell_audit(Arc::clone(&audit));
-        let names = Names {
+        let users = UserCache {
             handle: handle.clone(),
-            known: BTreeMap::new(),
+            by_token: BTreeMap::new(),
         };
         let (collected, log) = (Arc::clone(&audit), log.clone());
         let thread = thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || write(&collected, names, &records, &log))?;
+            .spawn(move || write(&collected, users, &records, &log))?;
         Ok(Self { audit, thread })
     }
 
     /// Writes the remaining calls and ends the thread.
-    pub fn end(self) {
+    pub fn stop(self) {
         self.audit.close();
         // The thread panics only because of a bug, and the process exits anyway.
         let _ = self.thread.join();
     }
 }
 
-fn write(audit: &Audit, mut names: Names, records: &Records, log: &Log) {
+fn write(audit: &Audit, mut users: UserCache, records: &Records, log: &Log) {
     loop {
-        let collected = audit.collect(PAUSE);
-        let mut clock = Clock::default();
-        let mut lines = String::with_capacity(PIECE_BYTES);
-        for done in &collected.done {
-            let user = names.of(done);
-            done.write(clock.text(done.at), &user, &mut lines);
-            if lines.len() > PIECE_BYTES {
+        let collected = audit.collect(BATCH_INTERVAL);
+        let mut formatter = TimestampFormatter::default();
+        let mut lines = String::with_capacity(WRITE_BYTES);
+        for call in &collected.done {
+            let user = users.user_name(call);
+            call.write(formatter.text(call.at), &user, &mut lines);
+            if lines.len() > WRITE_BYTES {
                 records.write(std::mem::take(&mut lines));
             }
         }
@@ -102,14 +102,14 @@ fn write(audit: &Audit, mut names: Names, records: &Records, log: &Log) {
 
 /// Formats the timestamps of lines. Reuses the part that is the same within a second.
 #[derive(Default)]
-struct Clock {
+struct TimestampFormatter {
     second: u64,
-    /// Last timestamp. Its first `common` bytes are the same within a second.
+    /// Last timestamp. Its first `prefix_bytes` bytes are the same within a second.
     text: String,
-    common: usize,
+    prefix_bytes: usize,
 }
 
-impl Clock {
+impl TimestampFormatter {
     /// Formats a time like [`timestamp`].
     fn text(&mut self, at: SystemTime) -> &str {
         let at = at.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -118,9 +118,9 @@ impl Clock {
             self.text = timestamp(WallTime::from_nanos(
                 self.second.saturating_mul(1_000_000_000),
             ));
-            self.common = self.text.len() - 1;
+            self.prefix_bytes = self.text.len() - 1;
         }
-        self.text.truncate(self.common);
+        self.text.truncate(self.prefix_bytes);
         let mut micros = at.subsec_micros();
         if micros > 0 {
             let mut digits = *b".000000";
@@ -137,45 +137,45 @@ impl Clock {
 }
 
 /// Cache of the users to whom tokens belong.
-struct Names {
+struct UserCache {
     handle: Handle,
-    known: BTreeMap<TokenDigest, String>,
+    by_token: BTreeMap<TokenDigest, String>,
 }
 
-impl Names {
-    fn of(&mut self, done: &Done) -> String {
-        match &done.identity {
+impl UserCache {
+    fn user_name(&mut self, call: &Done) -> String {
+        match &call.identity {
             Identity::Nobody | Identity::Forged | Identity::Member => String::new(),
             Identity::Certificate(user) | Identity::Signed { user, .. } => user.to_string(),
             Identity::Token(token) => {
-                if let Some(user) = self.known.get(token) {
+                if let Some(user) = self.by_token.get(token) {
                     return user.clone();
                 }
                 // The core may have stopped after the last calls, and it forgets expired tokens. So
                 // the logins of the API layer are searched, too. An unknown token is not cached,
                 // because it may become known.
-                let asked = self.ask(*token);
+                let result = self.fetch_user(*token);
                 let issued = || self.handle.logins().issued_to(token);
-                let Some(user) = asked.or_else(issued) else {
+                let Some(user) = result.or_else(issued) else {
                     return String::new();
                 };
-                if self.known.len() == NAMES_MAX {
-                    self.known.clear();
+                if self.by_token.len() == CACHED_USERS_MAX {
+                    self.by_token.clear();
                 }
-                self.known.insert(*token, user.clone());
+                self.by_token.insert(*token, user.clone());
                 user
             }
         }
     }
 
-    fn ask(&self, token: TokenDigest) -> Option<String> {
-        let (sender, answer) = sync_channel(1);
+    fn fetch_user(&self, token: TokenDigest) -> Option<String> {
+        let (sender, response) = sync_channel(1);
         let request = Request::Auth(AuthRequest::Holder(token));
-        let asked = self
+        let result = self
             .handle
-            .ask(Credentials::MEMBER, request, Arc::new(Ear(sender)));
-        asked.ok()?;
-        match answer.recv_timeout(HOLDER_TIMEOUT) {
+            .ask(Credentials::MEMBER, request, Arc::new(ChannelSink(sender)));
+        result.ok()?;
+        match response.recv_timeout(USER_LOOKUP_TIMEOUT) {
             Ok(Ok(Response::Auth(AuthResponse::Holder { user, .. }))) => user,
             Ok(_) | Err(_) => None,
         }
@@ -183,12 +183,12 @@ impl Names {
 }
 
 #[derive(Debug)]
-struct Ear(SyncSender<Answer>);
+struct ChannelSink(SyncSender<Answer>);
 
-impl ResponseSink<Response, ApiError> for Ear {
-    fn on_response(&self, answer: Answer) {
+impl ResponseSink<Response, ApiError> for ChannelSink {
+    fn on_response(&self, response: Answer) {
         // The receiver may have timed out.
-        let _ = self.0.try_send(answer);
+        let _ = self.0.try_send(response);
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn times_are_those_of_the_log() {
-        let mut clock = Clock::default();
+        let mut formatter = TimestampFormatter::default();
         for nanos in [
             0,
             5_000,
@@ -208,7 +208,7 @@ mod tests {
             86_400_120_000_000,
         ] {
             let at = UNIX_EPOCH + Duration::from_nanos(nanos);
-            assert_eq!(clock.text(at), timestamp(WallTime::from_nanos(nanos)));
+            assert_eq!(formatter.text(at), timestamp(WallTime::from_nanos(nanos)));
         }
     }
 }

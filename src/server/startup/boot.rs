@@ -20,7 +20,7 @@ use super::{
     bootstrap,
     cluster_info::{self, PeerAccess},
     join,
-    resolve::Resolver,
+    resolve::PeerUrlResolver,
     storage::{self, Store},
 };
 use crate::{
@@ -78,39 +78,40 @@ pub fn boot(
     }
     let store = storage::open_store(&member_dir)?;
     let recovered = recover(&mut wal.files(), &store)?;
-    shrink(config, &store, log)?;
+    maybe_defragment(config, &store, log)?;
     let mut node_config = config.node.clone();
     match &recovered {
-        Some(found) => {
-            let (cluster, member) = found.header;
+        Some(stored) => {
+            let (cluster, member) = stored.header;
             let fields = [
                 ("cluster-id", json!(format!("{:x}", cluster.get()))),
                 ("local-member-id", json!(format!("{:x}", member.get()))),
-                ("commit-index", json!(found.hard_state.commit.get())),
+                ("commit-index", json!(stored.hard_state.commit.get())),
             ];
             let message = "restarting local member; bootstrap flags are ignored";
             log.info(message, &fields);
-            if let Some(torn) = &found.torn {
+            if let Some(torn) = &stored.torn {
                 log.warn(&torn.to_string(), &[]);
             }
             node_config.cluster = cluster;
             node_config.member = member;
             // Ids are derived from URLs and the token, so flags for another cluster match no member
             // of this one.
-            if let Ok((_, told)) = initial_members_of(config, None) {
-                node_config.initial_members = told;
+            if let Ok((_, initial)) = configured_members(config, None) {
+                node_config.initial_members = initial;
             }
-            let blank =
-                found.first == EntryId::ZERO && found.entries.is_empty() && !has_members(&store)?;
-            if blank && (config.cluster_state == ClusterState::Existing || joins(config)) {
+            let is_empty =
+                stored.first == EntryId::ZERO && stored.entries.is_empty() && !has_members(&store)?;
+            if is_empty && (config.cluster_state == ClusterState::Existing || has_join_urls(config))
+            {
                 refresh_peer_addresses(config, tls, access, &mut node_config, log)?;
             }
         }
-        None if joins(config) => add_self_to_cluster(config, tls, &mut node_config, log)?,
+        None if has_join_urls(config) => add_self_to_cluster(config, tls, &mut node_config, log)?,
         None => {
-            let mut resolver = Resolver::new(log);
+            let mut resolver = PeerUrlResolver::new(log);
             bootstrap_member(
-                &bootstrap::resolved(config, log)?,
+                &bootstrap::resolve(config, log)?,
                 access,
                 &mut node_config,
                 &mut resolver,
@@ -146,7 +147,7 @@ fn has_members(store: &Store) -> Result<bool, Fault> {
 }
 
 /// Defragments the store if that frees at least `--bootstrap-defrag-threshold-megabytes`.
-fn shrink(config: &ServerConfig, store: &Store, log: &Log) -> Result<(), Fault> {
+fn maybe_defragment(config: &ServerConfig, store: &Store, log: &Log) -> Result<(), Fault> {
     let megabytes = config.settings.bootstrap_defrag_megabytes;
     if megabytes == 0 {
         return Ok(());
@@ -176,21 +177,21 @@ fn bootstrap_member(
     config: &ServerConfig,
     access: PeerAccess<'_>,
     node: &mut NodeConfig,
-    resolver: &mut Resolver<'_>,
+    resolver: &mut PeerUrlResolver<'_>,
 ) -> Result<(), Fault> {
     if config.cluster_state == ClusterState::Existing {
         return join_cluster(config, access, node, resolver);
     }
     let (cluster, mut members) =
-        initial_members_of(config, Some(resolver)).map_err(Fault::State)?;
-    let own = members
+        configured_members(config, Some(resolver)).map_err(Fault::State)?;
+    let local = members
         .iter()
         .find(|member| member.name == config.node.name);
-    node.member = own.expect("the local name was verified").id;
+    node.member = local.expect("the local name was verified").id;
     node.cluster = cluster;
     let others = members.iter().filter(|member| member.id != node.member);
     let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
-    if let Ok(running) = cluster_info::ask(&urls, access, INITIAL_TIMEOUT)
+    if let Ok(running) = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT)
         && let Some(reason) = cluster_info::initial_member_conflict(&running, cluster, node.member)
     {
         return Err(Fault::State(reason));
@@ -209,26 +210,26 @@ fn join_cluster(
     config: &ServerConfig,
     access: PeerAccess<'_>,
     node: &mut NodeConfig,
-    resolver: &mut Resolver<'_>,
+    resolver: &mut PeerUrlResolver<'_>,
 ) -> Result<(), Fault> {
-    let state = |error: BootstrapError| Fault::State(error.to_string());
-    let mut initial = parse_initial_cluster(&config.initial_cluster).map_err(state)?;
-    verify_local(&initial, &node.name).map_err(state)?;
+    let to_fault = |error: BootstrapError| Fault::State(error.to_string());
+    let mut initial = parse_initial_cluster(&config.initial_cluster).map_err(to_fault)?;
+    verify_local(&initial, &node.name).map_err(to_fault)?;
     let running = fetch_running_cluster(&initial, access, &node.name)?;
     let unresolved = adopt_running_urls(&mut initial, &running.members, resolver);
     // This error takes precedence over those about outdated flags.
     let same_urls = |member: &&Member| member.peer_urls == initial[&node.name];
-    let known = running.members.iter().find(same_urls);
-    if let Some(known) = known.filter(|known| known.started()) {
+    let existing = running.members.iter().find(same_urls);
+    if let Some(existing) = existing.filter(|existing| existing.started()) {
         return Err(Fault::State(format!(
             "member {:x} has run before, and its data is not in this data directory; restore the \
              directory, or remove the member and add it anew",
-            known.id.get()
+            existing.id.get()
         )));
     }
     let ids = assign_ids(&initial, &running.members).map_err(|error| {
-        let more = unresolved.map(|reason| format!(", last resolver error ({reason})"));
-        Fault::State(format!("{error}{}", more.unwrap_or_default()))
+        let detail = unresolved.map(|reason| format!(", last resolver error ({reason})"));
+        Fault::State(format!("{error}{}", detail.unwrap_or_default()))
     })?;
     node.member = ids[&node.name];
     node.cluster = running.cluster;
@@ -242,34 +243,36 @@ fn join_cluster(
 fn adopt_running_urls(
     initial: &mut InitialCluster,
     running: &[Member],
-    resolver: &mut Resolver<'_>,
+    resolver: &mut PeerUrlResolver<'_>,
 ) -> Option<String> {
     let sorted = |member: &Member| {
         let mut urls = member.peer_urls.clone();
         urls.sort_unstable();
         urls
     };
-    let theirs: Vec<Vec<String>> = running.iter().map(sorted).collect();
-    let mut last = None;
-    for urls in &theirs {
-        if initial.values().any(|own| own == urls) {
+    let running_urls: Vec<Vec<String>> = running.iter().map(sorted).collect();
+    let mut last_error = None;
+    for urls in &running_urls {
+        if initial.values().any(|local| local == urls) {
             continue;
         }
-        let unknown = initial.values_mut().filter(|own| !theirs.contains(own));
-        for own in unknown {
-            match resolver.compare(own, urls) {
+        let unknown = initial
+            .values_mut()
+            .filter(|local| !running_urls.contains(local));
+        for local in unknown {
+            match resolver.compare(local, urls) {
                 Ok(()) => {
-                    own.clone_from(urls);
+                    local.clone_from(urls);
                     break;
                 }
-                Err(reason) => last = Some(reason),
+                Err(reason) => last_error = Some(reason),
             }
         }
     }
-    last
+    last_error
 }
 
-fn joins(config: &ServerConfig) -> bool {
+fn has_join_urls(config: &ServerConfig) -> bool {
     !config.join.is_empty()
 }
 
@@ -321,7 +324,7 @@ fn reject_running_peers(
     let view = View::new(store.clone())?;
     let cluster = Cluster::load(&view)?;
     for other in cluster.members().filter(|other| other.id != node.member) {
-        if let Ok(running) = cluster_info::ask(&other.peer_urls, access, INITIAL_TIMEOUT)
+        if let Ok(running) = cluster_info::fetch(&other.peer_urls, access, INITIAL_TIMEOUT)
             && running.cluster == node.cluster
         {
             return Err(Fault::State(format!(
@@ -343,7 +346,7 @@ fn refresh_peer_addresses(
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<(), Fault> {
-    let running = if joins(config) {
+    let running = if has_join_urls(config) {
         join::look(members(config, tls), log)?
     } else {
         let initial = parse_initial_cluster(&config.initial_cluster);
@@ -365,11 +368,11 @@ fn refresh_peer_addresses(
 fn fetch_running_cluster(
     initial: &InitialCluster,
     access: PeerAccess<'_>,
-    own: &str,
+    local: &str,
 ) -> Result<cluster_info::Running, Fault> {
-    let others = initial.iter().filter(|(name, _)| *name != own);
+    let others = initial.iter().filter(|(name, _)| *name != local);
     let urls: Vec<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
-    cluster_info::ask(&urls, access, JOIN_TIMEOUT).map_err(|reasons| {
+    cluster_info::fetch(&urls, access, JOIN_TIMEOUT).map_err(|reasons| {
         Fault::State(format!(
             "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
              the given URLs ({reasons}); start a member of the running cluster, or correct \
@@ -380,30 +383,30 @@ fn fetch_running_cluster(
 
 fn to_initial_members(running: &cluster_info::Running) -> Vec<InitialMember> {
     let members = running.members.iter();
-    let told = members.map(|member| InitialMember {
+    let initial = members.map(|member| InitialMember {
         id: member.id,
         name: member.name.clone(),
         peer_urls: member.peer_urls.clone(),
     });
-    told.collect()
+    initial.collect()
 }
 
 /// Returns the id and the members of the initial cluster, validated by etcd's rules: this member is
 /// among them at the URLs that it advertises, and no URL occurs twice. A member that has data
 /// passes no `resolver`, because its URLs may have changed since.
-fn initial_members_of(
+fn configured_members(
     config: &ServerConfig,
-    resolver: Option<&mut Resolver<'_>>,
+    resolver: Option<&mut PeerUrlResolver<'_>>,
 ) -> Result<(ClusterId, Vec<InitialMember>), String> {
     let text = |error: BootstrapError| error.to_string();
     let initial = parse_initial_cluster(&config.initial_cluster).map_err(text)?;
-    let own = &config.node.name;
-    verify_local(&initial, own).map_err(text)?;
+    let local = &config.node.name;
+    verify_local(&initial, local).map_err(text)?;
     if let Some(resolver) = resolver {
         let advertised = config.advertise_peer.iter().map(ToString::to_string);
         let advertised: Vec<String> = advertised.collect();
-        if let Err(error) = verify_advertised(&initial, own, &advertised) {
-            let same = resolver.compare(&advertised, &initial[own]);
+        if let Err(error) = verify_advertised(&initial, local, &advertised) {
+            let same = resolver.compare(&advertised, &initial[local]);
             same.map_err(|reason| format!("{error} ({reason})"))?;
         }
     }
@@ -444,7 +447,7 @@ mod tests {
             &config,
             PeerAccess::default(),
             &mut node,
-            &mut Resolver::new(&log),
+            &mut PeerUrlResolver::new(&log),
         );
         founded.map_err(|fault| fault.to_string())?;
         Ok(node)

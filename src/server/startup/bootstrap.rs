@@ -8,12 +8,12 @@ use fated_core::{
 
 use super::{discovery, srv};
 use crate::{
-    config::{ClusterState, ServerConfig, bootstrap::Bootstrap, own_cluster, urls::Url},
+    config::{ClusterState, ServerConfig, bootstrap::Bootstrap, single_member_cluster, urls::Url},
     host::log::Log,
 };
 
 /// Returns the configuration with the initial members of any source in `initial_cluster`.
-pub(crate) fn resolved(config: &ServerConfig, log: &Log) -> Result<ServerConfig, Fault> {
+pub(crate) fn resolve(config: &ServerConfig, log: &Log) -> Result<ServerConfig, Fault> {
     let mut resolved = config.clone();
     let name = &config.node.name;
     match &config.bootstrap {
@@ -23,38 +23,38 @@ pub(crate) fn resolved(config: &ServerConfig, log: &Log) -> Result<ServerConfig,
             suffix,
             resolver,
         } => {
-            let wanted = srv::Wanted {
+            let settings = srv::SrvQuery {
                 domain,
                 suffix,
                 resolver,
                 name,
                 advertised: &config.advertise_peer,
             };
-            let found = srv::initial_cluster(&wanted, log).map_err(Fault::State)?;
+            let members = srv::initial_cluster(&settings, log).map_err(Fault::State)?;
             // The other members use the name in the DNS record of this one.
-            let own = parse(&found)?.remove(name).unwrap_or_default();
-            let own: Vec<&str> = own.iter().map(String::as_str).collect();
-            resolved.advertise_peer = Url::parse_all(&own).map_err(Fault::State)?;
-            resolved.initial_cluster = found;
+            let local = parse(&members)?.remove(name).unwrap_or_default();
+            let local: Vec<&str> = local.iter().map(String::as_str).collect();
+            resolved.advertise_peer = Url::parse_all(&local).map_err(Fault::State)?;
+            resolved.initial_cluster = members;
         }
         Bootstrap::Discovery(_) if config.cluster_state == ClusterState::Existing => {}
-        Bootstrap::Discovery(wanted) => {
-            let own = own_cluster(name, &config.advertise_peer);
-            let state = |error: BootstrapError| Fault::State(error.to_string());
-            let single = initial_members(&parse(&own)?, &wanted.token).map_err(state)?;
+        Bootstrap::Discovery(settings) => {
+            let local = single_member_cluster(name, &config.advertise_peer);
+            let to_fault = |error: BootstrapError| Fault::State(error.to_string());
+            let single = initial_members(&parse(&local)?, &settings.token).map_err(to_fault)?;
             let id = single.first().expect("one member was named").id;
-            let wanted = &discovery::Discovery {
-                endpoints: wanted.endpoints.clone(),
-                token: wanted.token.clone(),
-                dial_timeout: wanted.dial_timeout,
-                request_timeout: wanted.request_timeout,
-                keepalive_time: wanted.keepalive_time,
-                keepalive_timeout: wanted.keepalive_timeout,
-                user: wanted.user.clone(),
+            let settings = &discovery::Discovery {
+                endpoints: settings.endpoints.clone(),
+                token: settings.token.clone(),
+                dial_timeout: settings.dial_timeout,
+                request_timeout: settings.request_timeout,
+                keepalive_time: settings.keepalive_time,
+                keepalive_timeout: settings.keepalive_timeout,
+                user: settings.user.clone(),
             };
             let tls = config.security.discovery.as_ref();
-            resolved.initial_cluster = discovery::join(wanted, tls, id, &own, log)?;
-            resolved.token.clone_from(&wanted.token);
+            resolved.initial_cluster = discovery::join(settings, tls, id, &local, log)?;
+            resolved.token.clone_from(&settings.token);
         }
     }
     Ok(resolved)

@@ -24,7 +24,7 @@ use fated_proto::etcdserverpb::MemberListResponse;
 use fated_tls::Tls;
 use prost::Message;
 
-use crate::host::socket::{Address, NO_TLS, Place};
+use crate::host::socket::{NO_TLS_ERROR, PeerAddress, SocketTarget};
 
 /// Minimum timeout for members with TLS. They perform a handshake first, and may look up the name
 /// of the client.
@@ -48,25 +48,26 @@ pub(crate) struct PeerAccess<'a> {
 
 /// Sends requests to all URLs concurrently. Returns the first successful response in the order of
 /// the URLs, or the errors of all.
-pub(crate) fn ask(
+pub(crate) fn fetch(
     urls: &[String],
     access: PeerAccess<'_>,
     timeout: Duration,
 ) -> Result<Running, String> {
-    let answers: Vec<Result<Running, String>> = thread::scope(|scope| {
-        let asked = urls.iter();
-        let asked = asked.map(|url| scope.spawn(move || fetch_cluster_info(url, access, timeout)));
-        let asked: Vec<_> = asked.collect();
-        let answers = asked.into_iter().zip(urls);
-        let answers = answers.map(|(thread, url)| {
-            let answer = thread.join().expect("asking does not panic");
-            answer.map_err(|reason| format!("{url}: {reason}"))
+    let responses: Vec<Result<Running, String>> = thread::scope(|scope| {
+        let threads = urls.iter();
+        let threads =
+            threads.map(|url| scope.spawn(move || fetch_cluster_info(url, access, timeout)));
+        let threads: Vec<_> = threads.collect();
+        let responses = threads.into_iter().zip(urls);
+        let responses = responses.map(|(thread, url)| {
+            let response = thread.join().expect("asking does not panic");
+            response.map_err(|reason| format!("{url}: {reason}"))
         });
-        answers.collect()
+        responses.collect()
     });
     let mut reasons = Vec::new();
-    for answer in answers {
-        match answer {
+    for response in responses {
+        match response {
             Ok(running) => return Ok(running),
             Err(reason) => reasons.push(reason),
         }
@@ -79,28 +80,28 @@ fn fetch_cluster_info(
     access: PeerAccess<'_>,
     timeout: Duration,
 ) -> Result<Running, String> {
-    let address = Address::of(url);
+    let address = PeerAddress::parse(url);
     let address = address.ok_or("only http(s)://host:port and unix(s)://path can be asked")?;
     let (tls, timeout) = match address.is_secure {
         true => (
-            Some(access.tls.ok_or(NO_TLS)?),
+            Some(access.tls.ok_or(NO_TLS_ERROR)?),
             timeout.max(SECURE_TIMEOUT_MIN),
         ),
         false => (None, timeout),
     };
     let host = address.host();
     let text = |error: std::io::Error| error.to_string();
-    match address.place {
-        Place::Tcp(place) => {
+    match address.target {
+        SocketTarget::Tcp(target) => {
             let dialer = Dialer::within(timeout)
                 .resending(timeout / 4)
                 .from(access.source);
-            let stream = dialer.connect_blocking(place).map_err(text)?;
+            let stream = dialer.connect_blocking(target).map_err(text)?;
             stream.set_read_timeout(Some(timeout)).map_err(text)?;
             stream.set_write_timeout(Some(timeout)).map_err(text)?;
             exchange_with_optional_tls(stream, host, tls).map_err(text)?
         }
-        Place::Unix(path) => {
+        SocketTarget::Unix(path) => {
             let stream = UnixStream::connect(path).map_err(text)?;
             stream.set_read_timeout(Some(timeout)).map_err(text)?;
             stream.set_write_timeout(Some(timeout)).map_err(text)?;
@@ -115,18 +116,18 @@ fn exchange_with_optional_tls<S: Read + Write>(
     tls: Option<&Tls>,
 ) -> Result<Result<Running, String>, std::io::Error> {
     match tls {
-        Some(tls) => converse(tls.connect_blocking(stream, host)?),
-        None => converse(stream),
+        Some(tls) => exchange(tls.connect_blocking(stream, host)?),
+        None => exchange(stream),
     }
 }
 
-fn converse<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, std::io::Error> {
+fn exchange<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, std::io::Error> {
     stream.write_all(&Handshake::INQUIRY.encode())?;
     let mut handshake = [0; HANDSHAKE_BYTES];
     stream.read_exact(&mut handshake)?;
-    let answer = match Handshake::decode(&handshake) {
-        Ok(Heard::Handshake(answer)) if answer.verdict == Verdict::Welcome => answer,
-        Ok(Heard::Handshake(answer)) => return Ok(Err(answer.verdict.reason().to_owned())),
+    let response = match Handshake::decode(&handshake) {
+        Ok(Heard::Handshake(response)) if response.verdict == Verdict::Welcome => response,
+        Ok(Heard::Handshake(response)) => return Ok(Err(response.verdict.reason().to_owned())),
         Ok(Heard::OtherVersion) => return Ok(Err(Verdict::Version.reason().to_owned())),
         Err(reason) => return Ok(Err(reason)),
     };
@@ -148,7 +149,7 @@ fn converse<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, s
             return Err("the member itself has only begun to join".to_owned());
         }
         Ok(Running {
-            cluster: answer.cluster,
+            cluster: response.cluster,
             members,
         })
     }))
@@ -159,14 +160,14 @@ fn converse<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, s
 pub(crate) fn initial_member_conflict(
     running: &Running,
     cluster: ClusterId,
-    own: MemberId,
+    local: MemberId,
 ) -> Option<String> {
-    let known = running.members.iter().find(|member| member.id == own);
+    let entry = running.members.iter().find(|member| member.id == local);
     if running.cluster != cluster {
         // Member ids do not depend on the cluster id. If this member has client URLs, it has run in
         // the other cluster, which the new one replaces.
-        let awaited = known.is_some_and(|member| member.client_urls.is_empty());
-        return awaited.then(|| {
+        let is_expected = entry.is_some_and(|member| member.client_urls.is_empty());
+        return is_expected.then(|| {
             format!(
                 "cluster ID mismatch: the running members belong to cluster {:x} and wait for this \
                  member, whose flags make cluster {:x}; if that cluster was restored from a \
@@ -177,7 +178,7 @@ pub(crate) fn initial_member_conflict(
             )
         });
     }
-    match known {
+    match entry {
         // Initial members have names from the beginning. A member has run if it has published its
         // client URLs.
         Some(member) if member.client_urls.is_empty() => None,
@@ -185,12 +186,12 @@ pub(crate) fn initial_member_conflict(
             "member {:x} has already been bootstrapped, and its data is not in this data \
              directory; restore the directory, or remove the member from the cluster and add a \
              new one with --initial-cluster-state=existing",
-            own.get()
+            local.get()
         )),
         None => Some(format!(
             "member {:x} was removed from the running cluster; add a new member and start it with \
              --initial-cluster-state=existing",
-            own.get()
+            local.get()
         )),
     }
 }

@@ -19,7 +19,7 @@ use crate::{config::ServerConfig, host::log::Log};
 /// certificates, and of an earlier attempt.
 const IGNORED_FILE_NAMES: [&str; 4] = ["lost+found", "fixtures", "LOCK", "member"];
 /// Files that identify the stores of other programs. Most of these have directories as well.
-const MARKERS: [&str; 8] = [
+const FOREIGN_STORE_FILES: [&str; 8] = [
     "PG_VERSION",
     "ibdata1",
     "WiredTiger",
@@ -30,16 +30,16 @@ const MARKERS: [&str; 8] = [
     "myid",
 ];
 /// Maximum number of names in an error text.
-const SHOWN_MAX: usize = 5;
+const LISTED_FILES_MAX: usize = 5;
 
 /// Rejects a directory with other data, in which no member may be founded.
 pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
-    let etcds = find_etcd_data(dir)?.or(etcds_log(&config.wal_dir)?);
+    let etcd_data = find_etcd_data(dir)?.or(find_etcd_segment(&config.wal_dir)?);
     // A log in a separate directory does not turn etcd's data into that of a member.
-    if has_member(dir)? || (etcds.is_none() && has_segments(&config.wal_dir)?) {
-        if let Some(found) = etcds {
-            let fields = [("path", json!(found))];
+    if has_member(dir)? || (etcd_data.is_none() && has_segments(&config.wal_dir)?) {
+        if let Some(etcd_path) = etcd_data {
+            let fields = [("path", json!(etcd_path))];
             log.warn(
                 "data of etcd lies beside this member's; it is not used",
                 &fields,
@@ -47,35 +47,35 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         }
         return Ok(());
     }
-    if let Some(found) = etcds {
-        return Err(Fault::State(etcd_data_error(dir, &found, "")));
+    if let Some(etcd_path) = etcd_data {
+        return Err(Fault::State(etcd_data_error(dir, &etcd_path, "")));
     }
     if config.settings.data_dir_is_default {
-        let beside = PathBuf::from(format!("{}.etcd", config.node.name));
-        if let Some(found) = find_etcd_data(&beside)? {
-            let anyway = format!(
+        let etcd_dir = PathBuf::from(format!("{}.etcd", config.node.name));
+        if let Some(etcd_path) = find_etcd_data(&etcd_dir)? {
+            let hint = format!(
                 "; to begin with an empty store all the same, give --data-dir={}",
                 dir.display()
             );
-            return Err(Fault::State(etcd_data_error(&beside, &found, &anyway)));
+            return Err(Fault::State(etcd_data_error(&etcd_dir, &etcd_path, &hint)));
         }
     }
     reject_foreign_data(config, log)
 }
 
 /// Formats the error for a directory with etcd's data. It explains how to migrate.
-pub fn etcd_data_error(dir: &Path, found: &Path, more: &str) -> String {
-    let name = found.file_name().unwrap_or_default();
-    let store = match name == "db" || found == dir {
-        true => found.to_owned(),
+pub fn etcd_data_error(dir: &Path, etcd_path: &Path, suffix: &str) -> String {
+    let name = etcd_path.file_name().unwrap_or_default();
+    let store = match name == "db" || etcd_path == dir {
+        true => etcd_path.to_owned(),
         false => dir.join("member/snap/db"),
     };
     format!(
         "{} holds the data of etcd ({}); an empty store is not founded in its place. Stop etcd, \
          and make a new data directory of its store with fatedutl snapshot restore {} \
-         --skip-hash-check; or, while etcd runs, copy its keys with fatedctl make-mirror{more}",
+         --skip-hash-check; or, while etcd runs, copy its keys with fatedctl make-mirror{suffix}",
         dir.display(),
-        found.display(),
+        etcd_path.display(),
         store.display()
     )
 }
@@ -85,7 +85,7 @@ pub fn etcd_data_error(dir: &Path, found: &Path, more: &str) -> String {
 /// there.
 fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
-    let mut others = Vec::new();
+    let mut foreign_files = Vec::new();
     for name in names(dir)? {
         let path = dir.join(&name);
         if IGNORED_FILE_NAMES.contains(&&*name)
@@ -95,12 +95,12 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
             continue;
         }
         let is_file = !path.is_dir();
-        if is_file && MARKERS.contains(&&*name) {
-            others.push(name);
+        if is_file && FOREIGN_STORE_FILES.contains(&&*name) {
+            foreign_files.push(name);
             continue;
         }
-        if !is_file && let Some(found) = find_etcd_data(&path).unwrap_or_default() {
-            return Err(Fault::State(etcd_data_error(&path, &found, "")));
+        if !is_file && let Some(etcd_path) = find_etcd_data(&path).unwrap_or_default() {
+            return Err(Fault::State(etcd_data_error(&path, &etcd_path, "")));
         }
         if !is_file && has_member(&path).unwrap_or_default() {
             return Err(Fault::State(format!(
@@ -114,20 +114,20 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         let fields = [("filename", json!(name)), ("data-dir", json!(dir))];
         log.warn("found invalid file under data directory", &fields);
     }
-    if others.is_empty() {
+    if foreign_files.is_empty() {
         return Ok(());
     }
-    let more = if others.len() > SHOWN_MAX {
+    let suffix = if foreign_files.len() > LISTED_FILES_MAX {
         ", ..."
     } else {
         ""
     };
-    others.truncate(SHOWN_MAX);
+    foreign_files.truncate(LISTED_FILES_MAX);
     Err(Fault::State(format!(
-        "{} holds no member, but files of something else ({}{more}); a member needs a directory of \
+        "{} holds no member, but files of something else ({}{suffix}); a member needs a directory of \
          its own: give one that is new or empty, as in --data-dir={}",
         dir.display(),
-        others.join(", "),
+        foreign_files.join(", "),
         dir.join("fated").display()
     )))
 }
@@ -136,9 +136,9 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
 /// the log, log files, or the configuration file.
 fn is_configured(path: &Path, config: &ServerConfig) -> bool {
     let files = config.settings.configured_files.iter();
-    let mut given = files.chain([&config.wal_dir]);
+    let mut configured = files.chain([&config.wal_dir]);
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    given.any(|given| absolute(given).starts_with(absolute(path)))
+    configured.any(|configured| absolute(configured).starts_with(absolute(path)))
 }
 
 /// Returns the path of etcd's data. `dir` may be its data directory or a subdirectory of that.
@@ -157,8 +157,8 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
                 return Ok(Some(snap.join(name)));
             }
         }
-        if let Some(found) = etcds_log(&inner.join("wal"))? {
-            return Ok(Some(found));
+        if let Some(etcd_path) = find_etcd_segment(&inner.join("wal"))? {
+            return Ok(Some(etcd_path));
         }
     }
     // The path may be that of a snapshot file.
@@ -167,7 +167,7 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
 
 /// Returns a segment of etcd's log. Its name contains a number and the first index, while segments
 /// of fated have only a number.
-fn etcds_log(dir: &Path) -> Result<Option<PathBuf>, Fault> {
+fn find_etcd_segment(dir: &Path) -> Result<Option<PathBuf>, Fault> {
     let is_segment = |name: &String| {
         let stem = name.strip_suffix(".wal");
         let parts = stem.and_then(|stem| stem.split_once('-'));
@@ -188,15 +188,15 @@ fn is_hex(text: &str) -> bool {
 /// page.
 fn is_bolt(path: &Path) -> bool {
     const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
-    const AT: usize = 16;
+    const MAGIC_OFFSET: usize = 16;
     // Opening a pipe would block until its other end is opened.
-    if !fs::metadata(path).is_ok_and(|about| about.is_file()) {
+    if !fs::metadata(path).is_ok_and(|metadata| metadata.is_file()) {
         return false;
     }
-    let mut start = [0; AT + MAGIC.len()];
+    let mut start = [0; MAGIC_OFFSET + MAGIC.len()];
     let read =
         fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut start));
-    read.is_ok() && start[AT..] == MAGIC
+    read.is_ok() && start[MAGIC_OFFSET..] == MAGIC
 }
 
 /// Returns true if the directory contains the store or the log of a member.

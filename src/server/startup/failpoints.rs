@@ -57,14 +57,14 @@ fn serve(listener: &TcpListener) -> Infallible {
     loop {
         match listener.accept() {
             // Errors of a connection affect only its client.
-            Ok((socket, _)) => drop(converse(socket)),
+            Ok((socket, _)) => drop(serve_connection(socket)),
             Err(_) => thread::sleep(Duration::from_millis(100)),
         }
     }
 }
 
 /// Serves one request and closes the connection.
-fn converse(socket: TcpStream) -> std::io::Result<()> {
+fn serve_connection(socket: TcpStream) -> std::io::Result<()> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.set_write_timeout(Some(TIMEOUT))?;
     let mut writer = socket.try_clone()?;
@@ -88,7 +88,7 @@ fn converse(socket: TcpStream) -> std::io::Result<()> {
     }
     let mut body = String::new();
     reader.take(length).read_to_string(&mut body)?;
-    let (code, text) = answer(&method, &path, &body);
+    let (code, text) = respond(&method, &path, &body);
     let reason = match code {
         200 => "OK",
         204 => "No Content",
@@ -108,7 +108,7 @@ fn converse(socket: TcpStream) -> std::io::Result<()> {
     writer.flush()
 }
 
-fn answer(method: &str, path: &str, body: &str) -> (u16, String) {
+fn respond(method: &str, path: &str, body: &str) -> (u16, String) {
     let Some(name) = path.strip_prefix('/') else {
         return (400, "malformed request URI\n".to_owned());
     };
@@ -148,36 +148,36 @@ fn answer(method: &str, path: &str, body: &str) -> (u16, String) {
 
 /// Wraps the workers so that their operations trigger failpoints.
 pub(crate) fn io_queues(set: IoWorkers) -> IoWorkers {
-    let around = |inner| {
+    let wrap = |inner| {
         let defragmentation = false;
-        Box::new(FailingWorker {
+        Box::new(FailpointWorker {
             inner,
             defragmentation,
         }) as Box<dyn IoWorker>
     };
     IoWorkers {
-        wal: around(set.wal),
-        keep: around(set.keep),
-        backend: around(set.backend),
-        snapshot: around(set.snapshot),
+        wal: wrap(set.wal),
+        keep: wrap(set.keep),
+        backend: wrap(set.backend),
+        snapshot: wrap(set.snapshot),
     }
 }
 
-struct FailingWorker {
+struct FailpointWorker {
     inner: Box<dyn IoWorker>,
     /// Whether the first part of a defragmentation is complete. Its failpoints are triggered once,
     /// although it takes several operations.
     defragmentation: bool,
 }
 
-impl IoWorker for FailingWorker {
+impl IoWorker for FailpointWorker {
     fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
-        let (before, after) = places(&op);
+        let (before, after) = disk_failpoints(&op);
         for name in before {
             hit(name);
         }
-        let rewrites = matches!(op, DiskOp::Defragment { .. });
-        if rewrites && !self.defragmentation {
+        let is_defragment = matches!(op, DiskOp::Defragment { .. });
+        if is_defragment && !self.defragmentation {
             hit("defragBeforeCopy");
             for name in ["defragOpenFileError", "defragdbFail"] {
                 if let Some(message) = hit(name) {
@@ -185,9 +185,9 @@ impl IoWorker for FailingWorker {
                 }
             }
         }
-        let ends = rewrites || matches!(op, DiskOp::StageInstall { .. });
+        let replaces_store = is_defragment || matches!(op, DiskOp::StageInstall { .. });
         let result = self.inner.run(op);
-        if ends {
+        if replaces_store {
             self.defragmentation = matches!(result, Ok(DiskOutcome::Defragmentation));
         }
         let outcome = result?;
@@ -198,16 +198,16 @@ impl IoWorker for FailingWorker {
     }
 }
 
-type Places = (Vec<&'static str>, Vec<&'static str>);
+type FailpointNames = (Vec<&'static str>, Vec<&'static str>);
 
-fn places(op: &DiskOp) -> Places {
+fn disk_failpoints(op: &DiskOp) -> FailpointNames {
     match op {
         DiskOp::WalWrite { .. } => (
             vec!["raftBeforeSave"],
             vec!["raftAfterSave", "raftBeforeAdvance"],
         ),
         DiskOp::WalRemove { .. } => (vec![], vec!["raftAfterWALRelease"]),
-        DiskOp::Commit { batch } => around_commit(batch),
+        DiskOp::Commit { batch } => commit_failpoints(batch),
         DiskOp::StageSeal { .. } => (
             vec!["raftBeforeSaveSnap"],
             vec!["raftBeforeWALSaveSnaphot", "raftAfterSaveSnap"],
@@ -230,7 +230,7 @@ fn places(op: &DiskOp) -> Places {
 
 /// Returns the failpoints before and after a commit. The keys of the batch show its purpose: the
 /// records of a compaction, or removed revisions.
-fn around_commit(batch: &WriteBatch) -> Places {
+fn commit_failpoints(batch: &WriteBatch) -> FailpointNames {
     let mut before = vec![
         "beforeWritebackBuf",
         "afterWritebackBuf",
@@ -238,8 +238,8 @@ fn around_commit(batch: &WriteBatch) -> Places {
         "commitAfterPreCommitHook",
     ];
     let mut after = vec!["afterCommit", "beforeStartDBTxn", "afterStartDBTxn"];
-    let marked = |key: &[u8]| batch.get(Bucket::Meta, key).is_some();
-    if marked(b"scheduledCompactRev") {
+    let has_meta_key = |key: &[u8]| batch.get(Bucket::Meta, key).is_some();
+    if has_meta_key(b"scheduledCompactRev") {
         before.push("compactBeforeCommitScheduledCompact");
         after.push("compactAfterCommitScheduledCompact");
     }
@@ -251,7 +251,7 @@ fn around_commit(batch: &WriteBatch) -> Places {
         ]);
         after.push("compactAfterCommitBatch");
     }
-    if marked(b"finishedCompactRev") {
+    if has_meta_key(b"finishedCompactRev") {
         before.push("compactBeforeSetFinishedCompact");
         after.push("compactAfterSetFinishedCompact");
     }
@@ -260,15 +260,15 @@ fn around_commit(batch: &WriteBatch) -> Places {
 }
 
 /// Host whose events and effects trigger failpoints.
-pub(crate) struct FailingHost<'a, H> {
+pub(crate) struct FailpointHost<'a, H> {
     inner: &'a mut H,
     /// Time at which the failpoints for watchers were last triggered.
     watchers_at: Instant,
     /// Whether a change of the members is about to be applied.
-    members_change: bool,
+    conf_change_pending: bool,
 }
 
-impl<'a, H: Host> FailingHost<'a, H> {
+impl<'a, H: Host> FailpointHost<'a, H> {
     /// Wraps a host.
     pub fn new(inner: &'a mut H) -> Self {
         hit("beforePublishing");
@@ -277,15 +277,15 @@ impl<'a, H: Host> FailingHost<'a, H> {
             inner,
             watchers_at,
             // The log may contain changes that are applied again.
-            members_change: true,
+            conf_change_pending: true,
         }
     }
 
-    fn look_at(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         match event {
             Event::DiskDone { .. } => {
                 hit("beforeApplyOneEntryNormal");
-                if std::mem::take(&mut self.members_change) {
+                if std::mem::take(&mut self.conf_change_pending) {
                     hit("beforeApplyOneConfChange");
                 }
             }
@@ -296,7 +296,7 @@ impl<'a, H: Host> FailingHost<'a, H> {
                 if matches!(request, Request::RangeChunk(_)) {
                     hit("beforeRangeStreamChunk");
                 }
-                self.members_change |= matches!(
+                self.conf_change_pending |= matches!(
                     request,
                     Request::MemberAdd(_)
                         | Request::MemberRemove(_)
@@ -305,7 +305,7 @@ impl<'a, H: Host> FailingHost<'a, H> {
                 );
             }
             Event::Frame { bytes, .. } => {
-                self.members_change |= wire::carries_conf_change(bytes);
+                self.conf_change_pending |= wire::carries_conf_change(bytes);
                 match wire::asks_about_lease(bytes) {
                     Some(LeaseQuestion::KeepAlive) => {
                         hit("beforeServeHTTPLeaseRenew");
@@ -335,7 +335,7 @@ impl<'a, H: Host> FailingHost<'a, H> {
     }
 }
 
-impl<H: Host> Host for FailingHost<'_, H> {
+impl<H: Host> Host for FailpointHost<'_, H> {
     fn now(&self) -> Instant {
         self.inner.now()
     }
@@ -348,7 +348,7 @@ impl<H: Host> Host for FailingHost<'_, H> {
         let first = events.len();
         self.inner.wait(until, events).await;
         for event in &events[first..] {
-            self.look_at(event);
+            self.on_event(event);
         }
         if self.now().since(self.watchers_at) >= WATCHERS_INTERVAL {
             hit("beforeSyncWatchers");
@@ -450,13 +450,13 @@ mod tests {
             batch.put(Bucket::Meta, Bytes::from_static(name), Bytes::new());
         }
         batch.delete(Bucket::Key, Bytes::from_static(b"r"));
-        let (before, after) = around_commit(&batch);
+        let (before, after) = commit_failpoints(&batch);
         assert_eq!((before.len(), after.len()), (9, 6));
         assert!(before.iter().chain(&after).all(|name| NAMES.contains(name)));
-        let plain = around_commit(&WriteBatch::default());
+        let plain = commit_failpoints(&WriteBatch::default());
         assert_eq!((plain.0.len(), plain.1.len()), (5, 3));
         let id = fated_core::kernel::SnapshotId::new(1);
-        let (before, after) = places(&DiskOp::StageInstall { id });
+        let (before, after) = disk_failpoints(&DiskOp::StageInstall { id });
         assert!(before.iter().chain(&after).all(|name| NAMES.contains(name)));
     }
 }

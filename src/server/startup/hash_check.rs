@@ -10,25 +10,25 @@ use std::time::Duration;
 use fated_core::kernel::{Credentials, MemberId, Request, Response, metric::MetricValue};
 use serde_json::json;
 
-use crate::{api::Handle, config::settings::Settings, host::log::Log};
+use crate::{api::Handle, config::settings::ServerSettings, host::log::Log};
 
 const LEADER_METRIC: &str = "etcd_server_is_leader";
-const COMPACTED: &str = "etcd_debugging_mvcc_compact_revision";
+const COMPACT_REVISION_METRIC: &str = "etcd_debugging_mvcc_compact_revision";
 
 /// Starts a task that writes the lines if the feature gate is enabled. The runtime must be running.
-pub(crate) fn begin(handle: &Handle, settings: &Settings, member: MemberId, log: &Log) {
+pub(crate) fn start(handle: &Handle, settings: &ServerSettings, member: MemberId, log: &Log) {
     if !settings.gates.enabled("CompactHashCheck") {
         return;
     }
     let (handle, log) = (handle.clone(), log.clone());
-    let every = settings.checks.compact_hash;
+    let interval = settings.checks.compact_hash;
     let timeout = handle.limits().health_timeout;
     tokio::spawn(async move {
         let mut checked = 0;
         loop {
-            tokio::time::sleep(every).await;
-            if let Some((true, compacted)) = look(&handle).await {
-                tell(&log, member, timeout, u8::from(compacted > checked));
+            tokio::time::sleep(interval).await;
+            if let Some((true, compacted)) = read_status(&handle).await {
+                log_check(&log, member, timeout, u8::from(compacted > checked));
                 checked = compacted;
             }
         }
@@ -37,7 +37,7 @@ pub(crate) fn begin(handle: &Handle, settings: &Settings, member: MemberId, log:
 
 /// Writes the lines. The number of hashes is at most one, because the latest compaction covers all
 /// earlier ones, as in etcd.
-fn tell(log: &Log, member: MemberId, timeout: Duration, hashes: u8) {
+fn log_check(log: &Log, member: MemberId, timeout: Duration, hashes: u8) {
     let fields = [
         ("local-member-id", json!(format!("{:x}", member.get()))),
         ("timeout", json!(format!("{timeout:?}"))),
@@ -49,9 +49,9 @@ fn tell(log: &Log, member: MemberId, timeout: Duration, hashes: u8) {
 
 /// Returns whether this member leads, and its compact revision. `None` if the member differs from
 /// the others or is stopping, because it does not respond then.
-async fn look(handle: &Handle) -> Option<(bool, u64)> {
-    let answer = handle.call(Credentials::MEMBER, Request::Metrics).await;
-    let Ok(Response::Metrics(metrics)) = answer else {
+async fn read_status(handle: &Handle) -> Option<(bool, u64)> {
+    let response = handle.call(Credentials::MEMBER, Request::Metrics).await;
+    let Ok(Response::Metrics(metrics)) = response else {
         return None;
     };
     let gauge = |name: &str| {
@@ -61,5 +61,5 @@ async fn look(handle: &Handle) -> Option<(bool, u64)> {
             Some(MetricValue::Counter(_) | MetricValue::Histogram(_)) | None => 0,
         }
     };
-    Some((gauge(LEADER_METRIC) > 0, gauge(COMPACTED)))
+    Some((gauge(LEADER_METRIC) > 0, gauge(COMPACT_REVISION_METRIC)))
 }

@@ -13,7 +13,7 @@ use crate::{
 
 /// An address of `--listen-client-urls`, with all schemes that the flag specifies for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Endpoint<'a> {
+pub(crate) struct ListenEndpoint<'a> {
     /// First URL with this address.
     pub url: &'a Url,
     /// Whether the endpoint accepts connections with TLS.
@@ -23,18 +23,18 @@ pub(crate) struct Endpoint<'a> {
 }
 
 /// Combines URLs that differ only in TLS, because one socket accepts both.
-pub(crate) fn endpoints(urls: &[Url]) -> Vec<Endpoint<'_>> {
-    let mut endpoints: Vec<Endpoint<'_>> = Vec::new();
+pub(crate) fn endpoints(urls: &[Url]) -> Vec<ListenEndpoint<'_>> {
+    let mut endpoints: Vec<ListenEndpoint<'_>> = Vec::new();
     for url in urls {
-        let same = |known: &&mut Endpoint<'_>| {
-            known.url.address == url.address && known.url.is_tcp() == url.is_tcp()
+        let same = |existing: &&mut ListenEndpoint<'_>| {
+            existing.url.address == url.address && existing.url.is_tcp() == url.is_tcp()
         };
         match endpoints.iter_mut().find(same) {
-            Some(known) => {
-                known.is_secure |= url.is_secure();
-                known.is_plain |= !url.is_secure();
+            Some(existing) => {
+                existing.is_secure |= url.is_secure();
+                existing.is_plain |= !url.is_secure();
             }
-            None => endpoints.push(Endpoint {
+            None => endpoints.push(ListenEndpoint {
                 url,
                 is_secure: url.is_secure(),
                 is_plain: !url.is_secure(),

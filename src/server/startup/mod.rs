@@ -8,7 +8,7 @@ mod cluster_info;
 pub mod data_dir;
 mod discovery;
 mod failpoints;
-mod hashes;
+mod hash_check;
 mod join;
 mod listen;
 mod process;

@@ -12,7 +12,7 @@ use crate::{
         args::{Args, Stop},
         logging::open_log,
     },
-    embedded::Owner,
+    embedded::Lifecycle,
     host::supervisor::Supervisor,
 };
 
@@ -34,22 +34,22 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
             eprint!("{}", redact(&text));
             return ExitCode::from(2);
         }
-        Err(Stop::Fatal(text)) => return refuse(&text),
+        Err(Stop::Fatal(text)) => return report_early_error(&text),
     };
     if failpoint::ENABLED
         && let Err(text) = super::failpoints::start()
     {
-        return refuse(&text);
+        return report_early_error(&text);
     }
     let log = match open_log(&args) {
         Ok(log) => log,
-        Err(text) => return refuse(&text),
+        Err(text) => return report_early_error(&text),
     };
-    let owner = Owner {
+    let lifecycle = Lifecycle {
         supervisor: supervisor.clone(),
-        program: None,
+        embedder: None,
     };
-    let result = config::load(&args, &log).and_then(|config| start::run(&config, &log, owner));
+    let result = config::load(&args, &log).and_then(|config| start::run(&config, &log, lifecycle));
     let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(text) => {
@@ -63,7 +63,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
 }
 
 /// Prints an error that occurs before the log is open.
-fn refuse(text: &str) -> ExitCode {
+fn report_early_error(text: &str) -> ExitCode {
     eprintln!("fated: {}", redact(text));
     ExitCode::FAILURE
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
 use serde_json::json;
 
-use super::audit::Writer;
+use super::audit::AuditWriter;
 use crate::{
     api::{
         Handle,
         slow::{Listener, SlowLog, SlowRequest},
         trace::{self, Tracer},
     },
-    config::settings::Settings,
+    config::settings::ServerSettings,
     host::{
         clock::Clock,
         log::{Log, timestamp},
@@ -21,38 +21,38 @@ use crate::{
 
 /// Connects the reports of the API layer to the log. Returns the writer of the audit log if that is
 /// enabled.
-pub(crate) fn begin(
+pub(crate) fn start(
     handle: &Handle,
-    settings: &Settings,
+    settings: &ServerSettings,
     log: &Log,
-) -> Result<Option<Writer>, Fault> {
-    handle.tell_slow(SlowLog::new(Requests {
+) -> Result<Option<AuditWriter>, Fault> {
+    handle.tell_slow(SlowLog::new(SlowRequestLogger {
         limit: settings.slow_request,
         log: log.clone(),
     }));
-    let lines = log.clone();
-    let sent_away = move |client: &str, reason: &str| {
+    let disconnect_log = log.clone();
+    let on_disconnect = move |client: &str, reason: &str| {
         let fields = [("remote-addr", json!(client)), ("reason", json!(reason))];
-        lines.warn("closed the connection of a client", &fields);
+        disconnect_log.warn("closed the connection of a client", &fields);
     };
-    handle.instruments().tell_sent_away(Box::new(sent_away));
-    let dial = log.clone();
-    handle.tell_log_level(move |level| set_level(&dial, level));
+    handle.instruments().tell_sent_away(Box::new(on_disconnect));
+    let level_log = log.clone();
+    handle.tell_log_level(move |level| set_level(&level_log, level));
     if let Some(tracing) = &settings.tracing {
         trace(handle, tracing, log)?;
     }
     let audit = settings.audit.as_ref();
     let audit = audit
-        .map(|output| Writer::begin(handle, output, log))
+        .map(|output| AuditWriter::start(handle, output, log))
         .transpose();
     audit.map_err(|error| Fault::State(format!("cannot begin --audit-log: {error}")))
 }
 
 /// Sends the last traces and writes the last lines of the audit log.
-pub(crate) async fn end(handle: Handle, audit: Option<Writer>) {
+pub(crate) async fn stop(handle: Handle, audit: Option<AuditWriter>) {
     let stopping = tokio::task::spawn_blocking(move || {
         if let Some(audit) = audit {
-            audit.end();
+            audit.stop();
         }
         if let Some(tracer) = handle.instruments().rpcs().tracer() {
             tracer.stop();
@@ -63,12 +63,12 @@ pub(crate) async fn end(handle: Handle, audit: Option<Writer>) {
 }
 
 /// Logs each request that exceeds the limit, or all requests at level debug.
-struct Requests {
+struct SlowRequestLogger {
     limit: Duration,
     log: Log,
 }
 
-impl Listener for Requests {
+impl Listener for SlowRequestLogger {
     fn limit(&self) -> Duration {
         match self.log.writes(LogLevel::Debug) {
             true => Duration::ZERO,
@@ -78,9 +78,9 @@ impl Listener for Requests {
 
     fn tell(&self, request: SlowRequest) {
         let took = u64::try_from(request.took.as_nanos()).unwrap_or(u64::MAX);
-        let began = WallTime::from_nanos(Clock::wall().as_nanos().saturating_sub(took));
+        let start_time = WallTime::from_nanos(Clock::wall().as_nanos().saturating_sub(took));
         let fields = [
-            ("start time", json!(timestamp(began))),
+            ("start time", json!(timestamp(start_time))),
             ("time spent", json!(format!("{:?}", request.took))),
             ("response type", json!(request.method)),
             ("request count", json!(request.request_count)),
@@ -100,12 +100,12 @@ impl Listener for Requests {
 fn set_level(log: &Log, level: LogLevel) {
     let fields = [("level", json!(format!("{level:?}").to_lowercase()))];
     let message = "the level of the log was set";
-    let before = log.writes(LogLevel::Info);
-    if before {
+    let was_enabled = log.writes(LogLevel::Info);
+    if was_enabled {
         log.info(message, &fields);
     }
     log.set_level(level);
-    if !before {
+    if !was_enabled {
         log.info(message, &fields);
     }
 }

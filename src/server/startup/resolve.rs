@@ -19,20 +19,20 @@ use serde_json::json;
 
 use crate::host::log::Log;
 
-const LIMIT: Duration = Duration::from_secs(30);
-const RETRY: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Function that returns the addresses of a host.
 type Lookup = fn(&str) -> io::Result<Vec<IpAddr>>;
 
 /// Looks up names and caches the results.
-pub(crate) struct Resolver<'a> {
+pub(crate) struct PeerUrlResolver<'a> {
     log: &'a Log,
     lookup: Lookup,
     /// Deadline of all lookups. Set by the first one.
-    until: Option<Instant>,
-    limit: Duration,
-    known: BTreeMap<String, BTreeSet<IpAddr>>,
+    deadline: Option<Instant>,
+    timeout: Duration,
+    cache: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 /// A peer URL in parts.
@@ -44,18 +44,18 @@ struct PeerUrl<'u> {
     host: &'u str,
 }
 
-impl<'a> Resolver<'a> {
+impl<'a> PeerUrlResolver<'a> {
     pub fn new(log: &'a Log) -> Self {
-        Self::with(log, system_lookup, LIMIT)
+        Self::with_lookup(log, system_lookup, RESOLVE_TIMEOUT)
     }
 
-    fn with(log: &'a Log, lookup: Lookup, limit: Duration) -> Self {
+    fn with_lookup(log: &'a Log, lookup: Lookup, timeout: Duration) -> Self {
         Self {
             log,
             lookup,
-            until: None,
-            limit,
-            known: BTreeMap::new(),
+            deadline: None,
+            timeout,
+            cache: BTreeMap::new(),
         }
     }
 
@@ -64,31 +64,31 @@ impl<'a> Resolver<'a> {
         if a.len() != b.len() {
             return Err(format!("len({a:?}) != len({b:?})"));
         }
-        let mut left: Vec<&String> = b.iter().collect();
+        let mut remaining: Vec<&String> = b.iter().collect();
         for url in a {
-            let found = self.position(url, &left)?;
+            let found = self.position(url, &remaining)?;
             let Some(at) = found else {
-                let other = left.first().map_or("", |url| url.as_str());
+                let other = remaining.first().map_or("", |url| url.as_str());
                 return Err(format!("resolved urls: {url:?} != {other:?}"));
             };
-            left.remove(at);
+            remaining.remove(at);
         }
         Ok(())
     }
 
-    fn position(&mut self, url: &str, among: &[&String]) -> Result<Option<usize>, String> {
-        if let Some(at) = among.iter().position(|other| *other == url) {
+    fn position(&mut self, url: &str, candidates: &[&String]) -> Result<Option<usize>, String> {
+        if let Some(at) = candidates.iter().position(|other| *other == url) {
             return Ok(Some(at));
         }
-        let place = PeerUrl::of(url);
-        for (at, other_url) in among.iter().enumerate() {
-            let other = PeerUrl::of(other_url);
-            let may_be = place.scheme == other.scheme && place.port == other.port;
-            if !may_be || place.port.is_none() {
+        let parsed = PeerUrl::parse(url);
+        for (at, other_url) in candidates.iter().enumerate() {
+            let other = PeerUrl::parse(other_url);
+            let is_comparable = parsed.scheme == other.scheme && parsed.port == other.port;
+            if !is_comparable || parsed.port.is_none() {
                 continue;
             }
-            let own = self.addresses(url, place.host)?;
-            if !own.is_disjoint(&self.addresses(other_url, other.host)?) {
+            let resolved = self.addresses(url, parsed.host)?;
+            if !resolved.is_disjoint(&self.addresses(other_url, other.host)?) {
                 return Ok(Some(at));
             }
         }
@@ -99,13 +99,15 @@ impl<'a> Resolver<'a> {
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(BTreeSet::from([address.to_canonical()]));
         }
-        if let Some(known) = self.known.get(host) {
-            return Ok(known.clone());
+        if let Some(cache) = self.cache.get(host) {
+            return Ok(cache.clone());
         }
-        let limit = self.limit;
-        let until = *self.until.get_or_insert_with(|| Instant::now() + limit);
+        let timeout = self.timeout;
+        let deadline = *self
+            .deadline
+            .get_or_insert_with(|| Instant::now() + timeout);
         loop {
-            let error = match self.ask(host, until) {
+            let error = match self.lookup_until(host, deadline) {
                 Ok(found) => {
                     let addresses: Vec<String> = found.iter().map(ToString::to_string).collect();
                     let fields = [
@@ -114,7 +116,7 @@ impl<'a> Resolver<'a> {
                         ("resolved-addr", json!(addresses.join(","))),
                     ];
                     self.log.info("resolved URL Host", &fields);
-                    self.known.insert(host.to_owned(), found.clone());
+                    self.cache.insert(host.to_owned(), found.clone());
                     return Ok(found);
                 }
                 Err(error) => error,
@@ -126,25 +128,27 @@ impl<'a> Resolver<'a> {
                 ("error", json!(error)),
             ];
             self.log.warn("failed to resolve URL Host", &fields);
-            if Instant::now() + RETRY >= until {
+            if Instant::now() + RETRY_INTERVAL >= deadline {
                 return Err(format!(
                     "failed to resolve {url:?} (lookup {host}: {error})"
                 ));
             }
-            thread::sleep(RETRY);
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 
     /// Looks up a host with a timeout, because that of the system's resolver may be longer.
-    fn ask(&self, host: &str, until: Instant) -> Result<BTreeSet<IpAddr>, String> {
-        let (answer, answered) = channel();
+    fn lookup_until(&self, host: &str, deadline: Instant) -> Result<BTreeSet<IpAddr>, String> {
+        let (sender, receiver) = channel();
         let (lookup, name) = (self.lookup, host.to_owned());
         // After a timeout, the result is discarded and the thread ends.
-        let asking = thread::Builder::new().spawn(move || drop(answer.send(lookup(&name))));
-        asking.map_err(|error| error.to_string())?;
+        let spawned = thread::Builder::new().spawn(move || drop(sender.send(lookup(&name))));
+        spawned.map_err(|error| error.to_string())?;
         // The last lookup has at least this time.
-        let left = until.saturating_duration_since(Instant::now()).max(RETRY);
-        match answered.recv_timeout(left) {
+        let remaining = deadline
+            .saturating_duration_since(Instant::now())
+            .max(RETRY_INTERVAL);
+        match receiver.recv_timeout(remaining) {
             Ok(Ok(found)) if found.is_empty() => Err("no such host".to_owned()),
             Ok(Ok(found)) => Ok(found.iter().map(IpAddr::to_canonical).collect()),
             Ok(Err(error)) => Err(error.to_string()),
@@ -156,7 +160,7 @@ impl<'a> Resolver<'a> {
 }
 
 impl<'u> PeerUrl<'u> {
-    fn of(url: &'u str) -> Self {
+    fn parse(url: &'u str) -> Self {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         match rest.rsplit_once(':') {
             Some((host, port)) if scheme.starts_with("http") => Self {
@@ -199,7 +203,7 @@ mod tests {
     fn compare(a: &[&str], b: &[&str]) -> Result<(), String> {
         let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
         let owned = |urls: &[&str]| urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>();
-        Resolver::with(&log, table, Duration::ZERO).compare(&owned(a), &owned(b))
+        PeerUrlResolver::with_lookup(&log, table, Duration::ZERO).compare(&owned(a), &owned(b))
     }
 
     #[test]

@@ -8,13 +8,13 @@ use serde_json::json;
 use crate::{
     config::urls::Url,
     host::{
-        dns::{Resolver, addresses},
+        dns::{DnsClient, resolve_address},
         log::Log,
     },
 };
 
 /// Settings for finding the initial members.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct SrvQuery<'a> {
     /// Value of `--discovery-srv`.
     pub domain: &'a str,
     /// Value of `--discovery-srv-name`.
@@ -28,24 +28,24 @@ pub(crate) struct Wanted<'a> {
 }
 
 /// Returns the members as `name=url,name=url`. This one has its name, and the others have numbers.
-pub(crate) fn initial_cluster(wanted: &Wanted<'_>, log: &Log) -> Result<String, String> {
-    let resolver = Resolver::new(wanted.resolver)?;
+pub(crate) fn initial_cluster(query: &SrvQuery<'_>, log: &Log) -> Result<String, String> {
+    let resolver = DnsClient::new(query.resolver)?;
     let mut members = Vec::new();
     let mut reasons = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
-        let service = match wanted.suffix {
+        let service = match query.suffix {
             "" => service.to_owned(),
             suffix => format!("{service}-{suffix}"),
         };
-        let found = members_of(wanted, scheme, &service, &resolver);
+        let found = lookup_members(query, scheme, &service, &resolver);
         let error = found.as_ref().err().cloned();
         log.info(
             &format!("get cluster for {service} SRV"),
             &[
                 ("service-scheme", json!(scheme)),
                 ("service-name", json!(service)),
-                ("server-name", json!(wanted.name)),
-                ("discovery-srv", json!(wanted.domain)),
+                ("server-name", json!(query.name)),
+                ("discovery-srv", json!(query.domain)),
                 ("found-cluster", json!(found.as_deref().unwrap_or_default())),
                 ("error", json!(error)),
             ],
@@ -58,11 +58,11 @@ pub(crate) fn initial_cluster(wanted: &Wanted<'_>, log: &Log) -> Result<String, 
     }
     if !members
         .iter()
-        .any(|member| member.starts_with(&format!("{}=", wanted.name)))
+        .any(|member| member.starts_with(&format!("{}=", query.name)))
     {
         return Err(format!(
             "cannot find local etcd member {:?} in SRV records",
-            wanted.name
+            query.name
         ));
     }
     Ok(members.join(","))
@@ -84,7 +84,7 @@ pub fn client_endpoints(domain: &str, suffix: &str) -> Result<Vec<String>, Strin
 
 /// Returns the client URLs of the members in a domain, with priorities and weights.
 pub fn client_targets(domain: &str, suffix: &str) -> Result<Vec<ClientTarget>, String> {
-    let resolver = Resolver::new("")?;
+    let resolver = DnsClient::new("")?;
     let mut endpoints = Vec::new();
     let mut reasons = Vec::new();
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
@@ -93,10 +93,10 @@ pub fn client_targets(domain: &str, suffix: &str) -> Result<Vec<ClientTarget>, S
             suffix => format!("{service}-{suffix}"),
         };
         match resolver.lookup(&format!("_{service}._tcp.{domain}")) {
-            Ok(places) => endpoints.extend(places.iter().map(|place| ClientTarget {
-                url: format!("{scheme}://{}:{}", place.host, place.port),
-                priority: place.priority,
-                weight: u16::MAX - place.lightness,
+            Ok(records) => endpoints.extend(records.iter().map(|record| ClientTarget {
+                url: format!("{scheme}://{}:{}", record.host, record.port),
+                priority: record.priority,
+                weight: u16::MAX - record.inverse_weight,
             })),
             Err(reason) => reasons.push(reason),
         }
@@ -107,53 +107,56 @@ pub fn client_targets(domain: &str, suffix: &str) -> Result<Vec<ClientTarget>, S
     }
 }
 
-fn members_of(
-    wanted: &Wanted<'_>,
+fn lookup_members(
+    query: &SrvQuery<'_>,
     scheme: &str,
     service: &str,
-    resolver: &Resolver,
+    resolver: &DnsClient,
 ) -> Result<Vec<String>, String> {
-    let failed = |reason: String| format!("error querying DNS SRV records for _{service} {reason}");
-    let mut own = Vec::new();
-    for url in wanted.advertised {
-        for address in addresses(&url.address).map_err(failed)? {
-            own.push((address, url));
+    let query_error =
+        |reason: String| format!("error querying DNS SRV records for _{service} {reason}");
+    let mut local_addresses = Vec::new();
+    for url in query.advertised {
+        for address in resolve_address(&url.address).map_err(query_error)? {
+            local_addresses.push((address, url));
         }
     }
-    let question = format!("_{service}._tcp.{}", wanted.domain);
+    let question = format!("_{service}._tcp.{}", query.domain);
     let mut members = Vec::new();
-    let mut last = None;
+    let mut last_error = None;
     let mut number = 0;
-    for place in resolver.lookup(&question).map_err(failed)? {
-        let at = format!("{}:{}", place.host, place.port);
-        let found = match addresses(&at) {
+    for record in resolver.lookup(&question).map_err(query_error)? {
+        let target = format!("{}:{}", record.host, record.port);
+        let found = match resolve_address(&target) {
             Ok(found) => found,
             Err(reason) => {
-                last = Some(reason);
+                last_error = Some(reason);
                 continue;
             }
         };
-        let this = own.iter().find(|(address, _)| found.contains(address));
-        let name = match this {
-            Some(_) => wanted.name.to_owned(),
+        let local = local_addresses
+            .iter()
+            .find(|(address, _)| found.contains(address));
+        let name = match local {
+            Some(_) => query.name.to_owned(),
             None => {
                 number += 1;
                 (number - 1).to_string()
             }
         };
-        match this {
+        match local {
             Some((_, url)) if !url.to_string().starts_with(&format!("{scheme}:")) => {
-                last = Some(format!(
-                    "bootstrap at {scheme}://{at} from DNS for {service} has scheme mismatch with \
+                last_error = Some(format!(
+                    "bootstrap at {scheme}://{target} from DNS for {service} has scheme mismatch with \
                      expected peer {url}"
                 ));
             }
-            Some(_) | None => members.push(format!("{name}={scheme}://{at}")),
+            Some(_) | None => members.push(format!("{name}={scheme}://{target}")),
         }
     }
-    match (members.is_empty(), last) {
-        (true, Some(reason)) => Err(failed(reason)),
-        (true, None) => Err(failed("no such host".to_owned())),
+    match (members.is_empty(), last_error) {
+        (true, Some(reason)) => Err(query_error(reason)),
+        (true, None) => Err(query_error("no such host".to_owned())),
         (false, _) => Ok(members),
     }
 }
@@ -170,14 +173,14 @@ mod tests {
 
     fn found(resolver: &str, suffix: &str, advertised: &str) -> Result<String, String> {
         let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
-        let wanted = Wanted {
+        let query = SrvQuery {
             domain: "example.com",
             suffix,
             resolver,
             name: "me",
             advertised: &[Url::parse(advertised).unwrap()],
         };
-        initial_cluster(&wanted, &log)
+        initial_cluster(&query, &log)
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 use super::{
     boot::{self, Booted},
-    data_dir, hashes, listen, reporting,
+    data_dir, hash_check, listen, reporting,
 };
 use crate::{
     api::{
@@ -26,8 +26,8 @@ use crate::{
         metrics::{Detail, FEATURES, Feature, Instruments},
         serve::{Listener, Service, Traffic},
     },
-    config::{self, ServerConfig, security::Secured, shown::shown_token, urls::Url},
-    embedded::Owner,
+    config::{self, ServerConfig, redaction::redact_token, security::Secured, urls::Url},
+    embedded::Lifecycle,
     host::{
         Answers, TokioHost, events,
         links::{Directory, Identity, Links},
@@ -39,10 +39,10 @@ use crate::{
 
 /// Time for clients to receive their last responses. An unresponsive client uses all of it, and the
 /// whole shutdown must take at most two seconds.
-const GOODBYE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a server until it has stopped. Returns the reason if it has failed.
-pub(crate) fn run(config: &ServerConfig, log: &Log, owner: Owner) -> Result<(), String> {
+pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Result<(), String> {
     data_dir::check(config, log).map_err(|fault| fault.to_string())?;
     raise_file_limit();
     if config.settings.memory_lock {
@@ -52,7 +52,7 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, owner: Owner) -> Result<(), 
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
-    match serve(config, log, owner, &runtime).unwrap_or_else(|fault| fault) {
+    match serve(config, log, lifecycle, &runtime).unwrap_or_else(|fault| fault) {
         Fault::Stopped => {
             log.info("closed the server", &[]);
             Ok(())
@@ -96,14 +96,14 @@ struct Listeners {
 fn serve(
     config: &ServerConfig,
     log: &Log,
-    owner: Owner,
+    lifecycle: Lifecycle,
     runtime: &Runtime,
 ) -> Result<Fault, Fault> {
     log.info("starting a server", &summary(config));
     let secured = config.security.open(log)?;
     let listeners = runtime.block_on(bind(config, &secured))?;
-    let binds = config.settings.gates.enabled("SetMemberLocalAddr");
-    let source = binds.then(|| listen::member_address(&config.advertise_peer, log));
+    let sets_source = config.settings.gates.enabled("SetMemberLocalAddr");
+    let source = sets_source.then(|| listen::member_address(&config.advertise_peer, log));
     let source = source.flatten();
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
@@ -113,7 +113,7 @@ fn serve(
     runtime.block_on(run_member(
         config,
         log,
-        owner,
+        lifecycle,
         (listeners, secured.peers, source),
         booted,
         measured,
@@ -130,7 +130,7 @@ async fn bind(config: &ServerConfig, tls: &Secured) -> Result<Listeners, Fault> 
 async fn run_member(
     config: &ServerConfig,
     log: &Log,
-    owner: Owner,
+    lifecycle: Lifecycle,
     (listeners, peer_tls, source): (Listeners, Option<Tls>, Option<IpAddr>),
     booted: Booted,
     (registry, metrics): (Registry, Metrics),
@@ -142,8 +142,8 @@ async fn run_member(
         lock,
     } = booted;
     let queue = events();
-    let supervisor = owner.supervisor.clone();
-    owner
+    let supervisor = lifecycle.supervisor.clone();
+    lifecycle
         .on_started(&queue.0, log)
         .map_err(signal_handler_error)?;
     let identity = Identity {
@@ -154,8 +154,8 @@ async fn run_member(
     };
     let instruments = instruments(config, registry, &metrics);
     let handle = Handle::measured(queue.0.clone(), config.api.clone(), instruments);
-    let audit = reporting::begin(&handle, &config.settings, log)?;
-    hashes::begin(&handle, &config.settings, node_config.member, log);
+    let audit = reporting::start(&handle, &config.settings, log)?;
+    hash_check::start(&handle, &config.settings, node_config.member, log);
     if config.api.v2 {
         tokio::spawn(end_nodes(handle.clone()));
         tokio::spawn(follow_events(handle.clone()));
@@ -170,17 +170,17 @@ async fn run_member(
         log.clone(),
         metrics.clone(),
     );
-    let responder = Responder {
+    let responder = ApiResponder {
         handle: handle.clone(),
         log: log.clone(),
-        owner,
-        addresses: served(config),
+        lifecycle,
+        addresses: client_endpoints(config),
     };
     let (stop, stopped) = watch::channel(false);
     let service = Service::new(handle.clone());
-    let mut serving = JoinSet::new();
+    let mut servers = JoinSet::new();
     for (listener, traffic) in listeners.clients {
-        serving.spawn(service.only(traffic).serve(listener, stopped.clone()));
+        servers.spawn(service.only(traffic).serve(listener, stopped.clone()));
     }
     let host = TokioHost::new(
         queue,
@@ -198,7 +198,7 @@ async fn run_member(
         true => {
             reactor::run(
                 &mut node,
-                &mut super::failpoints::FailingHost::new(&mut host),
+                &mut super::failpoints::FailpointHost::new(&mut host),
             )
             .await
         }
@@ -209,13 +209,13 @@ async fn run_member(
     drop(stopped);
     stop.send_replace(true);
     // Each connection holds a receiver until it is closed.
-    let farewell = async {
-        while serving.join_next().await.is_some() {}
+    let drain = async {
+        while servers.join_next().await.is_some() {}
         drop(service);
         stop.closed().await;
     };
-    let _ = tokio::time::timeout(GOODBYE, farewell).await;
-    reporting::end(handle, audit).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
+    reporting::stop(handle, audit).await;
     for url in config.listen_peer.iter().filter(|url| !url.is_tcp()) {
         // The file may have been removed already.
         let _ = std::fs::remove_file(&url.address);
@@ -259,9 +259,9 @@ fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> 
 fn directory(handle: Handle) -> Directory {
     Arc::new(move || {
         let request = MemberListRequest::default();
-        let answer = handle.call(Credentials::MEMBER, Request::MemberList(request));
+        let response = handle.call(Credentials::MEMBER, Request::MemberList(request));
         Box::pin(async move {
-            match answer.await {
+            match response.await {
                 Ok(Response::MemberList(list)) => Some(list.encode_to_vec().into()),
                 Ok(_) | Err(_) => None,
             }
@@ -288,7 +288,7 @@ fn summary(config: &ServerConfig) -> Vec<(&'static str, Value)> {
         ("advertise-client-urls", list(&config.advertise_client)),
         ("listen-client-urls", list(&config.listen_client)),
         ("initial-cluster", json!(config.initial_cluster)),
-        ("initial-cluster-token", json!(shown_token(&config.token))),
+        ("initial-cluster-token", json!(redact_token(&config.token))),
         ("quota-backend-bytes", json!(node.quota_bytes)),
         ("max-request-bytes", json!(node.request_bytes_max)),
         ("max-concurrent-streams", json!(config.api.streams_max)),
@@ -300,7 +300,7 @@ fn summary(config: &ServerConfig) -> Vec<(&'static str, Value)> {
 async fn bind_peers(config: &ServerConfig, tls: Option<&Tls>) -> Result<Vec<PeerListener>, Fault> {
     let mut listeners = Vec::new();
     for url in &config.listen_peer {
-        let bound = bind_one(url, config).await?;
+        let bound = bind_url(url, config).await?;
         listeners.push(match (tls.filter(|_| url.is_secure()), bound) {
             (Some(tls), bound) => PeerListener::Tls(tls.listen(bound)),
             (None, Bound::Tcp(listener)) => PeerListener::Tcp(listener),
@@ -310,7 +310,7 @@ async fn bind_peers(config: &ServerConfig, tls: Option<&Tls>) -> Result<Vec<Peer
     Ok(listeners)
 }
 
-async fn bind_one(url: &Url, config: &ServerConfig) -> Result<Bound, Fault> {
+async fn bind_url(url: &Url, config: &ServerConfig) -> Result<Bound, Fault> {
     let options = ListenOptions {
         reuse_port: config.settings.shared_ports,
     };
@@ -327,24 +327,24 @@ fn traffic(config: &ServerConfig) -> Traffic {
 }
 
 /// A client URL with its protocols, for the log.
-struct Served {
+struct ClientEndpoint {
     address: String,
     traffic: Traffic,
     is_secure: bool,
 }
 
 /// Returns all client URLs with their protocols.
-fn served(config: &ServerConfig) -> Vec<Served> {
+fn client_endpoints(config: &ServerConfig) -> Vec<ClientEndpoint> {
     let clients = config.listen_client.iter();
     let clients = clients.map(|url| (url, traffic(config)));
     let http = config.settings.http.listen.iter();
     let http = http.map(|url| (url, Traffic::Http));
-    let served = clients.chain(http).map(|(url, traffic)| Served {
+    let endpoints = clients.chain(http).map(|(url, traffic)| ClientEndpoint {
         address: url.to_string(),
         traffic,
         is_secure: url.is_secure(),
     });
-    served.collect()
+    endpoints.collect()
 }
 
 async fn bind_all_clients(
@@ -360,7 +360,7 @@ async fn bind_all_clients(
     let mut listeners = Vec::new();
     for (urls, traffic) in kinds {
         for endpoint in listen::endpoints(urls) {
-            let bound = bind_one(endpoint.url, config).await?;
+            let bound = bind_url(endpoint.url, config).await?;
             let listener = match (tls.filter(|_| endpoint.is_secure), bound) {
                 (Some(tls), bound) if endpoint.is_plain => {
                     Listener::Tls(tls.listen(bound).and_plain())
@@ -376,14 +376,14 @@ async fn bind_all_clients(
 }
 
 /// Passes responses of the core to the API layer.
-struct Responder {
+struct ApiResponder {
     handle: Handle,
     log: Log,
-    owner: Owner,
-    addresses: Vec<Served>,
+    lifecycle: Lifecycle,
+    addresses: Vec<ClientEndpoint>,
 }
 
-impl Answers for Responder {
+impl Answers for ApiResponder {
     fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
         self.handle.reply(call, result);
     }
@@ -393,12 +393,12 @@ impl Answers for Responder {
     }
 
     fn ready(&self) {
-        for served in &self.addresses {
-            let message = match served.is_secure {
+        for endpoint in &self.addresses {
+            let message = match endpoint.is_secure {
                 true => "serving client traffic securely",
                 false => "serving client traffic insecurely; this is strongly discouraged!",
             };
-            let traffic = match served.traffic {
+            let traffic = match endpoint.traffic {
                 Traffic::Both => "grpc+http",
                 Traffic::Grpc => "grpc",
                 Traffic::Http => "http",
@@ -406,18 +406,18 @@ impl Answers for Responder {
             };
             let fields = [
                 ("traffic", json!(traffic)),
-                ("address", json!(served.address)),
+                ("address", json!(endpoint.address)),
             ];
             self.log.info(message, &fields);
         }
         self.handle.set_ready();
         self.log.info("ready to serve client requests", &[]);
-        if let Some(program) = &self.owner.program {
-            return program.on_ready();
+        if let Some(embedder) = &self.lifecycle.embedder {
+            return embedder.on_ready();
         }
         // As in etcd, these lines are logged even without a service manager.
         self.log.info("notifying init daemon", &[]);
-        match self.owner.supervisor.ready() {
+        match self.lifecycle.supervisor.ready() {
             Ok(()) => {
                 let message = "successfully notified init daemon";
                 self.log.info(message, &[]);
