@@ -34,16 +34,16 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    pub(super) fn of(certificate: &X509Certificate<'_>) -> Self {
+    pub(super) fn from_x509(certificate: &X509Certificate<'_>) -> Self {
         let subject = certificate.subject();
         let mut found = Self {
             // Go uses the last one if there are several.
             common_name: subject
                 .iter_common_name()
                 .last()
-                .map_or_else(String::new, text_of),
-            organizations: subject.iter_organization().map(text_of).collect(),
-            serial: digits(serial(certificate.raw_serial())),
+                .map_or_else(String::new, attribute_text),
+            organizations: subject.iter_organization().map(attribute_text).collect(),
+            serial: to_hex(serial(certificate.raw_serial())),
             ..Self::default()
         };
         let names = certificate.subject_alternative_name().ok().flatten();
@@ -66,32 +66,36 @@ impl ClientCertificate {
             .and_then(|host| host.strip_suffix(']'));
         if let Ok(address) = bare.unwrap_or(host).parse::<IpAddr>() {
             let address = address.to_canonical();
-            let mut own = self.ip_addresses.iter();
-            return own.any(|own| own.to_canonical() == address);
+            let mut pattern = self.ip_addresses.iter();
+            return pattern.any(|pattern| pattern.to_canonical() == address);
         }
-        self.dns_names.iter().any(|own| covers(own, host))
+        self.dns_names
+            .iter()
+            .any(|pattern| matches_name(pattern, host))
     }
 }
 
 /// Returns true if a name in a certificate matches a host name. A wildcard matches exactly one
 /// label, the first. Invalid host names must be equal.
-fn covers(own: &str, host: &str) -> bool {
+fn matches_name(pattern: &str, host: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty()
             && name.split('.').all(|label| {
-                let mut letters = label.bytes();
+                let mut units = label.bytes();
                 !label.is_empty()
                     && !label.starts_with('-')
-                    && letters.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+                    && units.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
             })
     };
     let absolute = host.strip_suffix('.').unwrap_or(host);
-    match own.strip_prefix("*.") {
-        Some(own) if is_name(own) && is_name(absolute) => absolute
+    match pattern.strip_prefix("*.") {
+        Some(pattern) if is_name(pattern) && is_name(absolute) => absolute
             .split_once('.')
-            .is_some_and(|(_, parent)| parent.eq_ignore_ascii_case(own)),
-        None if is_name(own) && is_name(absolute) => own.eq_ignore_ascii_case(absolute),
-        Some(_) | None => !own.is_empty() && own != "." && own.eq_ignore_ascii_case(host),
+            .is_some_and(|(_, parent)| parent.eq_ignore_ascii_case(pattern)),
+        None if is_name(pattern) && is_name(absolute) => pattern.eq_ignore_ascii_case(absolute),
+        Some(_) | None => {
+            !pattern.is_empty() && pattern != "." && pattern.eq_ignore_ascii_case(host)
+        }
     }
 }
 
@@ -99,12 +103,12 @@ fn covers(own: &str, host: &str) -> bool {
 /// a certificate for its connections to members, because members would authenticate each client
 /// without a token as that user.
 pub fn check_nameless(path: &Path) -> Result<(), String> {
-    let wrong = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
-    let file = fs::read(path).map_err(|error| wrong(&error))?;
+    let error_text = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
+    let file = fs::read(path).map_err(|error| error_text(&error))?;
     let found = PemFile::read(&file).certificates();
-    let found = found.map_err(|error| wrong(&error))?;
-    let parsed = parse(&found[0]).map_err(|_| wrong(&"the first certificate is damaged"))?;
-    match ClientCertificate::of(&parsed).common_name {
+    let found = found.map_err(|error| error_text(&error))?;
+    let parsed = parse(&found[0]).map_err(|_| error_text(&"the first certificate is damaged"))?;
+    match ClientCertificate::from_x509(&parsed).common_name {
         name if name.is_empty() => Ok(()),
         name => Err(format!(
             "cert has non empty Common Name ({name}): {}",
@@ -123,25 +127,25 @@ pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Cer
 
 /// Returns the subject as text for messages: `CN=etcd-1, O=example`, or the serial number if the
 /// subject is empty.
-pub fn subject_of(certificate: &X509Certificate<'_>) -> String {
+pub fn subject_text(certificate: &X509Certificate<'_>) -> String {
     let subject = certificate.subject().to_string();
     // Removes control characters, because the subject is printed to terminals.
     let subject = subject.replace(char::is_control, "?");
     match subject.is_empty() {
-        true => format!("serial number {}", digits(serial(certificate.raw_serial()))),
+        true => format!("serial number {}", to_hex(serial(certificate.raw_serial()))),
         false => subject,
     }
 }
 
 /// Returns a part of a subject as text. Old certificates use Latin-1 or UTF-16.
-fn text_of(part: &AttributeTypeAndValue<'_>) -> String {
+fn attribute_text(part: &AttributeTypeAndValue<'_>) -> String {
     let bytes = part.as_slice();
     match part.attr_value().header.tag().0 {
         T61_STRING => bytes.iter().copied().map(char::from).collect(),
         BMP_STRING => {
-            let letters = bytes.chunks_exact(2);
-            let letters = letters.map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
-            let text = char::decode_utf16(letters).collect::<Result<String, _>>();
+            let units = bytes.chunks_exact(2);
+            let units = units.map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
+            let text = char::decode_utf16(units).collect::<Result<String, _>>();
             text.unwrap_or_default().trim_end_matches('\0').to_owned()
         }
         _ => part.as_str().unwrap_or_default().to_owned(),
@@ -154,7 +158,7 @@ pub(super) fn serial(raw: &[u8]) -> &[u8] {
 }
 
 /// Returns bytes as hexadecimal digits.
-pub(super) fn digits(bytes: &[u8]) -> String {
+pub(super) fn to_hex(bytes: &[u8]) -> String {
     let mut text = String::new();
     for byte in bytes {
         write!(text, "{byte:02x}").expect("a text takes everything");
@@ -198,7 +202,10 @@ mod tests {
             ip_addresses: vec!["::1".parse().unwrap()],
             uris: vec!["spiffe://example/a".to_owned()],
         };
-        assert_eq!(ClientCertificate::of(&parse(made.der()).unwrap()), expected);
+        assert_eq!(
+            ClientCertificate::from_x509(&parse(made.der()).unwrap()),
+            expected
+        );
         for end in 0..made.der().len() {
             let cut = CertificateDer::from(&made.der()[..end]);
             assert!(parse(&cut).is_err());
@@ -215,7 +222,7 @@ mod tests {
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::CommonName, name);
             let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            let found = ClientCertificate::of(&parse(made.der()).unwrap()).common_name;
+            let found = ClientCertificate::from_x509(&parse(made.der()).unwrap()).common_name;
             assert!(found.starts_with('J') && found.ends_with("rg"), "{found}");
         }
     }

@@ -54,7 +54,7 @@ const TLS13_CIPHERS: [&str; 3] = [
 ];
 
 /// Unsupported cipher suites that Go still has. They have no forward secrecy or known weaknesses.
-const OLD: [&str; 16] = [
+const INSECURE_CIPHERS: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA",
@@ -76,18 +76,21 @@ const OLD: [&str; 16] = [
 /// Returns an error with a remedy if a cipher suite is not supported.
 pub fn check(names: &[impl AsRef<str>]) -> Result<(), String> {
     for name in names.iter().map(AsRef::as_ref) {
-        if TLS12_CIPHERS.iter().any(|(spoken, _)| *spoken == name) || TLS13_CIPHERS.contains(&name)
+        if TLS12_CIPHERS
+            .iter()
+            .any(|(supported, _)| *supported == name)
+            || TLS13_CIPHERS.contains(&name)
         {
             continue;
         }
-        if OLD.contains(&name) {
-            let spoken = TLS12_CIPHERS.iter().map(|(spoken, _)| *spoken);
-            let spoken: Vec<&str> = spoken.filter(|name| name.contains("_SHA")).collect();
+        if INSECURE_CIPHERS.contains(&name) {
+            let supported = TLS12_CIPHERS.iter().map(|(supported, _)| *supported);
+            let supported: Vec<&str> = supported.filter(|name| name.contains("_SHA")).collect();
             return Err(format!(
                 "the TLS cipher suite {name:?} is not spoken here, because it gives away what was \
                  recorded once a key is lost, or has known weaknesses; remove it from \
                  --cipher-suites and leave some of {}",
-                spoken.join(", ")
+                supported.join(", ")
             ));
         }
         return Err(format!("unexpected TLS cipher suite {name:?}"));
@@ -99,13 +102,15 @@ pub fn check(names: &[impl AsRef<str>]) -> Result<(), String> {
 pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     if !protocol.ciphers.is_empty() {
-        let named = |suite: CipherSuite| {
-            let mut spoken = TLS12_CIPHERS.iter();
-            spoken.any(|(name, of)| *of == suite && protocol.ciphers.iter().any(|one| one == name))
+        let is_configured = |suite: CipherSuite| {
+            let mut supported = TLS12_CIPHERS.iter();
+            supported.any(|(name, id)| {
+                *id == suite && protocol.ciphers.iter().any(|configured| configured == name)
+            })
         };
         provider
             .cipher_suites
-            .retain(|suite| suite.tls13().is_some() || named(suite.suite()));
+            .retain(|suite| suite.tls13().is_some() || is_configured(suite.suite()));
     }
     Arc::new(provider)
 }
@@ -113,8 +118,8 @@ pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
 /// Returns the enabled TLS versions.
 pub fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     let versions = [(protocol.tls13, &TLS13), (protocol.tls12, &TLS12)];
-    let spoken = versions.into_iter().filter(|(spoken, _)| *spoken);
-    spoken.map(|(_, version)| version).collect()
+    let supported = versions.into_iter().filter(|(supported, _)| *supported);
+    supported.map(|(_, version)| version).collect()
 }
 
 #[cfg(test)]
@@ -127,7 +132,7 @@ mod tests {
         assert_eq!(check(&["TLS_AES_128_GCM_SHA256"]), Ok(()));
         let unknown = check(&["TLS_NONE"]).unwrap_err();
         assert_eq!(unknown, "unexpected TLS cipher suite \"TLS_NONE\"");
-        for name in OLD {
+        for name in INSECURE_CIPHERS {
             let refused = check(&[name]).unwrap_err();
             assert!(
                 refused.contains("remove it from --cipher-suites"),
@@ -138,10 +143,10 @@ mod tests {
             ciphers: vec!["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305".to_owned()],
             ..Protocol::default()
         };
-        let spoken = provider(&protocol).cipher_suites.clone();
-        let of_tls12 = spoken.iter().filter(|suite| suite.tls13().is_none());
+        let supported = provider(&protocol).cipher_suites.clone();
+        let of_tls12 = supported.iter().filter(|suite| suite.tls13().is_none());
         assert_eq!(of_tls12.count(), 1);
-        assert_eq!(spoken.len(), 4);
+        assert_eq!(supported.len(), 4);
         assert_eq!(versions(&protocol).len(), 2);
     }
 }

@@ -8,85 +8,89 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::{checker::Shown, files::Revoked};
+use super::{files::RevokedSerials, verifier::PeerCertificate};
 
 /// Minimum number of entries before those of closed connections are removed.
-const FEW: usize = 64;
+const PRUNE_ENTRIES_MIN: usize = 64;
 
 /// The table of connections with a peer certificate.
 #[derive(Default, Debug)]
-pub struct Connections(Mutex<Table>);
+pub struct ConnectionRegistry(Mutex<ConnectionTable>);
 
 #[derive(Default, Debug)]
-struct Table {
-    entries: Vec<Entry>,
+struct ConnectionTable {
+    entries: Vec<ConnectionEntry>,
     /// Number of open connections when closed ones were last removed.
-    stood: usize,
+    len_after_prune: usize,
 }
 
 #[derive(Debug)]
-struct Entry {
-    shown: Shown,
-    from: String,
-    end: oneshot::Sender<()>,
+struct ConnectionEntry {
+    peer: PeerCertificate,
+    remote_address: String,
+    signal: oneshot::Sender<()>,
 }
 
 /// Signals a connection that its certificate has been revoked.
 #[derive(Debug)]
-pub enum End {
+pub enum RevocationSignal {
     /// The certificate can still be revoked.
-    Open(oneshot::Receiver<()>),
+    Pending(oneshot::Receiver<()>),
     /// No signal will follow.
-    Never,
+    Disabled,
     /// The certificate has been revoked.
-    Come,
+    Revoked,
 }
 
-impl End {
+impl RevocationSignal {
     /// Returns true if the connection must be closed. Otherwise wakes the task when it must be.
     pub fn poll_must_close(&mut self, cx: &mut Context<'_>) -> bool {
-        if let Self::Open(end) = self {
-            match Pin::new(end).poll(cx) {
+        if let Self::Pending(signal) = self {
+            match Pin::new(signal).poll(cx) {
                 Poll::Pending => return false,
-                Poll::Ready(Ok(())) => *self = Self::Come,
-                Poll::Ready(Err(_)) => *self = Self::Never,
+                Poll::Ready(Ok(())) => *self = Self::Revoked,
+                Poll::Ready(Err(_)) => *self = Self::Disabled,
             }
         }
-        matches!(self, Self::Come)
+        matches!(self, Self::Revoked)
     }
 }
 
-impl Connections {
+impl ConnectionRegistry {
     /// Adds a connection. The caller must check the revocation list afterwards, because it can have
     /// changed since the handshake.
-    pub fn enter(&self, shown: Shown, from: String) -> End {
-        let (end, ends) = oneshot::channel();
+    pub fn register(&self, peer: PeerCertificate, remote_address: String) -> RevocationSignal {
+        let (signal, receiver) = oneshot::channel();
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if table.entries.len() >= FEW.max(2 * table.stood) {
-            table.entries.retain(|entry| !entry.end.is_closed());
-            table.stood = table.entries.len();
+        if table.entries.len() >= PRUNE_ENTRIES_MIN.max(2 * table.len_after_prune) {
+            table.entries.retain(|entry| !entry.signal.is_closed());
+            table.len_after_prune = table.entries.len();
         }
-        table.entries.push(Entry { shown, from, end });
-        End::Open(ends)
+        table.entries.push(ConnectionEntry {
+            peer,
+            remote_address,
+            signal,
+        });
+        RevocationSignal::Pending(receiver)
     }
 
     /// Closes the connections with revoked certificates. Returns their certificates and remote
     /// addresses.
-    pub fn end(&self, revoked: &Revoked) -> Vec<(Shown, String)> {
+    pub fn close_revoked(&self, revoked: &RevokedSerials) -> Vec<(PeerCertificate, String)> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let all = std::mem::take(&mut table.entries);
-        let (out, stay) = all
+        let (closing, remaining) = all
             .into_iter()
-            .filter(|entry| !entry.end.is_closed())
-            .partition(|entry| revoked.find(&entry.shown.serials).is_some());
-        table.entries = stay;
+            .filter(|entry| !entry.signal.is_closed())
+            .partition(|entry| revoked.find(&entry.peer.serials).is_some());
+        table.entries = remaining;
         drop(table);
-        let out: Vec<Entry> = out;
-        let told = out.into_iter().map(|entry| {
+        let closing: Vec<ConnectionEntry> = closing;
+        let closed = closing.into_iter().map(|entry| {
             // Fails if the connection has been closed meanwhile.
-            let _ = entry.end.send(());
-            (entry.shown, entry.from)
+            let _ = entry.signal.send(());
+            (entry.peer, entry.remote_address)
         });
-        told.collect()
+        closed.collect()
     }
 }

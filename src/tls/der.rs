@@ -25,9 +25,9 @@ pub mod tag {
 
 /// The unread elements of a DER encoding.
 #[derive(Clone, Copy)]
-pub struct Elements<'a>(&'a [u8]);
+pub struct DerReader<'a>(&'a [u8]);
 
-impl<'a> Elements<'a> {
+impl<'a> DerReader<'a> {
     /// Creates a reader at the first element of `der`.
     pub fn new(der: &'a [u8]) -> Self {
         Self(der)
@@ -83,7 +83,7 @@ impl<'a> Elements<'a> {
     }
 
     /// Returns a reader for a sequence that has no bytes after it.
-    pub fn of_sequence(der: &'a [u8]) -> Option<Self> {
+    pub fn from_sequence(der: &'a [u8]) -> Option<Self> {
         let mut all = Self(der);
         let inner = all.sequence()?;
         all.is_empty().then_some(inner)
@@ -128,17 +128,17 @@ mod tests {
     #[test]
     fn elements_end_where_their_lengths_say() {
         let der = [0x30, 0x07, 0x02, 0x01, 0x05, 0x81, 0x02, b'a', b'b'];
-        let mut inner = Elements::of_sequence(&der).unwrap();
+        let mut inner = DerReader::from_sequence(&der).unwrap();
         assert_eq!(inner.expect(tag::BOOLEAN), None);
         assert_eq!(inner.expect(tag::INTEGER).and_then(unsigned), Some(5));
         assert_eq!(inner.next(), Some((tag::context(1), &b"ab"[..])));
         assert!(inner.is_empty() && inner.next().is_none());
         for end in 0..der.len() {
-            assert!(Elements::of_sequence(&der[..end]).is_none());
+            assert!(DerReader::from_sequence(&der[..end]).is_none());
         }
         let long = [&[0x04, 0x81, 0x80][..], &[7; 0x80]].concat();
-        assert_eq!(Elements::new(&long).next(), Some((4, &[7; 0x80][..])));
-        assert!(Elements::new(&[0x30, 0x80, 0, 0]).next().is_none());
+        assert_eq!(DerReader::new(&long).next(), Some((4, &[7; 0x80][..])));
+        assert!(DerReader::new(&[0x30, 0x80, 0, 0]).next().is_none());
     }
 
     #[test]

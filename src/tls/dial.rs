@@ -15,11 +15,11 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::{
-    checker::{capture_peer_certificate, revoked_text},
     reason,
-    socket::Socket,
+    socket::MovableSocket,
     state::Tls,
     stream::Stream,
+    verifier::{capture_peer_certificate, revoked_text},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(limits::TLS_HANDSHAKE_SECONDS_MAX);
@@ -33,13 +33,13 @@ pub enum Protocol {
     Http2,
 }
 
-impl From<TcpStream> for Socket {
+impl From<TcpStream> for MovableSocket {
     fn from(socket: TcpStream) -> Self {
         Self::Tcp(socket)
     }
 }
 
-impl From<UnixStream> for Socket {
+impl From<UnixStream> for MovableSocket {
     fn from(socket: UnixStream) -> Self {
         Self::Unix(socket)
     }
@@ -49,39 +49,39 @@ impl Tls {
     /// Runs the TLS handshake with `host` on an open connection.
     pub async fn connect(
         &self,
-        socket: impl Into<Socket>,
+        socket: impl Into<MovableSocket>,
         host: &str,
         protocol: Protocol,
     ) -> io::Result<Stream> {
         let mut socket = socket.into();
-        socket.leave()?;
-        let name = name_of(host)?;
+        socket.detach()?;
+        let name = parse_server_name(host)?;
         let config = self.0.client().map_err(io::Error::other)?;
-        let shared = Arc::clone(&self.0);
+        let context = Arc::clone(&self.0);
         let host = host.to_owned();
         let work = async move {
-            socket.enter()?;
+            socket.attach()?;
             let alpn = match protocol {
                 Protocol::Link => Vec::new(),
                 Protocol::Http2 => vec![b"h2".to_vec()],
             };
             let connector = TlsConnector::from(config);
             let connect = connector.with_alpn(alpn).connect(name, socket);
-            let (shaken, shown) = capture_peer_certificate(timeout(TIMEOUT, connect)).await;
-            let shaken = shaken.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-            let mut tls = shaken.map_err(|error| io::Error::other(reason::text(&error)))?;
-            let mut end = None;
-            if let Some(shown) = shown.filter(|_| !shared.settings.insecure) {
-                end = Some(shared.connections.enter(shown.clone(), host));
-                if let Some(serial) = shared.current().revoked.find(&shown.serials) {
+            let (handshake, peer) = capture_peer_certificate(timeout(TIMEOUT, connect)).await;
+            let handshake = handshake.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+            let mut tls = handshake.map_err(|error| io::Error::other(reason::text(&error)))?;
+            let mut revocation = None;
+            if let Some(peer) = peer.filter(|_| !context.settings.insecure) {
+                revocation = Some(context.connections.register(peer.clone(), host));
+                if let Some(serial) = context.current().revoked.find(&peer.serials) {
                     return Err(io::Error::other(revoked_text(serial)));
                 }
             }
-            tls.get_mut().0.leave()?;
-            Ok(Stream::new(tls, end))
+            tls.get_mut().0.detach()?;
+            Ok(Stream::new(tls, revocation))
         };
         let mut stream = self.0.thread.run(work).await?;
-        stream.enter()?;
+        stream.attach()?;
         Ok(stream)
     }
 
@@ -93,15 +93,15 @@ impl Tls {
         host: &str,
     ) -> io::Result<StreamOwned<ClientConnection, S>> {
         let config = self.0.client().map_err(io::Error::other)?;
-        let connection = ClientConnection::new(config, name_of(host)?);
+        let connection = ClientConnection::new(config, parse_server_name(host)?);
         let mut connection = connection.map_err(io::Error::other)?;
-        let shaken = connection.complete_io(&mut socket);
-        shaken.map_err(|error| io::Error::new(error.kind(), reason::text(&error)))?;
+        let handshake = connection.complete_io(&mut socket);
+        handshake.map_err(|error| io::Error::new(error.kind(), reason::text(&error)))?;
         Ok(StreamOwned::new(connection, socket))
     }
 }
 
-fn name_of(host: &str) -> io::Result<ServerName<'static>> {
+fn parse_server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned())
         .map_err(|error| io::Error::other(format!("{host:?} is no name in a certificate: {error}")))
 }

@@ -9,59 +9,61 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use serde_json::{Value, json};
 
 use super::{
-    certificate::{parse, subject_of},
-    own::validity,
+    certificate::{parse, subject_text},
     reason::date,
+    self_signed::validity,
 };
 
 /// Remaining validity below which a certificate causes a warning. For short-lived certificates it
 /// is a fifth of their validity period, if that is less.
-const WARN_AHEAD: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+const WARNING_MARGIN: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// Maximum number of warnings at a time. A CA file can have hundreds of certificates.
 pub const WARNINGS_MAX: usize = 16;
 
 /// A certificate that expires soon or has expired.
 #[derive(Debug)]
-pub struct Expiry {
+pub struct ExpiryWarning {
     path: PathBuf,
     subject: String,
     not_after: SystemTime,
-    left: Option<Duration>,
+    remaining: Option<Duration>,
     /// Whether this process renews it.
-    is_own: bool,
+    is_self_signed: bool,
 }
 
-/// Returns the certificates of a file that expire soon. `own_ahead` replaces the default warning
+/// Returns the certificates of a file that expire soon. `self_signed_margin` replaces the default warning
 /// time for certificates that this process creates and renews.
-pub fn soon(
+pub fn find_expiring(
     path: &Path,
     certificates: &[CertificateDer<'_>],
-    own_ahead: Option<Duration>,
-) -> Vec<Expiry> {
+    self_signed_margin: Option<Duration>,
+) -> Vec<ExpiryWarning> {
     let now = SystemTime::now();
     let parsed = certificates.iter().filter_map(|der| parse(der).ok());
-    let near = parsed.filter_map(|certificate| {
-        let [begins, not_after] = validity(&certificate);
-        let whole = not_after.duration_since(begins).unwrap_or_default();
-        let ahead = own_ahead.unwrap_or(WARN_AHEAD.min(whole / 5));
-        let left = not_after.duration_since(now).ok();
-        left.is_none_or(|left| left < ahead).then(|| Expiry {
-            path: path.to_owned(),
-            subject: subject_of(&certificate),
-            not_after,
-            left,
-            is_own: own_ahead.is_some(),
-        })
+    let expiring = parsed.filter_map(|certificate| {
+        let [not_before, not_after] = validity(&certificate);
+        let lifetime = not_after.duration_since(not_before).unwrap_or_default();
+        let margin = self_signed_margin.unwrap_or(WARNING_MARGIN.min(lifetime / 5));
+        let remaining = not_after.duration_since(now).ok();
+        remaining
+            .is_none_or(|remaining| remaining < margin)
+            .then(|| ExpiryWarning {
+                path: path.to_owned(),
+                subject: subject_text(&certificate),
+                not_after,
+                remaining,
+                is_self_signed: self_signed_margin.is_some(),
+            })
     });
-    near.collect()
+    expiring.collect()
 }
 
-impl Expiry {
+impl ExpiryWarning {
     /// Returns the log message.
-    pub fn advice(&self) -> &'static str {
-        match self.left {
-            _ if self.is_own => {
+    pub fn message(&self) -> &'static str {
+        match self.remaining {
+            _ if self.is_self_signed => {
                 "the certificate made here expires soon and will be renewed in time"
             }
             Some(_) => "a certificate expires soon; replace the file, a restart is not needed",
@@ -73,12 +75,12 @@ impl Expiry {
     pub fn fields(&self) -> [(&'static str, Value); 4] {
         let since = self.not_after.duration_since(SystemTime::UNIX_EPOCH);
         let not_after = date(UnixTime::since_unix_epoch(since.unwrap_or_default()));
-        let left = self.left.unwrap_or_default();
+        let remaining = self.remaining.unwrap_or_default();
         [
             ("file", json!(self.path.display().to_string())),
             ("subject", json!(self.subject)),
             ("not-after", json!(not_after)),
-            ("days-left", json!(left.as_secs() / DAY_SECONDS)),
+            ("days-left", json!(remaining.as_secs() / DAY_SECONDS)),
         ]
     }
 }
@@ -101,7 +103,7 @@ mod tests {
     fn warnings_name_file_subject_and_date() {
         let now = SystemTime::now();
         let path = Path::new("server.crt");
-        let warned = |ends, ahead| soon(path, &[made(ends)], ahead);
+        let warned = |ends, margin| find_expiring(path, &[made(ends)], margin);
         assert!(warned(now + DAY * 365, None).is_empty());
         assert!(
             warned(now + DAY * 5, None).is_empty(),
@@ -109,7 +111,7 @@ mod tests {
         );
         assert_eq!(warned(now + DAY * 40, Some(DAY * 45)).len(), 1);
         let late = &warned(now - DAY / 48, None)[0];
-        assert!(late.advice().contains("has expired"));
+        assert!(late.message().contains("has expired"));
         let fields = late.fields().map(|(_, value)| value.to_string());
         assert!(fields[0].contains("server.crt") && fields[1].contains("CN=etcd-1"));
         assert!(fields[2].ends_with("Z\"") && fields[3] == "0");

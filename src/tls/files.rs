@@ -16,60 +16,63 @@ use super::{
 
 /// Path and content of a file.
 #[derive(Debug)]
-pub struct Content {
+pub struct FileContent {
     pub path: PathBuf,
     pub bytes: Vec<u8>,
 }
 
 /// A value loaded from files.
 #[derive(Debug)]
-pub struct Loaded<T> {
+pub struct LoadResult<T> {
     pub value: T,
     /// Parts of the files that were ignored because of damage, each with its reason.
     pub ignored: Vec<String>,
 }
 
-impl Content {
-    fn wrong(&self, reason: impl std::fmt::Display) -> String {
+impl FileContent {
+    fn error_text(&self, reason: impl std::fmt::Display) -> String {
         format!("{}: {reason}", self.path.display())
     }
 
     /// Returns all certificates of the file. Fails if there is none.
-    fn certificates(&self) -> Result<Loaded<Vec<CertificateDer<'static>>>, String> {
+    fn certificates(&self) -> Result<LoadResult<Vec<CertificateDer<'static>>>, String> {
         let file = PemFile::read(&self.bytes);
         let damaged = file.damaged().iter();
-        let mut ignored: Vec<String> = damaged.map(|damage| self.wrong(damage)).collect();
-        let mut value = file.certificates().map_err(|error| self.wrong(error))?;
+        let mut ignored: Vec<String> = damaged.map(|damage| self.error_text(damage)).collect();
+        let mut value = file
+            .certificates()
+            .map_err(|error| self.error_text(error))?;
         let mut number = 0;
         value.retain(|certificate| {
             number += 1;
-            let is_whole = parse(certificate).is_ok();
-            if !is_whole {
+            let is_valid = parse(certificate).is_ok();
+            if !is_valid {
                 let reason = format!("certificate {number} is damaged; copy it again");
-                ignored.push(self.wrong(reason));
+                ignored.push(self.error_text(reason));
             }
-            is_whole
+            is_valid
         });
         match value.is_empty() {
             true => Err(ignored.remove(0)),
-            false => Ok(Loaded { value, ignored }),
+            false => Ok(LoadResult { value, ignored }),
         }
     }
 }
 
 /// Loads a certificate chain and its private key.
-pub fn certified_key(files: &[Content]) -> Result<Loaded<Arc<CertifiedKey>>, String> {
+pub fn certified_key(files: &[FileContent]) -> Result<LoadResult<Arc<CertifiedKey>>, String> {
     let [certificate, key] = files else {
         unreachable!("a certificate and its key are two files");
     };
-    let Loaded {
+    let LoadResult {
         value: chain,
         ignored,
     } = certificate.certificates()?;
     let found = PemFile::read(&key.bytes).private_key();
-    let found = found.map_err(|error| key.wrong(error))?;
-    let signer = signing_key(&found).map_err(|fault| key.wrong(fault))?;
-    let leaf = parse(&chain[0]).map_err(|_| certificate.wrong("the certificate is damaged"))?;
+    let found = found.map_err(|error| key.error_text(error))?;
+    let signer = signing_key(&found).map_err(|fault| key.error_text(fault))?;
+    let leaf =
+        parse(&chain[0]).map_err(|_| certificate.error_text("the certificate is damaged"))?;
     if let Some(public) = signer.public_key()
         && public.as_ref() != leaf.public_key().raw
     {
@@ -81,27 +84,29 @@ pub fn certified_key(files: &[Content]) -> Result<Loaded<Arc<CertifiedKey>>, Str
         ));
     }
     let value = Arc::new(CertifiedKey::new(chain, signer));
-    Ok(Loaded { value, ignored })
+    Ok(LoadResult { value, ignored })
 }
 
 /// Loads CA certificates.
-pub fn authorities(files: &[Content]) -> Result<Loaded<Arc<Vec<CertificateDer<'static>>>>, String> {
+pub fn authorities(
+    files: &[FileContent],
+) -> Result<LoadResult<Arc<Vec<CertificateDer<'static>>>>, String> {
     let (mut found, mut ignored) = (Vec::new(), Vec::new());
     for file in files {
-        let of_file = file.certificates()?;
-        found.extend(of_file.value);
-        ignored.extend(of_file.ignored);
+        let loaded = file.certificates()?;
+        found.extend(loaded.value);
+        ignored.extend(loaded.ignored);
     }
     let value = Arc::new(found);
-    Ok(Loaded { value, ignored })
+    Ok(LoadResult { value, ignored })
 }
 
 /// Serial numbers of revoked certificates. As in etcd, the issuer and the validity period of the
 /// list are ignored.
 #[derive(Default, PartialEq, Eq, Debug)]
-pub struct Revoked(BTreeSet<Vec<u8>>);
+pub struct RevokedSerials(BTreeSet<Vec<u8>>);
 
-impl Revoked {
+impl RevokedSerials {
     /// Returns the first of these serial numbers that is on the list.
     pub fn find<'a>(&self, serials: &'a [Vec<u8>]) -> Option<&'a Vec<u8>> {
         serials.iter().find(|serial| self.0.contains(*serial))
@@ -109,24 +114,24 @@ impl Revoked {
 }
 
 /// Loads revocation lists: any number in PEM format, or one in DER format.
-pub fn revoked(files: &[Content]) -> Result<Loaded<Arc<Revoked>>, String> {
-    let mut revoked = Revoked::default();
+pub fn revoked(files: &[FileContent]) -> Result<LoadResult<Arc<RevokedSerials>>, String> {
+    let mut revoked = RevokedSerials::default();
     let mut ignored = Vec::new();
     for file in files {
         let pem = PemFile::read(&file.bytes);
-        ignored.extend(pem.damaged().iter().map(|damage| file.wrong(damage)));
+        ignored.extend(pem.damaged().iter().map(|damage| file.error_text(damage)));
         let lists = match pem.revocation_lists() {
             Ok(lists) => lists,
             Err(error) => {
                 if CertificateRevocationList::from_der(&file.bytes).is_err() {
-                    return Err(file.wrong(error));
+                    return Err(file.error_text(error));
                 }
                 vec![CertificateRevocationListDer::from(file.bytes.clone())]
             }
         };
         for list in &lists {
             let Ok(([], list)) = CertificateRevocationList::from_der(list) else {
-                return Err(file.wrong("a list of revoked certificates in it is damaged"));
+                return Err(file.error_text("a list of revoked certificates in it is damaged"));
             };
             let serials = list.iter_revoked_certificates();
             let serials = serials.map(|entry| serial(entry.raw_serial()).to_vec());
@@ -134,5 +139,5 @@ pub fn revoked(files: &[Content]) -> Result<Loaded<Arc<Revoked>>, String> {
         }
     }
     let value = Arc::new(revoked);
-    Ok(Loaded { value, ignored })
+    Ok(LoadResult { value, ignored })
 }

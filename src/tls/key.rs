@@ -7,7 +7,7 @@ use rustls::{
 };
 
 use super::{
-    der::{Elements, bits, tag},
+    der::{DerReader, bits, tag},
     short_rsa::ShortKey,
     signature::unsupported_rsa_length,
 };
@@ -66,47 +66,47 @@ pub(crate) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>
 
 /// Returns the reason why the TLS library rejected a private key.
 pub fn fault_of(key: &PrivateKeyDer<'_>) -> KeyFault {
-    let found = match key {
-        PrivateKeyDer::Pkcs1(key) => fault_of_rsa(key.secret_pkcs1_der()),
-        PrivateKeyDer::Sec1(key) => fault_of_sec1(key.secret_sec1_der()),
-        PrivateKeyDer::Pkcs8(key) => fault_of_pkcs8(key.secret_pkcs8_der()),
+    let fault = match key {
+        PrivateKeyDer::Pkcs1(key) => diagnose_rsa(key.secret_pkcs1_der()),
+        PrivateKeyDer::Sec1(key) => diagnose_sec1(key.secret_sec1_der()),
+        PrivateKeyDer::Pkcs8(key) => diagnose_pkcs8(key.secret_pkcs8_der()),
         _ => None,
     };
-    found.unwrap_or(KeyFault::Damaged)
+    fault.unwrap_or(KeyFault::Damaged)
 }
 
-fn fault_of_rsa(der: &[u8]) -> Option<KeyFault> {
-    let mut parts = Elements::of_sequence(der)?;
+fn diagnose_rsa(der: &[u8]) -> Option<KeyFault> {
+    let mut parts = DerReader::from_sequence(der)?;
     parts.expect(tag::INTEGER)?;
     let bits = bits(parts.expect(tag::INTEGER)?);
     unsupported_rsa_length(bits).map(|_| KeyFault::RsaBits(bits))
 }
 
-fn fault_of_sec1(der: &[u8]) -> Option<KeyFault> {
-    let mut parts = Elements::of_sequence(der)?;
+fn diagnose_sec1(der: &[u8]) -> Option<KeyFault> {
+    let mut parts = DerReader::from_sequence(der)?;
     parts.expect(tag::INTEGER)?;
     parts.expect(tag::OCTET_STRING)?;
-    fault_of_curve(parts.expect(tag::constructed(0))?)
+    diagnose_curve(parts.expect(tag::constructed(0))?)
 }
 
-fn fault_of_pkcs8(der: &[u8]) -> Option<KeyFault> {
-    let mut parts = Elements::of_sequence(der)?;
+fn diagnose_pkcs8(der: &[u8]) -> Option<KeyFault> {
+    let mut parts = DerReader::from_sequence(der)?;
     parts.expect(tag::INTEGER)?;
     let algorithm = parts.expect(tag::SEQUENCE)?;
-    let mut algorithm = Elements::new(algorithm);
+    let mut algorithm = DerReader::new(algorithm);
     match algorithm.expect(tag::OBJECT_ID)? {
-        RSA => fault_of_rsa(parts.expect(tag::OCTET_STRING)?),
-        EC => fault_of_curve(algorithm.rest()),
+        RSA => diagnose_rsa(parts.expect(tag::OCTET_STRING)?),
+        EC => diagnose_curve(algorithm.rest()),
         _ => Some(KeyFault::Kind),
     }
 }
 
-fn fault_of_curve(parameters: &[u8]) -> Option<KeyFault> {
+fn diagnose_curve(parameters: &[u8]) -> Option<KeyFault> {
     (!is_known_curve(parameters)).then_some(KeyFault::Curve)
 }
 
 /// Returns true if the parameters of an EC key name a supported curve.
 pub(crate) fn is_known_curve(parameters: &[u8]) -> bool {
-    let curve = Elements::new(parameters).expect(tag::OBJECT_ID);
+    let curve = DerReader::new(parameters).expect(tag::OBJECT_ID);
     curve.is_some_and(|curve| CURVES.contains(&curve))
 }

@@ -1,7 +1,7 @@
 //! TLS for members, proxies and tools, with the certificate rules and error texts of etcd.
 //!
 //! [`Tls`] is the TLS configuration for one kind of traffic, either of clients or of members.
-//! `state` has the current configuration and reloads changed files, which `pem` parses. `checker`
+//! `state` has the current configuration and reloads changed files, which `pem` parses. `verifier`
 //! runs the checks of each handshake, `trust` verifies certificate chains, and `origin` checks that
 //! the address of a member matches its certificate. `listener` accepts connections and `dial` opens
 //! them. Handshakes run on a separate thread (`thread`), because one signature takes as long as
@@ -15,7 +15,6 @@
 //!   aborts the oldest handshake.
 
 mod certificate;
-mod checker;
 pub mod ciphers;
 mod connections;
 mod der;
@@ -28,11 +27,12 @@ pub mod key;
 mod listener;
 pub mod made;
 mod origin;
-mod own;
 pub mod pem;
-mod plain;
+mod plaintext;
 mod reason;
+mod reload;
 mod report;
+mod self_signed;
 pub mod settings;
 pub mod short_rsa;
 mod signature;
@@ -42,16 +42,16 @@ mod stream;
 mod system;
 mod thread;
 mod trust;
-mod watched;
+mod verifier;
 
 pub use self::{
     certificate::{ClientCertificate, check_nameless},
     dial::Protocol,
     listener::{Accepted, Bound, Listener, Transport},
     origin::NamesOf,
-    own::OwnMade,
     reason::text as reason_of,
     report::Write,
+    self_signed::OwnMade,
     state::{Party, Tls},
     stream::Stream,
 };

@@ -28,13 +28,13 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::{
     certificate::ClientCertificate,
-    checker::{Shown, capture_peer_certificate, revoked_text},
-    connections::End,
-    plain, reason,
-    report::Refusal,
-    socket::Socket,
-    state::{Party, Shared, Tls},
+    connections::RevocationSignal,
+    plaintext, reason,
+    report::Rejection,
+    socket::MovableSocket,
+    state::{Party, Tls, TlsContext},
     stream::Stream,
+    verifier::{PeerCertificate, capture_peer_certificate, revoked_text},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(limits::TLS_HANDSHAKE_SECONDS_MAX);
@@ -42,7 +42,7 @@ const TIMEOUT: Duration = Duration::from_secs(limits::TLS_HANDSHAKE_SECONDS_MAX)
 /// TLS.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Delay after a failed accept, for example if no file descriptors are left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Completed handshakes whose connections have not been accepted by the caller yet. Further ones
 /// wait.
 const READY_MAX: usize = 64;
@@ -66,15 +66,15 @@ pub struct Listener {
     tls: Tls,
     accepts_plain: bool,
     path: Option<PathBuf>,
-    places: Option<Arc<Semaphore>>,
-    state: State,
+    permits: Option<Arc<Semaphore>>,
+    state: ListenerState,
 }
 
 #[derive(Debug)]
-enum State {
+enum ListenerState {
     /// `accept` has not been called yet. Connections wait in the accept queue of the system.
     Bound(Bound),
-    Open(mpsc::Receiver<Ready>),
+    Open(mpsc::Receiver<DetachedConnection>),
     Broken,
 }
 
@@ -113,8 +113,8 @@ impl Tls {
                 Bound::Tcp(_) => None,
                 Bound::Unix(_, path) => Some(path.clone()),
             },
-            places: None,
-            state: State::Bound(bound),
+            permits: None,
+            state: ListenerState::Bound(bound),
         }
     }
 }
@@ -122,8 +122,8 @@ impl Tls {
 impl Listener {
     /// Limits the number of connections by a semaphore. Each connection holds a permit from the
     /// start of its handshake.
-    pub fn within(mut self, places: Arc<Semaphore>) -> Self {
-        self.places = Some(places);
+    pub fn within(mut self, permits: Arc<Semaphore>) -> Self {
+        self.permits = Some(permits);
         self
     }
 
@@ -142,31 +142,33 @@ impl Listener {
     pub async fn accept(&mut self) -> io::Result<Accepted> {
         loop {
             match &mut self.state {
-                State::Bound(_) => self.open()?,
-                State::Open(ready) => {
+                ListenerState::Bound(_) => self.open()?,
+                ListenerState::Open(ready) => {
                     let Some(ready) = ready.recv().await else {
-                        self.state = State::Broken;
+                        self.state = ListenerState::Broken;
                         continue;
                     };
-                    return ready.enter();
+                    return ready.attach();
                 }
-                State::Broken => return Err(io::ErrorKind::NotConnected.into()),
+                ListenerState::Broken => return Err(io::ErrorKind::NotConnected.into()),
             }
         }
     }
 
     /// Starts accepting connections on the TLS thread.
     fn open(&mut self) -> io::Result<()> {
-        let (ready, taken) = mpsc::channel(READY_MAX);
-        let State::Bound(bound) = std::mem::replace(&mut self.state, State::Open(taken)) else {
+        let (ready, receiver) = mpsc::channel(READY_MAX);
+        let ListenerState::Bound(bound) =
+            std::mem::replace(&mut self.state, ListenerState::Open(receiver))
+        else {
             unreachable!("it is opened once");
         };
-        let door = HandshakeAcceptor {
-            shared: Arc::clone(&self.tls.0),
+        let acceptor = HandshakeAcceptor {
+            context: Arc::clone(&self.tls.0),
             accepts_plain: self.accepts_plain,
-            places: self.places.clone(),
+            permits: self.permits.clone(),
             ready,
-            begun: VecDeque::new(),
+            handshakes: VecDeque::new(),
         };
         // The listening socket is moved to the runtime of the TLS thread.
         match bound {
@@ -174,7 +176,7 @@ impl Listener {
                 let listener = listener.into_std()?;
                 self.tls.0.thread.spawn(async move {
                     if let Ok(listener) = TcpListener::from_std(listener) {
-                        door.take(SocketListener::Tcp(listener)).await;
+                        acceptor.run(SocketListener::Tcp(listener)).await;
                     }
                 });
             }
@@ -182,7 +184,7 @@ impl Listener {
                 let listener = listener.into_std()?;
                 self.tls.0.thread.spawn(async move {
                     if let Ok(listener) = UnixListener::from_std(listener) {
-                        door.take(SocketListener::Unix(listener)).await;
+                        acceptor.run(SocketListener::Unix(listener)).await;
                     }
                 });
             }
@@ -197,70 +199,70 @@ enum SocketListener {
 }
 
 impl SocketListener {
-    async fn accept(&self) -> io::Result<(Socket, Option<SocketAddr>)> {
+    async fn accept(&self) -> io::Result<(MovableSocket, Option<SocketAddr>)> {
         Ok(match self {
             Self::Tcp(listener) => {
                 let (socket, from) = listener.accept().await?;
-                (Socket::Tcp(socket), Some(from))
+                (MovableSocket::Tcp(socket), Some(from))
             }
-            Self::Unix(listener) => (Socket::Unix(listener.accept().await?.0), None),
+            Self::Unix(listener) => (MovableSocket::Unix(listener.accept().await?.0), None),
         })
     }
 }
 
 /// Accepts connections and runs handshakes on the TLS thread.
 struct HandshakeAcceptor {
-    shared: Arc<Shared>,
+    context: Arc<TlsContext>,
     accepts_plain: bool,
-    places: Option<Arc<Semaphore>>,
-    ready: mpsc::Sender<Ready>,
+    permits: Option<Arc<Semaphore>>,
+    ready: mpsc::Sender<DetachedConnection>,
     /// Started handshakes with their remote addresses, the oldest first.
-    begun: VecDeque<(AbortHandle, Option<SocketAddr>)>,
+    handshakes: VecDeque<(AbortHandle, Option<SocketAddr>)>,
 }
 
 impl HandshakeAcceptor {
     /// Accepts connections until the [`Listener`] is dropped.
-    async fn take(mut self, listener: SocketListener) {
+    async fn run(mut self, listener: SocketListener) {
         let ready = self.ready.clone();
-        let take = async {
+        let run = async {
             loop {
                 match listener.accept().await {
-                    Ok((socket, from)) => self.begin(socket, from).await,
-                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                    Ok((socket, from)) => self.start_handshake(socket, from).await,
+                    Err(_) => sleep(ACCEPT_BACKOFF).await,
                 }
             }
         };
         tokio::select! {
-            () = take => {}
+            () = run => {}
             () = ready.closed() => {}
         }
     }
 
-    async fn begin(&mut self, socket: Socket, from: Option<SocketAddr>) {
-        if self.begun.len() >= limits::TLS_HANDSHAKES_MAX {
-            self.begun.retain(|(task, _)| !task.is_finished());
-            if self.begun.len() >= limits::TLS_HANDSHAKES_MAX {
-                self.end_oldest();
+    async fn start_handshake(&mut self, socket: MovableSocket, from: Option<SocketAddr>) {
+        if self.handshakes.len() >= limits::TLS_HANDSHAKES_MAX {
+            self.handshakes.retain(|(task, _)| !task.is_finished());
+            if self.handshakes.len() >= limits::TLS_HANDSHAKES_MAX {
+                self.abort_oldest();
             }
         }
-        let place = match &self.places {
+        let place = match &self.permits {
             None => None,
-            Some(places) => Some(match Arc::clone(places).try_acquire_owned() {
+            Some(permits) => Some(match Arc::clone(permits).try_acquire_owned() {
                 Ok(place) => place,
                 Err(_) => {
-                    let places = Arc::clone(places);
-                    self.end_oldest();
-                    places.acquire_owned().await.expect("nobody closes it")
+                    let permits = Arc::clone(permits);
+                    self.abort_oldest();
+                    permits.acquire_owned().await.expect("nobody closes it")
                 }
             }),
         };
-        let shared = Arc::clone(&self.shared);
+        let context = Arc::clone(&self.context);
         let ready = self.ready.clone();
         let accepts_plain = self.accepts_plain;
         let task = tokio::spawn(async move {
-            let admitted = match accepts_plain && !begins_tls(&socket).await {
-                true => Ready::plain(socket, from),
-                false => shared.admit(socket, from).await,
+            let admitted = match accepts_plain && !starts_with_tls(&socket).await {
+                true => DetachedConnection::plain(socket, from),
+                false => context.admit(socket, from).await,
             };
             if let Some(mut admitted) = admitted {
                 admitted.place = place;
@@ -268,51 +270,52 @@ impl HandshakeAcceptor {
                 let _ = ready.send(admitted).await;
             }
         });
-        self.begun.push_back((task.abort_handle(), from));
+        self.handshakes.push_back((task.abort_handle(), from));
     }
 
     /// Aborts the oldest running handshake.
-    fn end_oldest(&mut self) {
-        while let Some((task, from)) = self.begun.pop_front() {
+    fn abort_oldest(&mut self) {
+        while let Some((task, from)) = self.handshakes.pop_front() {
             if task.is_finished() {
                 continue;
             }
             task.abort();
             let reason = "others came while it did not go on with its handshake".to_owned();
-            self.shared.refuse(from, Refused::because(reason));
+            self.context
+                .log_rejection(from, HandshakeError::new(reason));
             return;
         }
     }
 }
 
 /// Returns true if the client starts a TLS handshake, or sends nothing within the time limit.
-async fn begins_tls(socket: &Socket) -> bool {
+async fn starts_with_tls(socket: &MovableSocket) -> bool {
     let mut first = [0];
-    let seen = timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first)).await;
-    !matches!(seen, Ok(Ok(1))) || first[0] == plain::TLS_HANDSHAKE
+    let peeked = timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first)).await;
+    !matches!(peeked, Ok(Ok(1))) || first[0] == plaintext::TLS_HANDSHAKE
 }
 
 /// A connection that is being moved from the TLS thread to the runtime of the caller.
 #[derive(Debug)]
-struct Ready {
-    link: Link,
+struct DetachedConnection {
+    link: DetachedTransport,
     from: Option<SocketAddr>,
     certificate: Option<Arc<ClientCertificate>>,
     place: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
-enum Link {
+enum DetachedTransport {
     Tls(Stream),
-    Plain(Socket),
+    Plain(MovableSocket),
 }
 
-impl Ready {
+impl DetachedConnection {
     /// Wraps a connection without TLS. Returns `None` if it is broken.
-    fn plain(mut socket: Socket, from: Option<SocketAddr>) -> Option<Self> {
-        socket.leave().ok()?;
+    fn plain(mut socket: MovableSocket, from: Option<SocketAddr>) -> Option<Self> {
+        socket.detach().ok()?;
         Some(Self {
-            link: Link::Plain(socket),
+            link: DetachedTransport::Plain(socket),
             from,
             certificate: None,
             place: None,
@@ -320,18 +323,20 @@ impl Ready {
     }
 
     /// Registers the connection with the current runtime.
-    fn enter(self) -> io::Result<Accepted> {
+    fn attach(self) -> io::Result<Accepted> {
         let transport = match self.link {
-            Link::Tls(mut stream) => {
-                stream.enter()?;
+            DetachedTransport::Tls(mut stream) => {
+                stream.attach()?;
                 Transport::Tls(stream)
             }
-            Link::Plain(mut socket) => {
-                socket.enter()?;
+            DetachedTransport::Plain(mut socket) => {
+                socket.attach()?;
                 match socket {
-                    Socket::Tcp(socket) => Transport::Tcp(socket),
-                    Socket::Unix(socket) => Transport::Unix(socket),
-                    Socket::LooseTcp(_) | Socket::LooseUnix(_) | Socket::Lost => {
+                    MovableSocket::Tcp(socket) => Transport::Tcp(socket),
+                    MovableSocket::Unix(socket) => Transport::Unix(socket),
+                    MovableSocket::DetachedTcp(_)
+                    | MovableSocket::DetachedUnix(_)
+                    | MovableSocket::Closed => {
                         return Err(io::ErrorKind::NotConnected.into());
                     }
                 }
@@ -348,80 +353,90 @@ impl Ready {
 
 /// The reason of a rejected connection, with the known properties of the client.
 #[derive(Default)]
-struct Refused {
+struct HandshakeError {
     server_name: String,
     certificate: Option<Arc<ClientCertificate>>,
     reason: String,
-    is_silent: bool,
+    is_eof: bool,
 }
 
-impl Refused {
-    fn because(reason: String) -> Self {
+impl HandshakeError {
+    fn new(reason: String) -> Self {
         Self {
             reason,
             ..Self::default()
         }
     }
 
-    fn by(error: &io::Error) -> Self {
+    fn from_io(error: &io::Error) -> Self {
         Self {
-            is_silent: error.kind() == io::ErrorKind::UnexpectedEof,
-            ..Self::because(reason::text(error))
+            is_eof: error.kind() == io::ErrorKind::UnexpectedEof,
+            ..Self::new(reason::text(error))
         }
     }
 }
 
-impl Shared {
+impl TlsContext {
     /// Runs the handshake and all checks. Logs a rejected connection and returns `None`.
-    async fn admit(&self, socket: Socket, from: Option<SocketAddr>) -> Option<Ready> {
-        let admitted = timeout(TIMEOUT, self.examine(socket, from)).await;
-        let late = || format!("no handshake within {} seconds", TIMEOUT.as_secs());
-        match admitted.unwrap_or_else(|_| Err(Refused::because(late()))) {
+    async fn admit(
+        &self,
+        socket: MovableSocket,
+        from: Option<SocketAddr>,
+    ) -> Option<DetachedConnection> {
+        let admitted = timeout(TIMEOUT, self.authenticate(socket, from)).await;
+        let timeout_text = || format!("no handshake within {} seconds", TIMEOUT.as_secs());
+        match admitted.unwrap_or_else(|_| Err(HandshakeError::new(timeout_text()))) {
             Ok(accepted) => Some(accepted),
-            Err(refused) => {
-                self.refuse(from, refused);
+            Err(failure) => {
+                self.log_rejection(from, failure);
                 None
             }
         }
     }
 
-    fn refuse(&self, from: Option<SocketAddr>, refused: Refused) {
-        let refusal = Refusal {
-            from: name_of(from),
-            server_name: refused.server_name,
-            certificate: refused.certificate,
-            reason: refused.reason,
-            is_silent: refused.is_silent,
+    fn log_rejection(&self, from: Option<SocketAddr>, failure: HandshakeError) {
+        let rejection = Rejection {
+            from: address_text(from),
+            server_name: failure.server_name,
+            certificate: failure.certificate,
+            reason: failure.reason,
+            is_eof: failure.is_eof,
         };
         let message = match self.party {
             Party::Clients => "rejected connection on client endpoint",
             Party::Members => "rejected connection on peer endpoint",
         };
-        self.report.refused(message, &refusal);
+        self.report.log_rejection(message, &rejection);
     }
 
-    async fn examine(&self, socket: Socket, from: Option<SocketAddr>) -> Result<Ready, Refused> {
-        let (mut tls, server_name, shown) = self.shake_hands(socket).await?;
-        let certificate = shown.as_ref().map(|shown| Arc::clone(&shown.certificate));
+    async fn authenticate(
+        &self,
+        socket: MovableSocket,
+        from: Option<SocketAddr>,
+    ) -> Result<DetachedConnection, HandshakeError> {
+        let (mut tls, server_name, peer) = self.run_handshake(socket).await?;
+        let certificate = peer.as_ref().map(|peer| Arc::clone(&peer.certificate));
         if let (Some(certificate), Some(from), true) =
             (&certificate, from, self.settings.checks_origin)
         {
-            let checked = self.origins.check(certificate, from.ip(), self.names_of);
+            let checked = self
+                .origins
+                .check(certificate, from.ip(), self.reverse_lookup);
             if let Err(reason) = checked.await {
-                return Err(Refused {
+                return Err(HandshakeError {
                     server_name,
                     certificate: Some(Arc::clone(certificate)),
-                    ..Refused::because(reason)
+                    ..HandshakeError::new(reason)
                 });
             }
         }
-        let end = shown.map(|shown| self.enter(shown, from)).transpose()?;
+        let revocation = peer.map(|peer| self.register(peer, from)).transpose()?;
         tls.get_mut()
             .0
-            .leave()
-            .map_err(|error| Refused::by(&error))?;
-        Ok(Ready {
-            link: Link::Tls(Stream::new(tls, end)),
+            .detach()
+            .map_err(|error| HandshakeError::from_io(&error))?;
+        Ok(DetachedConnection {
+            link: DetachedTransport::Tls(Stream::new(tls, revocation)),
             from,
             certificate,
             place: None,
@@ -430,22 +445,26 @@ impl Shared {
 
     /// Registers the connection for revocations of its certificate, and checks the current
     /// revocation list.
-    fn enter(&self, shown: Shown, from: Option<SocketAddr>) -> Result<End, Refused> {
-        let end = self.connections.enter(shown.clone(), name_of(from));
-        match self.current().revoked.find(&shown.serials) {
-            None => Ok(end),
-            Some(serial) => Err(Refused {
-                certificate: Some(shown.certificate),
-                ..Refused::because(revoked_text(serial))
+    fn register(
+        &self,
+        peer: PeerCertificate,
+        from: Option<SocketAddr>,
+    ) -> Result<RevocationSignal, HandshakeError> {
+        let revocation = self.connections.register(peer.clone(), address_text(from));
+        match self.current().revoked.find(&peer.serials) {
+            None => Ok(revocation),
+            Some(serial) => Err(HandshakeError {
+                certificate: Some(peer.certificate),
+                ..HandshakeError::new(revoked_text(serial))
             }),
         }
     }
 
-    async fn shake_hands(
+    async fn run_handshake(
         &self,
-        socket: Socket,
-    ) -> Result<(TlsStream<Socket>, String, Option<Shown>), Refused> {
-        if let Some(reply) = plain::reply_to(&socket).await {
+        socket: MovableSocket,
+    ) -> Result<(TlsStream<MovableSocket>, String, Option<PeerCertificate>), HandshakeError> {
+        if let Some(reply) = plaintext::reply_to(&socket).await {
             tokio::spawn(async move {
                 let mut socket = socket;
                 // The client may have closed the connection.
@@ -453,25 +472,25 @@ impl Shared {
                     drain_rejected_socket(socket).await;
                 }
             });
-            return Err(Refused::because(plain::REASON.to_owned()));
+            return Err(HandshakeError::new(plaintext::REASON.to_owned()));
         }
         let hello = LazyConfigAcceptor::new(Acceptor::default(), socket).await;
-        let hello = hello.map_err(|error| Refused::by(&error))?;
+        let hello = hello.map_err(|error| HandshakeError::from_io(&error))?;
         let server_name = hello.client_hello().server_name().map(str::to_owned);
         let server_name = server_name.unwrap_or_default();
         let config = self.current().server.clone();
         let config =
-            config.ok_or_else(|| Refused::because("there is no certificate".to_owned()))?;
-        let (shaken, shown) =
+            config.ok_or_else(|| HandshakeError::new("there is no certificate".to_owned()))?;
+        let (handshake, peer) =
             capture_peer_certificate(hello.into_stream(config).into_fallible()).await;
-        match shaken {
-            Ok(tls) => Ok((tls, server_name, shown)),
+        match handshake {
+            Ok(tls) => Ok((tls, server_name, peer)),
             Err((error, socket)) => {
                 tokio::spawn(drain_rejected_socket(socket));
-                Err(Refused {
+                Err(HandshakeError {
                     server_name,
-                    certificate: shown.map(|shown| shown.certificate),
-                    ..Refused::by(&error)
+                    certificate: peer.map(|peer| peer.certificate),
+                    ..HandshakeError::from_io(&error)
                 })
             }
         }
@@ -479,7 +498,7 @@ impl Shared {
 }
 
 /// Gives a rejected client time to read the reason before the socket is closed.
-async fn drain_rejected_socket(mut socket: Socket) {
+async fn drain_rejected_socket(mut socket: MovableSocket) {
     let read = async {
         socket.shutdown().await?;
         let mut unread = [0; 4096];
@@ -490,6 +509,6 @@ async fn drain_rejected_socket(mut socket: Socket) {
     let _ = timeout(LINGER, read).await;
 }
 
-fn name_of(from: Option<SocketAddr>) -> String {
+fn address_text(from: Option<SocketAddr>) -> String {
     from.map_or_else(|| "unix socket".to_owned(), |from| from.to_string())
 }

@@ -13,16 +13,16 @@ use rcgen::{
 /// One day.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time by which the validity starts in the past, because clocks differ.
-const BEGINS_AHEAD: Duration = Duration::from_secs(60 * 60);
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
 const SERIAL_BYTES: usize = 16;
 
-/// Returns the parameters of a certificate that is valid from now until `ends` and is not a CA.
-pub fn params(ends: SystemTime) -> CertificateParams {
+/// Returns the parameters of a certificate that is valid from now until `not_after` and is not a CA.
+pub fn params(not_after: SystemTime) -> CertificateParams {
     let epoch = date_time_ymd(1970, 1, 1);
     let since = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::default();
-    params.not_before = epoch + since(SystemTime::now() - BEGINS_AHEAD);
-    params.not_after = epoch + since(ends);
+    params.not_before = epoch + since(SystemTime::now() - CLOCK_SKEW_MARGIN);
+    params.not_after = epoch + since(not_after);
     params.distinguished_name = DistinguishedName::new();
     let organization = DnType::OrganizationName;
     params.distinguished_name.push(organization, "fated");

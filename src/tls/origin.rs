@@ -24,39 +24,39 @@ pub type NamesOf = fn(IpAddr) -> Result<Vec<String>, String>;
 
 const ORIGIN_CACHE_TIME: Duration = Duration::from_secs(60);
 /// Maximum number of cached checks. Beyond it, the cache is cleared.
-const REMEMBERED_MAX: usize = 1000;
+const CACHE_ENTRIES_MAX: usize = 1000;
 
 /// Cache of successful checks with their times.
 #[derive(Default, Debug)]
-pub struct Origins(Mutex<BTreeMap<Found, Instant>>);
+pub struct OriginCache(Mutex<BTreeMap<OriginKey, Instant>>);
 
 /// The input of a check: remote address, and the names and addresses in the certificate.
-type Found = (IpAddr, Vec<String>, Vec<IpAddr>);
+type OriginKey = (IpAddr, Vec<String>, Vec<IpAddr>);
 
-impl Origins {
+impl OriginCache {
     /// Checks that `address` matches the certificate, unless the result is cached. Returns the
     /// reason if it does not.
     pub async fn check(
         &self,
         certificate: &ClientCertificate,
         address: IpAddr,
-        names_of: NamesOf,
+        reverse_lookup: NamesOf,
     ) -> Result<(), String> {
         let names = certificate.dns_names.clone();
         let key = (address, names, certificate.ip_addresses.clone());
-        let known = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known()
+        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache()
             .get(&key)
             .is_some_and(|at| at.elapsed() < ORIGIN_CACHE_TIME)
         {
             return Ok(());
         }
-        check(certificate, address, names_of).await?;
-        let mut known = known();
-        if known.len() >= REMEMBERED_MAX {
-            known.clear();
+        check(certificate, address, reverse_lookup).await?;
+        let mut cache = cache();
+        if cache.len() >= CACHE_ENTRIES_MAX {
+            cache.clear();
         }
-        known.insert(key, Instant::now());
+        cache.insert(key, Instant::now());
         Ok(())
     }
 }
@@ -65,7 +65,7 @@ impl Origins {
 async fn check(
     certificate: &ClientCertificate,
     address: IpAddr,
-    names_of: NamesOf,
+    reverse_lookup: NamesOf,
 ) -> Result<(), String> {
     let address = address.to_canonical();
     let ClientCertificate {
@@ -73,8 +73,12 @@ async fn check(
         ip_addresses,
         ..
     } = certificate;
-    let nothing_said = dns_names.is_empty() && ip_addresses.is_empty();
-    if nothing_said || ip_addresses.iter().any(|own| own.to_canonical() == address) {
+    let has_no_names = dns_names.is_empty() && ip_addresses.is_empty();
+    if has_no_names
+        || ip_addresses
+            .iter()
+            .any(|pattern| pattern.to_canonical() == address)
+    {
         return Ok(());
     }
     if dns_names.is_empty() {
@@ -83,40 +87,40 @@ async fn check(
             list(ip_addresses)
         ));
     }
-    let found = spawn_blocking(move || names_of(address)).await;
-    let found = found.unwrap_or_else(|error| Err(error.to_string()));
-    let mut last = found.as_ref().err().cloned();
-    let found = found.unwrap_or_default();
-    if found
+    let resolved = spawn_blocking(move || reverse_lookup(address)).await;
+    let resolved = resolved.unwrap_or_else(|error| Err(error.to_string()));
+    let mut last_error = resolved.as_ref().err().cloned();
+    let resolved = resolved.unwrap_or_default();
+    if resolved
         .iter()
-        .any(|name| dns_names.iter().any(|own| covers(own, name)))
+        .any(|name| dns_names.iter().any(|pattern| matches_name(pattern, name)))
     {
         return Ok(());
     }
     for name in dns_names.iter().filter(|name| !name.starts_with("*.")) {
         match lookup_host((name.as_str(), 0)).await {
-            Ok(mut found) => {
-                if found.any(|one| one.ip().to_canonical() == address) {
+            Ok(mut resolved) => {
+                if resolved.any(|candidate| candidate.ip().to_canonical() == address) {
                     return Ok(());
                 }
             }
-            Err(error) => last = Some(format!("lookup {name}: {error}")),
+            Err(error) => last_error = Some(format!("lookup {name}: {error}")),
         }
     }
-    let last = last.map_or_else(String::new, |reason| format!(" ({reason})"));
+    let last_error = last_error.map_or_else(String::new, |reason| format!(" ({reason})"));
     let address = address.to_string();
     Err(format!(
-        "tls: {address:?} does not match any of DNSNames {dns_names:?}{last}"
+        "tls: {address:?} does not match any of DNSNames {dns_names:?}{last_error}"
     ))
 }
 
 /// Returns true if a name in a certificate matches the name of a machine. A wildcard matches any
 /// number of labels, as in etcd.
-fn covers(own: &str, name: &str) -> bool {
+fn matches_name(pattern: &str, name: &str) -> bool {
     let name = name.trim_end_matches('.');
-    match own.strip_prefix('*') {
+    match pattern.strip_prefix('*') {
         Some(end) if end.starts_with('.') => name.ends_with(end),
-        Some(_) | None => own == name,
+        Some(_) | None => pattern == name,
     }
 }
 
@@ -129,7 +133,7 @@ fn list(addresses: &[IpAddr]) -> String {
 mod tests {
     use super::*;
 
-    fn names_of(address: IpAddr) -> Result<Vec<String>, String> {
+    fn reverse_lookup(address: IpAddr) -> Result<Vec<String>, String> {
         match address.to_string().as_str() {
             "10.0.0.1" => Ok(vec!["etcd-0.etcd.blue.svc.".to_owned()]),
             other => Err(format!("lookup {other}: no such host")),
@@ -157,7 +161,7 @@ mod tests {
             (&["localhost"], &["10.0.0.7"], "10.0.0.2", false),
         ] {
             let certificate = certificate(names, addresses);
-            let checked = check(&certificate, from.parse().unwrap(), names_of);
+            let checked = check(&certificate, from.parse().unwrap(), reverse_lookup);
             let checked = checked.await;
             assert_eq!(
                 checked.is_ok(),

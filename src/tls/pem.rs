@@ -45,7 +45,7 @@ pub enum Kind {
 
 /// The type of object that a caller needs from a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wanted {
+pub enum PemObjectKind {
     /// A certificate.
     Certificate,
     /// A private key.
@@ -58,13 +58,13 @@ pub enum Wanted {
 
 /// The kind of damage of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Damage {
+pub enum BlockError {
     /// Line ends are the two characters `\` and `n`.
-    TypedLineEnds,
+    EscapedNewlines,
     /// Line ends are missing or were replaced by spaces.
-    NoLineEnds,
+    MissingNewlines,
     /// The END line is missing or has another label.
-    NoEnd,
+    MissingEnd,
     /// The text between BEGIN and END is not base64.
     NotBase64,
 }
@@ -75,20 +75,20 @@ pub enum PemError {
     /// The file has no content.
     Empty,
     /// The file is binary: DER or PKCS#12.
-    Binary(Wanted),
+    Binary(PemObjectKind),
     /// The file has no PEM block.
-    NoBlock(Wanted),
+    NoBlock(PemObjectKind),
     /// A block is damaged.
     Damaged {
         /// Number of the line with its BEGIN, from one.
         line: usize,
         /// Kind of damage.
-        damage: Damage,
+        damage: BlockError,
     },
     /// The file only has objects of other types.
     Other {
         /// Type of the needed object.
-        wanted: Wanted,
+        expected: PemObjectKind,
         /// Type of the first block.
         found: Kind,
     },
@@ -106,7 +106,7 @@ pub struct Block {
 
 /// The kind of content of a file, for the error if it has no block.
 #[derive(Clone, Copy)]
-enum Content {
+enum FileFormat {
     Empty,
     Binary,
     Text,
@@ -116,7 +116,7 @@ enum Content {
 pub struct PemFile {
     blocks: Vec<Block>,
     damaged: Vec<PemError>,
-    content: Content,
+    content: FileFormat,
 }
 
 impl PemFile {
@@ -127,10 +127,10 @@ impl PemFile {
             blocks: Vec::new(),
             damaged: Vec::new(),
             content: match *text {
-                _ if text.trim_ascii().is_empty() => Content::Empty,
+                _ if text.trim_ascii().is_empty() => FileFormat::Empty,
                 // The start of a DER sequence longer than 127 bytes.
-                [0x30, 0x80..=0x84, ..] => Content::Binary,
-                _ => Content::Text,
+                [0x30, 0x80..=0x84, ..] => FileFormat::Binary,
+                _ => FileFormat::Text,
             },
         };
         let mut at = 0;
@@ -158,7 +158,7 @@ impl PemFile {
 
     /// Returns all certificates. Fails if there is none.
     pub fn certificates(self) -> Result<Vec<CertificateDer<'static>>, PemError> {
-        let found = self.all(Wanted::Certificate)?;
+        let found = self.all(PemObjectKind::Certificate)?;
         Ok(found.into_iter().map(CertificateDer::from).collect())
     }
 
@@ -166,13 +166,13 @@ impl PemFile {
     pub(crate) fn revocation_lists(
         self,
     ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
-        let found = self.all(Wanted::RevocationList)?;
+        let found = self.all(PemObjectKind::RevocationList)?;
         Ok(found.into_iter().map(Into::into).collect())
     }
 
     /// Returns the first private key.
     pub fn private_key(self) -> Result<PrivateKeyDer<'static>, PemError> {
-        let Block { kind, der } = self.first(Wanted::PrivateKey)?;
+        let Block { kind, der } = self.first(PemObjectKind::PrivateKey)?;
         match kind {
             Kind::Pkcs1 => Ok(PrivatePkcs1KeyDer::from(der).into()),
             Kind::Sec1 => Ok(PrivateSec1KeyDer::from(der).into()),
@@ -182,20 +182,22 @@ impl PemFile {
 
     /// Returns the first block with a public key or a certificate.
     pub fn public_key(self) -> Result<Block, PemError> {
-        self.first(Wanted::PublicKey)
+        self.first(PemObjectKind::PublicKey)
     }
 
-    fn first(self, wanted: Wanted) -> Result<Block, PemError> {
-        let missing = self.missing(wanted);
+    fn first(self, expected: PemObjectKind) -> Result<Block, PemError> {
+        let missing = self.missing(expected);
         let mut blocks = self.blocks.into_iter();
-        blocks.find(|block| wanted.fits(block.kind)).ok_or(missing)
+        blocks
+            .find(|block| expected.matches(block.kind))
+            .ok_or(missing)
     }
 
-    fn all(self, wanted: Wanted) -> Result<Vec<Vec<u8>>, PemError> {
-        let missing = self.missing(wanted);
+    fn all(self, expected: PemObjectKind) -> Result<Vec<Vec<u8>>, PemError> {
+        let missing = self.missing(expected);
         let blocks = self.blocks.into_iter();
         let found: Vec<_> = blocks
-            .filter(|block| wanted.fits(block.kind))
+            .filter(|block| expected.matches(block.kind))
             .map(|block| block.der)
             .collect();
         match found.is_empty() {
@@ -205,53 +207,53 @@ impl PemFile {
     }
 
     /// Returns the error if the file has no block of the wanted type.
-    fn missing(&self, wanted: Wanted) -> PemError {
+    fn missing(&self, expected: PemObjectKind) -> PemError {
         let is_encrypted = |block: &Block| block.kind == Kind::EncryptedKey;
-        if wanted == Wanted::PrivateKey && self.blocks.iter().any(is_encrypted) {
+        if expected == PemObjectKind::PrivateKey && self.blocks.iter().any(is_encrypted) {
             return PemError::Encrypted;
         }
         match (self.damaged.first(), self.blocks.first()) {
             (Some(damaged), _) => *damaged,
             (None, Some(block)) => PemError::Other {
-                wanted,
+                expected,
                 found: block.kind,
             },
             (None, None) => match self.content {
-                Content::Empty => PemError::Empty,
-                Content::Binary => PemError::Binary(wanted),
-                Content::Text => PemError::NoBlock(wanted),
+                FileFormat::Empty => PemError::Empty,
+                FileFormat::Binary => PemError::Binary(expected),
+                FileFormat::Text => PemError::NoBlock(expected),
             },
         }
     }
 }
 
 /// Parses a block from its label on. Returns the block and the length of its text.
-fn read_block(text: &[u8]) -> Result<(Block, usize), Damage> {
+fn read_block(text: &[u8]) -> Result<(Block, usize), BlockError> {
     let label = &text[..text.len().min(LABEL_BYTES_MAX)];
-    let label = &label[..find(label, DASHES).ok_or(Damage::NoEnd)?];
+    let label = &label[..find(label, DASHES).ok_or(BlockError::MissingEnd)?];
     let start = label.len() + DASHES.len();
     let body = &text[start..];
-    let end = find(body, END).ok_or(Damage::NoEnd)?;
+    let end = find(body, END).ok_or(BlockError::MissingEnd)?;
     // If another block starts before the END, this block has none.
     if find(&body[..end], BEGIN).is_some() {
-        return Err(Damage::NoEnd);
+        return Err(BlockError::MissingEnd);
     }
-    let behind = &body[end + END.len()..];
-    let behind = behind.strip_prefix(label).ok_or(Damage::NoEnd)?;
-    if !behind.starts_with(DASHES) {
-        return Err(Damage::NoEnd);
+    let trailer = &body[end + END.len()..];
+    let trailer = trailer.strip_prefix(label).ok_or(BlockError::MissingEnd)?;
+    if !trailer.starts_with(DASHES) {
+        return Err(BlockError::MissingEnd);
     }
     let length = start + end + END.len() + label.len() + DASHES.len();
-    let (kind, der) = read_body(kind_of(label), &body[..end])?;
+    let (kind, der) = read_body(parse_label(label), &body[..end])?;
     Ok((Block { kind, der }, length))
 }
 
 /// Decodes the text between BEGIN and END.
-fn read_body(kind: Kind, body: &[u8]) -> Result<(Kind, Vec<u8>), Damage> {
+fn read_body(kind: Kind, body: &[u8]) -> Result<(Kind, Vec<u8>), BlockError> {
     if !body.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
         return Err(match find(body, b"\\n").or(find(body, b"\\r")) {
-            Some(_) => Damage::TypedLineEnds,
-            None => Damage::NoLineEnds,
+            Some(_) => BlockError::EscapedNewlines,
+            None => BlockError::MissingNewlines,
         });
     }
     let lines = body.split(|byte| matches!(byte, b'\n' | b'\r'));
@@ -267,8 +269,8 @@ fn read_body(kind: Kind, body: &[u8]) -> Result<(Kind, Vec<u8>), Damage> {
     let der = BASE64_STANDARD.decode(&digits).map_err(|_| {
         // The error of the decoder is dropped, because it contains a byte of the file.
         match find(&digits, b"\\n") {
-            Some(_) => Damage::TypedLineEnds,
-            None => Damage::NotBase64,
+            Some(_) => BlockError::EscapedNewlines,
+            None => BlockError::NotBase64,
         }
     })?;
     match is_encrypted {
@@ -277,7 +279,7 @@ fn read_body(kind: Kind, body: &[u8]) -> Result<(Kind, Vec<u8>), Damage> {
     }
 }
 
-fn kind_of(label: &[u8]) -> Kind {
+fn parse_label(label: &[u8]) -> Kind {
     match label {
         b"CERTIFICATE" | b"X509 CERTIFICATE" => Kind::Certificate,
         b"TRUSTED CERTIFICATE" => Kind::TrustedCertificate,
@@ -299,12 +301,12 @@ fn decode_utf16(file: &[u8]) -> Cow<'_, [u8]> {
         [0xfe, 0xff, ..] => 1,
         _ => return Cow::Borrowed(file),
     };
-    let letters = file[2..].chunks_exact(2);
-    let letters = letters.map(|pair| match pair[1 - low] {
+    let units = file[2..].chunks_exact(2);
+    let units = units.map(|pair| match pair[1 - low] {
         0 => pair[low],
         _ => b'?',
     });
-    Cow::Owned(letters.collect())
+    Cow::Owned(units.collect())
 }
 
 fn find(text: &[u8], part: &[u8]) -> Option<usize> {
@@ -312,8 +314,8 @@ fn find(text: &[u8], part: &[u8]) -> Option<usize> {
     windows.position(|window| window == part)
 }
 
-impl Wanted {
-    fn fits(self, kind: Kind) -> bool {
+impl PemObjectKind {
+    fn matches(self, kind: Kind) -> bool {
         match self {
             Self::Certificate => kind == Kind::Certificate,
             Self::PrivateKey => matches!(kind, Kind::Pkcs8 | Kind::Pkcs1 | Kind::Sec1),
@@ -323,7 +325,7 @@ impl Wanted {
     }
 }
 
-impl fmt::Display for Wanted {
+impl fmt::Display for PemObjectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Certificate => "certificate",
@@ -350,17 +352,17 @@ impl fmt::Display for Kind {
     }
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for BlockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::TypedLineEnds => {
+            Self::EscapedNewlines => {
                 "has \\n as text where lines end; write the file again with real line ends, for \
                  example with printf '%b'"
             }
-            Self::NoLineEnds => {
+            Self::MissingNewlines => {
                 "has no line ends, as after `echo` without quotes; write the file again with them"
             }
-            Self::NoEnd => "has no END line that fits its BEGIN line; copy the file again",
+            Self::MissingEnd => "has no END line that fits its BEGIN line; copy the file again",
             Self::NotBase64 => "is not base64 between its BEGIN and END lines; copy the file again",
         })
     }
@@ -370,21 +372,23 @@ impl fmt::Display for PemError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Empty => f.write_str("the file is empty"),
-            Self::Binary(wanted) => write!(
+            Self::Binary(expected) => write!(
                 f,
-                "no {wanted} in PEM form, the file is binary (DER or PKCS#12); convert it with \
+                "no {expected} in PEM form, the file is binary (DER or PKCS#12); convert it with \
                  openssl"
             ),
-            Self::NoBlock(wanted) => write!(f, "no {wanted} in PEM form in the file"),
+            Self::NoBlock(expected) => write!(f, "no {expected} in PEM form in the file"),
             Self::Damaged { line, damage } => write!(f, "the PEM block at line {line} {damage}"),
-            Self::Other { wanted, found } => {
-                write!(f, "no {wanted} in the file, but {found}")?;
-                let exchanged = match wanted {
-                    Wanted::Certificate => matches!(found, Kind::Pkcs8 | Kind::Pkcs1 | Kind::Sec1),
-                    Wanted::PrivateKey => *found == Kind::Certificate,
-                    Wanted::PublicKey | Wanted::RevocationList => false,
+            Self::Other { expected, found } => {
+                write!(f, "no {expected} in the file, but {found}")?;
+                let is_swapped = match expected {
+                    PemObjectKind::Certificate => {
+                        matches!(found, Kind::Pkcs8 | Kind::Pkcs1 | Kind::Sec1)
+                    }
+                    PemObjectKind::PrivateKey => *found == Kind::Certificate,
+                    PemObjectKind::PublicKey | PemObjectKind::RevocationList => false,
                 };
-                match exchanged {
+                match is_swapped {
                     true => f.write_str("; the files of certificate and key may be exchanged"),
                     false => Ok(()),
                 }

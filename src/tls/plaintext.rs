@@ -2,7 +2,7 @@
 //!
 //! Without a reply, clients would only report a closed connection.
 
-use super::socket::Socket;
+use super::socket::MovableSocket;
 
 /// Type of the first record of a TLS connection.
 pub const TLS_HANDSHAKE: u8 = 0x16;
@@ -17,7 +17,7 @@ const PREFACE: &[u8] = b"PRI *";
 const TEXT: &str = "Client sent an HTTP request to an HTTPS server.";
 
 /// Waits for the first bytes of a client. Returns a reply if they are HTTP.
-pub async fn reply_to(socket: &Socket) -> Option<Vec<u8>> {
+pub async fn reply_to(socket: &MovableSocket) -> Option<Vec<u8>> {
     let mut first = [0; PREFACE.len()];
     // An error recurs in the handshake, which reports it.
     let length = socket.peek(&mut first).await.ok()?;

@@ -7,18 +7,18 @@ use rustls::{
     AlertDescription, CertificateError, Error, InvalidMessage, OtherError, pki_types::UnixTime,
 };
 
-use super::plain;
+use super::plaintext;
 
 /// A rejection for which `rustls` has no error variant.
 #[derive(Debug)]
-enum Refusal {
+enum CertificateRejection {
     /// The certificate cannot be verified.
     Unverified(String),
     /// The certificate is valid but excluded by the configuration.
     Excluded(String),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CertificateRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unverified(reason) | Self::Excluded(reason) => f.write_str(reason),
@@ -26,16 +26,20 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for CertificateRejection {}
 
 /// Returns an error for a certificate that cannot be verified, with a custom reason.
-pub fn refusal(reason: impl Into<String>) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(Refusal::Unverified(reason.into()))))
+pub fn verification_error(reason: impl Into<String>) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(CertificateRejection::Unverified(
+        reason.into(),
+    ))))
 }
 
 /// Returns an error for a certificate that is excluded by the configuration, such as a revoked one.
-pub fn exclusion(reason: impl Into<String>) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(Refusal::Excluded(reason.into()))))
+pub fn exclusion_error(reason: impl Into<String>) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(CertificateRejection::Excluded(
+        reason.into(),
+    ))))
 }
 
 /// Returns the text for a failed handshake.
@@ -45,23 +49,28 @@ pub fn text(error: &io::Error) -> String {
     }
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     match cause {
-        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => plain::REASON.to_owned(),
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            plaintext::REASON.to_owned()
+        }
         Some(Error::NoCertificatesPresented) => {
             "tls: client didn't provide a certificate".to_owned()
         }
         Some(Error::InvalidCertificate(error)) => match error {
             CertificateError::Other(other)
-                if matches!(other.0.downcast_ref(), Some(Refusal::Excluded(_))) =>
+                if matches!(
+                    other.0.downcast_ref(),
+                    Some(CertificateRejection::Excluded(_))
+                ) =>
             {
                 other.0.to_string()
             }
             _ => {
-                let reason = of_certificate(error);
+                let reason = certificate_error_text(error);
                 format!("tls: failed to verify certificate: x509: {reason}")
             }
         },
-        Some(Error::AlertReceived(alert)) => match told(*alert) {
-            Some(told) => format!("remote error: tls: {told}"),
+        Some(Error::AlertReceived(alert)) => match alert_text(*alert) {
+            Some(alert_text) => format!("remote error: tls: {alert_text}"),
             None => format!("remote error: tls: {alert:?}"),
         },
         Some(_) | None => error.to_string(),
@@ -69,7 +78,7 @@ pub fn text(error: &io::Error) -> String {
 }
 
 /// Returns the text for a rejected certificate.
-pub fn of_certificate(error: &CertificateError) -> String {
+pub fn certificate_error_text(error: &CertificateError) -> String {
     match error {
         CertificateError::Other(other) => other.0.to_string(),
         CertificateError::BadEncoding => "malformed certificate; issue it again".to_owned(),
@@ -99,7 +108,7 @@ pub fn date(time: UnixTime) -> String {
 }
 
 /// Returns Go's text for an alert of the other side.
-fn told(alert: AlertDescription) -> Option<&'static str> {
+fn alert_text(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::BadCertificate => "bad certificate",
         AlertDescription::UnknownCA => "unknown certificate authority",

@@ -12,32 +12,32 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::files::{Content, Loaded};
+use super::files::{FileContent, LoadResult};
 
 /// Resolution of file times. Two changes within this time can have the same time stamp.
-const DATE_STEP: Duration = Duration::from_secs(2);
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// Converts the content of files to a value.
-pub type Read<T> = fn(&[Content]) -> Result<Loaded<T>, String>;
+pub type Loader<T> = fn(&[FileContent]) -> Result<LoadResult<T>, String>;
 
 /// A value and the files from which it was loaded.
 #[derive(Debug)]
-pub struct Watched<T> {
+pub struct Reloadable<T> {
     paths: Vec<PathBuf>,
-    read: Read<T>,
+    read: Loader<T>,
     /// Current value.
     pub value: T,
     /// Damaged parts that were ignored when the files were first loaded, each with its reason.
     pub ignored: Vec<String>,
     /// Hash of the content from which the value was loaded.
     hash: u64,
-    dates: Option<Vec<Date>>,
-    refused: Option<Refused>,
+    stamps: Option<Vec<FileStamp>>,
+    invalid: Option<InvalidContent>,
 }
 
 /// File metadata that change with every modification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Date {
+struct FileStamp {
     inode: u64,
     size: u64,
     modified: (i64, i64),
@@ -47,36 +47,36 @@ struct Date {
 /// Invalid content. It is reported only if it is unchanged at the next check, because related files
 /// are not written at the same time.
 #[derive(Debug)]
-struct Refused {
+struct InvalidContent {
     hash: u64,
-    told: bool,
+    is_reported: bool,
 }
 
 /// The result of a check for changes.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Look {
+pub enum ReloadOutcome {
     /// The value is unchanged.
-    Same,
+    Unchanged,
     /// A new value has been loaded.
-    New,
+    Reloaded,
     /// The files have changed, but their content is invalid for this reason.
-    Bad(String),
+    Invalid(String),
 }
 
-impl<T> Watched<T> {
+impl<T> Reloadable<T> {
     /// Loads the value for the first time.
-    pub fn open(paths: Vec<PathBuf>, read: Read<T>) -> Result<Self, String> {
-        let dates = settled(dates(&paths));
+    pub fn open(paths: Vec<PathBuf>, read: Loader<T>) -> Result<Self, String> {
+        let stamps = filter_stable(stamps(&paths));
         let contents = contents(&paths)?;
-        let Loaded { value, ignored } = read(&contents)?;
+        let LoadResult { value, ignored } = read(&contents)?;
         Ok(Self {
             value,
             ignored,
             hash: hash(&Ok(contents)),
             paths,
             read,
-            dates,
-            refused: None,
+            stamps,
+            invalid: None,
         })
     }
 
@@ -86,85 +86,88 @@ impl<T> Watched<T> {
     }
 
     /// Checks whether the files have changed, and loads the new value.
-    pub fn look(&mut self) -> Look {
-        let dates = dates(&self.paths);
-        let waits = self.refused.as_ref().is_some_and(|refused| !refused.told);
-        if dates.is_some() && dates == self.dates && !waits {
-            return Look::Same;
+    pub fn reload(&mut self) -> ReloadOutcome {
+        let stamps = stamps(&self.paths);
+        let is_report_due = self
+            .invalid
+            .as_ref()
+            .is_some_and(|invalid| !invalid.is_reported);
+        if stamps.is_some() && stamps == self.stamps && !is_report_due {
+            return ReloadOutcome::Unchanged;
         }
         let contents = contents(&self.paths);
         let found = hash(&contents);
-        self.dates = settled(dates);
+        self.stamps = filter_stable(stamps);
         if found == self.hash {
-            self.refused = None;
-            return Look::Same;
+            self.invalid = None;
+            return ReloadOutcome::Unchanged;
         }
-        if let Some(refused) = &self.refused
-            && refused.hash == found
-            && refused.told
+        if let Some(invalid) = &self.invalid
+            && invalid.hash == found
+            && invalid.is_reported
         {
-            return Look::Same;
+            return ReloadOutcome::Unchanged;
         }
         let read = contents.and_then(|contents| (self.read)(&contents));
-        let whole = read.and_then(|mut loaded| match loaded.ignored.pop() {
+        let validated = read.and_then(|mut loaded| match loaded.ignored.pop() {
             Some(reason) => Err(reason),
             None => Ok(loaded.value),
         });
-        match whole {
+        match validated {
             Ok(value) => {
                 self.value = value;
                 self.hash = found;
-                self.refused = None;
-                Look::New
+                self.invalid = None;
+                ReloadOutcome::Reloaded
             }
             Err(reason) => {
-                let again = self.refused.as_ref().is_some_and(|last| last.hash == found);
-                self.refused = Some(Refused {
+                let is_repeated = self.invalid.as_ref().is_some_and(|last| last.hash == found);
+                self.invalid = Some(InvalidContent {
                     hash: found,
-                    told: again,
+                    is_reported: is_repeated,
                 });
-                match again {
-                    true => Look::Bad(reason),
-                    false => Look::Same,
+                match is_repeated {
+                    true => ReloadOutcome::Invalid(reason),
+                    false => ReloadOutcome::Unchanged,
                 }
             }
         }
     }
 }
 
-impl Date {
-    fn is_past(&self) -> bool {
+impl FileStamp {
+    fn is_stable(&self) -> bool {
         let seconds = u64::try_from(self.changed.0).unwrap_or_default();
         let changed = UNIX_EPOCH + Duration::from_secs(seconds);
         // A time in the future is not reliable.
-        changed + DATE_STEP < SystemTime::now()
+        changed + TIMESTAMP_RESOLUTION < SystemTime::now()
     }
 }
 
 /// Returns the metadata only if the next change is certain to alter them. A file that was just
 /// changed can change again within the resolution of its time stamp.
-fn settled(dates: Option<Vec<Date>>) -> Option<Vec<Date>> {
-    dates.filter(|dates| dates.iter().all(Date::is_past))
+fn filter_stable(stamps: Option<Vec<FileStamp>>) -> Option<Vec<FileStamp>> {
+    stamps.filter(|stamps| stamps.iter().all(FileStamp::is_stable))
 }
 
 /// Returns the metadata of the files, or `None` if one does not exist.
-fn dates(paths: &[PathBuf]) -> Option<Vec<Date>> {
-    let date = |path: &PathBuf| {
+fn stamps(paths: &[PathBuf]) -> Option<Vec<FileStamp>> {
+    let stamp = |path: &PathBuf| {
         let found = fs::metadata(path).ok()?;
-        Some(Date {
+        Some(FileStamp {
             inode: found.ino(),
             size: found.size(),
             modified: (found.mtime(), found.mtime_nsec()),
             changed: (found.ctime(), found.ctime_nsec()),
         })
     };
-    paths.iter().map(date).collect()
+    paths.iter().map(stamp).collect()
 }
 
-fn contents(paths: &[PathBuf]) -> Result<Vec<Content>, String> {
+fn contents(paths: &[PathBuf]) -> Result<Vec<FileContent>, String> {
     let read = |path: &PathBuf| {
         let text = |error: io::Error| format!("open {}: {error}", path.display());
-        Ok(Content {
+        Ok(FileContent {
             bytes: fs::read(path).map_err(text)?,
             path: path.clone(),
         })
@@ -172,7 +175,7 @@ fn contents(paths: &[PathBuf]) -> Result<Vec<Content>, String> {
     paths.iter().map(read).collect()
 }
 
-fn hash(contents: &Result<Vec<Content>, String>) -> u64 {
+fn hash(contents: &Result<Vec<FileContent>, String>) -> u64 {
     let mut hasher = DefaultHasher::new();
     match contents {
         Ok(contents) => contents
@@ -187,12 +190,12 @@ fn hash(contents: &Result<Vec<Content>, String>) -> u64 {
 mod tests {
     use super::*;
 
-    fn text(files: &[Content]) -> Result<Loaded<String>, String> {
+    fn text(files: &[FileContent]) -> Result<LoadResult<String>, String> {
         let value = String::from_utf8_lossy(&files[0].bytes).into_owned();
         let ignored = value.contains("damage").then(|| value.clone());
         match value.starts_with("bad") {
             true => Err(value),
-            false => Ok(Loaded {
+            false => Ok(LoadResult {
                 value,
                 ignored: ignored.into_iter().collect(),
             }),
@@ -206,14 +209,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         fs::write(&path, "a, damage").unwrap();
-        let mut watched = Watched::open(vec![path.clone()], text).unwrap();
+        let mut watched = Reloadable::open(vec![path.clone()], text).unwrap();
         assert_eq!(watched.ignored, ["a, damage"]);
         fs::write(&path, "b, damage").unwrap();
-        assert_eq!(watched.look(), Look::Same);
-        assert_eq!(watched.look(), Look::Bad("b, damage".to_owned()));
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
+        assert_eq!(
+            watched.reload(),
+            ReloadOutcome::Invalid("b, damage".to_owned())
+        );
         assert_eq!(watched.value, "a, damage");
         fs::write(&path, "b").unwrap();
-        assert_eq!(watched.look(), Look::New);
+        assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
     }
 
     /// Goal: every change is detected, even if two follow immediately. Invalid content is reported
@@ -223,27 +229,37 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         fs::write(&path, "a").unwrap();
-        let mut watched = Watched::open(vec![path.clone()], text).unwrap();
-        assert_eq!(watched.look(), Look::Same);
+        let mut watched = Reloadable::open(vec![path.clone()], text).unwrap();
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
         for value in ["b", "c", "d"] {
             fs::write(&path, value).unwrap();
-            assert_eq!(watched.look(), Look::New);
+            assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
             assert_eq!(watched.value, value);
         }
         fs::write(&path, "bad 1").unwrap();
-        assert_eq!(watched.look(), Look::Same, "it may not be whole yet");
-        assert_eq!(watched.look(), Look::Bad("bad 1".to_owned()));
-        assert_eq!(watched.look(), Look::Same);
+        assert_eq!(
+            watched.reload(),
+            ReloadOutcome::Unchanged,
+            "it may not be whole yet"
+        );
+        assert_eq!(watched.reload(), ReloadOutcome::Invalid("bad 1".to_owned()));
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
         assert_eq!(watched.value, "d");
         fs::remove_file(&path).unwrap();
-        assert_eq!(watched.look(), Look::Same);
-        assert!(matches!(watched.look(), Look::Bad(reason) if reason.starts_with("open ")));
-        assert_eq!(watched.look(), Look::Same);
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
+        assert!(
+            matches!(watched.reload(), ReloadOutcome::Invalid(reason) if reason.starts_with("open "))
+        );
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
         fs::write(&path, "d").unwrap();
-        assert_eq!(watched.look(), Look::Same, "it is what it was");
+        assert_eq!(
+            watched.reload(),
+            ReloadOutcome::Unchanged,
+            "it is what it was"
+        );
         fs::write(&path, "bad 1").unwrap();
-        assert_eq!(watched.look(), Look::Same);
-        assert_eq!(watched.look(), Look::Bad("bad 1".to_owned()));
-        assert!(Watched::open(vec![path], text).is_err());
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
+        assert_eq!(watched.reload(), ReloadOutcome::Invalid("bad 1".to_owned()));
+        assert!(Reloadable::open(vec![path], text).is_err());
     }
 }

@@ -19,20 +19,20 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// Writes log lines. Those about rejected connections are rate-limited, because clients can
 /// reconnect at any rate.
-pub struct Report {
+pub struct TlsLog {
     write: Write,
-    refusals: Mutex<Refusals>,
+    window: Mutex<RejectionWindow>,
 }
 
-struct Refusals {
+struct RejectionWindow {
     since: Instant,
-    told: u32,
-    untold: u64,
+    logged: u32,
+    suppressed: u64,
 }
 
 /// A rejected connection.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct Rejection {
     /// Remote address.
     pub from: String,
     /// Server name that the client requested (SNI).
@@ -42,25 +42,25 @@ pub struct Refusal {
     /// Reason of the rejection.
     pub reason: String,
     /// Whether the client closed the connection without sending data, like a port check.
-    pub is_silent: bool,
+    pub is_eof: bool,
 }
 
-impl fmt::Debug for Report {
+impl fmt::Debug for TlsLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Report")
     }
 }
 
-impl Report {
+impl TlsLog {
     pub fn new(write: Write) -> Self {
-        let refusals = Refusals {
+        let window = RejectionWindow {
             since: Instant::now(),
-            told: 0,
-            untold: 0,
+            logged: 0,
+            suppressed: 0,
         };
         Self {
             write,
-            refusals: Mutex::new(refusals),
+            window: Mutex::new(window),
         }
     }
 
@@ -73,29 +73,29 @@ impl Report {
     }
 
     /// Logs a rejected connection, with etcd's message and fields.
-    pub fn refused(&self, message: &str, refusal: &Refusal) {
-        let untold = match refusal.is_silent {
+    pub fn log_rejection(&self, message: &str, rejection: &Rejection) {
+        let suppressed = match rejection.is_eof {
             true => Some(0),
             false => self.admit(Instant::now()),
         };
-        let Some(untold) = untold else {
+        let Some(suppressed) = suppressed else {
             return;
         };
         let mut fields = vec![
-            ("remote-addr", json!(refusal.from)),
-            ("server-name", json!(refusal.server_name)),
+            ("remote-addr", json!(rejection.from)),
+            ("server-name", json!(rejection.server_name)),
         ];
-        if let Some(certificate) = &refusal.certificate {
+        if let Some(certificate) = &rejection.certificate {
             let addresses = certificate.ip_addresses.iter().map(IpAddr::to_string);
             fields.push(("ip-addresses", json!(addresses.collect::<Vec<_>>())));
             fields.push(("dns-names", json!(certificate.dns_names)));
             fields.push(("common-name", json!(certificate.common_name)));
         }
-        fields.push(("error", json!(refusal.reason)));
-        if untold > 0 {
-            fields.push(("others-since", json!(untold)));
+        fields.push(("error", json!(rejection.reason)));
+        if suppressed > 0 {
+            fields.push(("others-since", json!(suppressed)));
         }
-        let level = match refusal.is_silent {
+        let level = match rejection.is_eof {
             true => LogLevel::Debug,
             false => LogLevel::Warn,
         };
@@ -105,17 +105,17 @@ impl Report {
     /// Returns the number of rejections suppressed since the last logged one, or `None` if this one
     /// is suppressed as well.
     fn admit(&self, now: Instant) -> Option<u64> {
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.duration_since(refusals.since) >= WINDOW {
-            refusals.since = now;
-            refusals.told = 0;
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.duration_since(window.since) >= WINDOW {
+            window.since = now;
+            window.logged = 0;
         }
-        if refusals.told >= limits::TLS_REFUSALS_TOLD_MAX {
-            refusals.untold += 1;
+        if window.logged >= limits::TLS_REFUSALS_TOLD_MAX {
+            window.suppressed += 1;
             return None;
         }
-        refusals.told += 1;
-        Some(std::mem::take(&mut refusals.untold))
+        window.logged += 1;
+        Some(std::mem::take(&mut window.suppressed))
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn refusals_are_told_at_a_bounded_rate_and_none_is_forgotten() {
-        let report = Report::new(Arc::new(|_, _, _| {}));
+        let report = TlsLog::new(Arc::new(|_, _, _| {}));
         let now = Instant::now();
         for _ in 0..limits::TLS_REFUSALS_TOLD_MAX {
             assert_eq!(report.admit(now), Some(0));

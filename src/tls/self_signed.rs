@@ -20,12 +20,12 @@ use super::{
     certificate::parse,
     files::certified_key,
     made::{DAY, certificate_error, names, params},
+    reload::Reloadable,
     settings::KeyPair as Files,
-    watched::Watched,
 };
 
 /// Remaining validity below which a certificate is renewed.
-pub const RENEW_AHEAD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub const RENEWAL_MARGIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Maximum validity in years. Later dates cannot be encoded.
 const YEARS_MAX: u64 = 1000;
 
@@ -49,27 +49,27 @@ impl OwnMade {
         }
     }
 
-    /// Creates a certificate unless there is one that is valid for longer than `RENEW_AHEAD`.
+    /// Creates a certificate unless there is one that is valid for longer than `RENEWAL_MARGIN`.
     /// Returns the expiry time of a new certificate, or `None` if the existing one was kept.
     pub fn renew(&self) -> Result<Option<SystemTime>, String> {
         let files = self.files();
-        let present = Watched::open(vec![files.certificate, files.key], certified_key);
+        let existing = Reloadable::open(vec![files.certificate, files.key], certified_key);
         // A damaged certificate is replaced.
-        let ends = present.ok().and_then(|present| {
-            let leaf = parse(present.value.cert.first()?).ok()?;
+        let not_after = existing.ok().and_then(|existing| {
+            let leaf = parse(existing.value.cert.first()?).ok()?;
             Some(validity(&leaf)[1])
         });
-        if ends.is_some_and(|ends| ends > SystemTime::now() + RENEW_AHEAD) {
+        if not_after.is_some_and(|not_after| not_after > SystemTime::now() + RENEWAL_MARGIN) {
             return Ok(None);
         }
         let years = u32::try_from(self.years.min(YEARS_MAX)).expect("bounded just now");
-        let ends = SystemTime::now() + DAY * 365 * years;
-        self.make(ends)?;
-        Ok(Some(ends))
+        let not_after = SystemTime::now() + DAY * 365 * years;
+        self.generate(not_after)?;
+        Ok(Some(not_after))
     }
 
-    fn make(&self, ends: SystemTime) -> Result<(), String> {
-        let mut params = params(ends);
+    fn generate(&self, not_after: SystemTime) -> Result<(), String> {
+        let mut params = params(not_after);
         params.subject_alt_names = names(&self.hosts)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let key = KeyPair::generate().map_err(certificate_error)?;
@@ -82,29 +82,29 @@ impl OwnMade {
 
 /// Returns the times between which a certificate is valid.
 pub fn validity(certificate: &X509Certificate<'_>) -> [SystemTime; 2] {
-    let moment = |seconds: i64| {
+    let to_time = |seconds: i64| {
         let seconds = u64::try_from(seconds).unwrap_or_default();
         UNIX_EPOCH + Duration::from_secs(seconds)
     };
     let validity = certificate.validity();
     [
-        moment(validity.not_before.timestamp()),
-        moment(validity.not_after.timestamp()),
+        to_time(validity.not_before.timestamp()),
+        to_time(validity.not_after.timestamp()),
     ]
 }
 
 /// Creates or replaces a file atomically.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), String> {
-    let beside = path.with_extension("new");
-    let written = || -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let write_file = || -> io::Result<()> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(mode);
-        let mut file = options.open(&beside)?;
+        let mut file = options.open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&beside, path)
+        fs::rename(&temporary, path)
     };
-    written().map_err(|error| format!("cannot write {}: {error}", path.display()))
+    write_file().map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -133,7 +133,8 @@ mod tests {
             std::os::unix::fs::PermissionsExt::mode(&mode.permissions()) & 0o777,
             0o600
         );
-        made.make(SystemTime::now() + RENEW_AHEAD - DAY).unwrap();
+        made.generate(SystemTime::now() + RENEWAL_MARGIN - DAY)
+            .unwrap();
         assert!(made.renew().unwrap().is_some());
         assert_ne!(fs::read(made.files().certificate).unwrap(), first);
         fs::write(made.files().key, "rubbish").unwrap();
@@ -141,7 +142,7 @@ mod tests {
         assert!(own_made(&dir.path().join("nowhere"), 1).renew().is_err());
         assert!(
             own_made(dir.path(), u64::MAX)
-                .make(SystemTime::now())
+                .generate(SystemTime::now())
                 .is_ok()
         );
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::own::OwnMade;
+use super::self_signed::OwnMade;
 
 /// The TLS configuration for one kind of traffic, with etcd's semantics.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -72,8 +72,8 @@ impl ShortKey {
 impl SigningKey for ShortKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         let mut schemes = SCHEMES.into_iter();
-        let scheme =
-            schemes.find(|scheme| offered.contains(scheme) && has_room(self.0.size(), *scheme))?;
+        let scheme = schemes
+            .find(|scheme| offered.contains(scheme) && supports_scheme(self.0.size(), *scheme))?;
         let key = self.clone();
         Some(Box::new(ShortSigner { key, scheme }))
     }
@@ -128,7 +128,7 @@ pub fn is_signed(key: &[u8], scheme: SignatureScheme, text: &[u8], signature: &[
 }
 
 /// Returns the signature scheme of an algorithm identifier.
-pub(crate) fn scheme_of(algorithm: AlgorithmIdentifier) -> Option<SignatureScheme> {
+pub(crate) fn signature_scheme(algorithm: AlgorithmIdentifier) -> Option<SignatureScheme> {
     let known = [
         (alg_id::RSA_PSS_SHA256, SignatureScheme::RSA_PSS_SHA256),
         (alg_id::RSA_PSS_SHA384, SignatureScheme::RSA_PSS_SHA384),
@@ -154,7 +154,7 @@ fn is_short(key: &PublicKey) -> bool {
 
 /// Returns true if a key of this length in bytes can be used with the scheme. For example, 1,024
 /// bits are too short for a digest and a salt of 64 bytes each.
-fn has_room(bytes: usize, scheme: SignatureScheme) -> bool {
+fn supports_scheme(bytes: usize, scheme: SignatureScheme) -> bool {
     let digest = match scheme {
         SignatureScheme::RSA_PSS_SHA384 => 48,
         SignatureScheme::RSA_PSS_SHA512 => 64,

@@ -12,10 +12,10 @@ use rustls::{
 use x509_parser::{certificate::X509Certificate, x509::SubjectPublicKeyInfo};
 
 use super::{
-    certificate::{parse, subject_of},
-    der::{Elements, bits, tag},
+    certificate::{parse, subject_text},
+    der::{DerReader, bits, tag},
     key::{EC, is_known_curve},
-    reason::refusal,
+    reason::verification_error,
     short_rsa,
 };
 
@@ -33,36 +33,38 @@ type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
 /// Verifies that a certificate is signed with a key. The error contains a reason if the signature
 /// cannot be verified at all, and `None` if it was made with another key.
-pub fn of_certificate(
+pub fn verify_certificate_signature(
     certificate: &X509Certificate<'_>,
     key: &SubjectPublicKeyInfo<'_>,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<(), Option<String>> {
-    let name = name_of_algorithm(certificate).ok_or(None)?;
-    let mut named = algorithms.all.iter().copied().filter(|algorithm| {
-        let own = algorithm.signature_alg_id();
-        match id_of(name) {
-            Some(id) if id.starts_with(RSA) && id.ends_with(&[RSA_PSS]) => own.as_ref() == name,
-            id => id_of(&own) == id,
+    let name = signature_algorithm(certificate).ok_or(None)?;
+    let mut candidates = algorithms.all.iter().copied().filter(|algorithm| {
+        let candidate_id = algorithm.signature_alg_id();
+        match algorithm_oid(name) {
+            Some(id) if id.starts_with(RSA) && id.ends_with(&[RSA_PSS]) => {
+                candidate_id.as_ref() == name
+            }
+            id => algorithm_oid(&candidate_id) == id,
         }
     });
     let message = certificate.tbs_certificate.as_ref();
     let signature = &certificate.signature_value.data;
-    if is_valid(named.clone(), key, message, signature) {
+    if is_valid(candidates.clone(), key, message, signature) {
         return Ok(());
     }
-    let subject = subject_of(certificate);
+    let subject = subject_text(certificate);
     if let Some(digest) = weak_digest(name) {
         return Err(Some(format!(
             "the certificate of {subject} is signed with {digest}; issue it again with SHA-256"
         )));
     }
-    if named.next().is_none() {
+    if candidates.next().is_none() {
         return Err(Some(format!(
             "the certificate of {subject} is signed by an algorithm that is not supported"
         )));
     }
-    Err(weakness(key).map(|weakness| format!("the CA of {subject} has {weakness}")))
+    Err(key_problem(key).map(|key_problem| format!("the CA of {subject} has {key_problem}")))
 }
 
 /// Verifies the handshake signature, which proves that the other side has the private key of its
@@ -72,33 +74,34 @@ pub fn verify_handshake_signature(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
-    version: Version,
+    version: TlsVersion,
 ) -> Result<HandshakeSignatureValid, Error> {
     let parsed = parse(certificate)?;
     let unknown = || Error::from(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme);
     let mapping = algorithms.mapping.iter();
     let mut mapping = mapping.filter(|(scheme, _)| *scheme == signed.scheme);
-    let (scheme, possible) = mapping.next().ok_or_else(unknown)?;
-    let possible = match version {
-        Version::Tls12 => *possible,
-        Version::Tls13 if is_of_tls12(*scheme) => return Err(unknown()),
-        Version::Tls13 => &possible[..1],
+    let (scheme, candidates) = mapping.next().ok_or_else(unknown)?;
+    let candidates = match version {
+        TlsVersion::Tls12 => *candidates,
+        TlsVersion::Tls13 if is_tls12_only(*scheme) => return Err(unknown()),
+        TlsVersion::Tls13 => &candidates[..1],
     };
-    let possible = possible.iter().copied();
+    let candidates = candidates.iter().copied();
     let key = parsed.public_key();
-    if is_valid(possible, key, message, signed.signature()) {
+    if is_valid(candidates, key, message, signed.signature()) {
         return Ok(HandshakeSignatureValid::assertion());
     }
-    let weakness = weakness(key);
-    let weakness = weakness.map(|weakness| format!("{} has {weakness}", subject_of(&parsed)));
-    Err(weakness
-        .map_or(rustls::CertificateError::BadSignature, refusal)
+    let key_problem = key_problem(key);
+    let key_problem =
+        key_problem.map(|key_problem| format!("{} has {key_problem}", subject_text(&parsed)));
+    Err(key_problem
+        .map_or(rustls::CertificateError::BadSignature, verification_error)
         .into())
 }
 
 /// TLS versions. They interpret signature scheme identifiers differently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Version {
+pub enum TlsVersion {
     /// TLS 1.2.
     Tls12,
     /// TLS 1.3.
@@ -106,7 +109,7 @@ pub enum Version {
 }
 
 /// Returns true if TLS 1.3 does not allow the scheme in handshakes.
-fn is_of_tls12(scheme: SignatureScheme) -> bool {
+fn is_tls12_only(scheme: SignatureScheme) -> bool {
     matches!(
         scheme,
         SignatureScheme::RSA_PKCS1_SHA1
@@ -123,14 +126,14 @@ fn is_valid(
     message: &[u8],
     signature: &[u8],
 ) -> bool {
-    let kind = Elements::of_sequence(key.raw).and_then(|mut parts| parts.expect(tag::SEQUENCE));
+    let kind = DerReader::from_sequence(key.raw).and_then(|mut parts| parts.expect(tag::SEQUENCE));
     let Some(kind) = kind else {
         return false;
     };
     algorithms.any(|algorithm| {
         let bits = &key.subject_public_key.data;
         let is_short = || {
-            short_rsa::scheme_of(algorithm.signature_alg_id())
+            short_rsa::signature_scheme(algorithm.signature_alg_id())
                 .is_some_and(|scheme| short_rsa::is_signed(bits, scheme, message, signature))
         };
         algorithm.public_key_alg_id().as_ref() == kind
@@ -139,8 +142,8 @@ fn is_valid(
 }
 
 /// Returns the reason why the TLS library does not support a public key, or `None` if it does.
-pub fn weakness(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
-    let mut algorithm = Elements::of_sequence(key.raw)?.sequence()?;
+pub fn key_problem(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
+    let mut algorithm = DerReader::from_sequence(key.raw)?.sequence()?;
     let id = algorithm.expect(tag::OBJECT_ID)?;
     if id == EC {
         let is_unknown = !is_known_curve(algorithm.rest());
@@ -149,7 +152,7 @@ pub fn weakness(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     if !id.starts_with(RSA) {
         return None;
     }
-    let modulus = Elements::of_sequence(&key.subject_public_key.data)?.expect(tag::INTEGER)?;
+    let modulus = DerReader::from_sequence(&key.subject_public_key.data)?.expect(tag::INTEGER)?;
     unsupported_rsa_length(bits(modulus))
 }
 
@@ -164,7 +167,7 @@ pub fn unsupported_rsa_length(bits: usize) -> Option<String> {
 }
 
 fn weak_digest(name: &[u8]) -> Option<&'static str> {
-    let id = id_of(name)?;
+    let id = algorithm_oid(name)?;
     match id.strip_prefix(RSA) {
         Some([2]) => Some("MD2"),
         Some([4]) => Some("MD5"),
@@ -175,13 +178,13 @@ fn weak_digest(name: &[u8]) -> Option<&'static str> {
 }
 
 /// Returns the signature algorithm of a certificate, with its parameters.
-fn name_of_algorithm<'a>(certificate: &X509Certificate<'a>) -> Option<&'a [u8]> {
-    let mut parts = Elements::of_sequence(certificate.as_raw())?;
+fn signature_algorithm<'a>(certificate: &X509Certificate<'a>) -> Option<&'a [u8]> {
+    let mut parts = DerReader::from_sequence(certificate.as_raw())?;
     parts.sequence()?;
     parts.expect(tag::SEQUENCE)
 }
 
 /// Returns the object identifier of an algorithm.
-fn id_of(algorithm: &[u8]) -> Option<&[u8]> {
-    Elements::new(algorithm).expect(tag::OBJECT_ID)
+fn algorithm_oid(algorithm: &[u8]) -> Option<&[u8]> {
+    DerReader::new(algorithm).expect(tag::OBJECT_ID)
 }

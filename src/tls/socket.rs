@@ -3,8 +3,8 @@
 
 use std::{
     io,
-    net::TcpStream as LooseTcp,
-    os::unix::net::UnixStream as LooseUnix,
+    net::TcpStream as DetachedTcp,
+    os::unix::net::UnixStream as DetachedUnix,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -17,35 +17,35 @@ use tokio::{
 
 /// A movable socket. Reading and writing fail while it is not registered with a runtime.
 #[derive(Debug)]
-pub enum Socket {
+pub enum MovableSocket {
     /// TCP.
     Tcp(TcpStream),
     /// A unix socket.
     Unix(UnixStream),
     /// TCP, not registered with a runtime.
-    LooseTcp(LooseTcp),
+    DetachedTcp(DetachedTcp),
     /// A unix socket, not registered with a runtime.
-    LooseUnix(LooseUnix),
+    DetachedUnix(DetachedUnix),
     /// Moving the socket failed.
-    Lost,
+    Closed,
 }
 
-impl Socket {
+impl MovableSocket {
     /// Removes the socket from its runtime.
-    pub fn leave(&mut self) -> io::Result<()> {
-        *self = match std::mem::replace(self, Self::Lost) {
-            Self::Tcp(socket) => Self::LooseTcp(socket.into_std()?),
-            Self::Unix(socket) => Self::LooseUnix(socket.into_std()?),
-            loose => loose,
+    pub fn detach(&mut self) -> io::Result<()> {
+        *self = match std::mem::replace(self, Self::Closed) {
+            Self::Tcp(socket) => Self::DetachedTcp(socket.into_std()?),
+            Self::Unix(socket) => Self::DetachedUnix(socket.into_std()?),
+            detached => detached,
         };
         Ok(())
     }
 
     /// Registers the socket with the current runtime.
-    pub fn enter(&mut self) -> io::Result<()> {
-        *self = match std::mem::replace(self, Self::Lost) {
-            Self::LooseTcp(socket) => Self::Tcp(TcpStream::from_std(socket)?),
-            Self::LooseUnix(socket) => Self::Unix(UnixStream::from_std(socket)?),
+    pub fn attach(&mut self) -> io::Result<()> {
+        *self = match std::mem::replace(self, Self::Closed) {
+            Self::DetachedTcp(socket) => Self::Tcp(TcpStream::from_std(socket)?),
+            Self::DetachedUnix(socket) => Self::Unix(UnixStream::from_std(socket)?),
             other => other,
         };
         Ok(())
@@ -60,7 +60,7 @@ impl Socket {
                 let peek = || Ok(rustix::net::recv(socket, &mut *buffer, RecvFlags::PEEK)?.1);
                 socket.async_io(Interest::READABLE, peek).await
             }
-            Self::LooseTcp(_) | Self::LooseUnix(_) | Self::Lost => {
+            Self::DetachedTcp(_) | Self::DetachedUnix(_) | Self::Closed => {
                 Err(io::ErrorKind::NotConnected.into())
             }
         }
@@ -71,16 +71,16 @@ impl Socket {
 macro_rules! inner {
     ($socket:expr, $inner:ident => $call:expr) => {
         match $socket.get_mut() {
-            Socket::Tcp($inner) => $call,
-            Socket::Unix($inner) => $call,
-            Socket::LooseTcp(_) | Socket::LooseUnix(_) | Socket::Lost => {
-                Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
-            }
+            MovableSocket::Tcp($inner) => $call,
+            MovableSocket::Unix($inner) => $call,
+            MovableSocket::DetachedTcp(_)
+            | MovableSocket::DetachedUnix(_)
+            | MovableSocket::Closed => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     };
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for MovableSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -90,7 +90,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for MovableSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -17,29 +17,29 @@ use rustls::{
 use serde_json::json;
 
 use super::{
-    checker::Checker,
     ciphers,
-    connections::Connections,
+    connections::ConnectionRegistry,
     expiry,
-    files::{Revoked, authorities, certified_key, revoked},
-    origin::{NamesOf, Origins},
-    own::RENEW_AHEAD,
-    report::{Report, Write},
+    files::{RevokedSerials, authorities, certified_key, revoked},
+    origin::{NamesOf, OriginCache},
+    reload::{ReloadOutcome, Reloadable},
+    report::{TlsLog, Write},
+    self_signed::RENEWAL_MARGIN,
     settings::{KeyPair, Settings},
     system,
-    thread::Thread,
-    trust::Trust,
-    watched::{Look, Watched},
+    thread::HandshakeThread,
+    trust::TrustStore,
+    verifier::CertificateVerifier,
 };
 
 /// Interval of the checks for changed files. Unusable content is reported at the second check.
-const LOOK: Duration = Duration::from_secs(3);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
 /// Remaining validity below which a self-signed certificate of this process causes a warning. It is
-/// larger than `RENEW_AHEAD`, so the warning precedes the renewal.
-const WARN_AHEAD_OF_OWN: Duration = Duration::from_secs(RENEW_AHEAD.as_secs() * 3 / 2);
+/// larger than `RENEWAL_MARGIN`, so the warning precedes the renewal.
+const SELF_SIGNED_WARNING_MARGIN: Duration = Duration::from_secs(RENEWAL_MARGIN.as_secs() * 3 / 2);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// ALPN protocols for clients.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The kind of traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,49 +52,50 @@ pub enum Party {
 
 /// TLS for one kind of traffic. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Tls(pub(super) Arc<Shared>);
+pub struct Tls(pub(super) Arc<TlsContext>);
 
 /// The state shared by the clones of [`Tls`].
 #[derive(Debug)]
-pub struct Shared {
+pub struct TlsContext {
     pub party: Party,
     pub settings: Settings,
-    pub thread: Thread,
-    pub report: Report,
-    pub connections: Connections,
-    pub names_of: NamesOf,
-    pub origins: Origins,
+    pub thread: HandshakeThread,
+    pub report: TlsLog,
+    pub connections: ConnectionRegistry,
+    pub reverse_lookup: NamesOf,
+    pub origins: OriginCache,
     provider: Arc<CryptoProvider>,
-    current: RwLock<Arc<Current>>,
-    files: Mutex<Files>,
+    current: RwLock<Arc<ActiveConfig>>,
+    files: Mutex<TlsFiles>,
 }
 
 /// An immutable configuration. Each handshake uses a single one.
 #[derive(Debug)]
-pub struct Current {
+pub struct ActiveConfig {
     /// Configuration for incoming connections, or `None` without a certificate.
     pub server: Option<Arc<ServerConfig>>,
-    pub revoked: Arc<Revoked>,
+    pub revoked: Arc<RevokedSerials>,
     client_key: Option<Arc<CertifiedKey>>,
-    trust: Option<Arc<Trust>>,
+    trust: Option<Arc<TrustStore>>,
     /// Configuration for outgoing connections. Created on first use, because it may have to load
     /// the CAs of the system.
     client: OnceLock<Result<Arc<ClientConfig>, String>>,
 }
 
 #[derive(Debug)]
-struct Files {
-    server: Option<Watched<Arc<CertifiedKey>>>,
-    client: Option<Watched<Arc<CertifiedKey>>>,
-    trusted: Option<Watched<Arc<Vec<CertificateDer<'static>>>>>,
-    revoked: Option<Watched<Arc<Revoked>>>,
+struct TlsFiles {
+    server: Option<Reloadable<Arc<CertifiedKey>>>,
+    client: Option<Reloadable<Arc<CertifiedKey>>>,
+    trusted: Option<Reloadable<Arc<Vec<CertificateDer<'static>>>>>,
+    revoked: Option<Reloadable<Arc<RevokedSerials>>>,
     /// Time of the last warnings that certificates expire.
-    warned: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
-impl Files {
+impl TlsFiles {
     fn open(settings: &Settings) -> Result<Self, String> {
-        let pair = |pair: KeyPair| Watched::open(vec![pair.certificate, pair.key], certified_key);
+        let pair =
+            |pair: KeyPair| Reloadable::open(vec![pair.certificate, pair.key], certified_key);
         let own_made = settings.own_made.as_ref().map(super::OwnMade::files);
         let trusted = settings.trusted_ca.clone();
         let list = settings.revoked.clone();
@@ -102,12 +103,12 @@ impl Files {
             server: settings.server.clone().or(own_made).map(pair).transpose()?,
             client: settings.client.clone().map(pair).transpose()?,
             trusted: trusted
-                .map(|path| Watched::open(vec![path], authorities))
+                .map(|path| Reloadable::open(vec![path], authorities))
                 .transpose()?,
             revoked: list
-                .map(|path| Watched::open(vec![path], revoked))
+                .map(|path| Reloadable::open(vec![path], revoked))
                 .transpose()?,
-            warned: None,
+            last_warning: None,
         })
     }
 
@@ -121,30 +122,33 @@ impl Files {
     }
 
     /// Checks all files. Returns true if a changed file was loaded.
-    fn look(&mut self, report: &Report) -> bool {
-        let looks = [
-            ("certificate", self.server.as_mut().map(Watched::look)),
+    fn reload(&mut self, report: &TlsLog) -> bool {
+        let outcomes = [
+            ("certificate", self.server.as_mut().map(Reloadable::reload)),
             (
                 "client certificate",
-                self.client.as_mut().map(Watched::look),
+                self.client.as_mut().map(Reloadable::reload),
             ),
-            ("trusted CA", self.trusted.as_mut().map(Watched::look)),
+            ("trusted CA", self.trusted.as_mut().map(Reloadable::reload)),
             (
                 "certificate revocation list",
-                self.revoked.as_mut().map(Watched::look),
+                self.revoked.as_mut().map(Reloadable::reload),
             ),
         ];
         let mut changed = false;
-        for (what, look) in looks {
-            match look {
-                None | Some(Look::Same) => {}
-                Some(Look::New) => {
+        for (file_kind, outcome) in outcomes {
+            match outcome {
+                None | Some(ReloadOutcome::Unchanged) => {}
+                Some(ReloadOutcome::Reloaded) => {
                     changed = true;
-                    self.warned = None;
-                    report.info("loaded a changed file of TLS", &[("what", json!(what))]);
+                    self.last_warning = None;
+                    report.info(
+                        "loaded a changed file of TLS",
+                        &[("what", json!(file_kind))],
+                    );
                 }
-                Some(Look::Bad(reason)) => {
-                    let fields = [("what", json!(what)), ("error", json!(reason))];
+                Some(ReloadOutcome::Invalid(reason)) => {
+                    let fields = [("what", json!(file_kind)), ("error", json!(reason))];
                     let message = "cannot use a changed file of TLS; what was there before stays \
                                    in force";
                     report.warn(message, &fields);
@@ -160,37 +164,37 @@ impl Tls {
     pub fn open(
         party: Party,
         settings: Settings,
-        names_of: NamesOf,
+        reverse_lookup: NamesOf,
         log: Write,
     ) -> Result<Self, String> {
-        let report = Report::new(log);
+        let report = TlsLog::new(log);
         renew(&settings, &report)?;
-        let files = Files::open(&settings)?;
+        let files = TlsFiles::open(&settings)?;
         for reason in files.ignored() {
             let message = "ignored a damaged part of a file of TLS";
             report.warn(message, &[("error", json!(reason))]);
         }
         let provider = ciphers::provider(&settings.protocol);
-        let current = Current::new(party, &settings, &files, &provider)?;
-        let thread = Thread::start().map_err(cannot_start)?;
-        let shared = Arc::new(Shared {
+        let current = ActiveConfig::new(party, &settings, &files, &provider)?;
+        let thread = HandshakeThread::start().map_err(spawn_error)?;
+        let context = Arc::new(TlsContext {
             party,
             settings,
             thread,
             report,
-            connections: Connections::default(),
-            names_of,
-            origins: Origins::default(),
+            connections: ConnectionRegistry::default(),
+            reverse_lookup,
+            origins: OriginCache::default(),
             provider,
             current: RwLock::new(Arc::new(current)),
             files: Mutex::new(files),
         });
-        let followed = Arc::downgrade(&shared);
+        let weak = Arc::downgrade(&context);
         thread::Builder::new()
             .name("tls-files".to_owned())
-            .spawn(move || follow(&followed))
-            .map_err(cannot_start)?;
-        Ok(Self(shared))
+            .spawn(move || watch_files(&weak))
+            .map_err(spawn_error)?;
+        Ok(Self(context))
     }
 
     /// Returns true if incoming connections can use TLS.
@@ -199,9 +203,9 @@ impl Tls {
     }
 }
 
-impl Shared {
+impl TlsContext {
     /// Returns the current configuration.
-    pub fn current(&self) -> Arc<Current> {
+    pub fn current(&self) -> Arc<ActiveConfig> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(&current)
     }
@@ -209,30 +213,30 @@ impl Shared {
     /// Returns the current configuration for outgoing connections.
     pub fn client(&self) -> Result<Arc<ClientConfig>, String> {
         let current = self.current();
-        let made = current
+        let result = current
             .client
             .get_or_init(|| current.client_config(&self.settings, &self.provider));
-        made.clone()
+        result.clone()
     }
 
     /// Loads changed files, and closes connections with revoked certificates.
-    fn look(&self) {
+    fn reload(&self) {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         if let Err(reason) = renew(&self.settings, &self.report) {
             let fields = [("error", json!(reason))];
             self.report.warn("cannot renew the certificate", &fields);
         }
-        let changed = files.look(&self.report);
+        let changed = files.reload(&self.report);
         self.warn_about_expiry(&mut files);
         if !changed {
             return;
         }
-        match Current::new(self.party, &self.settings, &files, &self.provider) {
+        match ActiveConfig::new(self.party, &self.settings, &files, &self.provider) {
             Ok(current) => {
                 let revoked = Arc::clone(&current.revoked);
-                let mut place = self.current.write().unwrap_or_else(PoisonError::into_inner);
-                *place = Arc::new(current);
-                drop(place);
+                let mut slot = self.current.write().unwrap_or_else(PoisonError::into_inner);
+                *slot = Arc::new(current);
+                drop(slot);
                 self.close_revoked_connections(&revoked);
             }
             Err(reason) => {
@@ -242,12 +246,12 @@ impl Shared {
         }
     }
 
-    fn close_revoked_connections(&self, revoked: &Revoked) {
-        for (shown, from) in self.connections.end(revoked) {
+    fn close_revoked_connections(&self, revoked: &RevokedSerials) {
+        for (peer, from) in self.connections.close_revoked(revoked) {
             let fields = [
                 ("remote-addr", json!(from)),
-                ("common-name", json!(shown.certificate.common_name)),
-                ("serial", json!(shown.certificate.serial)),
+                ("common-name", json!(peer.certificate.common_name)),
+                ("serial", json!(peer.certificate.serial)),
             ];
             let message = "closed a connection whose certificate was revoked";
             self.report.warn(message, &fields);
@@ -255,36 +259,43 @@ impl Shared {
     }
 
     /// Logs warnings once a day about certificates that expire soon or have expired.
-    fn warn_about_expiry(&self, files: &mut Files) {
-        if files.warned.is_some_and(|warned| warned.elapsed() < DAY) {
+    fn warn_about_expiry(&self, files: &mut TlsFiles) {
+        if files
+            .last_warning
+            .is_some_and(|last_warning| last_warning.elapsed() < DAY)
+        {
             return;
         }
-        let own_ahead = self.settings.own_made.as_ref().map(|_| WARN_AHEAD_OF_OWN);
-        let mut ends = Vec::new();
-        for (pair, ahead) in [(&files.server, own_ahead), (&files.client, None)] {
+        let self_signed_margin = self
+            .settings
+            .own_made
+            .as_ref()
+            .map(|_| SELF_SIGNED_WARNING_MARGIN);
+        let mut warnings = Vec::new();
+        for (pair, margin) in [(&files.server, self_signed_margin), (&files.client, None)] {
             let Some(pair) = pair else {
                 continue;
             };
-            ends.extend(expiry::soon(pair.path(), &pair.value.cert, ahead));
+            warnings.extend(expiry::find_expiring(pair.path(), &pair.value.cert, margin));
         }
         if let Some(trusted) = &files.trusted {
-            ends.extend(expiry::soon(trusted.path(), &trusted.value, None));
+            warnings.extend(expiry::find_expiring(trusted.path(), &trusted.value, None));
         }
-        if ends.is_empty() {
+        if warnings.is_empty() {
             return;
         }
-        files.warned = Some(Instant::now());
-        for end in ends.iter().take(expiry::WARNINGS_MAX) {
-            self.report.warn(end.advice(), &end.fields());
+        files.last_warning = Some(Instant::now());
+        for warning in warnings.iter().take(expiry::WARNINGS_MAX) {
+            self.report.warn(warning.message(), &warning.fields());
         }
     }
 }
 
-impl Current {
+impl ActiveConfig {
     fn new(
         party: Party,
         settings: &Settings,
-        files: &Files,
+        files: &TlsFiles,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, String> {
         let server_key = files.server.as_ref().map(|pair| Arc::clone(&pair.value));
@@ -292,9 +303,9 @@ impl Current {
         let revoked = files.revoked.as_ref().map(|list| Arc::clone(&list.value));
         let algorithms = provider.signature_verification_algorithms;
         let trust = match &files.trusted {
-            Some(trusted) => Some(Trust::new(&trusted.value, algorithms)),
+            Some(trusted) => Some(TrustStore::new(&trusted.value, algorithms)),
             None if settings.client_cert_auth && server_key.is_some() => {
-                Some(Trust::new(&system::authorities(), algorithms))
+                Some(TrustStore::new(&system::authorities(), algorithms))
             }
             None => None,
         };
@@ -307,10 +318,10 @@ impl Current {
         };
         if let Some(key) = server_key {
             let config = current.server_config(settings, key, provider);
-            let mut config = config.map_err(wrong_protocol)?;
+            let mut config = config.map_err(config_error)?;
             // Links between members have no ALPN identifier.
             if party == Party::Clients {
-                config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+                config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
             }
             current.server = Some(Arc::new(config));
         }
@@ -328,8 +339,8 @@ impl Current {
             .with_protocol_versions(&versions)?;
         let builder = match settings.asks_for_certificates() {
             true => {
-                let checker = self.checker(settings, provider, self.trust.clone())?;
-                builder.with_client_cert_verifier(Arc::new(checker))
+                let verifier = self.verifier(settings, provider, self.trust.clone())?;
+                builder.with_client_cert_verifier(Arc::new(verifier))
             }
             false => builder.with_no_client_auth(),
         };
@@ -351,17 +362,20 @@ impl Current {
             Some(trust) => Some(Arc::clone(trust)),
             None => {
                 let algorithms = provider.signature_verification_algorithms;
-                Some(Arc::new(Trust::new(&system::authorities(), algorithms)))
+                Some(Arc::new(TrustStore::new(
+                    &system::authorities(),
+                    algorithms,
+                )))
             }
         };
-        let checker = self.checker(settings, provider, trust);
-        let checker = checker.map_err(wrong_protocol)?;
+        let verifier = self.verifier(settings, provider, trust);
+        let verifier = verifier.map_err(config_error)?;
         let versions = ciphers::versions(&settings.protocol);
         let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&versions)
-            .map_err(wrong_protocol)?
+            .map_err(config_error)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(checker));
+            .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match &self.client_key {
             Some(key) => {
                 let key = SingleCertAndKey::from(Arc::clone(key));
@@ -373,15 +387,15 @@ impl Current {
         Ok(Arc::new(config))
     }
 
-    fn checker(
+    fn verifier(
         &self,
         settings: &Settings,
         provider: &CryptoProvider,
-        trust: Option<Arc<Trust>>,
-    ) -> Result<Checker, rustls::Error> {
+        trust: Option<Arc<TrustStore>>,
+    ) -> Result<CertificateVerifier, rustls::Error> {
         let name = settings.server_name.clone().map(ServerName::try_from);
         let name = name.transpose();
-        Ok(Checker {
+        Ok(CertificateVerifier {
             trust,
             revoked: Arc::clone(&self.revoked),
             allowed: settings.allowed.clone(),
@@ -391,34 +405,34 @@ impl Current {
     }
 }
 
-/// Checks the files regularly until the [`Shared`] state is dropped.
-fn follow(shared: &Weak<Shared>) {
+/// Checks the files regularly until the [`TlsContext`] state is dropped.
+fn watch_files(context: &Weak<TlsContext>) {
     loop {
-        thread::sleep(LOOK);
-        match shared.upgrade() {
-            Some(shared) => shared.look(),
+        thread::sleep(RELOAD_INTERVAL);
+        match context.upgrade() {
+            Some(context) => context.reload(),
             None => return,
         }
     }
 }
 
 /// Creates or renews the self-signed certificate, if it is configured and due.
-fn renew(settings: &Settings, report: &Report) -> Result<(), String> {
-    let made = settings.own_made.as_ref().map(super::OwnMade::renew);
-    if let Some(ends) = made.transpose()?.flatten() {
-        let ends = ends.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let fields = [("not-after-unix-seconds", json!(ends.as_secs()))];
+fn renew(settings: &Settings, report: &TlsLog) -> Result<(), String> {
+    let result = settings.own_made.as_ref().map(super::OwnMade::renew);
+    if let Some(expiry) = result.transpose()?.flatten() {
+        let expiry = expiry.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let fields = [("not-after-unix-seconds", json!(expiry.as_secs()))];
         report.warn("automatically generate certificates", &fields);
     }
     Ok(())
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "it stands in map_err")]
-fn wrong_protocol(error: rustls::Error) -> String {
+fn config_error(error: rustls::Error) -> String {
     format!("the settings of TLS contradict each other: {error}")
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "it stands in map_err")]
-fn cannot_start(error: io::Error) -> String {
+fn spawn_error(error: io::Error) -> String {
     format!("cannot start the thread of TLS: {error}")
 }

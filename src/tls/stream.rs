@@ -12,32 +12,38 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::{connections::End, socket::Socket};
+use super::{connections::RevocationSignal, socket::MovableSocket};
 
 /// A TLS connection. Reading fails after the certificate of the other side has been revoked.
 #[derive(Debug)]
 pub struct Stream {
-    tls: Box<TlsStream<Socket>>,
+    tls: Box<TlsStream<MovableSocket>>,
     /// Revocation signal, or `None` if the other side presented no certificate.
-    end: Option<End>,
+    revocation: Option<RevocationSignal>,
 }
 
 impl Stream {
-    pub(super) fn new(tls: impl Into<TlsStream<Socket>>, end: Option<End>) -> Self {
+    pub(super) fn new(
+        tls: impl Into<TlsStream<MovableSocket>>,
+        revocation: Option<RevocationSignal>,
+    ) -> Self {
         let tls = Box::new(tls.into());
-        Self { tls, end }
+        Self { tls, revocation }
     }
 
     /// Registers the socket with the current runtime.
-    pub(super) fn enter(&mut self) -> io::Result<()> {
-        self.tls.get_mut().0.enter()
+    pub(super) fn attach(&mut self) -> io::Result<()> {
+        self.tls.get_mut().0.attach()
     }
 
     /// Returns the underlying socket if it uses TCP.
     pub fn tcp(&self) -> Option<&TcpStream> {
         match self.tls.get_ref().0 {
-            Socket::Tcp(socket) => Some(socket),
-            Socket::Unix(_) | Socket::LooseTcp(_) | Socket::LooseUnix(_) | Socket::Lost => None,
+            MovableSocket::Tcp(socket) => Some(socket),
+            MovableSocket::Unix(_)
+            | MovableSocket::DetachedTcp(_)
+            | MovableSocket::DetachedUnix(_)
+            | MovableSocket::Closed => None,
         }
     }
 }
@@ -49,8 +55,8 @@ impl AsyncRead for Stream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if let Some(end) = &mut this.end
-            && end.poll_must_close(cx)
+        if let Some(revocation) = &mut this.revocation
+            && revocation.poll_must_close(cx)
         {
             let reason = "the certificate of the other side was revoked";
             return Poll::Ready(Err(io::Error::new(

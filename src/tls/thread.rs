@@ -10,12 +10,12 @@ use tokio::{
 
 /// Handle to the TLS thread, which ends when the handle is dropped.
 #[derive(Debug)]
-pub struct Thread {
+pub struct HandshakeThread {
     runtime: Handle,
     _running: oneshot::Sender<()>,
 }
 
-impl Thread {
+impl HandshakeThread {
     pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread()
             .thread_name("tls-lookup")

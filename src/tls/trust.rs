@@ -22,14 +22,14 @@ use rustls::{
 use x509_parser::{certificate::X509Certificate, x509::X509Version};
 
 use self::{
-    constraints::Comparisons,
+    constraints::ComparisonBudget,
     extensions::{Extensions, ObjectId},
-    policies::Step,
+    policies::PolicyStep,
 };
 use super::{
-    certificate::{parse, subject_of},
-    der::Elements,
-    reason::{of_certificate as reason_of, refusal},
+    certificate::{parse, subject_text},
+    der::DerReader,
+    reason::{certificate_error_text, verification_error},
     signature,
 };
 
@@ -43,14 +43,14 @@ const NAMES_BYTES_MAX: usize = 32 * 1024;
 
 /// The role of the side that presents a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
+pub enum KeyPurpose {
     /// The side that accepts the connection.
     Server,
     /// The side that opens the connection.
     Client,
 }
 
-impl Purpose {
+impl KeyPurpose {
     /// Returns the extended key usage, 1.3.6.1.5.5.7.3.1 or 1.3.6.1.5.5.7.3.2.
     fn id(self) -> ObjectId<'static> {
         match self {
@@ -62,14 +62,14 @@ impl Purpose {
 
 /// A set of trusted CAs.
 #[derive(Debug)]
-pub struct Trust {
+pub struct TrustStore {
     /// Certificates by their encoded subject.
     authorities: BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>,
     names: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Trust {
+impl TrustStore {
     /// Creates a set of trusted CAs. Certificates that cannot be parsed are ignored.
     pub fn new(
         certificates: &[CertificateDer<'static>],
@@ -88,7 +88,7 @@ impl Trust {
         let length: usize = authorities.keys().map(Vec::len).sum();
         let subjects = authorities.keys().filter(|_| length <= NAMES_BYTES_MAX);
         let names = subjects.filter_map(|subject| {
-            let (_, content) = Elements::new(subject).next()?;
+            let (_, content) = DerReader::new(subject).next()?;
             Some(DistinguishedName::in_sequence(content))
         });
         Self {
@@ -108,24 +108,27 @@ impl Trust {
     pub fn check(
         &self,
         leaf: &X509Certificate<'_>,
-        others: &[X509Certificate<'_>],
-        purpose: Purpose,
+        intermediates: &[X509Certificate<'_>],
+        purpose: KeyPurpose,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let leaf = Link::read(leaf).ok_or(CertificateError::BadEncoding)?;
+        let leaf = ChainCertificate::read(leaf).ok_or(CertificateError::BadEncoding)?;
         leaf.check(now)?;
-        let others: Vec<_> = others.iter().filter_map(Link::read).collect();
-        let mut search = Search {
+        let intermediates: Vec<_> = intermediates
+            .iter()
+            .filter_map(ChainCertificate::read)
+            .collect();
+        let mut search = ChainBuilder {
             trust: self,
-            others: &others,
+            intermediates: &intermediates,
             purpose,
             now,
-            signatures: SIGNATURES_MAX,
-            comparisons: Comparisons::default(),
+            signatures_left: SIGNATURES_MAX,
+            comparisons: ComparisonBudget::default(),
             reason: None,
         };
-        let mut known = self.named(leaf.certificate.subject().as_raw());
+        let mut known = self.by_subject(leaf.certificate.subject().as_raw());
         let is_trusted = known.any(|known| known.as_ref() == leaf.certificate.as_raw());
         let found = match is_trusted {
             true => search.accept(&[&leaf]),
@@ -137,27 +140,27 @@ impl Trust {
         }
     }
 
-    fn named(&self, subject: &[u8]) -> impl Iterator<Item = &CertificateDer<'static>> {
+    fn by_subject(&self, subject: &[u8]) -> impl Iterator<Item = &CertificateDer<'static>> {
         self.authorities.get(subject).into_iter().flatten()
     }
 }
 
 /// A certificate that can be part of a chain.
-struct Link<'a> {
+struct ChainCertificate<'a> {
     certificate: &'a X509Certificate<'a>,
     extensions: Extensions<'a>,
 }
 
 /// The position of an issuer in a chain.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum IssuerRole {
     /// An intermediate CA.
-    Between,
+    Intermediate,
     /// The trusted CA at the end of the chain.
-    Trusted,
+    Root,
 }
 
-impl<'a> Link<'a> {
+impl<'a> ChainCertificate<'a> {
     /// Parses the extensions of a certificate. Returns `None` if one is malformed.
     fn read(certificate: &'a X509Certificate<'a>) -> Option<Self> {
         let extensions = Extensions::read(certificate)?;
@@ -170,9 +173,9 @@ impl<'a> Link<'a> {
     /// Checks the critical extensions and the validity period.
     fn check(&self, now: i64) -> Result<(), CertificateError> {
         if let Some(id) = &self.extensions.unhandled {
-            return Err(refusal(format!(
+            return Err(verification_error(format!(
                 "unhandled critical extension {id} in the certificate of {}",
-                subject_of(self.certificate)
+                subject_text(self.certificate)
             )));
         }
         let validity = self.certificate.validity();
@@ -180,17 +183,18 @@ impl<'a> Link<'a> {
             let seconds = u64::try_from(time).unwrap_or_default();
             UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))
         };
-        let [begins, ends] = [&validity.not_before, &validity.not_after].map(|at| at.timestamp());
-        if now < begins {
+        let [valid_from, valid_until] =
+            [&validity.not_before, &validity.not_after].map(|at| at.timestamp());
+        if now < valid_from {
             return Err(CertificateError::NotValidYetContext {
                 time: seconds(now),
-                not_before: seconds(begins),
+                not_before: seconds(valid_from),
             });
         }
-        if now > ends {
+        if now > valid_until {
             return Err(CertificateError::ExpiredContext {
                 time: seconds(now),
-                not_after: seconds(ends),
+                not_after: seconds(valid_until),
             });
         }
         Ok(())
@@ -198,85 +202,92 @@ impl<'a> Link<'a> {
 
     /// Returns true if the certificate may sign others. Certificates of version 1 have no CA flag,
     /// and count as a CA only if they are trusted.
-    fn may_sign(&self, place: Place) -> bool {
+    fn may_sign(&self, role: IssuerRole) -> bool {
         let is_ca = match self.extensions.basic {
             Some(basic) => basic.is_ca,
-            None => place == Place::Trusted && self.certificate.version() != X509Version::V3,
+            None => role == IssuerRole::Root && self.certificate.version() != X509Version::V3,
         };
-        is_ca && self.extensions.signs != Some(false)
+        is_ca && self.extensions.key_cert_sign != Some(false)
     }
 
     /// Returns true if both certificates have the same subject, key and alternative names. A chain
     /// with both would be a loop.
-    fn is_same(&self, other: &Link<'_>) -> bool {
-        let of = |link: &Link<'_>| {
+    fn is_same(&self, other: &ChainCertificate<'_>) -> bool {
+        let identity = |link: &ChainCertificate<'_>| {
             let certificate = link.certificate;
             let names = certificate.extensions().iter();
-            let mut names = names.filter(|one| one.oid.as_bytes() == [0x55, 0x1d, 17]);
+            let mut names = names.filter(|extension| extension.oid.as_bytes() == [0x55, 0x1d, 17]);
             let names = names.next().map(|names| names.value.to_vec());
             let key = certificate.public_key().raw.to_vec();
             (certificate.subject().as_raw().to_vec(), key, names)
         };
-        of(self) == of(other)
+        identity(self) == identity(other)
     }
 }
 
 /// The search for a chain.
-struct Search<'a> {
-    trust: &'a Trust,
+struct ChainBuilder<'a> {
+    trust: &'a TrustStore,
     /// Other certificates that were presented.
-    others: &'a [Link<'a>],
-    purpose: Purpose,
+    intermediates: &'a [ChainCertificate<'a>],
+    purpose: KeyPurpose,
     now: i64,
     /// Signatures that may still be verified.
-    signatures: u32,
-    comparisons: Comparisons,
+    signatures_left: u32,
+    comparisons: ComparisonBudget,
     /// Reason of the first rejected issuer or chain.
     reason: Option<CertificateError>,
 }
 
-impl Search<'_> {
+impl ChainBuilder<'_> {
     /// Extends a chain by issuers of its last certificate until it ends at a trusted CA. Returns
     /// true if a valid chain was found.
-    fn extend(&mut self, chain: &[&Link<'_>]) -> bool {
+    fn extend(&mut self, chain: &[&ChainCertificate<'_>]) -> bool {
         let last = chain.last().expect("a chain begins with a certificate");
         let issuer = last.certificate.issuer().as_raw();
-        for trusted in self.trust.named(issuer) {
+        for trusted in self.trust.by_subject(issuer) {
             let Ok(parsed) = parse(trusted) else {
                 continue;
             };
-            let Some(candidate) = Link::read(&parsed) else {
+            let Some(candidate) = ChainCertificate::read(&parsed) else {
                 continue;
             };
-            if self.is_issuer(&candidate, chain, Place::Trusted)
+            if self.is_issuer(&candidate, chain, IssuerRole::Root)
                 && self.accept(&[chain, &[&candidate]].concat())
             {
                 return true;
             }
         }
-        self.others.iter().any(|candidate| {
+        self.intermediates.iter().any(|candidate| {
             candidate.certificate.subject().as_raw() == issuer
-                && self.is_issuer(candidate, chain, Place::Between)
+                && self.is_issuer(candidate, chain, IssuerRole::Intermediate)
                 && self.extend(&[chain, &[candidate]].concat())
         })
     }
 
     /// Returns true if a certificate is a valid issuer of the last one of a chain.
-    fn is_issuer(&mut self, candidate: &Link<'_>, chain: &[&Link<'_>], place: Place) -> bool {
+    fn is_issuer(
+        &mut self,
+        candidate: &ChainCertificate<'_>,
+        chain: &[&ChainCertificate<'_>],
+        role: IssuerRole,
+    ) -> bool {
         if chain.iter().any(|link| link.is_same(candidate)) {
             return false;
         }
-        let Some(left) = self.signatures.checked_sub(1) else {
+        let Some(left) = self.signatures_left.checked_sub(1) else {
             let reason = "too many certificates have the name of its issuer";
-            self.reason.get_or_insert_with(|| refusal(reason));
+            self.reason
+                .get_or_insert_with(|| verification_error(reason));
             return false;
         };
-        self.signatures = left;
-        match self.examine(candidate, chain, place) {
+        self.signatures_left = left;
+        match self.check_issuer(candidate, chain, role) {
             Ok(()) => true,
             Err(reason) => {
                 if let Some(reason) = reason {
-                    self.reason.get_or_insert_with(|| refusal(reason));
+                    self.reason
+                        .get_or_insert_with(|| verification_error(reason));
                 }
                 false
             }
@@ -284,17 +295,17 @@ impl Search<'_> {
     }
 
     /// Checks an issuer. The error is `None` if the candidate is a different CA with the same name.
-    fn examine(
+    fn check_issuer(
         &self,
-        candidate: &Link<'_>,
-        chain: &[&Link<'_>],
-        place: Place,
+        candidate: &ChainCertificate<'_>,
+        chain: &[&ChainCertificate<'_>],
+        role: IssuerRole,
     ) -> Result<(), Option<String>> {
-        let name = || subject_of(candidate.certificate);
+        let name = || subject_text(candidate.certificate);
         let last = chain.last().expect("a chain begins with a certificate");
         let key = candidate.certificate.public_key();
-        signature::of_certificate(last.certificate, key, &self.trust.algorithms)?;
-        if !candidate.may_sign(place) {
+        signature::verify_certificate_signature(last.certificate, key, &self.trust.algorithms)?;
+        if !candidate.may_sign(role) {
             return Err(Some(format!(
                 "certificate signed by unknown authority: the certificate of {} is not that of a \
                  CA",
@@ -302,18 +313,18 @@ impl Search<'_> {
             )));
         }
         candidate.check(self.now).map_err(|reason| {
-            let reason = reason_of(&reason);
+            let reason = certificate_error_text(&reason);
             format!(
                 "certificate signed by unknown authority: its CA {}: {reason}",
                 name()
             )
         })?;
-        let between = u64::try_from(chain.len() - 1).expect("a short chain");
-        let longest = candidate
+        let depth = u64::try_from(chain.len() - 1).expect("a short chain");
+        let depth_max = candidate
             .extensions
             .basic
             .and_then(|basic| basic.path_length);
-        match longest.is_some_and(|longest| between > longest) {
+        match depth_max.is_some_and(|depth_max| depth > depth_max) {
             true => Err(Some(format!(
                 "too many intermediates for path length constraint of {}",
                 name()
@@ -323,19 +334,24 @@ impl Search<'_> {
     }
 
     /// Checks the purposes, policies and name constraints of a complete chain.
-    fn accept(&mut self, chain: &[&Link<'_>]) -> bool {
+    fn accept(&mut self, chain: &[&ChainCertificate<'_>]) -> bool {
         let below_trusted = chain[..chain.len() - 1].iter().rev();
-        let steps = below_trusted.map(|link| Step {
+        let steps = below_trusted.map(|link| PolicyStep {
             policies: &link.extensions.policies,
             is_self_issued: link.certificate.subject() == link.certificate.issuer(),
         });
         let purpose = self.purpose.id();
-        let reason = if !chain.iter().all(|link| link.extensions.serves(purpose)) {
+        let reason = if !chain
+            .iter()
+            .all(|link| link.extensions.allows_purpose(purpose))
+        {
             CertificateError::InvalidPurpose
         } else if !policies::are_valid(&steps.collect::<Vec<_>>()) {
-            refusal("a CA of its chain requires policies, and it has none that are valid")
+            verification_error(
+                "a CA of its chain requires policies, and it has none that are valid",
+            )
         } else if !self.names_are_allowed(chain) {
-            refusal("a CA of its chain is not authorized to sign for its names")
+            verification_error("a CA of its chain is not authorized to sign for its names")
         } else {
             return true;
         };
@@ -344,7 +360,7 @@ impl Search<'_> {
     }
 
     /// Checks the names of each certificate against the constraints of all CAs above it.
-    fn names_are_allowed(&mut self, chain: &[&Link<'_>]) -> bool {
+    fn names_are_allowed(&mut self, chain: &[&ChainCertificate<'_>]) -> bool {
         chain.iter().enumerate().all(|(position, issuer)| {
             let Some(constraints) = &issuer.extensions.constraints else {
                 return true;

@@ -11,17 +11,17 @@ use rustls::{
 };
 
 use super::{
-    certificate::{ClientCertificate, digits, parse, serial},
-    files::Revoked,
-    reason::{exclusion, refusal},
+    certificate::{ClientCertificate, parse, serial, to_hex},
+    files::RevokedSerials,
+    reason::{exclusion_error, verification_error},
     settings::Allowed,
-    signature::{self, Version},
-    trust::{Purpose, Trust},
+    signature::{self, TlsVersion},
+    trust::{KeyPurpose, TrustStore},
 };
 
 /// The certificate that the other side presented in a handshake.
 #[derive(Clone, Debug)]
-pub struct Shown {
+pub struct PeerCertificate {
     pub certificate: Arc<ClientCertificate>,
     /// Serial numbers of the certificate and of the other certificates in the message.
     pub serials: Vec<Vec<u8>>,
@@ -29,24 +29,26 @@ pub struct Shown {
 
 tokio::task_local! {
     /// Certificate presented in the handshake of the current task, also if it was rejected.
-    static SHOWN: RefCell<Option<Shown>>;
+    static PEER_CERTIFICATE: RefCell<Option<PeerCertificate>>;
 }
 
 /// Runs a handshake. Returns its result and the certificate that the other side presented.
-pub async fn capture_peer_certificate<T>(handshake: impl Future<Output = T>) -> (T, Option<Shown>) {
-    let watched = async {
+pub async fn capture_peer_certificate<T>(
+    handshake: impl Future<Output = T>,
+) -> (T, Option<PeerCertificate>) {
+    let capture = async {
         let outcome = handshake.await;
-        (outcome, SHOWN.with(RefCell::take))
+        (outcome, PEER_CERTIFICATE.with(RefCell::take))
     };
-    SHOWN.scope(RefCell::default(), watched).await
+    PEER_CERTIFICATE.scope(RefCell::default(), capture).await
 }
 
 /// The certificate verifier for both sides of a connection.
 #[derive(Debug)]
-pub struct Checker {
+pub struct CertificateVerifier {
     /// Trusted CAs, or `None` if every certificate is accepted (`--insecure-skip-tls-verify`).
-    pub trust: Option<Arc<Trust>>,
-    pub revoked: Arc<Revoked>,
+    pub trust: Option<Arc<TrustStore>>,
+    pub revoked: Arc<RevokedSerials>,
     pub allowed: Allowed,
     /// Name that the certificate of a server must contain, or `None` for the host of the URL.
     pub server_name: Option<ServerName<'static>>,
@@ -55,37 +57,42 @@ pub struct Checker {
 
 /// Returns the error text for a revoked certificate.
 pub fn revoked_text(serial: &[u8]) -> String {
-    format!("transport: certificate serial {} revoked", digits(serial))
+    format!("transport: certificate serial {} revoked", to_hex(serial))
 }
 
-impl Checker {
+impl CertificateVerifier {
     fn check(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        purpose: Purpose,
+        intermediates: &[CertificateDer<'_>],
+        purpose: KeyPurpose,
         now: UnixTime,
     ) -> Result<Arc<ClientCertificate>, Error> {
         let parsed = parse(leaf)?;
-        let others = others.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        let chain = iter::once(&parsed).chain(&others);
-        let shown = Shown {
-            certificate: Arc::new(ClientCertificate::of(&parsed)),
-            serials: chain.map(|one| serial(one.raw_serial()).to_vec()).collect(),
+        let intermediates = intermediates
+            .iter()
+            .map(parse)
+            .collect::<Result<Vec<_>, _>>()?;
+        let chain = iter::once(&parsed).chain(&intermediates);
+        let peer = PeerCertificate {
+            certificate: Arc::new(ClientCertificate::from_x509(&parsed)),
+            serials: chain
+                .map(|entry| serial(entry.raw_serial()).to_vec())
+                .collect(),
         };
-        let certificate = Arc::clone(&shown.certificate);
+        let certificate = Arc::clone(&peer.certificate);
         let revoked = self
             .revoked
-            .find(&shown.serials)
-            .map(|one| revoked_text(one));
+            .find(&peer.serials)
+            .map(|entry| revoked_text(entry));
         // Fails for blocking handshakes, which do not run in `capture_peer_certificate`.
-        let _ = SHOWN.try_with(|place| *place.borrow_mut() = Some(shown));
+        let _ = PEER_CERTIFICATE.try_with(|slot| *slot.borrow_mut() = Some(peer));
         let Some(trust) = &self.trust else {
             return Ok(certificate);
         };
-        trust.check(&parsed, &others, purpose, now)?;
+        trust.check(&parsed, &intermediates, purpose, now)?;
         if let Some(reason) = revoked {
-            return Err(exclusion(reason).into());
+            return Err(exclusion_error(reason).into());
         }
         let is_allowed = match &self.allowed {
             Allowed::Anybody => true,
@@ -94,13 +101,13 @@ impl Checker {
         };
         match is_allowed {
             true => Ok(certificate),
-            false => Err(exclusion("client certificate authentication failed").into()),
+            false => Err(exclusion_error("client certificate authentication failed").into()),
         }
     }
 }
 
 /// Returns the error text for a certificate that is not valid for the host, as in Go.
-fn wrong_host(certificate: &ClientCertificate, host: &str) -> String {
+fn host_mismatch_text(certificate: &ClientCertificate, host: &str) -> String {
     let addresses = certificate.ip_addresses.iter().map(ToString::to_string);
     let names = certificate.dns_names.iter().cloned();
     let names: Vec<String> = match host.parse::<IpAddr>() {
@@ -123,7 +130,7 @@ fn wrong_host(certificate: &ClientCertificate, host: &str) -> String {
     }
 }
 
-impl ClientCertVerifier for Checker {
+impl ClientCertVerifier for CertificateVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.trust.as_ref().map_or(&[], |trust| trust.names())
     }
@@ -131,10 +138,10 @@ impl ClientCertVerifier for Checker {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(leaf, others, Purpose::Client, now)?;
+        self.check(leaf, intermediates, KeyPurpose::Client, now)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -149,7 +156,7 @@ impl ClientCertVerifier for Checker {
             leaf,
             signed,
             &self.algorithms,
-            Version::Tls12,
+            TlsVersion::Tls12,
         )
     }
 
@@ -164,7 +171,7 @@ impl ClientCertVerifier for Checker {
             leaf,
             signed,
             &self.algorithms,
-            Version::Tls13,
+            TlsVersion::Tls13,
         )
     }
 
@@ -173,20 +180,20 @@ impl ClientCertVerifier for Checker {
     }
 }
 
-impl ServerCertVerifier for Checker {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let certificate = self.check(leaf, others, Purpose::Server, now)?;
+        let certificate = self.check(leaf, intermediates, KeyPurpose::Server, now)?;
         if self.trust.is_some() {
             let host = self.server_name.as_ref().unwrap_or(name).to_str();
             if !certificate.is_valid_for(&host) {
-                return Err(refusal(wrong_host(&certificate, &host)).into());
+                return Err(verification_error(host_mismatch_text(&certificate, &host)).into());
             }
         }
         Ok(ServerCertVerified::assertion())
@@ -203,7 +210,7 @@ impl ServerCertVerifier for Checker {
             leaf,
             signed,
             &self.algorithms,
-            Version::Tls12,
+            TlsVersion::Tls12,
         )
     }
 
@@ -218,7 +225,7 @@ impl ServerCertVerifier for Checker {
             leaf,
             signed,
             &self.algorithms,
-            Version::Tls13,
+            TlsVersion::Tls13,
         )
     }
 

@@ -19,8 +19,8 @@ fn blocks_are_found_in_files_of_all_systems() {
     let (certificate, key) = certificate_and_key();
     let windows = certificate.replace('\n', "\r\n");
     let utf16 = |mark: [u8; 2], letter: fn(u8) -> [u8; 2]| {
-        let letters = windows.bytes().flat_map(letter);
-        mark.into_iter().chain(letters).collect::<Vec<u8>>()
+        let units = windows.bytes().flat_map(letter);
+        mark.into_iter().chain(units).collect::<Vec<u8>>()
     };
     let glued = certificate.trim_end().repeat(2);
     for (file, count) in [
@@ -52,32 +52,32 @@ fn damage_is_named() {
     for (file, expected) in [
         (
             certificate.replace('\n', "\\n"),
-            damaged(1, Damage::TypedLineEnds),
+            damaged(1, BlockError::EscapedNewlines),
         ),
         (
             certificate.replace('\n', "\\r\\n"),
-            damaged(1, Damage::TypedLineEnds),
+            damaged(1, BlockError::EscapedNewlines),
         ),
         (
             certificate.replace('\n', "\\n\n"),
-            damaged(1, Damage::TypedLineEnds),
+            damaged(1, BlockError::EscapedNewlines),
         ),
         (
             certificate.replace('\n', " "),
-            damaged(1, Damage::NoLineEnds),
+            damaged(1, BlockError::MissingNewlines),
         ),
         (
             certificate.replace('\n', ""),
-            damaged(1, Damage::NoLineEnds),
+            damaged(1, BlockError::MissingNewlines),
         ),
-        (format!("a\n\n{cut}"), damaged(3, Damage::NoEnd)),
-        (format!("{cut}\n{key}"), damaged(1, Damage::NoEnd)),
-        (letter, damaged(1, Damage::NotBase64)),
+        (format!("a\n\n{cut}"), damaged(3, BlockError::MissingEnd)),
+        (format!("{cut}\n{key}"), damaged(1, BlockError::MissingEnd)),
+        (letter, damaged(1, BlockError::NotBase64)),
         (format!("{cut}\n{certificate}"), Ok(1)),
         (String::new(), Err(PemError::Empty)),
         (
             "rubbish".to_owned(),
-            Err(PemError::NoBlock(Wanted::Certificate)),
+            Err(PemError::NoBlock(PemObjectKind::Certificate)),
         ),
     ] {
         assert_eq!(certificates(file.as_bytes()), expected, "{file}");
@@ -85,7 +85,7 @@ fn damage_is_named() {
     let der = PemFile::read(certificate.as_bytes())
         .certificates()
         .unwrap();
-    let binary = Err(PemError::Binary(Wanted::Certificate));
+    let binary = Err(PemError::Binary(PemObjectKind::Certificate));
     assert_eq!(certificates(&der[0]), binary);
 }
 

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::der::{Elements, tag};
+use crate::der::{DerReader, tag};
 
 /// Maximum number of name comparisons in one handshake. A certificate can have thousands of names,
 /// and a CA thousands of constraints.
@@ -13,7 +13,7 @@ const COMPARISONS_MAX: usize = 250_000;
 
 /// Alternative names of a certificate, or the names in a list of constraints.
 #[derive(Default)]
-pub struct Names<'a> {
+pub struct GeneralNames<'a> {
     emails: Vec<&'a [u8]>,
     hosts: Vec<&'a [u8]>,
     uris: Vec<&'a [u8]>,
@@ -21,25 +21,25 @@ pub struct Names<'a> {
 }
 
 /// The name constraints of a CA.
-pub struct Constraints<'a> {
+pub struct NameConstraints<'a> {
     /// Permitted names. All names of a type are permitted if it has no entries.
-    permitted: Names<'a>,
-    excluded: Names<'a>,
+    permitted: GeneralNames<'a>,
+    excluded: GeneralNames<'a>,
 }
 
 /// The number of comparisons left in a handshake.
-pub struct Comparisons(usize);
+pub struct ComparisonBudget(usize);
 
-impl Default for Comparisons {
+impl Default for ComparisonBudget {
     fn default() -> Self {
         Self(COMPARISONS_MAX)
     }
 }
 
-impl<'a> Names<'a> {
+impl<'a> GeneralNames<'a> {
     /// Parses the alternative names extension. Returns `None` if it is malformed.
     pub fn read(value: &'a [u8]) -> Option<Self> {
-        let mut all = Elements::of_sequence(value)?;
+        let mut all = DerReader::from_sequence(value)?;
         let mut found = Self::default();
         while !all.is_empty() {
             let (tag, name) = all.next()?;
@@ -81,18 +81,19 @@ impl<'a> Names<'a> {
     }
 }
 
-impl<'a> Constraints<'a> {
+impl<'a> NameConstraints<'a> {
     /// Parses the name constraints extension. The flag is whether all types of names in it are
     /// supported. Returns `None` if it is malformed.
     pub fn read(value: &'a [u8]) -> Option<(Self, bool)> {
-        let mut parts = Elements::of_sequence(value)?;
-        let mut is_understood = true;
+        let mut parts = DerReader::from_sequence(value)?;
+        let mut is_supported = true;
         let mut subtrees = |number| {
-            let mut names = Names::default();
-            let mut all = Elements::new(parts.expect(tag::constructed(number)).unwrap_or_default());
+            let mut names = GeneralNames::default();
+            let mut all =
+                DerReader::new(parts.expect(tag::constructed(number)).unwrap_or_default());
             while !all.is_empty() {
                 let (tag, name) = all.sequence()?.next()?;
-                is_understood &= names.add(tag, name);
+                is_supported &= names.add(tag, name);
             }
             let mut masks = names.addresses.iter();
             masks.all(|range| is_range(range)).then_some(names)
@@ -101,49 +102,56 @@ impl<'a> Constraints<'a> {
             permitted: subtrees(0)?,
             excluded: subtrees(1)?,
         };
-        parts.is_empty().then_some((found, is_understood))
+        parts.is_empty().then_some((found, is_supported))
     }
 
     /// Returns true if the constraints allow all of these names.
-    pub fn allow(&self, names: &Names<'_>, left: &mut Comparisons) -> bool {
+    pub fn allow(&self, names: &GeneralNames<'_>, budget: &mut ComparisonBudget) -> bool {
         let Self {
             permitted,
             excluded,
         } = self;
         let is_valid = |host: &&[u8]| is_host(host);
         names.hosts.iter().all(is_valid)
-            && left.check(&names.hosts, &permitted.hosts, &excluded.hosts, host_fits)
-            && left.check(
+            && budget.check(
+                &names.hosts,
+                &permitted.hosts,
+                &excluded.hosts,
+                host_matches,
+            )
+            && budget.check(
                 &names.addresses,
                 &permitted.addresses,
                 &excluded.addresses,
-                |name, range, _| address_fits(name, range),
+                |name, range, _| address_matches(name, range),
             )
-            && names.uris.iter().all(|uri| host_of_uri(uri).is_some())
-            && left.check(
+            && names.uris.iter().all(|uri| uri_host(uri).is_some())
+            && budget.check(
                 &names.uris,
                 &permitted.uris,
                 &excluded.uris,
-                |uri, host, side| host_of_uri(uri).is_some_and(|name| host_fits(name, host, side)),
+                |uri, host, subtree| {
+                    uri_host(uri).is_some_and(|name| host_matches(name, host, subtree))
+                },
             )
             && names.emails.iter().all(|email| mailbox(email).is_some())
-            && left.check(
+            && budget.check(
                 &names.emails,
                 &permitted.emails,
                 &excluded.emails,
-                email_fits,
+                email_matches,
             )
     }
 }
 
 /// The list that contains a constraint.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Side {
+enum SubtreeKind {
     Permitted,
     Excluded,
 }
 
-impl Comparisons {
+impl ComparisonBudget {
     /// Returns true if each name matches a permitted constraint, if there are any, and no excluded
     /// one.
     fn check(
@@ -151,44 +159,47 @@ impl Comparisons {
         names: &[&[u8]],
         permitted: &[&[u8]],
         excluded: &[&[u8]],
-        fits: impl Fn(&[u8], &[u8], Side) -> bool,
+        matches: impl Fn(&[u8], &[u8], SubtreeKind) -> bool,
     ) -> bool {
         let count = names.len().saturating_mul(permitted.len() + excluded.len());
-        let Some(left) = self.0.checked_sub(count) else {
+        let Some(budget) = self.0.checked_sub(count) else {
             return false;
         };
-        self.0 = left;
+        self.0 = budget;
         names.iter().all(|name| {
             let mut permitted_ones = permitted.iter();
             let mut excluded_ones = excluded.iter();
-            (permitted.is_empty() || permitted_ones.any(|one| fits(name, one, Side::Permitted)))
-                && !excluded_ones.any(|one| fits(name, one, Side::Excluded))
+            (permitted.is_empty()
+                || permitted_ones
+                    .any(|constraint| matches(name, constraint, SubtreeKind::Permitted)))
+                && !excluded_ones.any(|constraint| matches(name, constraint, SubtreeKind::Excluded))
         })
     }
 }
 
 /// Returns true if a host equals the domain of a constraint or is a subdomain. A constraint that
 /// starts with a dot only matches subdomains.
-fn host_fits(name: &[u8], constraint: &[u8], side: Side) -> bool {
+fn host_matches(name: &[u8], constraint: &[u8], subtree: SubtreeKind) -> bool {
     // `*.a.example` is excluded if `b.a.example` is, because it includes that host.
-    if let (Side::Excluded, [b'*', parent @ ..]) = (side, name)
+    if let (SubtreeKind::Excluded, [b'*', parent @ ..]) = (subtree, name)
         && let Some(dot) = constraint.iter().position(|byte| *byte == b'.')
         && constraint[dot..].eq_ignore_ascii_case(parent)
     {
         return true;
     }
-    let Some((above, end)) = name
+    let Some((prefix, end)) = name
         .len()
         .checked_sub(constraint.len())
         .map(|length| name.split_at(length))
     else {
         return false;
     };
-    let is_whole = above.is_empty() || above.ends_with(b".") || constraint.starts_with(b".");
-    constraint.is_empty() || (is_whole && end.eq_ignore_ascii_case(constraint))
+    let is_label_boundary =
+        prefix.is_empty() || prefix.ends_with(b".") || constraint.starts_with(b".");
+    constraint.is_empty() || (is_label_boundary && end.eq_ignore_ascii_case(constraint))
 }
 
-fn address_fits(name: &[u8], range: &[u8]) -> bool {
+fn address_matches(name: &[u8], range: &[u8]) -> bool {
     let (address, mask) = range.split_at(range.len() / 2);
     let parts = name.iter().zip(address).zip(mask);
     name.len() == address.len()
@@ -206,13 +217,13 @@ fn is_range(range: &[u8]) -> bool {
     matches!(range.len(), 8 | 32) && ones == set && mask[..whole].iter().all(|byte| *byte == 0xff)
 }
 
-fn email_fits(name: &[u8], constraint: &[u8], side: Side) -> bool {
+fn email_matches(name: &[u8], constraint: &[u8], subtree: SubtreeKind) -> bool {
     let Some((user, host)) = mailbox(name) else {
-        return side == Side::Excluded;
+        return subtree == SubtreeKind::Excluded;
     };
     match mailbox(constraint) {
-        Some((own, at)) => own == user && at.eq_ignore_ascii_case(host),
-        None => host_fits(host, constraint, side),
+        Some((local_part, at)) => local_part == user && at.eq_ignore_ascii_case(host),
+        None => host_matches(host, constraint, subtree),
     }
 }
 
@@ -224,7 +235,7 @@ fn mailbox(email: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Returns the host of a URI, or `None` if it has none or an IP address, which match no constraint.
-fn host_of_uri(uri: &[u8]) -> Option<&[u8]> {
+fn uri_host(uri: &[u8]) -> Option<&[u8]> {
     let uri = std::str::from_utf8(uri).ok()?;
     let (_, rest) = uri.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;
@@ -261,18 +272,26 @@ mod tests {
             ("*.a.example", "b.a.example", false, true),
             ("anything", "", true, true),
         ] {
-            let fits = |side| host_fits(name.as_bytes(), constraint.as_bytes(), side);
-            assert_eq!(fits(Side::Permitted), permitted, "{name} {constraint}");
-            assert_eq!(fits(Side::Excluded), excluded, "{name} {constraint}");
+            let matches = |subtree| host_matches(name.as_bytes(), constraint.as_bytes(), subtree);
+            assert_eq!(
+                matches(SubtreeKind::Permitted),
+                permitted,
+                "{name} {constraint}"
+            );
+            assert_eq!(
+                matches(SubtreeKind::Excluded),
+                excluded,
+                "{name} {constraint}"
+            );
         }
     }
 
     #[test]
     fn addresses_fit_ranges() {
         let range = [10, 1, 0, 0, 255, 255, 0, 0];
-        assert!(is_range(&range) && address_fits(&[10, 1, 2, 3], &range));
-        assert!(!address_fits(&[10, 2, 2, 3], &range));
-        assert!(!address_fits(&[10; 16], &range));
+        assert!(is_range(&range) && address_matches(&[10, 1, 2, 3], &range));
+        assert!(!address_matches(&[10, 2, 2, 3], &range));
+        assert!(!address_matches(&[10; 16], &range));
         for wrong in [
             &[10, 1, 0, 0, 255, 0, 255, 0][..],
             &[0; 7],
@@ -285,7 +304,7 @@ mod tests {
 
     #[test]
     fn uris_and_emails_have_a_host() {
-        let host = |uri: &str| host_of_uri(uri.as_bytes()).map(<[u8]>::to_vec);
+        let host = |uri: &str| uri_host(uri.as_bytes()).map(<[u8]>::to_vec);
         assert_eq!(
             host("https://u@a.example:1/b?c"),
             Some(b"a.example".to_vec())
@@ -299,27 +318,32 @@ mod tests {
         ] {
             assert_eq!(host(without), None, "{without}");
         }
-        let fits =
-            |name: &str, one: &str| email_fits(name.as_bytes(), one.as_bytes(), Side::Permitted);
-        assert!(fits("a@b.example", "a@B.example") && fits("a@b.example", "b.example"));
-        assert!(!fits("a@b.example", "c@b.example") && !fits("a@b.example", "c.example"));
+        let matches = |name: &str, constraint: &str| {
+            email_matches(
+                name.as_bytes(),
+                constraint.as_bytes(),
+                SubtreeKind::Permitted,
+            )
+        };
+        assert!(matches("a@b.example", "a@B.example") && matches("a@b.example", "b.example"));
+        assert!(!matches("a@b.example", "c@b.example") && !matches("a@b.example", "c.example"));
     }
 
     #[test]
     fn comparisons_are_bounded() {
-        let names = Names {
+        let names = GeneralNames {
             hosts: vec![b"a"; 1000],
-            ..Names::default()
+            ..GeneralNames::default()
         };
-        let permitted = Names {
+        let permitted = GeneralNames {
             hosts: vec![b"a"; 1000],
-            ..Names::default()
+            ..GeneralNames::default()
         };
-        let constraints = Constraints {
+        let constraints = NameConstraints {
             permitted,
-            excluded: Names::default(),
+            excluded: GeneralNames::default(),
         };
-        assert!(!constraints.allow(&names, &mut Comparisons::default()));
-        assert!(constraints.allow(&names, &mut Comparisons(1_000_000)));
+        assert!(!constraints.allow(&names, &mut ComparisonBudget::default()));
+        assert!(constraints.allow(&names, &mut ComparisonBudget(1_000_000)));
     }
 }

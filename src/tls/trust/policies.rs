@@ -12,7 +12,7 @@ use super::extensions::{ObjectId, Policies};
 const ANY: ObjectId<'static> = &[0x55, 0x1d, 0x20, 0x00];
 
 /// The policy-related properties of a certificate in a chain.
-pub struct Step<'a> {
+pub struct PolicyStep<'a> {
     /// Policy extensions of the certificate.
     pub policies: &'a Policies<'a>,
     /// Whether the subject equals the issuer.
@@ -21,21 +21,21 @@ pub struct Step<'a> {
 
 /// Returns true if the policies of a chain are valid. The first step is the certificate directly
 /// below the trusted CA.
-pub fn are_valid(steps: &[Step<'_>]) -> bool {
+pub fn are_valid(steps: &[PolicyStep<'_>]) -> bool {
     let all = u64::try_from(steps.len()).expect("a short chain") + 1;
     let (mut require, mut inhibit_mappings, mut inhibit_any) = (all, all, all);
     let mut expected = BTreeSet::from([ANY]);
     for (
         position,
-        Step {
+        PolicyStep {
             policies,
             is_self_issued,
         },
     ) in steps.iter().enumerate()
     {
         let is_last = position + 1 == steps.len();
-        let any_counts = inhibit_any > 0 || (!is_last && *is_self_issued);
-        expected = valid(&policies.own, &expected, any_counts);
+        let allows_any = inhibit_any > 0 || (!is_last && *is_self_issued);
+        expected = valid(&policies.ids, &expected, allows_any);
         if expected.is_empty() && require == 0 {
             return false;
         }
@@ -51,7 +51,7 @@ pub fn are_valid(steps: &[Step<'_>]) -> bool {
                 expected.remove(issuer);
             }),
             _ if has_any && !expected.is_empty() => return false,
-            _ => expected = mapped(&policies.mappings, expected),
+            _ => expected = apply_mappings(&policies.mappings, expected),
         }
         for (left, limit) in [
             (&mut require, policies.require),
@@ -73,27 +73,27 @@ pub fn are_valid(steps: &[Step<'_>]) -> bool {
 
 /// Returns the policies of a certificate that are expected by its issuers.
 fn valid<'a>(
-    own: &[ObjectId<'a>],
+    ids: &[ObjectId<'a>],
     expected: &BTreeSet<ObjectId<'a>>,
-    any_counts: bool,
+    allows_any: bool,
 ) -> BTreeSet<ObjectId<'a>> {
-    let named = own.iter().copied().filter(|policy| *policy != ANY);
-    let fits = |policy: &ObjectId<'_>| expected.contains(policy) || expected.contains(ANY);
-    let mut found: BTreeSet<_> = named.filter(fits).collect();
-    if own.contains(&ANY) && any_counts {
+    let named = ids.iter().copied().filter(|policy| *policy != ANY);
+    let is_expected = |policy: &ObjectId<'_>| expected.contains(policy) || expected.contains(ANY);
+    let mut found: BTreeSet<_> = named.filter(is_expected).collect();
+    if ids.contains(&ANY) && allows_any {
         found.extend(expected);
     }
     found
 }
 
 /// Replaces policies by the equivalent ones of the subject.
-fn mapped<'a>(
+fn apply_mappings<'a>(
     mappings: &[(ObjectId<'a>, ObjectId<'a>)],
     valid: BTreeSet<ObjectId<'a>>,
 ) -> BTreeSet<ObjectId<'a>> {
     let is_valid = |issuer| valid.contains(issuer) || valid.contains(ANY);
-    let counts = mappings.iter().filter(|(issuer, _)| is_valid(*issuer));
-    let subjects: Vec<_> = counts.map(|(_, subject)| *subject).collect();
+    let applicable = mappings.iter().filter(|(issuer, _)| is_valid(*issuer));
+    let subjects: Vec<_> = applicable.map(|(_, subject)| *subject).collect();
     let is_kept = |policy: &ObjectId<'_>| mappings.iter().all(|(issuer, _)| issuer != policy);
     let mut found: BTreeSet<_> = valid.into_iter().filter(is_kept).collect();
     found.extend(subjects);
@@ -104,15 +104,15 @@ fn mapped<'a>(
 mod tests {
     use super::*;
 
-    fn policies(own: &[&'static str]) -> Policies<'static> {
+    fn policies(ids: &[&'static str]) -> Policies<'static> {
         Policies {
-            own: own.iter().map(|name| name.as_bytes()).collect(),
+            ids: ids.iter().map(|name| name.as_bytes()).collect(),
             ..Policies::default()
         }
     }
 
     fn check(chain: &[&Policies<'_>]) -> bool {
-        let step = |policies| Step {
+        let step = |policies| PolicyStep {
             policies,
             is_self_issued: false,
         };
@@ -130,9 +130,9 @@ mod tests {
     fn required_policies_have_to_be_there() {
         let (none, a, b) = (policies(&[]), policies(&["a"]), policies(&["b"]));
         assert!(check(&[&none, &none]) && check(&[&a, &none]) && check(&[&a, &b]));
-        let requires = |own, after| Policies {
+        let requires = |ids, after| Policies {
             require: Some(after),
-            ..policies(own)
+            ..policies(ids)
         };
         assert!(!check(&[&requires(&[], 0), &none]));
         assert!(!check(&[&requires(&["a"], 0), &none]));
@@ -146,14 +146,14 @@ mod tests {
     #[test]
     fn any_policy_and_mappings_count_until_they_are_inhibited() {
         let any = || Policies {
-            own: vec![ANY],
+            ids: vec![ANY],
             require: Some(0),
             ..Policies::default()
         };
         let (a, b) = (policies(&["a"]), policies(&["b"]));
         assert!(check(&[&any(), &a]));
         let last = Policies {
-            own: vec![ANY],
+            ids: vec![ANY],
             ..Policies::default()
         };
         assert!(check(&[&any(), &last]));
@@ -164,10 +164,10 @@ mod tests {
             },
             &last
         ]));
-        let maps = |own| Policies {
+        let maps = |ids| Policies {
             require: Some(0),
             mappings: vec![(b"a", b"b")],
-            ..policies(own)
+            ..policies(ids)
         };
         assert!(check(&[&maps(&["a"]), &b]));
         assert!(!check(&[&maps(&["a"]), &a]));

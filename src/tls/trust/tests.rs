@@ -52,10 +52,15 @@ fn check(trusted: &[&Der], chain: &[&Der]) -> Result<(), String> {
     let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|one| parse(one)).collect();
     let parsed = parsed.map_err(|error| error.to_string())?;
-    let trust = Trust::new(&trusted, algorithms);
+    let trust = TrustStore::new(&trusted, algorithms);
     trust
-        .check(&parsed[0], &parsed[1..], Purpose::Client, UnixTime::now())
-        .map_err(|error| reason_of(&error))
+        .check(
+            &parsed[0],
+            &parsed[1..],
+            KeyPurpose::Client,
+            UnixTime::now(),
+        )
+        .map_err(|error| certificate_error_text(&error))
 }
 
 #[track_caller]
