@@ -4,16 +4,18 @@ use std::io;
 
 /// Splits `host:port`. The returned host has no brackets and may be empty.
 pub(crate) fn split(address: &str) -> io::Result<(&str, u16)> {
-    let wrong = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, reason);
+    let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let (host, port) = address
         .rsplit_once(':')
         .filter(|(host, _)| !host.contains(':') || host.ends_with(']'))
         .ok_or_else(|| match address.matches(':').count() {
-            0 => wrong("missing port in address"),
-            _ if address.ends_with(']') => wrong("missing port in address"),
-            _ => wrong("too many colons in address"),
+            0 => invalid("missing port in address"),
+            _ if address.ends_with(']') => invalid("missing port in address"),
+            _ => invalid("too many colons in address"),
         })?;
-    let port = port.parse().map_err(|_| wrong("invalid port in address"))?;
+    let port = port
+        .parse()
+        .map_err(|_| invalid("invalid port in address"))?;
     let bare = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));

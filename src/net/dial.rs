@@ -23,7 +23,7 @@ use tokio::{
 use super::{ProxyRules, address::split, prepare};
 
 /// Time from the start of one attempt to the start of the next, concurrent one. Equals that of Go.
-const HEAD_START: Duration = Duration::from_millis(300);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// Opens TCP connections.
 #[derive(Clone, Debug)]
@@ -73,12 +73,12 @@ impl Dialer {
         let Some(proxy) = proxies.and_then(|proxies| proxies.for_address(address)) else {
             return self.connect_directly(address).await;
         };
-        let began = Instant::now();
+        let start_time = Instant::now();
         let socket = self.connect_directly(proxy.address()).await;
-        let mut socket = socket.map_err(|error| proxy.unreachable(&error))?;
-        let left = self.limit.saturating_sub(began.elapsed());
-        let opened = timeout(left, proxy.open_tunnel(&mut socket, address)).await;
-        opened.unwrap_or_else(|_| Err(proxy.silent(self.limit)))?;
+        let mut socket = socket.map_err(|error| proxy.connect_error(&error))?;
+        let remaining = self.limit.saturating_sub(start_time.elapsed());
+        let opened = timeout(remaining, proxy.open_tunnel(&mut socket, address)).await;
+        opened.unwrap_or_else(|_| Err(proxy.timeout_error(self.limit)))?;
         Ok(socket)
     }
 
@@ -96,29 +96,29 @@ impl Dialer {
     }
 
     async fn connect_directly(&self, address: &str) -> io::Result<TcpStream> {
-        let began = Instant::now();
-        let found = timeout(self.limit, self.look_up(address)).await;
-        let found = found.unwrap_or_else(|_| {
+        let start_time = Instant::now();
+        let resolved = timeout(self.limit, self.resolve(address)).await;
+        let resolved = resolved.unwrap_or_else(|_| {
             let text = format!("lookup {address}: no answer within {:?}", self.limit);
             Err(io::Error::new(io::ErrorKind::TimedOut, text))
         })?;
-        let reachable = |to: &SocketAddr| match self.source {
-            Some(source) => source.is_ipv4() == to.is_ipv4(),
+        let reachable = |target: &SocketAddr| match self.source {
+            Some(source) => source.is_ipv4() == target.is_ipv4(),
             None => true,
         };
-        let order = in_order(found.into_iter().filter(reachable));
+        let order = interleave_families(resolved.into_iter().filter(reachable));
         if order.is_empty() {
             let text = format!("lookup {address}: no suitable address");
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
-        let pace = Pace::new(self, order.len(), began.elapsed());
+        let schedule = AttemptSchedule::new(self, order.len(), start_time.elapsed());
         let source = self.source;
-        let socket = first_answer(&order, pace, |to| open(to, source)).await?;
+        let socket = race_attempts(&order, schedule, |target| open(target, source)).await?;
         prepare(&socket);
         Ok(socket)
     }
 
-    async fn look_up(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+    async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let (host, port) = split(address)?;
         let literal = host.parse::<IpAddr>().ok();
         if host.is_empty() || literal.is_some_and(|host| host.is_unspecified()) {
@@ -136,8 +136,8 @@ impl Dialer {
             lookups.push(lookup_host((host.to_owned(), port)));
             // Packets of the lookup can be lost, too.
             let interval = self.resend.unwrap_or(self.limit);
-            if let Ok(Some(found)) = timeout(interval, lookups.next()).await {
-                return found.map(Iterator::collect);
+            if let Ok(Some(resolved)) = timeout(interval, lookups.next()).await {
+                return resolved.map(Iterator::collect);
             }
         }
     }
@@ -145,10 +145,10 @@ impl Dialer {
 
 /// Returns the addresses in the order of the attempts: that of the lookup, but with alternating
 /// families.
-fn in_order(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
-    let found: Vec<SocketAddr> = found.collect();
-    let preferred = found.first().map(SocketAddr::is_ipv6);
-    let (first, second): (Vec<_>, Vec<_>) = found
+fn interleave_families(resolved: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let resolved: Vec<SocketAddr> = resolved.collect();
+    let preferred = resolved.first().map(SocketAddr::is_ipv6);
+    let (first, second): (Vec<_>, Vec<_>) = resolved
         .into_iter()
         .partition(|address| Some(address.is_ipv6()) == preferred);
     let mut order = Vec::new();
@@ -158,8 +158,8 @@ fn in_order(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     order
 }
 
-async fn open(to: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
-    let socket = match to {
+async fn open(target: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
+    let socket = match target {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
@@ -172,12 +172,12 @@ async fn open(to: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
             )
         })?;
     }
-    socket.connect(to).await
+    socket.connect(target).await
 }
 
 /// Times of the attempts of one dial.
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct AttemptSchedule {
     /// Time from one attempt to the next.
     interval: Duration,
     /// Time limit of all attempts together.
@@ -186,11 +186,11 @@ struct Pace {
     resends: bool,
 }
 
-impl Pace {
-    fn new(dialer: &Dialer, addresses: usize, spent: Duration) -> Self {
-        let limit = dialer.limit.saturating_sub(spent);
+impl AttemptSchedule {
+    fn new(dialer: &Dialer, addresses: usize, elapsed: Duration) -> Self {
+        let limit = dialer.limit.saturating_sub(elapsed);
         let share = limit / u32::try_from(addresses).unwrap_or(u32::MAX);
-        let interval = HEAD_START.min(share);
+        let interval = ATTEMPT_DELAY.min(share);
         Self {
             interval: dialer
                 .resend
@@ -203,36 +203,36 @@ impl Pace {
 
 /// Starts attempts at the addresses one after another and returns the first connection. Fails when
 /// all addresses have failed or the time limit has expired.
-async fn first_answer<T, F>(
+async fn race_attempts<T, F>(
     order: &[SocketAddr],
-    pace: Pace,
+    schedule: AttemptSchedule,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,
 {
-    let deadline = Instant::now() + pace.limit;
-    let mut waiting = VecDeque::from(order.to_vec());
+    let deadline = Instant::now() + schedule.limit;
+    let mut queue = VecDeque::from(order.to_vec());
     let mut running = FuturesUnordered::new();
     let mut failures: Vec<(SocketAddr, io::Error)> = Vec::new();
     while failures.len() < order.len() {
-        if let Some(to) = waiting.pop_front() {
-            let attempt = connect(to);
-            running.push(async move { (to, attempt.await) });
-            if pace.resends {
-                waiting.push_back(to);
+        if let Some(target) = queue.pop_front() {
+            let attempt = connect(target);
+            running.push(async move { (target, attempt.await) });
+            if schedule.resends {
+                queue.push_back(target);
             }
         }
-        let next = match waiting.is_empty() {
+        let next = match queue.is_empty() {
             true => deadline,
-            false => deadline.min(Instant::now() + pace.interval),
+            false => deadline.min(Instant::now() + schedule.interval),
         };
         match timeout_at(next, running.next()).await {
             Ok(Some((_, Ok(socket)))) => return Ok(socket),
-            Ok(Some((to, Err(error)))) => {
-                waiting.retain(|address| *address != to);
-                if failures.iter().all(|(address, _)| *address != to) {
-                    failures.push((to, error));
+            Ok(Some((target, Err(error)))) => {
+                queue.retain(|address| *address != target);
+                if failures.iter().all(|(address, _)| *address != target) {
+                    failures.push((target, error));
                 }
             }
             Ok(None) => unreachable!("an address without a failure has an attempt"),
@@ -240,28 +240,28 @@ where
             Err(_) => {}
         }
     }
-    Err(summary(order, failures, pace.limit))
+    Err(combine_errors(order, failures, schedule.limit))
 }
 
 /// Combines the errors of all attempts. With several addresses the text names each of them.
-fn summary(
+fn combine_errors(
     order: &[SocketAddr],
     mut failures: Vec<(SocketAddr, io::Error)>,
     limit: Duration,
 ) -> io::Error {
-    let late = || format!("no connection within {limit:?}");
+    let timeout_text = || format!("no connection within {limit:?}");
     if order.len() == 1 {
         let failure = failures.pop().map(|(_, error)| error);
-        return failure.unwrap_or_else(|| io::Error::new(io::ErrorKind::TimedOut, late()));
+        return failure.unwrap_or_else(|| io::Error::new(io::ErrorKind::TimedOut, timeout_text()));
     }
     let kind = match failures.len() == order.len() {
         true => failures[0].1.kind(),
         false => io::ErrorKind::TimedOut,
     };
-    let reasons = order.iter().map(|to| {
-        let failure = failures.iter().find(|(address, _)| address == to);
-        let reason = failure.map_or_else(late, |(_, error)| error.to_string());
-        format!("{to}: {reason}")
+    let reasons = order.iter().map(|target| {
+        let failure = failures.iter().find(|(address, _)| address == target);
+        let reason = failure.map_or_else(timeout_text, |(_, error)| error.to_string());
+        format!("{target}: {reason}")
     });
     io::Error::new(kind, reasons.collect::<Vec<_>>().join("; "))
 }
@@ -280,11 +280,11 @@ mod tests {
 
     #[test]
     fn families_alternate_and_the_systems_order_counts() {
-        let found = ["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1", "1.1.1.2:1"];
-        let order = in_order(addresses(&found).into_iter());
+        let resolved = ["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1", "1.1.1.2:1"];
+        let order = interleave_families(addresses(&resolved).into_iter());
         let expected = ["[::1]:1", "1.1.1.1:1", "[::2]:1", "1.1.1.2:1", "[::3]:1"];
         assert_eq!(order, addresses(&expected));
-        assert_eq!(in_order(std::iter::empty()), []);
+        assert_eq!(interleave_families(std::iter::empty()), []);
     }
 
     /// Reaction of a simulated address to an attempt.
@@ -301,14 +301,18 @@ mod tests {
     /// Dials simulated addresses. Returns the outcome and the start times of the attempts in
     /// milliseconds.
     async fn dialled(dialer: &Dialer, replies: &Replies<'_>) -> (io::Result<String>, Vec<u128>) {
-        let order: Vec<SocketAddr> = replies.iter().map(|(to, _)| to.parse().unwrap()).collect();
-        let began = Instant::now();
+        let order: Vec<SocketAddr> = replies
+            .iter()
+            .map(|(target, _)| target.parse().unwrap())
+            .collect();
+        let start_time = Instant::now();
         let log = RefCell::new(Vec::new());
-        let pace = Pace::new(dialer, order.len(), Duration::ZERO);
-        let outcome = first_answer(&order, pace, |to| {
-            let earlier = log.borrow().iter().filter(|(at, _)| *at == to).count();
-            log.borrow_mut().push((to, began.elapsed().as_millis()));
-            let at = order.iter().position(|address| *address == to).unwrap();
+        let schedule = AttemptSchedule::new(dialer, order.len(), Duration::ZERO);
+        let outcome = race_attempts(&order, schedule, |target| {
+            let earlier = log.borrow().iter().filter(|(at, _)| *at == target).count();
+            log.borrow_mut()
+                .push((target, start_time.elapsed().as_millis()));
+            let at = order.iter().position(|address| *address == target).unwrap();
             let reply = *replies[at].1.get(earlier).unwrap_or(&Reply::Silent);
             async move {
                 match reply {
@@ -316,7 +320,7 @@ mod tests {
                     Reply::Refuse => return Err(io::ErrorKind::ConnectionRefused.into()),
                     Reply::Silent => pending().await,
                 }
-                Ok(to.to_string())
+                Ok(target.to_string())
             }
         });
         let outcome = outcome.await;
@@ -330,13 +334,13 @@ mod tests {
     async fn a_silent_address_costs_its_head_start() {
         let dialer = Dialer::within(Duration::from_secs(20));
         let replies: &Replies<'_> = &[("[::1]:1", &[]), ("1.1.1.1:1", &[SOON])];
-        let (found, starts) = dialled(&dialer, replies).await;
-        assert_eq!(found.unwrap(), "1.1.1.1:1");
+        let (resolved, starts) = dialled(&dialer, replies).await;
+        assert_eq!(resolved.unwrap(), "1.1.1.1:1");
         assert!(starts[1] >= 300, "{starts:?}");
         // A failure starts the next attempt immediately.
         let replies: &Replies<'_> = &[("[::1]:1", &[Reply::Refuse]), ("1.1.1.1:1", &[SOON])];
-        let (found, starts) = dialled(&dialer, replies).await;
-        assert_eq!(found.unwrap(), "1.1.1.1:1");
+        let (resolved, starts) = dialled(&dialer, replies).await;
+        assert_eq!(resolved.unwrap(), "1.1.1.1:1");
         assert!(starts[1] < 300, "{starts:?}");
         // The first address is still used if it accepts the connection late.
         let slow = Reply::Accept(Duration::from_millis(400));

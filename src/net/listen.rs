@@ -33,14 +33,14 @@ impl TcpListener {
     /// Listens on `host:port`. The port can be bound again while connections of an earlier process
     /// are still in `TIME_WAIT`.
     pub async fn bind(address: &str, options: ListenOptions) -> io::Result<Self> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for candidate in candidates(address).await? {
             match listen(candidate, options) {
                 Ok(listener) => return Ok(Self(listener)),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Waits for the next connection and returns it with the client's address.
@@ -70,12 +70,12 @@ impl TcpListener {
 /// Returns the possible addresses of a listener. The first one that can be bound is used.
 async fn candidates(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = split(address)?;
-    let every = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
     match host.parse::<IpAddr>() {
         // If the machine has no IPv6, the second candidate listens on IPv4 only.
-        _ if host.is_empty() => Ok(vec![every, (Ipv4Addr::UNSPECIFIED, port).into()]),
+        _ if host.is_empty() => Ok(vec![wildcard, (Ipv4Addr::UNSPECIFIED, port).into()]),
         Ok(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) => {
-            Ok(vec![every, (Ipv4Addr::UNSPECIFIED, port).into()])
+            Ok(vec![wildcard, (Ipv4Addr::UNSPECIFIED, port).into()])
         }
         Ok(host) => Ok(vec![SocketAddr::new(host, port)]),
         Err(_) => {

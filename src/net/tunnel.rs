@@ -25,7 +25,7 @@ const REPLY_BYTES_MAX: usize = 16 * 1024;
 #[derive(Debug)]
 pub struct ProxyRules {
     proxy: Proxy,
-    exclusions: Vec<Exclusion>,
+    exclusions: Vec<NoProxyRule>,
 }
 
 /// One HTTP proxy.
@@ -57,7 +57,7 @@ impl ProxyRules {
         };
         let proxy = Proxy::parse(&either("HTTPS_PROXY", "https_proxy")?)?;
         let excluded = either("NO_PROXY", "no_proxy").unwrap_or_default();
-        let exclusions = excluded.split(',').filter_map(Exclusion::parse).collect();
+        let exclusions = excluded.split(',').filter_map(NoProxyRule::parse).collect();
         Some(Self { proxy, exclusions })
     }
 
@@ -72,7 +72,7 @@ impl ProxyRules {
         if ip.is_some_and(|ip| ip.is_loopback()) {
             return None;
         }
-        let excluded = |rule: &Exclusion| rule.matches(&host, ip, port);
+        let excluded = |rule: &NoProxyRule| rule.matches(&host, ip, port);
         (!self.exclusions.iter().any(excluded)).then_some(&self.proxy)
     }
 }
@@ -111,9 +111,9 @@ impl Proxy {
 
     /// Sends a `CONNECT` request for `host:port` on a connection to the proxy, and reads the
     /// response.
-    pub(super) async fn open_tunnel(&self, socket: &mut TcpStream, to: &str) -> io::Result<()> {
+    pub(super) async fn open_tunnel(&self, socket: &mut TcpStream, target: &str) -> io::Result<()> {
         let mut request = format!(
-            "CONNECT {to} HTTP/1.1\r\nHost: {to}\r\nUser-Agent: fated/{}\r\n",
+            "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: fated/{}\r\n",
             env!("CARGO_PKG_VERSION")
         );
         if let Some(authorization) = &self.authorization {
@@ -125,11 +125,11 @@ impl Proxy {
         let mut reply = Vec::new();
         while !reply.ends_with(b"\r\n\r\n") {
             if reply.len() == REPLY_BYTES_MAX {
-                return Err(self.refusal(to, "its reply is no HTTP"));
+                return Err(self.tunnel_error(target, "its reply is no HTTP"));
             }
             match socket.read_u8().await {
                 Ok(byte) => reply.push(byte),
-                Err(_) => return Err(self.refusal(to, "it closed the connection")),
+                Err(_) => return Err(self.tunnel_error(target, "it closed the connection")),
             }
         }
         let reply = String::from_utf8_lossy(&reply);
@@ -137,25 +137,25 @@ impl Proxy {
         let mut words = status.split(' ');
         match (words.next(), words.next()) {
             (Some(version), Some("200")) if version.starts_with("HTTP/1.") => Ok(()),
-            _ => Err(self.refusal(to, status)),
+            _ => Err(self.tunnel_error(target, status)),
         }
     }
 
-    fn refusal(&self, to: &str, reason: &str) -> io::Error {
+    fn tunnel_error(&self, target: &str, reason: &str) -> io::Error {
         io::Error::other(format!(
-            "proxy {} does not connect to {to}: {reason}; to connect directly, add the host to \
+            "proxy {} does not connect to {target}: {reason}; to connect directly, add the host to \
              NO_PROXY",
             self.address
         ))
     }
 
     /// Returns the error for a failed connection to the proxy.
-    pub(super) fn unreachable(&self, error: &io::Error) -> io::Error {
+    pub(super) fn connect_error(&self, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("proxy {}: {error}", self.address))
     }
 
     /// Returns the error for a proxy that did not respond in time.
-    pub(super) fn silent(&self, limit: std::time::Duration) -> io::Error {
+    pub(super) fn timeout_error(&self, limit: std::time::Duration) -> io::Error {
         let text = format!("proxy {}: no connection within {limit:?}", self.address);
         io::Error::new(io::ErrorKind::TimedOut, text)
     }
@@ -185,8 +185,8 @@ fn unescape(text: &str) -> Vec<u8> {
 
 /// One entry of `NO_PROXY`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Exclusion {
-    Every,
+enum NoProxyRule {
+    All,
     /// A network address and its prefix length.
     Network(IpAddr, u8),
     Address(IpAddr, Option<u16>),
@@ -195,18 +195,18 @@ enum Exclusion {
     Domain(String, bool, Option<u16>),
 }
 
-impl Exclusion {
+impl NoProxyRule {
     /// Parses one entry. Returns `None` if it is empty or invalid.
     fn parse(text: &str) -> Option<Self> {
         let text = text.trim().to_lowercase();
         if text == "*" {
-            return Some(Self::Every);
+            return Some(Self::All);
         }
         if let Some((network, bits)) = text.split_once('/')
             && let (Ok(network), Ok(bits)) = (network.parse::<IpAddr>(), bits.parse())
         {
-            let most = if network.is_ipv4() { 32 } else { 128 };
-            return (bits <= most).then_some(Self::Network(network, bits));
+            let bits_max = if network.is_ipv4() { 32 } else { 128 };
+            return (bits <= bits_max).then_some(Self::Network(network, bits));
         }
         let (host, port) = match split(&text) {
             Ok((host, port)) => (host, Some(port)),
@@ -228,21 +228,22 @@ impl Exclusion {
 
     fn matches(&self, host: &str, ip: Option<IpAddr>, port: u16) -> bool {
         match (self, ip) {
-            (Self::Every, _) => true,
-            (Self::Network(network, bits), Some(ip)) => is_within(ip, *network, *bits),
-            (Self::Address(address, of), Some(ip)) => {
-                *address == ip && of.is_none_or(|of| of == port)
+            (Self::All, _) => true,
+            (Self::Network(network, bits), Some(ip)) => is_in_network(ip, *network, *bits),
+            (Self::Address(address, rule_port), Some(ip)) => {
+                *address == ip && rule_port.is_none_or(|rule_port| rule_port == port)
             }
-            (Self::Domain(domain, itself, of), None) => {
-                let is_itself = *itself && host == &domain[1..];
-                (is_itself || host.ends_with(domain.as_str())) && of.is_none_or(|of| of == port)
+            (Self::Domain(domain, includes_apex, rule_port), None) => {
+                let is_apex = *includes_apex && host == &domain[1..];
+                (is_apex || host.ends_with(domain.as_str()))
+                    && rule_port.is_none_or(|rule_port| rule_port == port)
             }
             (Self::Network(..) | Self::Address(..), None) | (Self::Domain(..), Some(_)) => false,
         }
     }
 }
 
-fn is_within(ip: IpAddr, network: IpAddr, bits: u8) -> bool {
+fn is_in_network(ip: IpAddr, network: IpAddr, bits: u8) -> bool {
     let prefix = |address: u128, width: u32| {
         address
             .checked_shr(width - u32::from(bits))
