@@ -114,7 +114,7 @@ impl Args {
 
     /// Returns the value of any flag, or its default.
     pub fn text(&self, name: &str) -> &str {
-        let flag = flags::find(name).expect("flags are asked for by names of the table");
+        let flag = flags::find(name).expect("the flag is in the table");
         self.values.get(name).map_or(flag.default, String::as_str)
     }
 
@@ -131,17 +131,17 @@ impl Args {
 
     /// Returns the value of a boolean flag.
     pub fn bool(&self, name: &str) -> bool {
-        parse_bool(self.text(name)).expect("checked when it was read")
+        parse_bool(self.text(name)).expect("the value was validated during parsing")
     }
 
     /// Returns the value of an unsigned flag.
     pub fn unsigned(&self, name: &str) -> u64 {
-        unsigned(self.text(name)).expect("checked when it was read")
+        unsigned(self.text(name)).expect("the value was validated during parsing")
     }
 
     /// Returns the value of a signed flag.
     pub fn signed(&self, name: &str) -> i64 {
-        signed(self.text(name)).expect("checked when it was read")
+        signed(self.text(name)).expect("the value was validated during parsing")
     }
 
     /// Returns the value of a flag with a duration. Negative durations become zero.
@@ -151,7 +151,7 @@ impl Args {
 
     /// Returns a duration in nanoseconds, for flags that distinguish negative values from zero.
     pub fn nanos(&self, name: &str) -> i64 {
-        parse_nanos(self.text(name)).expect("checked when it was read")
+        parse_nanos(self.text(name)).expect("the value was validated during parsing")
     }
 
     /// Returns the flags without effect that are set to a value other than their default.
@@ -282,7 +282,8 @@ impl Args {
                     format!("use --{name}")
                 }
                 FlagSupport::Gate(gate) => {
-                    let enabled = parse_bool(&value).expect("checked when it was read");
+                    let enabled =
+                        parse_bool(&value).expect("the value was validated during parsing");
                     let gates = self.values.entry("feature-gates").or_default();
                     let matches_gate =
                         |part: &str| part.split('=').next().map(str::trim) == Some(gate);
@@ -359,7 +360,10 @@ fn unknown_flag_error(name: &str, previous_flag: Option<&Flag>) -> Stop {
 
 fn unexpected_word_text(flag: &Flag) -> String {
     let name = flag.name;
-    format!("the word behind --{name} is not a valid flag; put a value with blanks between quotes")
+    format!(
+        "the argument after --{name} is not a valid flag; put values with spaces between \
+             quotes"
+    )
 }
 
 fn usage(problem: &str) -> Stop {
@@ -390,8 +394,8 @@ fn version_text() -> String {
 
 fn help_text() -> String {
     let mut text = "Usage: fated [flags]\n       \
-        fated gateway start     hands connections on to members\n       \
-        fated grpc-proxy start  asks members for many clients at once\n\n\
+        fated gateway start     forwards TCP connections to members\n       \
+        fated grpc-proxy start  combines the requests of many clients\n\n\
         Each flag can also be given as a variable: --some-flag is ETCD_SOME_FLAG.\n"
         .to_owned();
     for (group, flags) in GROUPS {
@@ -547,7 +551,8 @@ mod tests {
         let Err(Stop::Print(help)) = parse(&["-h"]) else {
             panic!("-h prints");
         };
-        let inert = "Log files to keep; here the log keeps what it needs. Accepted; has no effect";
+        let inert = "Maximum number of WAL files; fated removes them automatically. Accepted; \
+                     has no effect";
         assert!(help.contains(inert));
         let now = flags::all().filter(|flag| !flag.is_deprecated());
         assert!(now.count() > 100);

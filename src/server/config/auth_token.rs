@@ -57,7 +57,7 @@ pub(crate) fn signer(text: &str) -> Result<Option<Arc<Signer>>, String> {
         Some(ttl) => {
             let nanos = parse_nanos(ttl);
             let nanos =
-                nanos.ok_or_else(|| flag_error("ttl is no duration such as 5m".to_owned()))?;
+                nanos.ok_or_else(|| flag_error("ttl is not a duration such as 5m".to_owned()))?;
             Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
         }
     };
@@ -89,7 +89,7 @@ fn parse(text: &str) -> Result<(&str, BTreeMap<&str, &str>), String> {
             return Err(format!("remove the space from option {name:?}"));
         }
         if options.insert(name, value).is_some() {
-            return Err(format!("option {} is there twice", index + 1));
+            return Err(format!("option {} is given twice", index + 1));
         }
     }
     Ok((kind, options))
@@ -125,14 +125,14 @@ mod tests {
         for malformed in ["jwt,sign-method", "simple,", "simple,ttl=b=c"] {
             assert!(refused(malformed).contains("option=value"), "{malformed}");
         }
-        assert!(refused("jwt,ttl=1m,ttl=2m").contains("option 2 is there twice"));
+        assert!(refused("jwt,ttl=1m,ttl=2m").contains("option 2 is given twice"));
         assert!(refused("simple,sign=x").contains("unknown option \"sign\"; \"simple\" has none"));
         assert!(refused("jwt, ttl=1m").contains("remove the space from option \" ttl\""));
         assert_eq!(
             unknown_options("jwt,ttl=1m,sign=x,c2VjcmV0="),
             ["***", "\"sign\""]
         );
-        assert!(refused("jwt,sign-method=ES256,ttl=soon").contains("no duration"));
+        assert!(refused("jwt,sign-method=ES256,ttl=soon").contains("not a duration"));
         assert!(refused("jwt,sign-method=ES256").contains("a key is missing"));
         let missing = refused("jwt,sign-method=ES256,priv-key=/nowhere/key");
         assert!(

@@ -171,8 +171,8 @@ impl FileContent {
         if let Some(character) = yaml::find_confusable(&text) {
             let text = redact_flag(flag, &text);
             return Err(format!(
-                "line {line}: {key_path}: the value {text:?} has a {character:?}, which a word processor \
-                 or a web page has put in the place of a usual quote or space; type it anew"
+                "line {line}: {key_path}: the value {text:?} contains {character:?}, probably \
+                 from a word processor or a web page; replace it with an ASCII quote or space"
             ));
         }
         // An empty text selects the default, as in etcd.
@@ -263,14 +263,16 @@ fn expected_type(kind: FlagKind) -> &'static str {
     match kind {
         FlagKind::Bool => "true or false",
         FlagKind::Unsigned | FlagKind::Unsigned32 | FlagKind::Signed => "a whole number",
-        FlagKind::Duration => "a number of nanoseconds, or a text such as \"5s\"",
-        FlagKind::List | FlagKind::Urls | FlagKind::Origins => "a list, or a text with commas",
+        FlagKind::Duration => "a number of nanoseconds, or a string such as \"5s\"",
+        FlagKind::List | FlagKind::Urls | FlagKind::Origins => {
+            "a list, or a comma-separated string"
+        }
         FlagKind::Text
         | FlagKind::File
         | FlagKind::Gates
         | FlagKind::ClusterState
         | FlagKind::Fallback
-        | FlagKind::Deprecation => "a text",
+        | FlagKind::Deprecation => "a string",
     }
 }
 
@@ -364,7 +366,7 @@ mod tests {
     fn bad_values_and_unknown_keys_are_reported() {
         for (text, reason) in [
             ("- a", "the file"),
-            ("name: [a]", "name: the value must be a text"),
+            ("name: [a]", "name: the value must be a string"),
             (
                 "pre-vote: maybe",
                 "pre-vote: the value must be true or false",
@@ -375,7 +377,7 @@ mod tests {
             ),
             (
                 "name: \u{201C}a\u{201D}",
-                "line 1: name: the value \"\u{201C}a\u{201D}\" has a",
+                "line 1: name: the value \"\u{201C}a\u{201D}\" contains",
             ),
             (
                 "snapshot-count: -7",

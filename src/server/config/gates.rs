@@ -67,7 +67,7 @@ impl FeatureGates {
             if !known.contains(&name) {
                 let known = known.join(", ");
                 return Err(format!(
-                    "unrecognized feature gate: {name}; there are {known}"
+                    "unrecognized feature gate: {name}; valid gates are {known}"
                 ));
             }
             overrides.insert(name, is_enabled);
@@ -139,7 +139,7 @@ mod tests {
         for (text, reason) in [
             (
                 "Nope=true",
-                "unrecognized feature gate: Nope; there are AllAlpha, ",
+                "unrecognized feature gate: Nope; valid gates are AllAlpha, ",
             ),
             ("AllAlpha", "missing bool value for AllAlpha"),
             (

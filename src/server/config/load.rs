@@ -19,10 +19,7 @@ fn log_arguments(args: &Args, log: &Log) {
         log.info(message, &[("path", json!(path))]);
     }
     for key in &args.unknown_keys {
-        log.warn(
-            "this key of the configuration file means nothing",
-            &[("key", json!(key))],
-        );
+        log.warn("unknown configuration key ignored", &[("key", json!(key))]);
     }
     for (name, value) in &args.used_variables {
         let fields = [
@@ -54,7 +51,8 @@ fn log_arguments(args: &Args, log: &Log) {
     }
     let limit = REQUEST_BYTES_LIMIT;
     if usize::try_from(args.unsigned("max-request-bytes")).map_or(true, |given| given > limit) {
-        let message = "--max-request-bytes exceeds what members can exchange; the limit counts";
+        let message = "--max-request-bytes exceeds the frame size between members; using the \
+                       limit";
         log.warn(message, &[("limit", json!(limit))]);
     }
     let inert = args.inert();

@@ -147,7 +147,9 @@ fn rotation(text: &str) -> Result<Rotation, String> {
     let no_fields = serde_json::Map::new();
     let fields = match &json {
         serde_json::Value::Null => &no_fields,
-        json => json.as_object().ok_or_else(|| invalid_field("the whole"))?,
+        json => json
+            .as_object()
+            .ok_or_else(|| invalid_field("the top-level object"))?,
     };
     let field = |name: &str| {
         let exact = fields.get(name);

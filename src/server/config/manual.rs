@@ -9,9 +9,9 @@ use clap_mangen::Man;
 use super::flags::{Flag, FlagKind, GROUPS};
 
 const ABOUT: &str = "A member of a strongly consistent key-value store with etcd's v3 API";
-const DESCRIPTION: &str = "Each flag can also be given as a variable: --data-dir is ETCD_DATA_DIR. With \
-                    --config-file everything comes from a YAML file, by etcd's keys, and other \
-                    flags and variables do not count.";
+const DESCRIPTION: &str = "Each flag can also be given as a variable: --data-dir is \
+                           ETCD_DATA_DIR. With --config-file all settings are read from a YAML \
+                           file with etcd's keys, and other flags and variables are ignored.";
 /// Replaces the generated synopsis, which would fill a page with a hundred flags.
 const SYNOPSIS: &str = r".SH SYNOPSIS
 \fBfated\fR [\fIflags\fR]

@@ -180,9 +180,9 @@ fn join_urls(args: &Args) -> Result<Vec<Url>, String> {
         return Ok(Vec::new());
     }
     if args.bool("force-new-cluster") {
-        let text = "--join and --force-new-cluster exclude each other: a member forces a new \
-                    cluster with the data it has, or joins others without any; remove one of \
-                    the two flags";
+        let text = "--join and --force-new-cluster exclude each other: joining requires an empty \
+                    data directory, and forcing a cluster requires data; remove one of the two \
+                    flags";
         return Err(text.to_owned());
     }
     let others = [
@@ -194,8 +194,8 @@ fn join_urls(args: &Args) -> Result<Vec<Url>, String> {
     for other in others {
         if args.is_set(other) {
             return Err(format!(
-                "--join and --{other} exclude each other: whom to join is asked of the members at \
-                 the URLs of --join; remove one of the two flags"
+                "--join and --{other} exclude each other: the member list is fetched from the \
+                 URLs of --join; remove one of the two flags"
             ));
         }
     }
@@ -203,7 +203,7 @@ fn join_urls(args: &Args) -> Result<Vec<Url>, String> {
     match join.iter().find(|url| !url.is_tcp()) {
         None => Ok(join),
         Some(url) => Err(format!(
-            "--join: {url}: members are asked by http:// or https:// only"
+            "--join: {url}: unsupported scheme; use http:// or https://"
         )),
     }
 }
@@ -396,7 +396,7 @@ fn api_limits(args: &Args, settings: &ServerSettings) -> Result<ApiLimits, Strin
     Ok(ApiLimits {
         request_bytes_max: request_bytes(args),
         txn_ops_max: size("max-txn-ops", args.unsigned("max-txn-ops"))?,
-        streams_max: match u32::try_from(streams).expect("checked when it was read") {
+        streams_max: match u32::try_from(streams).expect("the value was validated during parsing") {
             0 => u32::MAX,
             value => value,
         },
@@ -461,7 +461,7 @@ mod tests {
                 "--join and --force-new-cluster exclude each other",
             ),
             (&["--join=a:1"], "--join: URL scheme must be"),
-            (&["--join=unix:///s"], "by http:// or https:// only"),
+            (&["--join=unix:///s"], "use http:// or https://"),
         ] {
             let refused = config(arguments).unwrap_err();
             assert!(refused.contains(reason), "{arguments:?}: {refused}");

@@ -37,7 +37,7 @@ pub(crate) fn redact_flag<'v>(flag: &Flag, value: &'v str) -> Cow<'v, str> {
 
 /// Returns the token of a cluster, hidden unless it is the default.
 pub(crate) fn redact_token(token: &str) -> Cow<'_, str> {
-    let flag = flags::find("initial-cluster-token").expect("it is in the table");
+    let flag = flags::find("initial-cluster-token").expect("the flag is in the table");
     redact_flag(flag, token)
 }
 

@@ -147,8 +147,8 @@ impl Security {
                 .into_iter()
                 .filter(|name| args.is_set(name))
             {
-                let reason = "members that make their certificates themselves cannot verify each \
-                              other; ignoring what asks for it";
+                let reason = "members with self-signed certificates cannot verify each other; \
+                              ignoring the flag";
                 self.ignored.push((reason, format!("--{name}")));
             }
             settings = Settings {
@@ -213,7 +213,7 @@ impl Security {
         let mut settings = self.settings(args, &CLIENT_FLAG_NAMES, self_signed, protocol)?;
         let cannot_verify = settings.own_made.is_some() && settings.trusted_ca.is_none();
         if cannot_verify && settings.client_cert_auth {
-            let reason = "no CA of clients is named beside --auto-tls; ignoring client cert auth";
+            let reason = "--auto-tls is set without --trusted-ca-file; ignoring client cert auth";
             self.ignored.push((reason, "--client-cert-auth".to_owned()));
             settings.client_cert_auth = false;
         }
@@ -352,8 +352,8 @@ pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> 
         LogLevel::Error => logger.error(message, fields),
     });
     if settings.client_cert_auth && settings.trusted_ca.is_none() {
-        let message = "client certificates are asked for and no CA of theirs is named: those of \
-                       the CAs that the system trusts are let in";
+        let message = "client certificates are required but no trusted CA file is set; accepting \
+                       certificates of all CAs that the system trusts";
         log.warn(message, &[]);
     }
     Tls::open(party, settings.clone(), reverse_dns::of, write).map_err(Fault::State)

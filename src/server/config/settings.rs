@@ -266,7 +266,7 @@ fn tracing(args: &Args) -> Result<Option<trace::Settings>, String> {
         address: args.text("distributed-tracing-address").to_owned(),
         service: args.text("distributed-tracing-service-name").to_owned(),
         instance: args.text("distributed-tracing-instance-id").to_owned(),
-        samples_per_million: u32::try_from(rate).expect("checked just now"),
+        samples_per_million: u32::try_from(rate).expect("the range was checked above"),
     }))
 }
 

@@ -108,11 +108,11 @@ fn likely_syntax_error(text: &str, line: usize) -> Option<String> {
     for (at, content) in near {
         let indent = &content[..content.len() - content.trim_start().len()];
         let cause = if indent.contains('\t') {
-            "is indented with a tab; YAML wants spaces"
+            "is indented with a tab; indent with spaces"
         } else if content.contains('\u{A0}') {
-            "has a no-break space, as web pages have them; YAML wants usual ones"
+            "has a no-break space; replace it with an ASCII space"
         } else if content.starts_with("```") {
-            "is the fence of a code block, and no part of the configuration; remove it"
+            "is the fence of a code block; remove it"
         } else {
             continue;
         };
@@ -164,7 +164,10 @@ impl TreeBuilder {
                 Event::Alias(anchor) => {
                     let node = self.anchors.get(&anchor).cloned();
                     // A node cannot contain itself.
-                    let node = node.ok_or((line, "an alias within what it names".to_owned()))?;
+                    let node = node.ok_or((
+                        line,
+                        "an alias refers to the node that contains it".to_owned(),
+                    ))?;
                     self.add(0, YamlNode { line, ..node })?;
                 }
                 Event::SequenceStart(anchor, _) => {
@@ -174,7 +177,10 @@ impl TreeBuilder {
                     self.open_collection(anchor, line, Children::Section(Vec::new(), None))?;
                 }
                 Event::SequenceEnd | Event::MappingEnd => {
-                    let open = self.open.pop().expect("the parser ends what it has begun");
+                    let open = self
+                        .open
+                        .pop()
+                        .expect("each end event follows a start event");
                     let value = match open.parts {
                         Children::List(parts) => YamlValue::List(Rc::new(parts)),
                         Children::Section(parts, _) => {
@@ -195,7 +201,7 @@ impl TreeBuilder {
         parts: Children,
     ) -> Result<(), ParseError> {
         if self.open.len() >= DEPTH_MAX {
-            return Err((line, "too many sections within each other".to_owned()));
+            return Err((line, "sections are nested too deeply".to_owned()));
         }
         self.open.push(OpenCollection {
             anchor,
@@ -227,12 +233,13 @@ impl YamlKey {
         let name = match node.value {
             YamlValue::Text(text) | YamlValue::Plain(text) => text,
             YamlValue::List(_) | YamlValue::Section(_) => {
-                return Err((line, "a key must be a text".to_owned()));
+                return Err((line, "a key must be a string".to_owned()));
             }
         };
         if let Some(character) = find_confusable(&name) {
             let reason = format!(
-                "key {name:?} has a {character:?} that a word processor or a web page has put there"
+                "key {name:?} contains {character:?}, probably from a word processor or a web \
+                 page; remove it"
             );
             return Err((line, reason));
         }
@@ -240,7 +247,7 @@ impl YamlKey {
         match siblings.iter().find(|(key, _)| key.name == name) {
             Some((first, _)) if name != MERGE_KEY => Err((
                 line,
-                format!("key {name:?} stands here and in line {}", first.line),
+                format!("key {name:?} is already defined in line {}", first.line),
             )),
             Some(_) | None => Ok(Self { line, name }),
         }
@@ -354,13 +361,13 @@ mod tests {
             (
                 b"a: 1\nb: 2\na: 3\n",
                 "line 3",
-                "\"a\" stands here and in line 1",
+                "\"a\" is already defined in line 1",
             ),
             (b"a: 1\nname: m\xFC\n", "line 2", "UTF-8"),
             (b"a: &x [*x]\n", "line 1", "alias"),
             (b"a: 1\n<<: 2\n", "line 2", "merged"),
-            (b"a: 1\n? [b]\n: 2\n", "line 2", "key must be a text"),
-            (&[b'['; 100], "line 1", "within each other"),
+            (b"a: 1\n? [b]\n: 2\n", "line 2", "key must be a string"),
+            (&[b'['; 100], "line 1", "nested too deeply"),
         ] {
             let refused = read(text).unwrap_err();
             let told = refused.contains(line) && refused.contains(cause);
