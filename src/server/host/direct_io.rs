@@ -144,7 +144,7 @@ impl OutputFile {
         }
         let sector = SECTOR_BYTES as u64;
         let whole = bytes.len().is_multiple_of(SECTOR_BYTES) && offset.is_multiple_of(sector);
-        assert!(whole, "a direct write of a part of a sector");
+        assert!(whole, "a direct write is not sector-aligned");
         let mut at = offset;
         for chunk in bytes.chunks(limits::WAL_PIECE_BYTES_MAX) {
             let buffer = aligned(&mut self.memory, chunk.len());

@@ -151,8 +151,8 @@ fn query<T>(
     read: fn(&RData<'_>) -> Option<T>,
     resolver: SocketAddr,
 ) -> Result<Option<Vec<T>>, String> {
-    let id =
-        u16::try_from(Entropy::from_seed(random_seed()).next_u64() >> 48).expect("sixteen bits");
+    let id = u16::try_from(Entropy::from_seed(random_seed()).next_u64() >> 48)
+        .expect("the shift leaves 16 bits");
     let bytes = encode(id, question, kind)?;
     let text = |error: std::io::Error| error.to_string();
     let local = match resolver {
@@ -170,7 +170,7 @@ fn query<T>(
         DnsResponse::Truncated => {
             match decode(id, &query_tcp(&bytes, resolver).map_err(text)?, read)? {
                 DnsResponse::Records(found) => Ok(found),
-                DnsResponse::Truncated => Err("the answer was cut off".to_owned()),
+                DnsResponse::Truncated => Err("truncated DNS response".to_owned()),
             }
         }
     }
@@ -181,7 +181,7 @@ fn query_tcp(question: &[u8], resolver: SocketAddr) -> std::io::Result<Vec<u8>> 
     let mut stream = TcpStream::connect_timeout(&resolver, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    let length = u16::try_from(question.len()).expect("a question is short");
+    let length = u16::try_from(question.len()).expect("a DNS query is shorter than 64 KiB");
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
@@ -211,9 +211,10 @@ fn decode<T>(
     bytes: &[u8],
     read: fn(&RData<'_>) -> Option<T>,
 ) -> Result<DnsResponse<T>, String> {
-    let packet = Packet::parse(bytes).map_err(|error| format!("a damaged answer: {error}"))?;
+    let packet =
+        Packet::parse(bytes).map_err(|error| format!("malformed DNS response: {error}"))?;
     if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
-        return Err("an answer to another question".to_owned());
+        return Err("the DNS response does not match the query".to_owned());
     }
     if packet.has_flags(PacketFlag::TRUNCATION) {
         return Ok(DnsResponse::Truncated);
@@ -221,7 +222,7 @@ fn decode<T>(
     match packet.rcode() {
         RCODE::NoError => {}
         RCODE::NameError => return Ok(DnsResponse::Records(None)),
-        other => return Err(format!("the server answers {other:?}")),
+        other => return Err(format!("the DNS server returned {other:?}")),
     }
     let found = packet.answers.iter().map(|record| &record.rdata);
     let found: Vec<T> = found.filter_map(read).collect();

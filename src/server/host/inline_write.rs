@@ -40,7 +40,10 @@ pub(super) struct InlineWritePolicy {
 impl InlineWritePolicy {
     /// Starts a step with these events.
     pub(super) fn begin_step(&mut self, events: &[Event]) {
-        assert!(self.deferred.is_none(), "a write was left behind");
+        assert!(
+            self.deferred.is_none(),
+            "a deferred write was not submitted"
+        );
         // Tests with failpoints observe the event loop while a disk operation hangs, so they need
         // the queue.
         let needs_queue = failpoint::in_use();

@@ -92,7 +92,10 @@ impl IoQueues {
 
     /// Runs a log write on the calling thread. The queue of the log must be idle.
     pub(super) fn write_inline(&self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
-        assert!(self.wal_is_idle(), "a write that overtakes others");
+        assert!(
+            self.wal_is_idle(),
+            "inline write while the WAL queue is busy"
+        );
         lock(&self.wal.worker).run(op)
     }
 }
@@ -103,7 +106,7 @@ impl IoQueueHandle {
         // The thread of an I/O queue ends only with the process or after a panic, which is a bug.
         self.operations
             .send((ticket, op))
-            .expect("a disk queue lives as long as its host");
+            .expect("the I/O thread runs until the host is dropped");
     }
 }
 
@@ -178,7 +181,7 @@ fn start(
 }
 
 fn lock(worker: &Mutex<QueueWorker>) -> MutexGuard<'_, QueueWorker> {
-    worker.lock().expect("no holder of the lock panics")
+    worker.lock().expect("the lock is not poisoned")
 }
 
 #[cfg(test)]

@@ -156,7 +156,10 @@ impl Links {
     pub fn execute(&self, op: LinkOp) {
         match op {
             LinkOp::Dial { link, peer, urls } => {
-                assert!(link < ACCEPTED_FIRST, "ids of dials come from the core");
+                assert!(
+                    link < ACCEPTED_FIRST,
+                    "the id of a dialed link is out of range"
+                );
                 let registry = Arc::clone(&self.registry);
                 self.registry.spawn_link(link, peer, move |channel| {
                     run_outgoing(registry, link, peer, urls, channel)
@@ -200,7 +203,7 @@ impl Links {
 
 impl LinkRegistry {
     fn table(&self) -> MutexGuard<'_, BTreeMap<LinkId, Link>> {
-        self.table.lock().expect("no holder of the lock panics")
+        self.table.lock().expect("the lock is not poisoned")
     }
 
     /// Adds a link to the table and starts its task. The table remains locked during both, so that
@@ -405,7 +408,7 @@ async fn dial(
     for url in urls {
         let Some(address) = PeerAddress::parse(url) else {
             last_error =
-                format!("{url}: only http(s)://host:port and unix(s)://path can be dialled");
+                format!("{url}: only http(s)://host:port and unix(s)://path are supported");
             continue;
         };
         let timeout = registry.identity.timeout;
@@ -466,7 +469,10 @@ async fn transfer_frames(
     };
     match flow.dropped.load(Ordering::Relaxed) {
         0 => reason,
-        dropped => format!("{reason}; {dropped} frames were dropped because too much waited"),
+        dropped => format!(
+            "{reason}; {dropped} frames were dropped because the send queue was \
+                            full"
+        ),
     }
 }
 
@@ -503,7 +509,7 @@ async fn transmit<W: AsyncWrite + Unpin>(
     let mut buffer = BytesMut::new();
     loop {
         if queue.recv_many(&mut frames, FRAMES_PER_WRITE_MAX).await == 0 {
-            return "the link was closed here".to_owned();
+            return "the link was closed locally".to_owned();
         }
         let bytes: usize = frames.iter().map(Bytes::len).sum();
         if let Err(error) = write_frames(writer, &frames, &mut buffer).await {

@@ -109,7 +109,7 @@ impl Metrics {
             let collector = IntCounterVec::new(Opts::new(name, help), &[label]);
             register(
                 registry,
-                collector.expect("the name and the label are plain"),
+                collector.expect("the metric name and label are valid"),
             )
         };
         // Always empty, because there are no separate snapshot files. The log contains this
@@ -117,7 +117,7 @@ impl Metrics {
         let _ = histogram(
             registry,
             "etcd_snap_fsync_duration_seconds",
-            "How long syncing files that mark snapshots took; there are no such files.",
+            "Latency of syncing snapshot files. Always empty, because fated has none.",
             (0.001, 14),
         );
         let bytes = IntGauge::new(
@@ -131,39 +131,39 @@ impl Metrics {
             wal_write: histogram(
                 registry,
                 "etcd_disk_wal_write_duration_seconds",
-                "How long writing to the log took, without making it durable.",
+                "Latency of WAL writes, excluding fsync.",
                 (0.001, 14),
             ),
             wal_fsync: histogram(
                 registry,
                 "etcd_disk_wal_fsync_duration_seconds",
-                "How long making the log durable took.",
+                "Latency of WAL fsync calls.",
                 (0.001, 14),
             ),
-            wal_bytes: register(registry, bytes.expect("the name is plain")),
+            wal_bytes: register(registry, bytes.expect("the metric name is valid")),
             commit: histogram(
                 registry,
                 "etcd_disk_backend_commit_duration_seconds",
-                "How long commits to the store took.",
+                "Latency of backend commits.",
                 (0.001, 14),
             ),
             defragment: histogram(
                 registry,
                 "etcd_disk_backend_defrag_duration_seconds",
-                "How long defragmentation of the store took.",
+                "Duration of backend defragmentations.",
                 (0.1, 13),
             ),
             defragment_part: histogram(
                 registry,
                 "fated_disk_backend_defrag_part_duration_seconds",
-                "How long parts of a defragmentation took; commits wait for one at most.",
+                "Duration of defragmentation steps. A commit waits for at most one step.",
                 (0.001, 14),
             ),
             defragmentation: Mutex::new(None),
             seal: histogram(
                 registry,
                 "etcd_snap_db_fsync_duration_seconds",
-                "How long making a received snapshot durable took.",
+                "Latency of syncing a received snapshot.",
                 (0.001, 14),
             ),
             sent: peers(
@@ -245,7 +245,7 @@ impl Metrics {
         let mut since = collectors
             .defragmentation
             .lock()
-            .expect("no holder of the lock panics");
+            .expect("the lock is not poisoned");
         let first = *since.get_or_insert(start_time);
         if is_complete {
             *since = None;
@@ -281,14 +281,15 @@ impl HostCollectors {
 
 fn histogram(registry: &Registry, name: &str, help: &str, scale: (f64, usize)) -> Histogram {
     let buckets = exponential_buckets(scale.0, 2.0, scale.1);
-    let options = HistogramOpts::new(name, help).buckets(buckets.expect("bounds that rise"));
+    let options =
+        HistogramOpts::new(name, help).buckets(buckets.expect("the bucket bounds increase"));
     let collector = Histogram::with_opts(options);
-    register(registry, collector.expect("the name is plain"))
+    register(registry, collector.expect("the metric name is valid"))
 }
 
 fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
     let registered = registry.register(Box::new(collector.clone()));
-    registered.expect("a registry takes these metrics once");
+    registered.expect("each metric is registered once");
     collector
 }
 

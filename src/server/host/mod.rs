@@ -209,7 +209,7 @@ impl Host for TokioHost {
         }
         let first = events.len();
         let limit = limits::EVENTS_PER_STEP_MAX.saturating_sub(first);
-        assert!(limit > 0, "the event loop hands over an emptied list");
+        assert!(limit > 0, "the event loop passed a full event list");
         self.receive(until, events, limit).await;
         for event in &events[first..] {
             self.links.on_handover(event);
@@ -233,7 +233,7 @@ impl Host for TokioHost {
             Effect::Stream { stream, item } => self.responder.stream(stream, item),
             Effect::Log(line) => self.log.line(&line),
             Effect::Ready => self.responder.ready(),
-            Effect::Halt(fault) => unreachable!("the event loop keeps {fault} to itself"),
+            Effect::Halt(fault) => unreachable!("the event loop handles halts: {fault}"),
         }
     }
 }

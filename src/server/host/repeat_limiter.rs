@@ -20,7 +20,7 @@ pub(super) struct RepeatLimiter {
 impl RepeatLimiter {
     /// Returns true if the text was not logged within the last minute, and counts it as logged.
     pub(super) fn is_due(&self, text: &str, now: Instant) -> bool {
-        let mut logged = self.logged.lock().expect("no holder of the lock panics");
+        let mut logged = self.logged.lock().expect("the lock is not poisoned");
         let recent = |at: &Instant| now.saturating_duration_since(*at) < REPEAT_INTERVAL;
         if logged.get(text).is_some_and(recent) {
             return false;

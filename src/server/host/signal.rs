@@ -78,7 +78,7 @@ fn reopen_logs_on_hangup(log: Log, supervisor: Supervisor) -> io::Result<()> {
                 for reason in log.reopen() {
                     log.warn(&reason, &[]);
                 }
-                log.info("opened the files of the log anew", &[]);
+                log.info("reopened the log files", &[]);
                 if let Err(error) = notified.and_then(|()| supervisor.ready()) {
                     let fields = [("error", json!(error.to_string()))];
                     log.error("failed to notify systemd of a reload", &fields);

@@ -18,9 +18,9 @@ use tokio::{
 };
 
 /// Error for a member with TLS if this member has no TLS configuration.
-pub(crate) const NO_TLS_ERROR: &str = "TLS is spoken there, and this member has no certificate and no CA for \
-                          it; give --peer-trusted-ca-file, and --peer-cert-file with \
-                          --peer-key-file, or --peer-auto-tls";
+pub(crate) const NO_TLS_ERROR: &str = "the peer URL requires TLS, but this member has no \
+                                       certificate or CA; set --peer-trusted-ca-file, and \
+                                       --peer-cert-file with --peer-key-file, or --peer-auto-tls";
 
 /// Time limits for connections to other members, derived from the election timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -130,7 +130,7 @@ impl PeerListener {
                 let from = accepted.from.map(|from| from.to_string());
                 let from = from.unwrap_or_else(|| "unix".to_owned());
                 let Transport::Tls(stream) = accepted.transport else {
-                    unreachable!("members that use TLS accept nothing else");
+                    unreachable!("a TLS peer listener accepts only TLS");
                 };
                 (PeerSocket::tls(stream, timeouts), from)
             }
