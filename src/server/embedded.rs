@@ -171,7 +171,7 @@ fn join_thread(thread: JoinHandle<Result<(), String>>) -> Result<(), ServerError
 }
 
 fn stopped_error() -> ServerError {
-    ServerError("the member has ended".to_owned())
+    ServerError("the member has stopped".to_owned())
 }
 
 /// Recipients of the state of a server.

@@ -89,7 +89,7 @@ fn write(audit: &Audit, mut users: UserCache, records: &Records, log: &Log) {
             lines.push_str(&format!("{line}\n"));
             let fields = [("calls", json!(collected.lost))];
             log.warn(
-                "the audit log is written too slowly and lacks calls",
+                "audit log output is too slow; records were dropped",
                 &fields,
             );
         }

@@ -223,7 +223,7 @@ fn join_cluster(
     if let Some(existing) = existing.filter(|existing| existing.started()) {
         return Err(Fault::State(format!(
             "member {:x} has run before, and its data is not in this data directory; restore the \
-             directory, or remove the member and add it anew",
+             directory, or remove the member and add it again",
             existing.id.get()
         )));
     }
@@ -329,7 +329,7 @@ fn reject_running_peers(
         {
             return Err(Fault::State(format!(
                 "--force-new-cluster: member {:x} at {} still runs; if the cluster can be saved, \
-                 remove the flag, else stop that member for good first",
+                 remove the flag, otherwise stop that member permanently first",
                 other.id.get(),
                 other.peer_urls.join(",")
             )));
@@ -355,8 +355,8 @@ fn refresh_peer_addresses(
     };
     if running.cluster != node.cluster {
         return Err(Fault::State(
-            "the members that were asked run another cluster than the one this data directory was \
-             begun for; correct --initial-cluster or --join, or remove the directory"
+            "the running members and this data directory belong to different clusters; correct \
+             --initial-cluster or --join, or remove the directory"
                 .to_owned(),
         ));
     }

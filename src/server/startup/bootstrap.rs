@@ -42,7 +42,7 @@ pub(crate) fn resolve(config: &ServerConfig, log: &Log) -> Result<ServerConfig, 
             let local = single_member_cluster(name, &config.advertise_peer);
             let to_fault = |error: BootstrapError| Fault::State(error.to_string());
             let single = initial_members(&parse(&local)?, &settings.token).map_err(to_fault)?;
-            let id = single.first().expect("one member was named").id;
+            let id = single.first().expect("the list contains this member").id;
             let settings = &discovery::Discovery {
                 endpoints: settings.endpoints.clone(),
                 token: settings.token.clone(),

@@ -60,7 +60,7 @@ pub(crate) fn fetch(
         let threads: Vec<_> = threads.collect();
         let responses = threads.into_iter().zip(urls);
         let responses = responses.map(|(thread, url)| {
-            let response = thread.join().expect("asking does not panic");
+            let response = thread.join().expect("the request thread does not panic");
             response.map_err(|reason| format!("{url}: {reason}"))
         });
         responses.collect()
@@ -81,7 +81,7 @@ fn fetch_cluster_info(
     timeout: Duration,
 ) -> Result<Running, String> {
     let address = PeerAddress::parse(url);
-    let address = address.ok_or("only http(s)://host:port and unix(s)://path can be asked")?;
+    let address = address.ok_or("only http(s)://host:port and unix(s)://path are supported")?;
     let (tls, timeout) = match address.is_secure {
         true => (
             Some(access.tls.ok_or(NO_TLS_ERROR)?),
@@ -146,7 +146,7 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, s
         let list = list.map_err(|error| error.to_string())?;
         let members: Vec<Member> = list.members.into_iter().map(Member::from_wire).collect();
         if members.is_empty() {
-            return Err("the member itself has only begun to join".to_owned());
+            return Err("the member is still joining and has no member list".to_owned());
         }
         Ok(Running {
             cluster: response.cluster,
@@ -169,10 +169,10 @@ pub(crate) fn initial_member_conflict(
         let is_expected = entry.is_some_and(|member| member.client_urls.is_empty());
         return is_expected.then(|| {
             format!(
-                "cluster ID mismatch: the running members belong to cluster {:x} and wait for this \
-                 member, whose flags make cluster {:x}; if that cluster was restored from a \
-                 backup, restore this member from the same file with the same flags, else correct \
-                 --initial-cluster",
+                "cluster ID mismatch: the running members belong to cluster {:x} and wait for \
+                 this member, whose flags define cluster {:x}; if that cluster was restored from \
+                 a backup, restore this member from the same file with the same flags, else \
+                 correct --initial-cluster",
                 running.cluster.get(),
                 cluster.get()
             )

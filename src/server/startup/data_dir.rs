@@ -41,7 +41,7 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         if let Some(etcd_path) = etcd_data {
             let fields = [("path", json!(etcd_path))];
             log.warn(
-                "data of etcd lies beside this member's; it is not used",
+                "ignoring etcd data next to the data of this member",
                 &fields,
             );
         }
@@ -54,7 +54,7 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         let etcd_dir = PathBuf::from(format!("{}.etcd", config.node.name));
         if let Some(etcd_path) = find_etcd_data(&etcd_dir)? {
             let hint = format!(
-                "; to begin with an empty store all the same, give --data-dir={}",
+                "; to start with an empty store anyway, set --data-dir={}",
                 dir.display()
             );
             return Err(Fault::State(etcd_data_error(&etcd_dir, &etcd_path, &hint)));
@@ -71,9 +71,9 @@ pub fn etcd_data_error(dir: &Path, etcd_path: &Path, suffix: &str) -> String {
         false => dir.join("member/snap/db"),
     };
     format!(
-        "{} holds the data of etcd ({}); an empty store is not founded in its place. Stop etcd, \
-         and make a new data directory of its store with fatedutl snapshot restore {} \
-         --skip-hash-check; or, while etcd runs, copy its keys with fatedctl make-mirror{suffix}",
+        "{} holds the data of etcd ({}); refusing to create an empty store in its place. Stop \
+         etcd and convert its store with fatedutl snapshot restore {} --skip-hash-check; or, \
+         while etcd runs, copy its keys with fatedctl make-mirror{suffix}",
         dir.display(),
         etcd_path.display(),
         store.display()
@@ -124,8 +124,8 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     };
     foreign_files.truncate(LISTED_FILES_MAX);
     Err(Fault::State(format!(
-        "{} holds no member, but files of something else ({}{suffix}); a member needs a directory of \
-         its own: give one that is new or empty, as in --data-dir={}",
+        "{} holds no member, but files of another program ({}{suffix}); a member needs a \
+         directory of its own: give one that is new or empty, as in --data-dir={}",
         dir.display(),
         foreign_files.join(", "),
         dir.join("fated").display()

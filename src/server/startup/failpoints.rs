@@ -49,7 +49,7 @@ pub(crate) fn start() -> Result<(), String> {
     let thread = thread::Builder::new().name("failpoints".to_owned());
     thread
         .spawn(move || serve(&listener))
-        .map_err(|error| format!("cannot start the endpoint of failpoints: {error}"))?;
+        .map_err(|error| format!("cannot start the failpoint endpoint: {error}"))?;
     Ok(())
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn start(
     let audit = audit
         .map(|output| AuditWriter::start(handle, output, log))
         .transpose();
-    audit.map_err(|error| Fault::State(format!("cannot begin --audit-log: {error}")))
+    audit.map_err(|error| Fault::State(format!("cannot open --audit-log: {error}")))
 }
 
 /// Sends the last traces and writes the last lines of the audit log.
@@ -99,7 +99,7 @@ impl Listener for SlowRequestLogger {
 /// Changes the log level. Logs the change while the old or the new level includes the line.
 fn set_level(log: &Log, level: LogLevel) {
     let fields = [("level", json!(format!("{level:?}").to_lowercase()))];
-    let message = "the level of the log was set";
+    let message = "log level changed";
     let was_enabled = log.writes(LogLevel::Info);
     if was_enabled {
         log.info(message, &fields);

@@ -230,7 +230,7 @@ fn signal_handler_error(error: std::io::Error) -> Fault {
 
 fn disk_thread_error(error: std::io::Error) -> Fault {
     Fault::State(format!(
-        "cannot start the threads of the disk: {error}; raise the limit of threads (ulimit -u, or \
+        "cannot start the disk I/O threads: {error}; raise the limit of threads (ulimit -u, or \
          TasksMax=)"
     ))
 }
@@ -244,7 +244,7 @@ fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> 
         false => Detail::Basic,
     };
     let process = registry.register(platform::process_metrics());
-    process.expect("a registry takes one set");
+    process.expect("process metrics are registered once");
     let instruments = Instruments::new(registry, detail, stalled);
     let gates = &config.settings.gates;
     let features = FEATURES.map(|gate| Feature {
