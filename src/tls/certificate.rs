@@ -161,7 +161,7 @@ pub(super) fn serial(raw: &[u8]) -> &[u8] {
 pub(super) fn to_hex(bytes: &[u8]) -> String {
     let mut text = String::new();
     for byte in bytes {
-        write!(text, "{byte:02x}").expect("a text takes everything");
+        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
     }
     text
 }

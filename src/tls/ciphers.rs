@@ -87,9 +87,9 @@ pub fn check(names: &[impl AsRef<str>]) -> Result<(), String> {
             let supported = TLS12_CIPHERS.iter().map(|(supported, _)| *supported);
             let supported: Vec<&str> = supported.filter(|name| name.contains("_SHA")).collect();
             return Err(format!(
-                "the TLS cipher suite {name:?} is not spoken here, because it gives away what was \
-                 recorded once a key is lost, or has known weaknesses; remove it from \
-                 --cipher-suites and leave some of {}",
+                "the TLS cipher suite {name:?} is not supported, because it lacks forward \
+                 secrecy or has known weaknesses; remove it from --cipher-suites and use any of \
+                 {}",
                 supported.join(", ")
             ));
         }

@@ -102,6 +102,7 @@ impl Tls {
 }
 
 fn parse_server_name(host: &str) -> io::Result<ServerName<'static>> {
-    ServerName::try_from(host.to_owned())
-        .map_err(|error| io::Error::other(format!("{host:?} is no name in a certificate: {error}")))
+    ServerName::try_from(host.to_owned()).map_err(|error| {
+        io::Error::other(format!("{host:?} is not a valid TLS server name: {error}"))
+    })
 }

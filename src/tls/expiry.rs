@@ -64,7 +64,7 @@ impl ExpiryWarning {
     pub fn message(&self) -> &'static str {
         match self.remaining {
             _ if self.is_self_signed => {
-                "the certificate made here expires soon and will be renewed in time"
+                "the self-signed certificate expires soon and will be renewed automatically"
             }
             Some(_) => "a certificate expires soon; replace the file, a restart is not needed",
             None => "a certificate has expired; replace the file, a restart is not needed",

@@ -78,7 +78,7 @@ pub fn certified_key(files: &[FileContent]) -> Result<LoadResult<Arc<CertifiedKe
     {
         return Err(format!(
             "tls: private key does not match public key: {} is not the key of the first \
-             certificate in {}; name files that were made together",
+             certificate in {}; use a matching certificate and key",
             key.path.display(),
             certificate.path.display()
         ));

@@ -45,7 +45,7 @@ pub fn files(bytes: &[u8]) {
 pub fn samples() -> Vec<Vec<u8>> {
     let generated =
         rcgen::generate_simple_self_signed(["a.example".to_owned(), "127.0.0.1".to_owned()])
-            .expect("a key can be made");
+            .expect("key generation succeeds");
     let pem = generated.cert.pem() + &generated.signing_key.serialize_pem();
     let hosts = vec![GeneralSubtree::DnsName("example".to_owned())];
     let mut authority = CertificateParams::default();

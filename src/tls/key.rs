@@ -44,12 +44,10 @@ impl fmt::Display for KeyFault {
                 write!(f, "the private key is {weakness}")
             }
             Self::Curve => f.write_str(
-                "the private key is on a curve that TLS does not support here; use P-256, P-384 or \
-                 P-521",
+                "the private key is on a curve that is not supported; use P-256, P-384 or P-521",
             ),
             Self::Kind => f.write_str(
-                "the private key is of a kind that TLS does not support here; use RSA, ECDSA or \
-                 Ed25519",
+                "the private key is of a kind that is not supported; use RSA, ECDSA or Ed25519",
             ),
             Self::Damaged => f.write_str("the private key is damaged; copy the file again"),
         }

@@ -161,7 +161,7 @@ impl Listener {
         let ListenerState::Bound(bound) =
             std::mem::replace(&mut self.state, ListenerState::Open(receiver))
         else {
-            unreachable!("it is opened once");
+            unreachable!("the listener is opened once");
         };
         let acceptor = HandshakeAcceptor {
             context: Arc::clone(&self.tls.0),
@@ -252,7 +252,10 @@ impl HandshakeAcceptor {
                 Err(_) => {
                     let permits = Arc::clone(permits);
                     self.abort_oldest();
-                    permits.acquire_owned().await.expect("nobody closes it")
+                    permits
+                        .acquire_owned()
+                        .await
+                        .expect("the semaphore is never closed")
                 }
             }),
         };
@@ -280,7 +283,7 @@ impl HandshakeAcceptor {
                 continue;
             }
             task.abort();
-            let reason = "others came while it did not go on with its handshake".to_owned();
+            let reason = "too many connections; aborted the oldest incomplete handshake".to_owned();
             self.context
                 .log_rejection(from, HandshakeError::new(reason));
             return;

@@ -54,5 +54,5 @@ pub fn names(hosts: &[String]) -> Result<Vec<SanType>, String> {
 
 /// Converts an error of the certificate library to a message.
 pub fn certificate_error(error: rcgen::Error) -> String {
-    format!("cannot make a certificate: {error}")
+    format!("cannot generate a certificate: {error}")
 }

@@ -347,7 +347,7 @@ impl fmt::Display for Kind {
             Self::Pkcs8 | Self::Pkcs1 | Self::Sec1 => "a private key",
             Self::EncryptedKey => "a private key with a password",
             Self::PublicKey => "a public key",
-            Self::Other => "something else",
+            Self::Other => "an unsupported PEM block",
         })
     }
 }
@@ -394,8 +394,8 @@ impl fmt::Display for PemError {
                 }
             }
             Self::Encrypted => f.write_str(
-                "the private key is encrypted, and nobody can enter its password here; store it \
-                 without one (openssl pkey -in FILE -out NEW) and keep it readable for this user \
+                "the private key is encrypted, which is not supported; store it without a \
+                 password (openssl pkey -in FILE -out NEW) and keep it readable for this user \
                  only",
             ),
         }

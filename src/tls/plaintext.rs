@@ -31,7 +31,7 @@ pub async fn reply_to(socket: &MovableSocket) -> Option<Vec<u8>> {
 /// Returns an empty SETTINGS frame and a GOAWAY frame with the text.
 fn http2_goaway() -> Vec<u8> {
     const PROTOCOL_ERROR: u8 = 1;
-    let length = u8::try_from(8 + TEXT.len()).expect("a short text");
+    let length = u8::try_from(8 + TEXT.len()).expect("the text is shorter than 248 bytes");
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let head = [0, 0, length, 7, 0, 0, 0, 0, 0];
     let last_stream_and_reason = [0, 0, 0, 0, 0, 0, 0, PROTOCOL_ERROR];

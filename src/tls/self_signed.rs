@@ -62,7 +62,7 @@ impl OwnMade {
         if not_after.is_some_and(|not_after| not_after > SystemTime::now() + RENEWAL_MARGIN) {
             return Ok(None);
         }
-        let years = u32::try_from(self.years.min(YEARS_MAX)).expect("bounded just now");
+        let years = u32::try_from(self.years.min(YEARS_MAX)).expect("limited to YEARS_MAX");
         let not_after = SystemTime::now() + DAY * 365 * years;
         self.generate(not_after)?;
         Ok(Some(not_after))

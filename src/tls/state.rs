@@ -142,15 +142,11 @@ impl TlsFiles {
                 Some(ReloadOutcome::Reloaded) => {
                     changed = true;
                     self.last_warning = None;
-                    report.info(
-                        "loaded a changed file of TLS",
-                        &[("what", json!(file_kind))],
-                    );
+                    report.info("reloaded a changed TLS file", &[("what", json!(file_kind))]);
                 }
                 Some(ReloadOutcome::Invalid(reason)) => {
                     let fields = [("what", json!(file_kind)), ("error", json!(reason))];
-                    let message = "cannot use a changed file of TLS; what was there before stays \
-                                   in force";
+                    let message = "cannot load a changed TLS file; keeping the previous content";
                     report.warn(message, &fields);
                 }
             }
@@ -171,7 +167,7 @@ impl Tls {
         renew(&settings, &report)?;
         let files = TlsFiles::open(&settings)?;
         for reason in files.ignored() {
-            let message = "ignored a damaged part of a file of TLS";
+            let message = "ignored a damaged part of a TLS file";
             report.warn(message, &[("error", json!(reason))]);
         }
         let provider = ciphers::provider(&settings.protocol);
@@ -241,7 +237,8 @@ impl TlsContext {
             }
             Err(reason) => {
                 let fields = [("error", json!(reason))];
-                self.report.warn("cannot use changed files of TLS", &fields);
+                self.report
+                    .warn("cannot apply the changed TLS files", &fields);
             }
         }
     }
@@ -427,12 +424,12 @@ fn renew(settings: &Settings, report: &TlsLog) -> Result<(), String> {
     Ok(())
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "it stands in map_err")]
+#[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn config_error(error: rustls::Error) -> String {
-    format!("the settings of TLS contradict each other: {error}")
+    format!("conflicting TLS settings: {error}")
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "it stands in map_err")]
+#[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn spawn_error(error: io::Error) -> String {
-    format!("cannot start the thread of TLS: {error}")
+    format!("cannot start the TLS thread: {error}")
 }

@@ -46,7 +46,7 @@ impl HandshakeThread {
         let mut tasks = JoinSet::new();
         tasks.spawn_on(work, &self.runtime);
         let done = tasks.join_next().await;
-        done.expect("a task was just begun")
+        done.expect("the set contains one task")
             .map_err(io::Error::from)?
     }
 }

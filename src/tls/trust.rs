@@ -319,7 +319,7 @@ impl ChainBuilder<'_> {
                 name()
             )
         })?;
-        let depth = u64::try_from(chain.len() - 1).expect("a short chain");
+        let depth = u64::try_from(chain.len() - 1).expect("the chain length fits in u64");
         let depth_max = candidate
             .extensions
             .basic

@@ -22,7 +22,7 @@ pub struct PolicyStep<'a> {
 /// Returns true if the policies of a chain are valid. The first step is the certificate directly
 /// below the trusted CA.
 pub fn are_valid(steps: &[PolicyStep<'_>]) -> bool {
-    let all = u64::try_from(steps.len()).expect("a short chain") + 1;
+    let all = u64::try_from(steps.len()).expect("the chain length fits in u64") + 1;
     let (mut require, mut inhibit_mappings, mut inhibit_any) = (all, all, all);
     let mut expected = BTreeSet::from([ANY]);
     for (
