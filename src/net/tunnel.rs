@@ -125,7 +125,7 @@ impl Proxy {
         let mut reply = Vec::new();
         while !reply.ends_with(b"\r\n\r\n") {
             if reply.len() == REPLY_BYTES_MAX {
-                return Err(self.tunnel_error(target, "its reply is no HTTP"));
+                return Err(self.tunnel_error(target, "its response is not HTTP"));
             }
             match socket.read_u8().await {
                 Ok(byte) => reply.push(byte),
