@@ -32,8 +32,8 @@ pub struct ExpiryWarning {
     is_self_signed: bool,
 }
 
-/// Returns the certificates of a file that expire soon. `self_signed_margin` replaces the default warning
-/// time for certificates that this process creates and renews.
+/// Returns the certificates of a file that expire soon. `self_signed_margin` replaces the default
+/// warning time for certificates that this process creates and renews.
 pub fn find_expiring(
     path: &Path,
     certificates: &[CertificateDer<'_>],

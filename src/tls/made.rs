@@ -16,7 +16,8 @@ pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
 const SERIAL_BYTES: usize = 16;
 
-/// Returns the parameters of a certificate that is valid from now until `not_after` and is not a CA.
+/// Returns the parameters of a certificate that is valid from now until `not_after` and is not a
+/// CA.
 pub fn params(not_after: SystemTime) -> CertificateParams {
     let epoch = date_time_ymd(1970, 1, 1);
     let since = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();

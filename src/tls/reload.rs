@@ -248,7 +248,7 @@ mod tests {
         fs::remove_file(&path).unwrap();
         assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
         assert!(
-            matches!(watched.reload(), ReloadOutcome::Invalid(reason) if reason.starts_with("open "))
+            matches!(watched.reload(), ReloadOutcome::Invalid(text) if text.starts_with("open "))
         );
         assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
         fs::write(&path, "d").unwrap();

@@ -35,7 +35,9 @@ pub struct Settings {
 /// The files of a certificate and its key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyPair {
+    /// PEM file with the certificate chain.
     pub certificate: PathBuf,
+    /// PEM file with the private key.
     pub key: PathBuf,
 }
 

@@ -21,6 +21,7 @@ use super::{
     connections::ConnectionRegistry,
     expiry,
     files::{RevokedSerials, authorities, certified_key, revoked},
+    made::DAY,
     origin::{NamesOf, OriginCache},
     reload::{ReloadOutcome, Reloadable},
     report::{TlsLog, Write},
@@ -37,7 +38,6 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
 /// Remaining validity below which a self-signed certificate of this process causes a warning. It is
 /// larger than `RENEWAL_MARGIN`, so the warning precedes the renewal.
 const SELF_SIGNED_WARNING_MARGIN: Duration = Duration::from_secs(RENEWAL_MARGIN.as_secs() * 3 / 2);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// ALPN protocols for clients.
 const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 

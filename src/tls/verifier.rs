@@ -15,7 +15,7 @@ use super::{
     files::RevokedSerials,
     reason::{exclusion_error, verification_error},
     settings::Allowed,
-    signature::{self, TlsVersion},
+    signature::{TlsVersion, verify_handshake_signature},
     trust::{KeyPurpose, TrustStore},
 };
 
@@ -151,13 +151,7 @@ impl ClientCertVerifier for CertificateVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_handshake_signature(
-            message,
-            leaf,
-            signed,
-            &self.algorithms,
-            TlsVersion::Tls12,
-        )
+        verify_handshake_signature(message, leaf, signed, &self.algorithms, TlsVersion::Tls12)
     }
 
     fn verify_tls13_signature(
@@ -166,13 +160,7 @@ impl ClientCertVerifier for CertificateVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_handshake_signature(
-            message,
-            leaf,
-            signed,
-            &self.algorithms,
-            TlsVersion::Tls13,
-        )
+        verify_handshake_signature(message, leaf, signed, &self.algorithms, TlsVersion::Tls13)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -205,13 +193,7 @@ impl ServerCertVerifier for CertificateVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_handshake_signature(
-            message,
-            leaf,
-            signed,
-            &self.algorithms,
-            TlsVersion::Tls12,
-        )
+        verify_handshake_signature(message, leaf, signed, &self.algorithms, TlsVersion::Tls12)
     }
 
     fn verify_tls13_signature(
@@ -220,13 +202,7 @@ impl ServerCertVerifier for CertificateVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_handshake_signature(
-            message,
-            leaf,
-            signed,
-            &self.algorithms,
-            TlsVersion::Tls13,
-        )
+        verify_handshake_signature(message, leaf, signed, &self.algorithms, TlsVersion::Tls13)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -87,7 +87,7 @@ impl InlineWritePolicy {
         self.deferred.take()
     }
 
-    /// Removes and returns the held write.
+    /// Removes and returns the deferred write.
     pub(super) fn take(&mut self) -> Option<(Ticket, DiskOp)> {
         self.is_eligible = false;
         self.deferred.take()

@@ -27,7 +27,7 @@ pub struct Metrics {
 
 struct HostCollectors {
     start_time: Instant,
-    /// Start of the running log write, in nanoseconds since `start_time`, or zero if there is none.
+    /// Start of the running log write, in nanoseconds since `start_time`, or zero if idle.
     /// `commit_start` is the same for backend commits.
     write_start: AtomicU64,
     commit_start: AtomicU64,

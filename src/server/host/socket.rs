@@ -2,8 +2,8 @@
 //!
 //! A machine that loses power or its network does not close its connections. The core detects
 //! unreachable peers itself, but not on all connections, such as abandoned incoming ones and those
-//! with much data in flight. The operating system closes these after [`LinkTimeouts::silence`] without a
-//! packet from the other machine. Machines with slow or stopped processes still send
+//! with much data in flight. The operating system closes these after [`LinkTimeouts::silence`]
+//! without a packet from the other machine. Machines with slow or stopped processes still send
 //! acknowledgements, so their connections remain open.
 
 use std::{io, net::IpAddr, time::Duration};

@@ -24,7 +24,10 @@ use crate::{
         audit::{Audit, Done},
         handle::Answer,
     },
-    host::log::{Log, LogOutput, Records, timestamp},
+    host::{
+        clock::Clock,
+        log::{Log, LogOutput, Records, timestamp},
+    },
 };
 
 /// Time for which calls are collected before they are written.
@@ -81,11 +84,7 @@ fn write(audit: &Audit, mut users: UserCache, records: &Records, log: &Log) {
             }
         }
         if collected.lost > 0 {
-            let now = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default();
-            let now = WallTime::from_nanos(u64::try_from(now.as_nanos()).unwrap_or_default());
-            let line = json!({ "ts": timestamp(now), "lost": collected.lost });
+            let line = json!({ "ts": timestamp(Clock::wall()), "lost": collected.lost });
             lines.push_str(&format!("{line}\n"));
             let fields = [("calls", json!(collected.lost))];
             log.warn(

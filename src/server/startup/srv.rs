@@ -147,8 +147,8 @@ fn lookup_members(
         match local {
             Some((_, url)) if !url.to_string().starts_with(&format!("{scheme}:")) => {
                 last_error = Some(format!(
-                    "bootstrap at {scheme}://{target} from DNS for {service} has scheme mismatch with \
-                     expected peer {url}"
+                    "bootstrap at {scheme}://{target} from DNS for {service} has scheme mismatch \
+                     with expected peer {url}"
                 ));
             }
             Some(_) | None => members.push(format!("{name}={scheme}://{target}")),

@@ -18,7 +18,9 @@ use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 use super::{
     boot::{self, Booted},
-    data_dir, hash_check, listen, reporting,
+    data_dir,
+    failpoints::FailpointHost,
+    hash_check, listen, reporting,
 };
 use crate::{
     api::{
@@ -195,13 +197,7 @@ async fn run_member(
         .tell_slow_steps(config.settings.slow_apply)
         .watched_by(supervisor.clone());
     let fault = match failpoint::ENABLED {
-        true => {
-            reactor::run(
-                &mut node,
-                &mut super::failpoints::FailpointHost::new(&mut host),
-            )
-            .await
-        }
+        true => reactor::run(&mut node, &mut FailpointHost::new(&mut host)).await,
         false => reactor::run(&mut node, &mut host).await,
     };
     supervisor.stopping();
@@ -216,12 +212,17 @@ async fn run_member(
     };
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
     reporting::stop(handle, audit).await;
+    remove_peer_sockets(config);
+    drop(lock);
+    Ok(fault)
+}
+
+/// Removes the files of the unix sockets for peers.
+fn remove_peer_sockets(config: &ServerConfig) {
     for url in config.listen_peer.iter().filter(|url| !url.is_tcp()) {
         // The file may have been removed already.
         let _ = std::fs::remove_file(&url.address);
     }
-    drop(lock);
-    Ok(fault)
 }
 
 fn signal_handler_error(error: std::io::Error) -> Fault {
