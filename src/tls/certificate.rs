@@ -193,7 +193,7 @@ mod tests {
         params
             .distinguished_name
             .push(organization, "system:masters");
-        let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let generated = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let expected = ClientCertificate {
             common_name: "anna".to_owned(),
             organizations: vec!["system:masters".to_owned()],
@@ -203,11 +203,11 @@ mod tests {
             uris: vec!["spiffe://example/a".to_owned()],
         };
         assert_eq!(
-            ClientCertificate::from_x509(&parse(made.der()).unwrap()),
+            ClientCertificate::from_x509(&parse(generated.der()).unwrap()),
             expected
         );
-        for end in 0..made.der().len() {
-            let cut = CertificateDer::from(&made.der()[..end]);
+        for end in 0..generated.der().len() {
+            let cut = CertificateDer::from(&generated.der()[..end]);
             assert!(parse(&cut).is_err());
         }
     }
@@ -221,8 +221,8 @@ mod tests {
             let mut params = CertificateParams::default();
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::CommonName, name);
-            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            let found = ClientCertificate::from_x509(&parse(made.der()).unwrap()).common_name;
+            let generated = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let found = ClientCertificate::from_x509(&parse(generated.der()).unwrap()).common_name;
             assert!(found.starts_with('J') && found.ends_with("rg"), "{found}");
         }
     }

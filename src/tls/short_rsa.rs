@@ -179,14 +179,15 @@ mod tests {
     #[test]
     fn keys_sign_and_verify_where_there_is_room() {
         let mut random = getrandom::SysRng;
-        let made = PrivateKey::new(&mut random, 1024).unwrap();
-        let pkcs1 = made.to_pkcs1_der().unwrap();
-        let pkcs8 = made.to_pkcs8_der().unwrap();
+        let generated = PrivateKey::new(&mut random, 1024).unwrap();
+        let pkcs1 = generated.to_pkcs1_der().unwrap();
+        let pkcs8 = generated.to_pkcs8_der().unwrap();
         let forms = [
             PrivateKeyDer::from(PrivatePkcs1KeyDer::from(pkcs1.as_bytes())),
             PrivateKeyDer::from(PrivatePkcs8KeyDer::from(pkcs8.as_bytes())),
         ];
-        let public = rsa::pkcs1::EncodeRsaPublicKey::to_pkcs1_der(made.as_public_key()).unwrap();
+        let public =
+            rsa::pkcs1::EncodeRsaPublicKey::to_pkcs1_der(generated.as_public_key()).unwrap();
         for form in forms {
             let key = ShortKey::read(&form).unwrap();
             for scheme in SCHEMES {

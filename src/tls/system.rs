@@ -76,17 +76,17 @@ mod tests {
 
     #[test]
     fn files_and_directories_both_count() {
-        let made = || {
-            let made = rcgen::generate_simple_self_signed(["a".to_owned()]);
-            made.unwrap().cert.pem()
+        let generated = || {
+            let generated = rcgen::generate_simple_self_signed(["a".to_owned()]);
+            generated.unwrap().cert.pem()
         };
         let dir = tempfile::tempdir().unwrap();
         let [file, first, second] =
             ["all.pem", "first", "second"].map(|name| dir.path().join(name));
-        fs::write(&file, made() + &made()).unwrap();
+        fs::write(&file, generated() + &generated()).unwrap();
         for directory in [&first, &second] {
             fs::create_dir(directory).unwrap();
-            fs::write(directory.join("ca.pem"), made()).unwrap();
+            fs::write(directory.join("ca.pem"), generated()).unwrap();
             symlink("ca.pem", directory.join("0a1b2c3d.0")).unwrap();
             fs::write(directory.join("README"), "no certificate").unwrap();
         }

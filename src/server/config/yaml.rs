@@ -370,8 +370,8 @@ mod tests {
             (&[b'['; 100], "line 1", "nested too deeply"),
         ] {
             let refused = read(text).unwrap_err();
-            let told = refused.contains(line) && refused.contains(cause);
-            assert!(told, "{}: {refused}", String::from_utf8_lossy(text));
+            let message = refused.contains(line) && refused.contains(cause);
+            assert!(message, "{}: {refused}", String::from_utf8_lossy(text));
         }
     }
 }

@@ -3,14 +3,14 @@
 //! Passing a write to its I/O queue and receiving the completion takes two thread switches, which
 //! last about as long as a sync of a fast disk. They allow other requests to be processed
 //! meanwhile, and have no benefit if there are none. If a step received a single call and its only
-//! effect is one log write, the host therefore holds this write until the event loop would wait. If
-//! no event has arrived by then, the event loop runs the write itself.
+//! effect is one log write, the host therefore defers this write until the event loop would wait.
+//! If no event has arrived by then, the event loop runs the write itself.
 //!
-//! Events that arrive during such a write wait for its completion. Invariants: a write is not held
-//! if another effect of the step would wait for it, or while the queue has operations. If recent
-//! writes were slow on average, the next `QUEUED_WRITES` writes use the queue, which limits the
-//! delays on slow disks. A single slow write has no such effect, because it occurs a few times in a
-//! thousand on fast disks as well.
+//! Events that arrive during such a write wait for its completion. Invariants: a write is not
+//! deferred if another effect of the step would wait for it, or while the queue has operations. If
+//! recent writes were slow on average, the next `QUEUED_WRITES` writes use the queue, which limits
+//! the delays on slow disks. A single slow write has no such effect, because it occurs a few times
+//! in a thousand on fast disks as well.
 
 use std::time::Duration;
 
@@ -50,8 +50,8 @@ impl InlineWritePolicy {
         self.is_eligible = !needs_queue && matches!(events, [Event::Call { .. }]);
     }
 
-    /// Holds a write if the event loop may run it. Returns operations that are not held. `idle` is
-    /// whether the queue of the log has no operations.
+    /// Defers a write if the event loop may run it. Returns operations that are not deferred.
+    /// `idle` is whether the queue of the log has no operations.
     pub(super) fn try_defer(&mut self, ticket: Ticket, op: DiskOp, idle: bool) -> Option<DiskOp> {
         let DiskOp::WalWrite { bytes, .. } = &op else {
             return Some(op);
@@ -68,7 +68,8 @@ impl InlineWritePolicy {
         None
     }
 
-    /// Records another effect of the step. Returns the held write if this effect would wait for it.
+    /// Records another effect of the step. Returns the deferred write if this effect would wait for
+    /// it.
     pub(super) fn on_effect(&mut self, effect: &Effect) -> Option<(Ticket, DiskOp)> {
         let is_independent = match effect {
             Effect::Log(LogLine { .. }) | Effect::Ready | Effect::Halt(_) => true,

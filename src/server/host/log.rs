@@ -516,17 +516,17 @@ mod tests {
     #[test]
     fn reopening_creates_new_log_files() {
         let home = tempfile::tempdir().unwrap();
-        let place = |name: &str| home.path().join(name);
-        let output = LogOutput::File(place("log").display().to_string());
+        let location = |name: &str| home.path().join(name);
+        let output = LogOutput::File(location("log").display().to_string());
         let log = Log::open(LogLevel::Info, LogFormat::Json, &[output]).unwrap();
         log.info("first", &[]);
         log.flush();
-        std::fs::rename(place("log"), place("old")).unwrap();
+        std::fs::rename(location("log"), location("old")).unwrap();
         log.info("second", &[]);
         assert!(log.reopen().is_empty());
         log.info("third", &[]);
         log.flush();
-        let text = |name: &str| std::fs::read_to_string(place(name)).unwrap();
+        let text = |name: &str| std::fs::read_to_string(location(name)).unwrap();
         assert!(text("old").contains("first") && text("old").contains("second"));
         assert!(text("log").contains("third") && !text("log").contains("second"));
     }

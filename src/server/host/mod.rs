@@ -148,7 +148,7 @@ impl TokioHost {
         self.step_start = self.slow_step.map(|_| std::time::Instant::now());
     }
 
-    /// Runs the held write on this thread if no events are waiting, or else submits it to its
+    /// Runs the deferred write on this thread if no events are waiting, or else submits it to its
     /// queue.
     fn run_deferred_write(&mut self) -> Option<Event> {
         let (ticket, op) = self.inline_writes.take()?;

@@ -62,7 +62,7 @@ mod tests {
     #[tokio::test]
     async fn the_timer_expires_at_its_new_deadline() {
         let mut timer = DeadlineTimer::default();
-        for (timeout_at, wanted) in [(3_600_000, 20), (10, 40), (5, 0), (0, 30), (3_600_000, 0)] {
+        for (timeout_at, expected) in [(3_600_000, 20), (10, 40), (5, 0), (0, 30), (3_600_000, 0)] {
             let mut polls = 0;
             let once = future::poll_fn(|cx| {
                 polls += 1;
@@ -75,7 +75,7 @@ mod tests {
             });
             let given_up = timer.timeout_at(after(timeout_at), once).await;
             assert!(timeout_at == 0 || given_up.is_some());
-            let at = after(wanted);
+            let at = after(expected);
             let wait = timer.timeout_at(at, future::pending::<()>());
             let rung = tokio::time::timeout(Duration::from_secs(60), wait).await;
             assert_eq!(rung, Ok(None), "it never rang");

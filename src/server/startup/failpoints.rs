@@ -401,7 +401,7 @@ mod tests {
 
     use super::*;
 
-    fn ask(address: std::net::SocketAddr, request: &str) -> String {
+    fn round_trip(address: std::net::SocketAddr, request: &str) -> String {
         let mut socket = TcpStream::connect(address).unwrap();
         socket.write_all(request.as_bytes()).unwrap();
         let mut text = String::new();
@@ -415,32 +415,32 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         thread::spawn(move || serve(&listener));
-        let all = ask(address, "GET / HTTP/1.1\r\n\r\n");
+        let all = round_trip(address, "GET / HTTP/1.1\r\n\r\n");
         assert!(all.starts_with("HTTP/1.1 200 "));
         assert!(NAMES.iter().all(|name| all.contains(&format!("\n{name}="))));
         let put = |name: &str, terms: &str| {
             let length = terms.len();
             let request =
                 format!("PUT /{name} HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{terms}");
-            ask(address, &request)
+            round_trip(address, &request)
         };
         assert!(put("beforeMoveVictims", "1*return(\"x\")").starts_with("HTTP/1.1 204 "));
         assert!(put("noSuchPlace", "panic").starts_with("HTTP/1.1 400 "));
         assert!(put("beforeMoveVictims", "explode").starts_with("HTTP/1.1 400 "));
         assert_eq!(hit("beforeMoveVictims").as_deref(), Some("x"));
         assert_eq!(hit("beforeMoveVictims"), None);
-        let set = ask(address, "GET /beforeMoveVictims HTTP/1.1\r\n\r\n");
+        let set = round_trip(address, "GET /beforeMoveVictims HTTP/1.1\r\n\r\n");
         assert!(set.ends_with("\r\n\r\n1*return(\"x\")\n"), "{set}");
-        let count = ask(address, "GET /beforeMoveVictims/count HTTP/1.1\r\n\r\n");
+        let count = round_trip(address, "GET /beforeMoveVictims/count HTTP/1.1\r\n\r\n");
         assert!(count.ends_with("\r\n\r\n1"), "{count}");
         let delete = "DELETE /beforeMoveVictims HTTP/1.1\r\n\r\n";
-        assert!(ask(address, delete).starts_with("HTTP/1.1 204 "));
-        assert!(ask(address, delete).starts_with("HTTP/1.1 400 "));
-        let gone = ask(address, "GET /beforeMoveVictims HTTP/1.1\r\n\r\n");
+        assert!(round_trip(address, delete).starts_with("HTTP/1.1 204 "));
+        assert!(round_trip(address, delete).starts_with("HTTP/1.1 400 "));
+        let gone = round_trip(address, "GET /beforeMoveVictims HTTP/1.1\r\n\r\n");
         assert!(gone.starts_with("HTTP/1.1 404 "));
         assert!(put("failpoints", "beforeMoveVictims=off;walAfterSync=1*off").contains(" 204 "));
         assert!(disable("beforeMoveVictims").is_ok() && disable("walAfterSync").is_ok());
-        assert!(ask(address, "POST / HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
+        assert!(round_trip(address, "POST / HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
     }
 
     #[test]

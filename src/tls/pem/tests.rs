@@ -5,8 +5,8 @@ use rcgen::KeyPair;
 use super::*;
 
 fn certificate_and_key() -> (String, String) {
-    let made = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
-    (made.cert.pem(), made.signing_key.serialize_pem())
+    let generated = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+    (generated.cert.pem(), generated.signing_key.serialize_pem())
 }
 
 fn certificates(file: &[u8]) -> Result<usize, PemError> {

@@ -89,10 +89,10 @@ fn a_trusted_ca_has_signed_each_certificate() {
         unknown,
     );
     for at in [good.len() / 2, good.len() - 1] {
-        let mut harmed = good.to_vec();
-        harmed[at] ^= 1;
-        let harmed = CertificateDer::from(harmed);
-        assert!(check(&[trusted.der()], &[&harmed]).is_err(), "byte {at}");
+        let mut corrupted = good.to_vec();
+        corrupted[at] ^= 1;
+        let corrupted = CertificateDer::from(corrupted);
+        assert!(check(&[trusted.der()], &[&corrupted]).is_err(), "byte {at}");
     }
     // A certificate without the CA flag cannot sign others.
     let leaf = below(&trusted, params("leaf", false));
@@ -140,13 +140,13 @@ fn the_work_for_a_chain_is_bounded() {
         chain.extend(signed.map(|signed| signed.unwrap().der().clone()));
     }
     let chain: Vec<&Der> = chain.iter().collect();
-    let began = std::time::Instant::now();
+    let start_time = std::time::Instant::now();
     assert_refused(
         &trusted,
         &chain,
         "too many certificates have the name of its issuer",
     );
-    assert!(began.elapsed() < Duration::from_secs(10));
+    assert!(start_time.elapsed() < Duration::from_secs(10));
 }
 
 /// Goal: the validity period and purpose of each certificate in a chain are checked.
