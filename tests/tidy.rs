@@ -351,7 +351,7 @@ fn no_markers_of_unfinished_work_remain() {
 #[test]
 fn replaced_names_are_not_used() {
     let mut violations = Vec::new();
-    for source in ["src/", "sim/src/", "tests/"].into_iter().flat_map(sources) {
+    for source in ["src/", "sim/", "tests/"].into_iter().flat_map(sources) {
         for (word, instead) in PRIVATE {
             let found = find_word(&source.code, word);
             violations

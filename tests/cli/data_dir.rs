@@ -182,6 +182,6 @@ fn unrelated_files_do_not_prevent_a_start() {
     server.kill();
     write_bolt_page(&dir.join("member/snap/db"));
     server.start();
-    server.wait_log("data of etcd lies beside", WAIT_TIMEOUT);
+    server.wait_log("ignoring etcd data next to", WAIT_TIMEOUT);
     assert!(server.client().get("k").unwrap().is_some());
 }

@@ -168,5 +168,5 @@ fn every_key_of_etcds_file_is_known() {
     let log = text(&refused.stderr);
     assert_eq!(refused.status.code(), Some(1));
     assert!(log.contains("--election-timeout[1ms]"), "{log}");
-    assert!(!log.contains("means nothing"), "{log}");
+    assert!(!log.contains("unknown configuration key ignored"), "{log}");
 }

@@ -80,7 +80,7 @@ fn a_supervisor_is_notified_of_the_state() {
     assert!(
         fs::read_to_string(&log)
             .unwrap()
-            .contains("opened the files of the log anew")
+            .contains("reopened the log files")
     );
     server
         .client()

@@ -59,7 +59,7 @@ fn the_last_member_can_start_a_new_cluster() {
         cluster.members.push(member);
         let member = cluster.members.last_mut().expect("just added");
         member.start();
-        member.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
+        member.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
     }
     assert_voters(&cluster, 3);
     ledger.verify(&cluster);

@@ -21,7 +21,7 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     }
     for server in joining {
         server.wait_ready();
-        server.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
+        server.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
         cluster.members.push(server);
     }
     assert_voters(&cluster, 3);
@@ -81,7 +81,7 @@ fn joins_reject_conflicting_names_and_urls() {
     let mut joining = cluster.joining_member();
     let slot = client.member_add(&joining.plan().peer_url(), true).unwrap();
     joining.start();
-    joining.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
+    joining.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
     let members = client.members().unwrap().members;
     assert_eq!(members.len(), 2, "the slot was taken, and no other added");
     assert!(

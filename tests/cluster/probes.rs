@@ -32,5 +32,5 @@ fn port_probes_cause_no_warning() {
     server.wait_log(REJECTED, Duration::from_secs(10));
     let log = server.log();
     let first = log.find(0, REJECTED).expect("just seen");
-    assert!(first.contains("is not a member"), "{first}");
+    assert!(first.contains("peer protocol"), "{first}");
 }

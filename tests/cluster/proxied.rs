@@ -221,7 +221,7 @@ fn a_proxy_discovers_all_members() {
     cluster.members.extend(rest);
     let client = proxy.client();
     client.put("a", "1").unwrap();
-    let learned = proxy.log.wait(0, "learned of an endpoint", WAIT_TIMEOUT);
+    let learned = proxy.log.wait(0, "discovered an endpoint", WAIT_TIMEOUT);
     assert!(learned.is_some(), "{}", proxy.log.tail());
     cluster.members[0].kill();
     let written = wait_for(WAIT_TIMEOUT, || client.put("a", "2").ok());

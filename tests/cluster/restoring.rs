@@ -244,9 +244,9 @@ fn damaged_snapshots_are_not_restored() {
         (
             b"no snapshot",
             &["--skip-hash-check"],
-            "this is no snapshot",
+            "the file is not a snapshot",
         ),
-        (b"", &["--skip-hash-check"], "this is no snapshot"),
+        (b"", &["--skip-hash-check"], "the file is not a snapshot"),
         (
             &whole,
             &["--bump-revision", "5"],

@@ -52,7 +52,7 @@ fn a_removed_member_exits_after_a_restart() {
     cluster.members.push(joined);
     let joined = cluster.members.last_mut().expect("just added");
     joined.start();
-    joined.wait_log("the cluster lets this member vote", WAIT_TIMEOUT);
+    joined.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
     assert_voters(&cluster, 3);
     let before = leader_and_term(&client);
     let is_leader = |at: &usize| {

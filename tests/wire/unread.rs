@@ -173,7 +173,7 @@ async fn clients_that_never_read_are_disconnected() {
             let (kind, _, payload) = last.expect("a final frame");
             let reported = String::from_utf8_lossy(&payload[8..]).into_owned();
             assert_eq!(kind, GOAWAY);
-            assert_eq!(reported, "too many calls while their answers are not read");
+            assert_eq!(reported, "too many calls with unread responses");
         }
     }
     server.assert_healthy("clients that never read").await;

@@ -26,7 +26,7 @@ const EQUAL: Check = Holds("healed members become equal");
 const LINEARIZABLE: Check = Holds("Linearizable");
 const COMMITTED: Check = Holds("Committed");
 const MAKES_PROGRESS: Check = Holds("a snapshot on its way gets on");
-const CUT: Check = Asserts("a committed entry never goes away");
+const CUT: Check = Asserts("a committed entry must not be truncated");
 
 /// Planted bugs of this table.
 pub const TABLE: &[Planted] = &[
@@ -102,7 +102,7 @@ pub const TABLE: &[Planted] = &[
             &[
                 Asserts("self.applying <= self.durable"),
                 NO_HALT,
-                Asserts("an applied entry never goes away"),
+                Asserts("an applied entry must not be truncated"),
             ],
         ),
         biases::crashes,
@@ -246,7 +246,7 @@ pub const TABLE: &[Planted] = &[
                 COMPLETE,
                 SAFETY,
                 ON_QUORUM,
-                Asserts("terms in the log never fall"),
+                Asserts("log terms must not decrease"),
                 Asserts("of a lower term"),
             ],
         ),
@@ -344,7 +344,7 @@ pub const TABLE: &[Planted] = &[
             "indexes off by one",
             "The index of a snapshot is one higher than its last entry.",
             &[
-                Asserts("the snapshot is not what its sender said it was"),
+                Asserts("the installed snapshot does not match its metadata"),
                 NO_HALT,
             ],
         ),
@@ -355,7 +355,7 @@ pub const TABLE: &[Planted] = &[
             "stale-image-installed",
             "etcd 18055",
             "A snapshot replaces a state that is newer.",
-            &[Asserts("a snapshot never takes back a commit")],
+            &[Asserts("a snapshot must not lower the commit index")],
         ),
         biases::snapshots,
     ),

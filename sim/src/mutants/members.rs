@@ -91,7 +91,7 @@ pub const TABLE: &[Planted] = &[
                 RAFT_AND_STORED_MEMBERS_AGREE,
                 ONE_MEMBER_SET_PER_INDEX,
                 ONE_STATE,
-                Asserts("a configuration contradicts itself"),
+                Asserts("the raft configuration is inconsistent"),
             ],
         ),
         biases::members_added_before_compaction,

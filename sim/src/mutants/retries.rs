@@ -30,7 +30,7 @@ pub const TABLE: &[Planted] = &[
         "repeated-question-takes-room-again",
         "limits for calls",
         "A slow leader counts each resent request as a new call.",
-        &[Asserts("no question waits twice")],
+        &[Asserts("a forwarded call is pending twice")],
     ),
     biased(
         planted(

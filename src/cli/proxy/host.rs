@@ -122,7 +122,7 @@ impl Host<ProxyEvent, ProxyEffect> for ProxyHost {
             ProxyEffect::Endpoint { url } => {
                 let fields = [("endpoint", json!(&*url))];
                 match self.upstream.add(&url) {
-                    Ok(()) => self.log.info("learned of an endpoint", &fields),
+                    Ok(()) => self.log.info("discovered an endpoint", &fields),
                     Err(reason) => {
                         let fields = [("endpoint", json!(&*url)), ("error", json!(reason))];
                         self.log

@@ -43,15 +43,6 @@ pub(crate) fn resolve(config: &ServerConfig, log: &Log) -> Result<ServerConfig, 
             let to_fault = |error: BootstrapError| Fault::State(error.to_string());
             let single = initial_members(&parse(&local)?, &settings.token).map_err(to_fault)?;
             let id = single.first().expect("the list contains this member").id;
-            let settings = &discovery::Discovery {
-                endpoints: settings.endpoints.clone(),
-                token: settings.token.clone(),
-                dial_timeout: settings.dial_timeout,
-                request_timeout: settings.request_timeout,
-                keepalive_time: settings.keepalive_time,
-                keepalive_timeout: settings.keepalive_timeout,
-                user: settings.user.clone(),
-            };
             let tls = config.security.discovery.as_ref();
             resolved.initial_cluster = discovery::join(settings, tls, id, &local, log)?;
             resolved.token.clone_from(&settings.token);

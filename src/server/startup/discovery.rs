@@ -32,7 +32,7 @@ use tonic::{
 };
 
 use super::join::run;
-use crate::{config::security, host::log::Log};
+use crate::{config::{bootstrap::Discovery, security}, host::log::Log};
 
 const PREFIX: &str = "/_etcd/registry";
 /// Interval between requests for the registered members.
@@ -42,25 +42,6 @@ const DOUBLINGS_MAX: u32 = 8;
 /// Minimum interval between pings. The service closes connections with more frequent ones. Go's
 /// clients have the same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
-
-/// Settings of the discovery service.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Discovery {
-    /// Value of `--discovery-endpoints`.
-    pub endpoints: Vec<String>,
-    /// Value of `--discovery-token`.
-    pub token: String,
-    /// Value of `--discovery-dial-timeout`.
-    pub dial_timeout: Duration,
-    /// Value of `--discovery-request-timeout`.
-    pub request_timeout: Duration,
-    /// Value of `--discovery-keepalive-time`.
-    pub keepalive_time: Duration,
-    /// Value of `--discovery-keepalive-timeout`.
-    pub keepalive_timeout: Duration,
-    /// Values of `--discovery-user` and `--discovery-password`.
-    pub user: Option<(String, String)>,
-}
 
 /// Reason why a request failed.
 enum DiscoveryError {

@@ -3,7 +3,6 @@
 mod audit;
 pub mod boot;
 mod bootstrap;
-mod channel;
 mod cluster_info;
 pub mod data_dir;
 mod discovery;
