@@ -4,7 +4,7 @@
 mod addresses;
 mod advisories;
 mod audit;
-mod behind;
+mod upstream;
 mod chaos;
 mod configured;
 mod failover;

@@ -28,7 +28,7 @@ fn append(files: &mut Files, encoder: &mut Encoder, records: &[Record<'_>]) {
         files.insert(segment_name(prepare.segment), zeros);
         encoder.on_prepared(prepare.segment);
     }
-    assert!(encoder.has_room(upcoming));
+    assert!(encoder.has_space(upcoming));
     records.iter().for_each(|record| encoder.append(*record));
     for write in encoder.take_writes() {
         let file = files.get_mut(&segment_name(write.segment)).unwrap();

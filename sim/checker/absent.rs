@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::prepare::{Kind, Prepared};
+use super::prepare::{OpEffect, PreparedHistory};
 use crate::history::*;
 use crate::model::KeyRange;
 
@@ -16,7 +16,7 @@ const READS_PER_REVISION_MAX: usize = 64;
 
 /// Complete range reads, used to show that keys were absent at given revisions.
 #[derive(Debug, Default)]
-pub struct Absences {
+pub struct AbsentKeys {
     /// Complete range reads, by the last unclaimed revision before each read.
     observations: BTreeMap<i64, Vec<RangeObservation>>,
     /// Ranges that known operations can have deleted, by revision.
@@ -32,7 +32,7 @@ struct RangeObservation {
     keys: Vec<Text>,
 }
 
-impl Absences {
+impl AbsentKeys {
     /// Records a complete range read at revision `at`. `hole` is the last unclaimed revision up to
     /// `at`.
     pub fn see(&mut self, hole: i64, at: i64, range: KeyRange, kvs: &[KeyValue]) {
@@ -45,7 +45,7 @@ impl Absences {
     }
 
     /// Records the ranges that known operations can have deleted.
-    pub fn conclude(&mut self, prepared: &Prepared<'_>, claims: &BTreeMap<i64, usize>) {
+    pub fn conclude(&mut self, prepared: &PreparedHistory<'_>, claims: &BTreeMap<i64, usize>) {
         if self.observations.is_empty() {
             return;
         }
@@ -53,16 +53,16 @@ impl Absences {
             let op = &prepared.ops[*op_index];
             let mut ranges = Vec::new();
             match op.kind {
-                Kind::Write(_) | Kind::MaybeWrite => {
+                OpEffect::Write(_) | OpEffect::MaybeWrite => {
                     collect_deleted_ranges(&op.request, &mut ranges)
                 }
-                Kind::Aside
-                | Kind::Read(_)
-                | Kind::Grant(_)
-                | Kind::Revoke(_)
-                | Kind::Compact
-                | Kind::MaybeGrant
-                | Kind::MaybeCompact => {
+                OpEffect::Aside
+                | OpEffect::Read(_)
+                | OpEffect::Grant(_)
+                | OpEffect::Revoke(_)
+                | OpEffect::Compact
+                | OpEffect::MaybeGrant
+                | OpEffect::MaybeCompact => {
                     ranges.push(KeyRange::new(&Text::from("\0"), &Text::from("\0")));
                 }
             }
@@ -96,7 +96,7 @@ impl Absences {
 }
 
 /// Returns true if the reply contains every key of the requested range.
-pub fn is_whole(range: &RangeRequest, reply: &RangeReply) -> bool {
+pub fn is_complete_range(range: &RangeRequest, reply: &RangeReply) -> bool {
     let is_filtered = [
         range.min_mod_revision,
         range.max_mod_revision,
@@ -127,6 +127,10 @@ fn collect_deleted_ranges(request: &Request, ranges: &mut Vec<KeyRange>) {
     }
 }
 
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{AbsentKeys as Absences, is_complete_range as is_whole};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,7 +144,7 @@ mod tests {
             key: "a".into(),
             ..KeyValue::default()
         };
-        let mut absences = Absences::default();
+        let mut absences = AbsentKeys::default();
         absences.see(5, 9, KeyRange::new(&"a".into(), &"d".into()), &[kv]);
         absences
             .deleted_ranges

@@ -11,7 +11,7 @@
 //! - The trials are the same in every run.
 
 use crate::history::*;
-use crate::{Guarantee, Options, Weakness};
+use crate::{CheckOptions, Guarantee, Weakness};
 
 pub mod generate;
 mod lease;
@@ -31,7 +31,7 @@ type TrialCase = (
 );
 
 /// A history with its expected verdict.
-pub struct Trial {
+pub struct CheckerTrial {
     /// Description of the violation.
     pub name: String,
     history: History,
@@ -39,13 +39,13 @@ pub struct Trial {
     pub expected: Option<Guarantee>,
     /// Weaknesses that are known to miss the violation.
     pub needs: Vec<Weakness>,
-    options: Options,
+    options: CheckOptions,
 }
 
-impl Trial {
+impl CheckerTrial {
     /// Checks the history with the given weaknesses. An empty slice means intact checkers.
-    pub fn check(&self, weak: &[Weakness]) -> crate::Report {
-        let options = Options {
+    pub fn check(&self, weak: &[Weakness]) -> crate::CheckReport {
+        let options = CheckOptions {
             weak: weak.iter().copied().collect(),
             ..self.options.clone()
         };
@@ -64,7 +64,7 @@ impl Trial {
 
 /// Result of running all trials with one weakness.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct WeaknessResult {
     /// Weakness that was enabled.
     pub weakness: Weakness,
     /// Names of the trials with a wrong verdict.
@@ -80,7 +80,7 @@ pub struct Proof {
     /// correct.
     pub failed: Vec<String>,
     /// Results for each weakness.
-    pub rows: Vec<Row>,
+    pub rows: Vec<WeaknessResult>,
 }
 
 impl Proof {
@@ -92,15 +92,15 @@ impl Proof {
 
 /// Returns options that disable the plain search. For short histories it would find violations that
 /// a weakened guided search misses.
-fn guided_only() -> Options {
-    Options {
+fn guided_only() -> CheckOptions {
+    CheckOptions {
         plain_ops_max: 0,
-        ..Options::default()
+        ..CheckOptions::default()
     }
 }
 
 /// Returns all trials.
-pub fn trials() -> Vec<Trial> {
+pub fn trials() -> Vec<CheckerTrial> {
     let cases = [
         order::order_cases(),
         order::log_cases(),
@@ -111,7 +111,7 @@ pub fn trials() -> Vec<Trial> {
     ];
     let handwritten = cases.into_iter().flatten().map(|case| {
         let (name, make, guarantee, needs) = case;
-        Trial {
+        CheckerTrial {
             name: name.into(),
             history: make(),
             expected: Some(guarantee),
@@ -119,7 +119,7 @@ pub fn trials() -> Vec<Trial> {
             options: guided_only(),
         }
     });
-    let mut trials: Vec<Trial> = handwritten.collect();
+    let mut trials: Vec<CheckerTrial> = handwritten.collect();
     trials.extend(order::verdict_trials());
     trials
 }
@@ -136,10 +136,14 @@ pub fn proof() -> Proof {
         failed: failed_trials(&[]),
         rows: Weakness::ALL
             .iter()
-            .map(|weakness| Row {
+            .map(|weakness| WeaknessResult {
                 weakness: *weakness,
                 missed: failed_trials(&[*weakness]),
             })
             .collect(),
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{CheckerTrial as Trial, WeaknessResult as Row};

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::prepare::{Op, Prepared};
+use super::prepare::{Op, PreparedHistory};
 use crate::history::*;
 
 /// Equivalence classes of the operations with unknown outcome.
@@ -18,7 +18,7 @@ pub struct Equivalence {
 
 impl Equivalence {
     /// Classifies all operations with unknown outcome.
-    pub fn new(prepared: &Prepared<'_>) -> Equivalence {
+    pub fn new(prepared: &PreparedHistory<'_>) -> Equivalence {
         let unknown = || {
             let ops = prepared.ops.iter().enumerate();
             ops.filter(|(_, op)| op.source.ret.is_none())
@@ -58,7 +58,7 @@ struct WrittenValues {
 
 impl WrittenValues {
     fn collect_observed_values<'p, 'h: 'p>(
-        prepared: &'p Prepared<'h>,
+        prepared: &'p PreparedHistory<'h>,
         unknown: impl Iterator<Item = &'p Op<'h>>,
     ) -> WrittenValues {
         let mut values = WrittenValues {
@@ -223,7 +223,7 @@ impl WrittenValues {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Options;
+    use crate::CheckOptions;
 
     /// Goal: puts that differ only in an unobserved value are equivalent, all others are not.
     /// Method: by hand; the value "2" of key "k" is read, and "3" is used in a comparison.
@@ -260,7 +260,7 @@ mod tests {
         file += &line(6, "{\"range\":{\"key\":\"k\"}}", read);
         file += &line(7, compare, unknown);
         let history = History::read(file.as_bytes()).unwrap();
-        let prepared = Prepared::new(&history, &Options::default()).unwrap();
+        let prepared = PreparedHistory::new(&history, &CheckOptions::default()).unwrap();
         let equivalent = Equivalence::new(&prepared);
         let classes: Vec<usize> = (0..6)
             .map(|op_index| equivalent.class_of(op_index))

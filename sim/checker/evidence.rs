@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Timeline;
-use super::absent::{Absences, is_whole};
-use super::facts::Facts;
-use super::prepare::{Kind, Prepared};
+use super::absent::{AbsentKeys, is_complete_range};
+use super::facts::RevisionConstraints;
+use super::prepare::{OpEffect, PreparedHistory};
 use crate::history::*;
 use crate::model::KeyRange;
 
 /// One change that a revision is known to have made.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Trace {
+pub struct ObservedChange {
     /// Changed key.
     pub key: Text,
     /// Whether the key was put or deleted.
@@ -39,11 +39,11 @@ pub struct Evidence {
     /// log.
     pub ends: Option<BTreeMap<i64, i64>>,
     /// Known changes of unclaimed revisions.
-    pub traces: BTreeMap<i64, BTreeSet<Trace>>,
+    pub traces: BTreeMap<i64, BTreeSet<ObservedChange>>,
     /// Constraints on the revisions between two observations of a key.
-    pub facts: Facts,
+    pub facts: RevisionConstraints,
     /// Constraints from keys that were absent.
-    pub absences: Absences,
+    pub absences: AbsentKeys,
     /// Ranges of unclaimed revisions, as first and last revision, in ascending order.
     holes: Vec<(i64, i64)>,
     /// Revision at which the history begins.
@@ -56,7 +56,7 @@ pub struct Evidence {
 
 /// Sources of evidence to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sources {
+pub enum EvidenceSources {
     /// All responses and watch events.
     All,
     /// Only responses that have a place in the linearization. This separates a wrong watch event or
@@ -66,7 +66,7 @@ pub enum Sources {
 
 impl Evidence {
     /// Collects the evidence of a history.
-    pub fn gather(prepared: &Prepared<'_>, sources: Sources) -> Evidence {
+    pub fn gather(prepared: &PreparedHistory<'_>, sources: EvidenceSources) -> Evidence {
         let mut evidence = Evidence {
             first_revision: prepared.history.meta.revision,
             last_revision: prepared.history.meta.revision,
@@ -75,16 +75,16 @@ impl Evidence {
         evidence.claim(prepared);
         evidence.find_unclaimed_revisions();
         for op in &prepared.ops {
-            let is_trusted = sources == Sources::All || op.kind != Kind::Aside;
+            let is_trusted = sources == EvidenceSources::All || op.kind != OpEffect::Aside;
             if let (Outcome::Ok(response), true) = (&op.source.outcome, is_trusted) {
-                let moved = matches!(op.kind, Kind::Write(_) | Kind::Revoke(_));
+                let moved = matches!(op.kind, OpEffect::Write(_) | OpEffect::Revoke(_));
                 let until = response.header.revision - i64::from(moved);
                 evidence.last_revision = evidence.last_revision.max(response.header.revision);
                 evidence.record_reply(&op.request, &response.reply, until);
                 evidence.record_absent_keys(&op.request, &response.reply, until);
             }
         }
-        if sources == Sources::All {
+        if sources == EvidenceSources::All {
             for line in &prepared.history.watches {
                 if let WatchItem::Response(response) = &line.item {
                     response
@@ -117,11 +117,11 @@ impl Evidence {
         self.holes.get(at).is_some_and(|(start, _)| *start <= last)
     }
 
-    fn claim(&mut self, prepared: &Prepared<'_>) {
+    fn claim(&mut self, prepared: &PreparedHistory<'_>) {
         for (op_index, op) in prepared.ops.iter().enumerate() {
             let revision = op.kind.revision().unwrap_or(0);
             self.last_revision = self.last_revision.max(revision);
-            let Kind::Write(revision) = op.kind else {
+            let OpEffect::Write(revision) = op.kind else {
                 continue;
             };
             let Some(other) = self.claims.insert(revision, op_index) else {
@@ -184,7 +184,7 @@ impl Evidence {
     /// inside a transaction are ignored.
     fn record_absent_keys(&mut self, request: &Request, reply: &Reply, until: i64) {
         let (range, at, kvs) = match (request, reply) {
-            (Request::Range(range), Reply::Range(reply)) if is_whole(range, reply) => {
+            (Request::Range(range), Reply::Range(reply)) if is_complete_range(range, reply) => {
                 let at = if range.revision > 0 {
                     range.revision
                 } else {
@@ -252,7 +252,7 @@ impl Evidence {
         if revision <= self.first_revision || self.claims.contains_key(&revision) {
             return;
         }
-        let trace = Trace {
+        let trace = ObservedChange {
             key: key.clone(),
             kind,
             value: value.cloned(),
@@ -263,11 +263,11 @@ impl Evidence {
 
     /// Assigns a revision to each operation with unknown outcome that is the only possible writer
     /// of an observed value.
-    fn assign_unique_writers(&mut self, prepared: &Prepared<'_>) {
+    fn assign_unique_writers(&mut self, prepared: &PreparedHistory<'_>) {
         let mut writers: BTreeMap<(Text, Text), Vec<usize>> = BTreeMap::new();
         let mut ignore_value_keys = BTreeSet::new();
         for (op_index, op) in prepared.ops.iter().enumerate() {
-            if op.kind == Kind::MaybeWrite {
+            if op.kind == OpEffect::MaybeWrite {
                 for_each_put(&op.request, &mut |put| {
                     if put.ignore_value {
                         ignore_value_keys.insert(put.key.clone());
@@ -308,7 +308,7 @@ impl Evidence {
     }
 
     /// Takes the outcome of unknown operations from the committed log.
-    pub fn believe(&mut self, prepared: &Prepared<'_>, log: &Timeline) {
+    pub fn believe(&mut self, prepared: &PreparedHistory<'_>, log: &Timeline) {
         let mut before = prepared.history.meta.revision;
         let mut effective = BTreeSet::new();
         let mut ends = BTreeMap::new();
@@ -320,15 +320,15 @@ impl Evidence {
             }
             let Some(op_index) = entry.op else { continue };
             effective.insert(op_index);
-            if moved && prepared.ops[op_index].kind == Kind::MaybeWrite {
+            if moved && prepared.ops[op_index].kind == OpEffect::MaybeWrite {
                 self.found.insert(op_index, entry.revision);
                 self.claims.entry(entry.revision).or_insert(op_index);
             }
         }
         self.ends = Some(ends);
         for (op_index, op) in prepared.ops.iter().enumerate() {
-            let is_write = op.kind == Kind::MaybeWrite;
-            let keeps_revision = matches!(op.kind, Kind::MaybeGrant | Kind::MaybeCompact);
+            let is_write = op.kind == OpEffect::MaybeWrite;
+            let keeps_revision = matches!(op.kind, OpEffect::MaybeGrant | OpEffect::MaybeCompact);
             let is_unapplied_write = is_write && !self.found.contains_key(&op_index);
             if is_unapplied_write || keeps_revision && !effective.contains(&op_index) {
                 self.absent.insert(op_index);
@@ -342,7 +342,7 @@ impl Evidence {
         let Request::Put(put) = request else {
             return true;
         };
-        let is_seen_elsewhere = |trace: &Trace| {
+        let is_seen_elsewhere = |trace: &ObservedChange| {
             trace.key != put.key
                 || trace
                     .value
@@ -407,3 +407,7 @@ fn for_each_put(request: &Request, see: &mut impl FnMut(&PutRequest)) {
         | Request::LeaseLeases => (),
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{EvidenceSources as Sources, ObservedChange as Trace};

@@ -9,12 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::prepare::{Kind, Prepared};
+use super::prepare::{OpEffect, PreparedHistory};
 use crate::history::*;
 
 /// Constraints on all keys.
 #[derive(Debug, Default)]
-pub struct Facts {
+pub struct RevisionConstraints {
     keys: BTreeMap<Text, KeyConstraints>,
 }
 
@@ -39,7 +39,7 @@ struct PairObservation {
     version: i64,
 }
 
-impl Facts {
+impl RevisionConstraints {
     /// Records that a pair existed and did not change up to revision `until`.
     pub fn see(&mut self, kv: &KeyValue, until: i64) {
         if !self.keys.contains_key(&kv.key) {
@@ -61,7 +61,7 @@ impl Facts {
     }
 
     /// Computes the spans after all pairs are recorded.
-    pub fn conclude(&mut self, prepared: &Prepared<'_>, claims: &BTreeMap<i64, usize>) {
+    pub fn conclude(&mut self, prepared: &PreparedHistory<'_>, claims: &BTreeMap<i64, usize>) {
         if self.keys.is_empty() {
             return;
         }
@@ -74,11 +74,11 @@ impl Facts {
                 }
             };
             match (op.kind, &op.source.outcome, &*op.request) {
-                (Kind::Write(_), Outcome::Ok(response), request) => {
+                (OpEffect::Write(_), Outcome::Ok(response), request) => {
                     for_each_executed_put(request, &response.reply, &mut put);
                 }
                 // The operation was identified by a value that it wrote, so it took effect.
-                (Kind::MaybeWrite, _, Request::Put(request)) => put(request),
+                (OpEffect::MaybeWrite, _, Request::Put(request)) => put(request),
                 (_, _, _) => (),
             }
         }
@@ -101,7 +101,7 @@ impl Facts {
     }
 }
 
-impl Facts {
+impl RevisionConstraints {
     /// Returns true if `key` can have been put at an unclaimed revision.
     pub fn allow_put(&self, revision: i64, key: &Text) -> bool {
         let key = self.keys.get(key);
@@ -178,6 +178,10 @@ fn for_each_executed_put(request: &Request, reply: &Reply, see: &mut impl FnMut(
     }
 }
 
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::RevisionConstraints as Facts;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -200,7 +204,7 @@ mod tests {
             prev_kv: None,
         };
         let facts = |version| {
-            let mut facts = Facts::default();
+            let mut facts = RevisionConstraints::default();
             facts.see(&kv(20, version), 25);
             let key = facts.keys.get_mut(&Text::from("k")).unwrap();
             key.puts.extend([12, 20]);

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::prepare::{Op, Prepared, broken};
-use super::times::Times;
-use super::{Guarantee, Options, Timeline, TimelineEntry, Violation, Weakness};
+use super::prepare::{Op, PreparedHistory, op_violation};
+use super::times::RevisionTimes;
+use super::{CheckOptions, Guarantee, Timeline, TimelineEntry, Violation, Weakness};
 use crate::history::*;
 use crate::model::KeyRange;
 
@@ -40,8 +40,12 @@ struct Incarnation {
 }
 
 /// Checks all leases.
-pub fn check(prepared: &Prepared<'_>, timeline: &Timeline, options: &Options) -> Vec<Violation> {
-    let times = Times::new(prepared, timeline);
+pub fn check(
+    prepared: &PreparedHistory<'_>,
+    timeline: &Timeline,
+    options: &CheckOptions,
+) -> Vec<Violation> {
+    let times = RevisionTimes::new(prepared, timeline);
     let incarnations = incarnations(prepared, timeline, &times);
     let mut checker = LeaseChecker {
         prepared,
@@ -77,7 +81,7 @@ fn find_unique_incarnation(
 }
 
 struct LeaseChecker<'p, 'h> {
-    prepared: &'p Prepared<'h>,
+    prepared: &'p PreparedHistory<'h>,
     requests: LeaseRequestIndex,
     incarnations: BTreeMap<i64, Vec<Incarnation>>,
     violations: Vec<Violation>,
@@ -141,13 +145,13 @@ impl<'p> LeaseChecker<'p, '_> {
     }
 
     fn report(&mut self, guarantee: Guarantee, op: &Op<'_>, text: String) {
-        self.violations.push(broken(guarantee, op, text));
+        self.violations.push(op_violation(guarantee, op, text));
     }
 
     /// Reports a violation at the time `at` of the failure, not at the time of the operation that
     /// it contradicts.
     fn report_at(&mut self, guarantee: Guarantee, op: &Op<'_>, at: Time, text: String) {
-        let mut violation = broken(guarantee, op, text);
+        let mut violation = op_violation(guarantee, op, text);
         violation.time = violation.time.max(at);
         self.violations.push(violation);
     }

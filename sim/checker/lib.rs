@@ -2,8 +2,8 @@
 //! the operations that violate it. The package shares no code with the server that it checks.
 //!
 //! Interface:
-//! - [`run`] reads and checks a history file. [`check`] checks a [`History`] with [`Options`].
-//! - [`Report`] lists each [`Violation`] with its [`Guarantee`].
+//! - [`run`] reads and checks a history file. [`check`] checks a [`History`] with [`CheckOptions`].
+//! - [`CheckReport`] lists each [`Violation`] with its [`Guarantee`].
 //! - [`history`] defines the file format, and [`model`] is a sequential model of etcd.
 //! - [`broken`] generates histories and verifies that each [`Weakness`] is detected.
 //! - [`evidence`], [`facts`], [`absent`], [`witness`], [`equivalence`] and [`times`] derive the
@@ -51,7 +51,7 @@ pub mod watch;
 mod weak;
 pub mod witness;
 
-pub use prepare::{Kind, Prepared, Timeline, TimelineEntry};
+pub use prepare::{OpEffect, PreparedHistory, Timeline, TimelineEntry};
 
 /// Guarantees of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -153,7 +153,7 @@ impl Weakness {
 
 /// Options of the checkers.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct CheckOptions {
     /// Maximum number of operations for which the plain search also runs.
     pub plain_ops_max: usize,
     /// Maximum number of steps before a search gives up.
@@ -162,9 +162,9 @@ pub struct Options {
     pub weak: BTreeSet<Weakness>,
 }
 
-impl Default for Options {
+impl Default for CheckOptions {
     fn default() -> Self {
-        Options {
+        CheckOptions {
             plain_ops_max: 300,
             steps_max: 20_000_000,
             weak: BTreeSet::new(),
@@ -172,7 +172,7 @@ impl Default for Options {
     }
 }
 
-impl Options {
+impl CheckOptions {
     /// Returns true if this weakness is enabled.
     pub fn is_weak(&self, weakness: Weakness) -> bool {
         self.weak.contains(&weakness)
@@ -204,7 +204,7 @@ impl fmt::Display for Violation {
 
 /// Result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Report {
+pub struct CheckReport {
     /// Number of operations in the history.
     pub ops: usize,
     /// Number of operations with an unknown outcome.
@@ -227,7 +227,7 @@ pub struct Report {
     pub violations: Vec<Violation>,
 }
 
-impl Report {
+impl CheckReport {
     /// Returns true if there are no violations.
     pub fn is_ok(&self) -> bool {
         self.violations.is_empty()
@@ -241,7 +241,7 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -263,20 +263,20 @@ impl fmt::Display for Report {
 }
 
 /// Reads a history and checks it.
-pub fn run(input: impl BufRead) -> Result<Report, ReadError> {
-    Ok(check(&History::read(input)?, &Options::default()))
+pub fn run(input: impl BufRead) -> Result<CheckReport, ReadError> {
+    Ok(check(&History::read(input)?, &CheckOptions::default()))
 }
 
 /// Checks a history.
-pub fn check(history: &History, options: &Options) -> Report {
-    let mut report = Report {
+pub fn check(history: &History, options: &CheckOptions) -> CheckReport {
+    let mut report = CheckReport {
         ops: history.ops.len(),
         unknown: history.ops.iter().filter(|op| op.ret.is_none()).count(),
         watch_lines: history.watches.len(),
         commits: history.commits.len(),
-        ..Report::default()
+        ..CheckReport::default()
     };
-    let prepared = match Prepared::new(history, options) {
+    let prepared = match PreparedHistory::new(history, options) {
         Ok(prepared) => prepared,
         Err(violation) => {
             report.violations.push(violation);
@@ -328,3 +328,9 @@ pub fn check(history: &History, options: &Options) -> Report {
     }
     report
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{
+    CheckOptions as Options, CheckReport as Report, OpEffect as Kind, PreparedHistory as Prepared,
+};

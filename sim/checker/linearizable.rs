@@ -30,12 +30,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::equivalence::Equivalence;
-use super::evidence::{Evidence, Sources};
-use super::prepare::{Kind, Moment, Prepared, events_by_time};
+use super::evidence::{Evidence, EvidenceSources};
+use super::prepare::{OpBoundary, OpEffect, PreparedHistory, events_by_time};
 use super::witness::Witness;
-use super::{Guarantee, Options, Timeline, TimelineEntry, Violation, Weakness};
+use super::{CheckOptions, Guarantee, Timeline, TimelineEntry, Violation, Weakness};
 use crate::history::*;
-use crate::model::{Model, agree, agrees};
+use crate::model::{Model, compare_outcome, outcome_matches};
 
 mod advance;
 mod backtrack;
@@ -56,7 +56,7 @@ enum OrderStep {
 
 /// Result of the search.
 #[derive(Debug)]
-pub struct Search {
+pub struct SearchResult {
     /// Violation if no order exists or the search gave up.
     pub violation: Option<Violation>,
     /// Violation if an order explains all linearizable responses, but none also explains the
@@ -133,18 +133,22 @@ impl OrderTree {
 ///
 /// If unknown outcomes leave too many orders, the search takes them from the committed log, if
 /// there is one. It still has to find the order itself.
-pub fn search(prepared: &Prepared<'_>, log: Option<&Timeline>, options: &Options) -> Search {
+pub fn search(
+    prepared: &PreparedHistory<'_>,
+    log: Option<&Timeline>,
+    options: &CheckOptions,
+) -> SearchResult {
     let Some(log) = log else {
         return search_by(prepared, None, options);
     };
     let ops = prepared.ops.len() as u64;
-    let limited = Options {
+    let limited = CheckOptions {
         steps_max: options.steps_max.min(STEPS_BEFORE_LOG + STEPS_PER_OP * ops),
         ..options.clone()
     };
     let found = search_by(prepared, None, &limited);
     match &found.violation {
-        Some(violation) if violation.guarantee == Guarantee::Undecided => Search {
+        Some(violation) if violation.guarantee == Guarantee::Undecided => SearchResult {
             by_log: true,
             ..search_by(prepared, Some(log), options)
         },
@@ -157,18 +161,22 @@ pub fn search(prepared: &Prepared<'_>, log: Option<&Timeline>, options: &Options
 const STEPS_PER_OP: u64 = 15;
 const STEPS_BEFORE_LOG: u64 = 20_000;
 
-fn search_by(prepared: &Prepared<'_>, log: Option<&Timeline>, options: &Options) -> Search {
-    let all = search_with(prepared, Sources::All, log, options);
-    let is_refuted = |search: &Search| {
+fn search_by(
+    prepared: &PreparedHistory<'_>,
+    log: Option<&Timeline>,
+    options: &CheckOptions,
+) -> SearchResult {
+    let all = search_with(prepared, EvidenceSources::All, log, options);
+    let is_refuted = |search: &SearchResult| {
         search
             .violation
             .as_ref()
             .is_some_and(|v| v.guarantee == Guarantee::Linearizable)
     };
     if is_refuted(&all) {
-        let answers = search_with(prepared, Sources::Answers, log, options);
+        let answers = search_with(prepared, EvidenceSources::Answers, log, options);
         if answers.violation.is_none() {
-            return Search {
+            return SearchResult {
                 doubt: all.violation,
                 ..answers
             };
@@ -178,18 +186,18 @@ fn search_by(prepared: &Prepared<'_>, log: Option<&Timeline>, options: &Options)
 }
 
 fn search_with(
-    prepared: &Prepared<'_>,
-    sources: Sources,
+    prepared: &PreparedHistory<'_>,
+    sources: EvidenceSources,
     log: Option<&Timeline>,
-    options: &Options,
-) -> Search {
+    options: &CheckOptions,
+) -> SearchResult {
     let mut evidence = Evidence::gather(prepared, sources);
     if let Some(log) = log {
         evidence.believe(prepared, log);
     }
     let witness = match sources {
-        Sources::All => Witness::gather(prepared),
-        Sources::Answers => Witness::default(),
+        EvidenceSources::All => Witness::gather(prepared),
+        EvidenceSources::Answers => Witness::default(),
     };
     let mut searcher = Searcher {
         witness,
@@ -226,8 +234,8 @@ enum SearchAbort {
 }
 
 struct Searcher<'p, 'h> {
-    prepared: &'p Prepared<'h>,
-    options: &'p Options,
+    prepared: &'p PreparedHistory<'h>,
+    options: &'p CheckOptions,
     evidence: Evidence,
     /// Claimed revisions, in ascending order.
     claimed: Vec<i64>,
@@ -254,7 +262,7 @@ impl Searcher<'_, '_> {
         }
         let ops = self.prepared.ops.iter().enumerate();
         let known = ops.filter(|(op_index, op)| {
-            op.kind != Kind::Aside && !self.evidence.absent.contains(op_index)
+            op.kind != OpEffect::Aside && !self.evidence.absent.contains(op_index)
         });
         let sources = known.map(|(op_index, op)| (op_index, op.source));
         let events = events_by_time(sources, self.options);
@@ -272,17 +280,17 @@ impl Searcher<'_, '_> {
     }
 
     /// Processes the rest of the history from the current states.
-    fn walk(&mut self, events: &[(Time, Moment, usize)]) -> Result<(), SearchAbort> {
+    fn walk(&mut self, events: &[(Time, OpBoundary, usize)]) -> Result<(), SearchAbort> {
         while let Some((_, moment, op_index)) = events.get(self.at).copied() {
             self.at += 1;
             match moment {
-                Moment::Call if self.is_unresolved(op_index) => {
+                OpBoundary::Call if self.is_unresolved(op_index) => {
                     let kind = self.prepared.ops[op_index].kind;
                     self.unresolved_ops
                         .push(kind, self.equivalent.class_of(op_index), op_index);
                 }
-                Moment::Call => self.open.push(op_index),
-                Moment::Return => self.on_return(op_index)?,
+                OpBoundary::Call => self.open.push(op_index),
+                OpBoundary::Return => self.on_return(op_index)?,
             }
         }
         self.finish()
@@ -395,7 +403,7 @@ impl Searcher<'_, '_> {
                 let op = &self.prepared.ops[op_index];
                 let mut model = state.model.clone();
                 let answer = model.step(&op.request);
-                let verdict = agree(&model, &op.request, &answer, &op.source.outcome);
+                let verdict = compare_outcome(&model, &op.request, &answer, &op.source.outcome);
                 verdict
                     .err()
                     .unwrap_or("cannot be placed in any order".into())
@@ -404,7 +412,7 @@ impl Searcher<'_, '_> {
         SearchAbort::Refuted(op_index, text)
     }
 
-    fn conclude(self, end: Option<SearchAbort>) -> Search {
+    fn conclude(self, end: Option<SearchAbort>) -> SearchResult {
         let state = self.states.last();
         let mut tip = state.map_or(ORDER_ROOT, |state| state.tip);
         let mut prefix = self.returned;
@@ -426,7 +434,7 @@ impl Searcher<'_, '_> {
             }
             Some(end) => Some(self.violation(end)),
         };
-        Search {
+        SearchResult {
             timeline: violation.is_none().then(|| self.timeline(tip)),
             violation,
             doubt: None,
@@ -445,7 +453,7 @@ impl Searcher<'_, '_> {
             }
         };
         if let Some(op_index) = op_index {
-            return super::prepare::broken(guarantee, &self.prepared.ops[op_index], text);
+            return super::prepare::op_violation(guarantee, &self.prepared.ops[op_index], text);
         }
         let last = self
             .prepared
@@ -465,7 +473,7 @@ impl Searcher<'_, '_> {
     fn unresolved(&self) -> Vec<usize> {
         let ops = self.prepared.ops.iter().enumerate();
         let unresolved_ops = ops
-            .filter(|(_, op)| op.kind == Kind::MaybeWrite)
+            .filter(|(_, op)| op.kind == OpEffect::MaybeWrite)
             .map(|(op_index, _)| op_index);
         unresolved_ops
             .filter(|op_index| !self.evidence.found.contains_key(op_index))
@@ -482,7 +490,7 @@ impl Searcher<'_, '_> {
             let (op, request) = match step {
                 OrderStep::Op(op_index) => {
                     let op = &self.prepared.ops[op_index];
-                    if matches!(op.kind, Kind::Read(_)) {
+                    if matches!(op.kind, OpEffect::Read(_)) {
                         continue;
                     }
                     (Some(op_index), op.request.clone().into_owned())
@@ -508,7 +516,7 @@ impl Searcher<'_, '_> {
     }
 }
 
-/// Maximum number of operations in [`Search::prefix_tail`].
+/// Maximum number of operations in [`SearchResult::prefix_tail`].
 const PREFIX_TAIL: usize = 8;
 
 fn end_of(lease: i64) -> Request {
@@ -540,3 +548,7 @@ struct Blocker {
     op_index: usize,
     text: String,
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::SearchResult as Search;

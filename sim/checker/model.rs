@@ -22,7 +22,7 @@ mod tests;
 mod txn;
 
 pub use archive::Archive;
-pub use compare::{agree, agrees, with_generated_lease};
+pub use compare::{compare_outcome, outcome_matches, with_generated_lease};
 pub use range::{KeyRange, reply_matches_revision};
 
 /// Maximum TTL that etcd grants, in seconds.
@@ -143,7 +143,7 @@ impl Refusal {
 
 /// Response of the model to a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct ModelResponse {
     /// Revision before the request.
     pub before: i64,
     /// Revision after the request, as in the response header.
@@ -319,7 +319,7 @@ impl Model {
     }
 
     /// Executes one request and returns the response.
-    pub fn step(&mut self, request: &Request) -> Result<Answer, Refusal> {
+    pub fn step(&mut self, request: &Request) -> Result<ModelResponse, Refusal> {
         self.events.clear();
         self.sorted.clear();
         self.refusals.clear();
@@ -349,7 +349,7 @@ impl Model {
             }),
         };
         self.advance_revision();
-        Ok(Answer {
+        Ok(ModelResponse {
             before: next - 1,
             revision: self.revision,
             reply,
@@ -633,3 +633,7 @@ pub fn leases_of(request: &Request, into: &mut BTreeSet<i64>) {
         | Request::LeaseLeases => (),
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{ModelResponse as Answer, compare_outcome as agree, outcome_matches as agrees};

@@ -8,10 +8,13 @@
 
 use std::collections::BTreeMap;
 
-use super::prepare::{Kind, Moment, Op, Prepared, Timeline, TimelineEntry, broken, events_by_time};
-use super::{Guarantee, Options, Violation, Weakness};
+use super::prepare::{
+    Op, OpBoundary, OpEffect, PreparedHistory, Timeline, TimelineEntry, events_by_time,
+    op_violation,
+};
+use super::{CheckOptions, Guarantee, Violation, Weakness};
 use crate::history::*;
-use crate::model::{Model, Refusal, agree};
+use crate::model::{Model, Refusal, compare_outcome};
 
 /// Result of a replay.
 #[derive(Debug)]
@@ -23,7 +26,7 @@ pub struct Replay {
 }
 
 /// Replays the committed log of the history.
-pub fn replay(prepared: &Prepared<'_>, options: &Options) -> Replay {
+pub fn replay(prepared: &PreparedHistory<'_>, options: &CheckOptions) -> Replay {
     let mut replayer = Replayer {
         prepared,
         options,
@@ -55,8 +58,8 @@ pub fn replay(prepared: &Prepared<'_>, options: &Options) -> Replay {
 }
 
 struct Replayer<'p, 'h> {
-    prepared: &'p Prepared<'h>,
-    options: &'p Options,
+    prepared: &'p PreparedHistory<'h>,
+    options: &'p CheckOptions,
     model: Model,
     /// Copy of the model whose steps can be undone.
     probe: Model,
@@ -80,7 +83,7 @@ impl<'p> Replayer<'p, '_> {
 
     fn report(&mut self, guarantee: Guarantee, op_index: usize, text: String) {
         self.violations
-            .push(broken(guarantee, self.op(op_index), text));
+            .push(op_violation(guarantee, self.op(op_index), text));
     }
 
     fn report_uncommitted(&mut self, op_index: usize, text: String) {
@@ -106,19 +109,25 @@ impl<'p> Replayer<'p, '_> {
                 continue;
             }
             match op.kind {
-                Kind::Read(Some(revision)) => {
+                OpEffect::Read(Some(revision)) => {
                     self.reads.entry(revision).or_default().push(op_index)
                 }
-                Kind::Read(None) => {
+                OpEffect::Read(None) => {
                     let windows = windows.get_or_insert_with(|| self.windows());
                     let (first, last) = windows[&op_index];
                     self.refusals.push((first, last, op_index));
                 }
-                Kind::Write(_) | Kind::Grant(_) | Kind::Revoke(_) | Kind::Compact => {
+                OpEffect::Write(_)
+                | OpEffect::Grant(_)
+                | OpEffect::Revoke(_)
+                | OpEffect::Compact => {
                     let text = "was acknowledged, but is not in the log".into();
                     self.report_uncommitted(op_index, text);
                 }
-                Kind::Aside | Kind::MaybeWrite | Kind::MaybeGrant | Kind::MaybeCompact => (),
+                OpEffect::Aside
+                | OpEffect::MaybeWrite
+                | OpEffect::MaybeGrant
+                | OpEffect::MaybeCompact => (),
             }
         }
         self.refusals.sort_unstable();
@@ -134,24 +143,24 @@ impl<'p> Replayer<'p, '_> {
         let mut first = 0;
         for (_, moment, op_index) in &events {
             match (moment, self.at.get(op_index)) {
-                (Moment::Return, Some(entry)) => first = first.max(entry + 1),
-                (Moment::Call, None) => {
+                (OpBoundary::Return, Some(entry)) => first = first.max(entry + 1),
+                (OpBoundary::Call, None) => {
                     windows.insert(*op_index, (first, usize::MAX));
                 }
-                (Moment::Return, None) | (Moment::Call, Some(_)) => (),
+                (OpBoundary::Return, None) | (OpBoundary::Call, Some(_)) => (),
             }
         }
         let mut last = self.prepared.history.commits.len();
         for (_, moment, op_index) in events.iter().rev() {
             match (moment, self.at.get(op_index)) {
-                (Moment::Call, Some(entry)) => last = last.min(*entry),
-                (Moment::Return, None) => {
+                (OpBoundary::Call, Some(entry)) => last = last.min(*entry),
+                (OpBoundary::Return, None) => {
                     let window = windows
                         .get_mut(op_index)
                         .expect("called before it returned");
                     window.1 = last;
                 }
-                (Moment::Call, None) | (Moment::Return, Some(_)) => (),
+                (OpBoundary::Call, None) | (OpBoundary::Return, Some(_)) => (),
             }
         }
         windows
@@ -227,11 +236,11 @@ impl<'p> Replayer<'p, '_> {
         if let Request::Range(_) = &*op.request {
             // Only this model has the archive for old revisions. A range does not change it.
             let answer = self.model.step(&op.request);
-            return agree(&self.model, &op.request, &answer, outcome);
+            return compare_outcome(&self.model, &op.request, &answer, outcome);
         }
         let savepoint = self.probe.savepoint();
         let answer = self.probe.step(&op.request);
-        let verdict = agree(&self.probe, &op.request, &answer, outcome);
+        let verdict = compare_outcome(&self.probe, &op.request, &answer, outcome);
         self.probe.take_back(savepoint);
         verdict
     }
@@ -267,7 +276,7 @@ impl<'p> Replayer<'p, '_> {
             outcome @ (Outcome::Ok(_) | Outcome::Failed(_) | Outcome::Unknown) => {
                 let weak = super::weak::outcome_if_weak(self.options, &self.model, op);
                 let outcome = weak.as_ref().unwrap_or(outcome);
-                if let Err(text) = agree(&self.model, &op.request, &answer, outcome) {
+                if let Err(text) = compare_outcome(&self.model, &op.request, &answer, outcome) {
                     self.report(Guarantee::Linearizable, op_index, text);
                 }
             }
@@ -308,10 +317,10 @@ impl<'p> Replayer<'p, '_> {
         let mut highest = (0, None);
         for (_, moment, op_index) in events {
             match moment {
-                Moment::Call => {
+                OpBoundary::Call => {
                     bounds.insert(op_index, highest);
                 }
-                Moment::Return => {
+                OpBoundary::Return => {
                     let bound = bounds.remove(&op_index).expect("called before it returned");
                     match self.earliest_position(op_index, bound.0) {
                         Some(least) => highest = highest.max((least, Some(op_index))),
@@ -364,7 +373,7 @@ impl<'p> Replayer<'p, '_> {
         }
         for (op_index, valid_positions) in &mut self.valid_positions {
             let op = &self.prepared.ops[*op_index];
-            let Kind::Read(Some(revision)) = op.kind else {
+            let OpEffect::Read(Some(revision)) = op.kind else {
                 continue;
             };
             let mut end = ends.get(&revision).copied().unwrap_or(0);

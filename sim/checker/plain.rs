@@ -7,10 +7,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde::Serialize;
 
-use super::prepare::{Kind, Op, Prepared, broken};
-use super::{Guarantee, Options, Violation};
+use super::prepare::{Op, OpEffect, PreparedHistory, op_violation};
+use super::{CheckOptions, Guarantee, Violation};
 use crate::history::*;
-use crate::model::{Model, agrees};
+use crate::model::{Model, outcome_matches};
 
 /// Number of steps after which this search gives up.
 const STEPS_MAX: u64 = 1_000_000;
@@ -31,11 +31,14 @@ pub enum Verdict {
 }
 
 /// Searches for an order. Returns a violation if none exists.
-pub fn search(prepared: &Prepared<'_>, options: &Options) -> (Verdict, Option<Violation>) {
+pub fn search(
+    prepared: &PreparedHistory<'_>,
+    options: &CheckOptions,
+) -> (Verdict, Option<Violation>) {
     let ops: Vec<&Op<'_>> = prepared
         .ops
         .iter()
-        .filter(|op| op.kind != Kind::Aside)
+        .filter(|op| op.kind != OpEffect::Aside)
         .collect();
     let mut search = PlainSearch {
         model: Model::new(&prepared.history.meta),
@@ -53,7 +56,7 @@ pub fn search(prepared: &Prepared<'_>, options: &Options) -> (Verdict, Option<Vi
         Some(false) => {
             let at = search.deepest_dead_end.map_or(0, |(_, at)| at);
             let text = "cannot be placed in any order".into();
-            let violation = broken(Guarantee::Linearizable, search.ops[at], text);
+            let violation = op_violation(Guarantee::Linearizable, search.ops[at], text);
             (Verdict::Refuted, Some(violation))
         }
         None => (Verdict::GaveUp, None),
@@ -109,7 +112,7 @@ impl PlainSearch<'_, '_> {
             let savepoint = self.model.savepoint();
             let answer = self.model.step(&op.request);
             let refused = answer.is_err() && op.source.outcome == Outcome::Unknown;
-            if !refused && agrees(&self.model, &op.request, &answer, &op.source.outcome) {
+            if !refused && outcome_matches(&self.model, &op.request, &answer, &op.source.outcome) {
                 let at = self.unplaced.remove(index);
                 let found = self.place_all();
                 self.unplaced.insert(index, at);

@@ -7,13 +7,13 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Guarantee, Options, Violation, Weakness};
+use super::{CheckOptions, Guarantee, Violation, Weakness};
 use crate::history::*;
-use crate::model::{Archive, Model, Refusal, agree, leases_of, with_generated_lease};
+use crate::model::{Archive, Model, Refusal, compare_outcome, leases_of, with_generated_lease};
 
 /// Possible effect of an operation on the order of all operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum OpEffect {
     /// No effect. The operation does not constrain the order, or is checked elsewhere.
     Aside,
     /// Known operation without effect, at this revision if the response has one.
@@ -35,19 +35,19 @@ pub enum Kind {
     MaybeCompact,
 }
 
-impl Kind {
+impl OpEffect {
     /// Returns the revision that the state must not pass before the operation is placed.
     pub fn revision(self) -> Option<i64> {
         match self {
-            Kind::Read(revision) => revision,
-            Kind::Write(revision) | Kind::Grant(revision) | Kind::Revoke(revision) => {
+            OpEffect::Read(revision) => revision,
+            OpEffect::Write(revision) | OpEffect::Grant(revision) | OpEffect::Revoke(revision) => {
                 Some(revision)
             }
-            Kind::Aside
-            | Kind::Compact
-            | Kind::MaybeWrite
-            | Kind::MaybeGrant
-            | Kind::MaybeCompact => None,
+            OpEffect::Aside
+            | OpEffect::Compact
+            | OpEffect::MaybeWrite
+            | OpEffect::MaybeGrant
+            | OpEffect::MaybeCompact => None,
         }
     }
 }
@@ -60,14 +60,14 @@ pub struct Op<'h> {
     /// Request, with the lease id that the cluster generated.
     pub request: Cow<'h, Request>,
     /// Possible effect on the order.
-    pub kind: Kind,
+    pub kind: OpEffect,
     /// Leases that the request refers to.
     pub leases: BTreeSet<i64>,
 }
 
 /// History whose lines are consistent.
 #[derive(Debug)]
-pub struct Prepared<'h> {
+pub struct PreparedHistory<'h> {
     /// Recorded history.
     pub history: &'h History,
     /// Operations, in the order of the file.
@@ -104,10 +104,13 @@ pub struct Timeline {
     pub is_log: bool,
 }
 
-impl<'h> Prepared<'h> {
+impl<'h> PreparedHistory<'h> {
     /// Classifies the operations. Returns an error if the lines of the history contradict each
     /// other.
-    pub fn new(history: &'h History, options: &Options) -> Result<Prepared<'h>, Violation> {
+    pub fn new(
+        history: &'h History,
+        options: &CheckOptions,
+    ) -> Result<PreparedHistory<'h>, Violation> {
         let mut by_id = BTreeMap::new();
         for (op_index, op) in history.ops.iter().enumerate() {
             if by_id.insert(op.id, op_index).is_some() {
@@ -129,7 +132,7 @@ impl<'h> Prepared<'h> {
                 leases,
             });
         }
-        Ok(Prepared {
+        Ok(PreparedHistory {
             history,
             ops,
             by_id,
@@ -150,10 +153,10 @@ impl<'h> Prepared<'h> {
             }
             let savepoint = model.savepoint();
             let answer = model.step(&op.request);
-            let verdict = agree(&model, &op.request, &answer, &op.source.outcome);
+            let verdict = compare_outcome(&model, &op.request, &answer, &op.source.outcome);
             model.take_back(savepoint);
             if let Err(text) = verdict {
-                violations.push(broken(Guarantee::Linearizable, op, text));
+                violations.push(op_violation(Guarantee::Linearizable, op, text));
             }
         }
         violations
@@ -161,7 +164,7 @@ impl<'h> Prepared<'h> {
 }
 
 /// Returns a violation that refers to one operation.
-pub fn broken(guarantee: Guarantee, op: &Op<'_>, text: String) -> Violation {
+pub fn op_violation(guarantee: Guarantee, op: &Op<'_>, text: String) -> Violation {
     let Operation { id, request, .. } = op.source;
     Violation {
         guarantee,
@@ -225,61 +228,61 @@ fn check_commits(history: &History, by_id: &BTreeMap<u64, usize>) -> Result<(), 
     Ok(())
 }
 
-fn kind_of(op: &Operation, options: &Options) -> Result<Kind, Violation> {
+fn kind_of(op: &Operation, options: &CheckOptions) -> Result<OpEffect, Violation> {
     if is_serializable(&op.request) {
-        return Ok(Kind::Aside);
+        return Ok(OpEffect::Aside);
     }
     match &op.outcome {
-        Outcome::Unknown if options.is_weak(Weakness::UnknownNeverApplied) => Ok(Kind::Aside),
+        Outcome::Unknown if options.is_weak(Weakness::UnknownNeverApplied) => Ok(OpEffect::Aside),
         Outcome::Unknown => Ok(kind_of_unknown(&op.request)),
-        Outcome::Failed(_) if options.is_weak(Weakness::NoErrors) => Ok(Kind::Aside),
+        Outcome::Failed(_) if options.is_weak(Weakness::NoErrors) => Ok(OpEffect::Aside),
         Outcome::Failed(failure) => match Refusal::of(failure) {
             // Refusals that depend only on the request are checked without an order. Other errors
             // do not constrain the order.
-            Some(refusal) if !refusal.depends_only_on_request() => Ok(Kind::Read(None)),
-            Some(_) | None => Ok(Kind::Aside),
+            Some(refusal) if !refusal.depends_only_on_request() => Ok(OpEffect::Read(None)),
+            Some(_) | None => Ok(OpEffect::Aside),
         },
         Outcome::Ok(response) => match kind_of_known(op, response)? {
-            Kind::Read(_) if options.is_weak(Weakness::NoHeaders) => Ok(Kind::Read(None)),
+            OpEffect::Read(_) if options.is_weak(Weakness::NoHeaders) => Ok(OpEffect::Read(None)),
             kind => Ok(kind),
         },
     }
 }
 
-fn kind_of_unknown(request: &Request) -> Kind {
+fn kind_of_unknown(request: &Request) -> OpEffect {
     match request {
-        Request::Put(_) | Request::DeleteRange(_) => Kind::MaybeWrite,
-        Request::Txn(txn) if may_write(txn) => Kind::MaybeWrite,
-        Request::Compact(_) => Kind::MaybeCompact,
+        Request::Put(_) | Request::DeleteRange(_) => OpEffect::MaybeWrite,
+        Request::Txn(txn) if may_write(txn) => OpEffect::MaybeWrite,
+        Request::Compact(_) => OpEffect::MaybeCompact,
         // No client received the id that the cluster generated.
-        Request::LeaseGrant(grant) if grant.id == 0 => Kind::Aside,
-        Request::LeaseGrant(_) => Kind::MaybeGrant,
+        Request::LeaseGrant(grant) if grant.id == 0 => OpEffect::Aside,
+        Request::LeaseGrant(_) => OpEffect::MaybeGrant,
         // A lease may expire at any time, so a revocation with unknown outcome adds no possibility.
-        Request::LeaseRevoke(_) => Kind::Aside,
+        Request::LeaseRevoke(_) => OpEffect::Aside,
         Request::Range(_)
         | Request::Txn(_)
         | Request::LeaseKeepAlive(_)
         | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => Kind::Aside,
+        | Request::LeaseLeases => OpEffect::Aside,
     }
 }
 
-fn kind_of_known(op: &Operation, response: &Response) -> Result<Kind, Violation> {
+fn kind_of_known(op: &Operation, response: &Response) -> Result<OpEffect, Violation> {
     let revision = response.header.revision;
     let kind = match &op.request {
-        Request::Compact(_) => return Ok(Kind::Compact),
+        Request::Compact(_) => return Ok(OpEffect::Compact),
         // Members answer these requests from local state. The lease checks cover them.
         Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases => {
-            return Ok(Kind::Aside);
+            return Ok(OpEffect::Aside);
         }
-        Request::Range(_) => Kind::Read(Some(revision)),
-        Request::Put(_) => Kind::Write(revision),
+        Request::Range(_) => OpEffect::Read(Some(revision)),
+        Request::Put(_) => OpEffect::Write(revision),
         Request::DeleteRange(_) | Request::Txn(_) if has_written(&op.request, &response.reply) => {
-            Kind::Write(revision)
+            OpEffect::Write(revision)
         }
-        Request::DeleteRange(_) | Request::Txn(_) => Kind::Read(Some(revision)),
-        Request::LeaseGrant(_) => Kind::Grant(revision),
-        Request::LeaseRevoke(_) => Kind::Revoke(revision),
+        Request::DeleteRange(_) | Request::Txn(_) => OpEffect::Read(Some(revision)),
+        Request::LeaseGrant(_) => OpEffect::Grant(revision),
+        Request::LeaseRevoke(_) => OpEffect::Revoke(revision),
     };
     if revision < 1 {
         return Err(format_violation(
@@ -347,8 +350,8 @@ fn has_written(request: &Request, reply: &Reply) -> bool {
 /// operations overlap.
 pub fn events_by_time<'p>(
     ops: impl Iterator<Item = (usize, &'p Operation)>,
-    options: &Options,
-) -> Vec<(Time, Moment, usize)> {
+    options: &CheckOptions,
+) -> Vec<(Time, OpBoundary, usize)> {
     let mut events = Vec::new();
     for (op_index, op) in ops {
         let call = if options.is_weak(Weakness::NoRealTime) {
@@ -356,8 +359,8 @@ pub fn events_by_time<'p>(
         } else {
             op.call
         };
-        events.push((call, Moment::Call, op_index));
-        events.extend(op.ret.map(|ret| (ret, Moment::Return, op_index)));
+        events.push((call, OpBoundary::Call, op_index));
+        events.extend(op.ret.map(|ret| (ret, OpBoundary::Return, op_index)));
     }
     events.sort_unstable();
     events
@@ -365,9 +368,15 @@ pub fn events_by_time<'p>(
 
 /// Start or end of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Moment {
+pub enum OpBoundary {
     /// Start of the operation.
     Call,
     /// End of the operation.
     Return,
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{
+    OpBoundary as Moment, OpEffect as Kind, PreparedHistory as Prepared, op_violation as broken,
+};

@@ -1,18 +1,22 @@
 //! Checks serializable reads and reads at an explicit revision. They must show exactly the state of
 //! one revision, which must exist at the time of the response.
 
-use super::prepare::{Op, Prepared, broken, is_serializable};
-use super::times::Times;
-use super::{Guarantee, Options, Timeline, Violation, Weakness};
+use super::prepare::{Op, PreparedHistory, is_serializable, op_violation};
+use super::times::RevisionTimes;
+use super::{CheckOptions, Guarantee, Timeline, Violation, Weakness};
 use crate::history::*;
-use crate::model::{Model, Refusal, agree, reply_matches_revision};
+use crate::model::{Model, Refusal, compare_outcome, reply_matches_revision};
 
 /// Compares each of these reads with the archive.
-pub fn check(prepared: &Prepared<'_>, timeline: &Timeline, options: &Options) -> Vec<Violation> {
+pub fn check(
+    prepared: &PreparedHistory<'_>,
+    timeline: &Timeline,
+    options: &CheckOptions,
+) -> Vec<Violation> {
     if options.is_weak(Weakness::NoSerializable) {
         return Vec::new();
     }
-    let times = Times::new(prepared, timeline);
+    let times = RevisionTimes::new(prepared, timeline);
     let mut violations = Vec::new();
     for op in &prepared.ops {
         let verdict = match &op.source.outcome {
@@ -21,7 +25,7 @@ pub fn check(prepared: &Prepared<'_>, timeline: &Timeline, options: &Options) ->
             Outcome::Unknown => Ok(()),
         };
         if let Err(text) = verdict {
-            violations.push(broken(Guarantee::Serializable, op, text));
+            violations.push(op_violation(Guarantee::Serializable, op, text));
         }
     }
     violations
@@ -31,8 +35,8 @@ fn check_answer(
     op: &Op<'_>,
     response: &Response,
     timeline: &Timeline,
-    times: &Times,
-    prepared: &Prepared<'_>,
+    times: &RevisionTimes,
+    prepared: &PreparedHistory<'_>,
 ) -> Result<(), String> {
     let revision = response.header.revision;
     let ret = op.source.ret.expect("a response has a return time");
@@ -49,7 +53,7 @@ fn check_answer(
         if let Request::Txn(_) = &*op.request {
             let mut model = Model::at(&timeline.archive, revision, &prepared.history.meta);
             let answer = model.step(&op.request);
-            agree(&model, &op.request, &answer, &op.source.outcome)?;
+            compare_outcome(&model, &op.request, &answer, &op.source.outcome)?;
         }
     }
     check_ranges(&op.request, &response.reply, revision, timeline)
@@ -101,7 +105,7 @@ fn check_ranges(
     }
 }
 
-fn check_failure(op: &Op<'_>, failure: &Failure, times: &Times) -> Result<(), String> {
+fn check_failure(op: &Op<'_>, failure: &Failure, times: &RevisionTimes) -> Result<(), String> {
     let Request::Range(range) = &*op.request else {
         return Ok(());
     };

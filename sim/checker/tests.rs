@@ -6,24 +6,24 @@ use proptest::prelude::*;
 
 use super::*;
 
-use crate::broken::generate::{Shape, history};
+use crate::broken::generate::{HistoryParams, history};
 use crate::broken::recording::{Recording, SECOND, attach, get};
 
-fn patient() -> Options {
-    Options {
+fn patient() -> CheckOptions {
+    CheckOptions {
         plain_ops_max: 60,
-        ..Options::default()
+        ..CheckOptions::default()
     }
 }
 
-fn assert_right(shape: &Shape) {
+fn assert_right(shape: &HistoryParams) {
     let history = history(shape);
     let report = check(&history, &patient());
     assert!(report.is_ok(), "{shape:?}\n{report}");
     assert_eq!(report.ops, history.ops.len());
 }
 
-fn shape() -> impl Strategy<Value = Shape> {
+fn shape() -> impl Strategy<Value = HistoryParams> {
     let flags = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
     let sizes = (1usize..300, 1usize..12, 0u64..15, 1u64..8, 0usize..5);
     (any::<u64>(), sizes, flags).prop_map(|(seed, sizes, flags)| {
@@ -34,7 +34,7 @@ fn shape() -> impl Strategy<Value = Shape> {
         // histories have at most a sixth. The percentage applies twice, to requests and to
         // responses.
         let unknown = if commits { unknown } else { unknown % 10 };
-        Shape {
+        HistoryParams {
             seed,
             ops,
             clients,
@@ -89,10 +89,10 @@ fn unobserved_expiries_are_searched_quickly() {
         unobserved_expiries(40, |id| id % 2 == 0, false),
         unobserved_expiries(30, |_| true, true),
     ] {
-        let options = Options {
+        let options = CheckOptions {
             steps_max: 20_000,
             plain_ops_max: 0,
-            ..Options::default()
+            ..CheckOptions::default()
         };
         let report = check(&history, &options);
         assert!(report.is_ok(), "{report}");

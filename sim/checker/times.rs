@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Prepared, Timeline};
+use super::{PreparedHistory, Timeline};
 use crate::history::*;
 
 /// Bounds on the creation times of revisions.
 #[derive(Debug)]
-pub struct Times {
+pub struct RevisionTimes {
     /// Earliest possible creation time of each revision.
     born: BTreeMap<i64, Time>,
     /// Time at which each revision or a higher one had been observed. Times ascend with the
@@ -18,9 +18,9 @@ pub struct Times {
     pub compactions: Vec<(i64, Time)>,
 }
 
-impl Times {
+impl RevisionTimes {
     /// Computes the bounds from an order and from all responses.
-    pub fn new(prepared: &Prepared<'_>, timeline: &Timeline) -> Times {
+    pub fn new(prepared: &PreparedHistory<'_>, timeline: &Timeline) -> RevisionTimes {
         let mut born = BTreeMap::new();
         let mut compactions = Vec::new();
         let mut last = prepared.history.meta.revision;
@@ -42,7 +42,7 @@ impl Times {
                 compactions.push((compact.revision, op.source.call));
             }
         }
-        Times {
+        RevisionTimes {
             born,
             seen: seen(prepared),
             compactions,
@@ -76,7 +76,7 @@ impl Times {
 
 /// Returns, in ascending order of revisions, the time at which each one or a higher one had been
 /// observed.
-pub fn seen(prepared: &Prepared<'_>) -> BTreeMap<i64, Time> {
+pub fn seen(prepared: &PreparedHistory<'_>) -> BTreeMap<i64, Time> {
     let mut all: Vec<(i64, Time)> = Vec::new();
     for op in &prepared.ops {
         if let (Outcome::Ok(response), Some(ret)) = (&op.source.outcome, op.source.ret) {
@@ -102,3 +102,7 @@ pub fn seen(prepared: &Prepared<'_>) -> BTreeMap<i64, Time> {
     }
     seen
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::RevisionTimes as Times;

@@ -10,21 +10,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::prepare::Prepared;
-use super::times::Times;
-use super::{Guarantee, Options, Timeline, Violation, Weakness};
+use super::prepare::PreparedHistory;
+use super::times::RevisionTimes;
+use super::{CheckOptions, Guarantee, Timeline, Violation, Weakness};
 use crate::history::*;
 use crate::model::KeyRange;
 
 /// Checks all watch streams.
 pub fn check(
-    prepared: &Prepared<'_>,
+    prepared: &PreparedHistory<'_>,
     timeline: Option<&Timeline>,
-    options: &Options,
+    options: &CheckOptions,
 ) -> Vec<Violation> {
     let log = timeline.map(|timeline| ChangeLog {
         timeline,
-        times: Times::new(prepared, timeline),
+        times: RevisionTimes::new(prepared, timeline),
         first_compacted: prepared.history.meta.compact_revision,
     });
     let mut streams: BTreeMap<(u64, u64), StreamChecker<'_>> = BTreeMap::new();
@@ -48,7 +48,7 @@ pub fn check(
     violations
 }
 
-fn is_guarantee_checked(guarantee: Guarantee, options: &Options) -> bool {
+fn is_guarantee_checked(guarantee: Guarantee, options: &CheckOptions) -> bool {
     let weakness = match guarantee {
         Guarantee::WatchFilter => Weakness::NoFilter,
         Guarantee::WatchOrdered => Weakness::NoOrder,
@@ -75,7 +75,7 @@ fn is_guarantee_checked(guarantee: Guarantee, options: &Options) -> bool {
 /// Log of changes, with bounds on their times.
 struct ChangeLog<'t> {
     timeline: &'t Timeline,
-    times: Times,
+    times: RevisionTimes,
     /// Compacted revision at the beginning of the history.
     first_compacted: i64,
 }

@@ -1,13 +1,13 @@
 //! Outcomes as weakened checkers read them, for tests of the checkers.
 
 use super::prepare::Op;
-use super::{Options, Weakness};
+use super::{CheckOptions, Weakness};
 use crate::history::*;
 use crate::model::Model;
 
 /// Returns the outcome as a checker with these weaknesses reads it. Fields that it ignores are
 /// taken from the model after its last step.
-pub fn outcome(options: &Options, model: &Model, op: &Op<'_>) -> Option<Outcome> {
+pub fn outcome(options: &CheckOptions, model: &Model, op: &Op<'_>) -> Option<Outcome> {
     let Outcome::Ok(response) = &op.source.outcome else {
         return None;
     };
@@ -29,7 +29,7 @@ pub fn outcome(options: &Options, model: &Model, op: &Op<'_>) -> Option<Outcome>
 }
 
 /// Same as [`outcome`], but returns `None` if no weakness is enabled.
-pub fn outcome_if_weak(options: &Options, model: &Model, op: &Op<'_>) -> Option<Outcome> {
+pub fn outcome_if_weak(options: &CheckOptions, model: &Model, op: &Op<'_>) -> Option<Outcome> {
     if options.weak.is_empty() {
         return None;
     }

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use super::prepare::{Prepared, is_serializable};
+use super::prepare::{PreparedHistory, is_serializable};
 use super::times::seen;
 use crate::history::*;
-use crate::model::{KeyRange, Model, agrees};
+use crate::model::{KeyRange, Model, outcome_matches};
 
 /// Number of revisions that share a list of watches.
 const REVISIONS_PER_BUCKET: i64 = 256;
@@ -52,7 +52,7 @@ struct WatchSpan<'h> {
 
 impl<'h> Witness<'h> {
     /// Collects the observations of all serializable reads and watches.
-    pub fn gather(prepared: &Prepared<'h>) -> Witness<'h> {
+    pub fn gather(prepared: &PreparedHistory<'h>) -> Witness<'h> {
         let mut witness = Witness {
             seen: seen(prepared),
             ..Witness::default()
@@ -183,7 +183,7 @@ impl<'h> Witness<'h> {
 impl ReadObservation {
     fn fits(&self, model: &mut Model) -> bool {
         let answer = model.step(&self.request);
-        agrees(model, &self.request, &answer, &self.outcome)
+        outcome_matches(model, &self.request, &answer, &self.outcome)
     }
 }
 

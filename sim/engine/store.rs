@@ -26,9 +26,9 @@ static RUNS: AtomicU64 = AtomicU64::new(0);
 
 /// Directory of one run, shared by all its members.
 #[derive(Debug)]
-pub struct Home(PathBuf);
+pub struct RunDirectory(PathBuf);
 
-impl Home {
+impl RunDirectory {
     /// Creates a unique directory, in memory if the system provides `/dev/shm`.
     pub fn create() -> Self {
         let shared = Path::new("/dev/shm");
@@ -87,7 +87,7 @@ impl LmdbBackend {
 
 impl Store {
     /// Creates an empty store, with LMDB if there is a directory for its files.
-    pub fn new(home: Option<&Home>, member: usize) -> Self {
+    pub fn new(home: Option<&RunDirectory>, member: usize) -> Self {
         let mirror = home.map(|home| LmdbBackend::open(home.0.join(format!("m{member}")), 0));
         Self {
             memory: Memory::default(),
@@ -327,6 +327,10 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::RunDirectory as Home;
+
 #[cfg(test)]
 mod tests {
     use fated_core::kernel::{LogIndex, Term};
@@ -350,7 +354,7 @@ mod tests {
     /// crashed run cannot write to it. No file is left at the end.
     #[test]
     fn each_run_of_a_member_has_its_own_store() {
-        let home = Home::create();
+        let home = RunDirectory::create();
         let first = Store::new(Some(&home), 3);
         for index in 1..20 {
             first.commit(&batch(index)).unwrap();
@@ -388,7 +392,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "LMDB reads another")]
     fn a_difference_between_backends_panics() {
-        let home = Home::create();
+        let home = RunDirectory::create();
         let store = Store::new(Some(&home), 0);
         store.commit(&batch(1)).unwrap();
         store.memory.commit(&batch(2)).unwrap();

@@ -43,7 +43,7 @@ enum TraceSink {
 
 /// Amount of data to record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Keep {
+pub enum TraceMode {
     /// Only the hash.
     #[default]
     Hash,
@@ -59,7 +59,7 @@ pub enum Keep {
 
 /// State of a member after its last turn.
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct MemberView {
     pub role: &'static str,
     pub term: Term,
     pub commit: LogIndex,
@@ -68,7 +68,7 @@ pub struct View {
     pub revision: i64,
 }
 
-impl Default for View {
+impl Default for MemberView {
     fn default() -> Self {
         Self {
             role: "down",
@@ -83,17 +83,19 @@ impl Default for View {
 
 impl Trace {
     /// Creates an empty trace.
-    pub fn new(keep: &Keep) -> io::Result<Self> {
+    pub fn new(keep: &TraceMode) -> io::Result<Self> {
         let sink = match keep {
-            Keep::Hash | Keep::Marks => TraceSink::Discard,
-            Keep::Lines => TraceSink::Buffer(VecDeque::new(), u64::MAX),
-            Keep::Until(time) => TraceSink::Buffer(VecDeque::new(), *time),
-            Keep::File(path) => TraceSink::File(BufWriter::new(File::create(Path::new(path))?)),
+            TraceMode::Hash | TraceMode::Marks => TraceSink::Discard,
+            TraceMode::Lines => TraceSink::Buffer(VecDeque::new(), u64::MAX),
+            TraceMode::Until(time) => TraceSink::Buffer(VecDeque::new(), *time),
+            TraceMode::File(path) => {
+                TraceSink::File(BufWriter::new(File::create(Path::new(path))?))
+            }
         };
         Ok(Self {
             hash: Digest::EMPTY,
             steps: 0,
-            marks: (*keep == Keep::Marks).then(Vec::new),
+            marks: (*keep == TraceMode::Marks).then(Vec::new),
             sink,
         })
     }
@@ -115,7 +117,7 @@ impl Trace {
     }
 
     /// Adds a line about a member.
-    pub fn line(&mut self, now: u64, member: MemberId, view: &View, what: &str) {
+    pub fn line(&mut self, now: u64, member: MemberId, view: &MemberView, what: &str) {
         if matches!(self.sink, TraceSink::Buffer(_, until) if now > until) {
             return;
         }
@@ -394,3 +396,7 @@ fn show_frame(bytes: &bytes::Bytes) -> String {
         None => "(undecodable)".to_owned(),
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{MemberView as View, TraceMode as Keep};

@@ -39,7 +39,7 @@ pub mod users;
 
 /// Mutant and the checks that must detect it.
 #[derive(Clone, Copy, Debug)]
-pub struct Planted {
+pub struct PlantedBug {
     /// Name in `mutant!`.
     pub name: &'static str,
     /// Description of the faulty behaviour.
@@ -69,7 +69,7 @@ pub enum Check {
 pub const ASSERTION: &str = "no assertion fails";
 
 /// All tables of mutants, by name.
-pub const TABLES: &[(&str, &[Planted])] = &[
+pub const TABLES: &[(&str, &[PlantedBug])] = &[
     ("consensus", consensus::TABLE),
     ("members", members::TABLE),
     ("state", state::TABLE),
@@ -88,11 +88,11 @@ pub const TABLES: &[(&str, &[Planted])] = &[
 ];
 
 /// Iterates over all mutants.
-pub fn all() -> impl Iterator<Item = &'static Planted> {
+pub fn all() -> impl Iterator<Item = &'static PlantedBug> {
     TABLES.iter().flat_map(|(_, table)| table.iter())
 }
 
-impl Planted {
+impl PlantedBug {
     /// Returns the biased plan of a seed with this mutant enabled.
     pub fn plan(&self, seed: u64) -> Plan {
         Plan {
@@ -108,7 +108,7 @@ impl Planted {
             plan.overload.movers = 0;
             bias(&mut plan);
             // The changed plan may cause elections even if the original one could not.
-            plan.overload.calm = false;
+            plan.overload.remove_disturbances = false;
         }
         plan
     }
@@ -130,8 +130,8 @@ const fn planted(
     source: &'static str,
     breaks: &'static str,
     checks: &'static [Check],
-) -> Planted {
-    Planted {
+) -> PlantedBug {
+    PlantedBug {
         name,
         breaks,
         source,
@@ -143,24 +143,24 @@ const fn planted(
 }
 
 /// Returns a mutant with a higher seed limit, because its conditions are rare.
-const fn rare(bug: Planted) -> Planted {
-    Planted {
+const fn rare(bug: PlantedBug) -> PlantedBug {
+    PlantedBug {
         seeds_max: 300,
         ..bug
     }
 }
 
 /// Returns a mutant with a bias that makes its conditions more frequent.
-const fn biased(bug: Planted, bias: fn(&mut Plan)) -> Planted {
-    Planted {
+const fn biased(bug: PlantedBug, bias: fn(&mut Plan)) -> PlantedBug {
+    PlantedBug {
         bias: Some(bias),
         ..bug
     }
 }
 
 /// Returns a mutant that needs two simultaneous faults.
-const fn requiring_two_faults(bug: Planted) -> Planted {
-    Planted {
+const fn requiring_two_faults(bug: PlantedBug) -> PlantedBug {
+    PlantedBug {
         faults_min: 2,
         ..bug
     }
@@ -206,6 +206,10 @@ pub fn inject_frequent_faults(
         at_ms += 1 + entropy.below(2 * mean_ms);
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::PlantedBug as Planted;
 
 #[cfg(test)]
 mod tests {

@@ -102,7 +102,7 @@ struct MemberObservation {
     leading: bool,
     last: EntryId,
     barriers: u64,
-    watches: watch::Counters,
+    watches: watch::HubCounters,
     compacting: bool,
     /// Last configuration change in its log.
     change: Option<EntryId>,

@@ -25,7 +25,7 @@ use self::{
     overload::OverloadPlan,
     proxy::ProxyPlan,
     restoring::RestoreMajority,
-    script::Step,
+    script::ClientStep,
     watching::WatcherPlan,
 };
 
@@ -69,7 +69,7 @@ pub struct Plan {
     /// Whether all members lose power after convergence.
     pub last_cut: bool,
     /// Script of each client.
-    pub clients: Vec<Vec<Step>>,
+    pub clients: Vec<Vec<ClientStep>>,
     /// Whether a client also waits before its first step. Set only in reduced plans, so that the
     /// remaining steps keep their times.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -401,9 +401,10 @@ impl Plan {
 }
 
 /// Distributes the steps of one client to several clients with at most `steps` each.
-fn distribute_steps(script: Vec<Step>, steps: usize) -> Vec<Vec<Step>> {
+fn distribute_steps(script: Vec<ClientStep>, steps: usize) -> Vec<Vec<ClientStep>> {
     let clients = script.len().div_ceil(steps) as u64;
-    let mut parts: Vec<Vec<Step>> = script.chunks(steps).map(<[Step]>::to_vec).collect();
+    let mut parts: Vec<Vec<ClientStep>> =
+        script.chunks(steps).map(<[ClientStep]>::to_vec).collect();
     for step in parts.iter_mut().flatten() {
         step.wait_us *= clients;
     }

@@ -26,12 +26,12 @@ use crate::{
     counters::Counters,
     observe::{
         Violation,
-        trace::{Keep, Trace},
+        trace::{Trace, TraceMode},
     },
     plan::Plan,
     world::{
         World,
-        hosts::{Action, member::Member},
+        hosts::{HostAction, member::SimMember},
         record, tally,
         task::{WorldHandle, run_member},
     },
@@ -93,19 +93,19 @@ pub fn catch_panics() {
 }
 
 /// Runs a plan on a new thread. A second runtime on the same thread would behave differently.
-pub fn run(plan: Plan, keep: Keep) -> Report {
+pub fn run(plan: Plan, keep: TraceMode) -> Report {
     let seed = plan.seed;
     on_thread(plan, keep, seed)
 }
 
 /// Runs a plan with different values for everything that must not affect it: the scheduling order
 /// of the runtime, the drift of its clock, and the hash seeds of the process.
-pub fn run_with_other_runtime_seed(plan: Plan, keep: Keep) -> Report {
+pub fn run_with_other_runtime_seed(plan: Plan, keep: TraceMode) -> Report {
     let seed = plan.seed;
     on_thread(plan, keep, fresh_seed(!seed))
 }
 
-fn on_thread(plan: Plan, keep: Keep, runtime_seed: u64) -> Report {
+fn on_thread(plan: Plan, keep: TraceMode, runtime_seed: u64) -> Report {
     let thread = thread::Builder::new()
         .name(format!("seed {}", plan.seed))
         .stack_size(16 << 20)
@@ -114,7 +114,7 @@ fn on_thread(plan: Plan, keep: Keep, runtime_seed: u64) -> Report {
     thread.join().expect("a run catches its own panics")
 }
 
-fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
+fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report {
     let began = RealInstant::now();
     let seed = plan.seed;
     mutant::plant(plan.planted.as_deref().map(intern));
@@ -134,9 +134,9 @@ fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     let mut violation = world.env.violation().cloned().or(panicked);
     let history = build_history(&mut world);
     if violation.is_none() {
-        let options = check::Options {
+        let options = check::CheckOptions {
             plain_ops_max: 0,
-            ..check::Options::default()
+            ..check::CheckOptions::default()
         };
         let verdict = check::check(&history, &options);
         world.env.counters.hit(if verdict.by_log {
@@ -176,7 +176,7 @@ fn run_on_this_thread(plan: Plan, keep: &Keep, runtime_seed: u64) -> Report {
     // After a panic in a task, the runtime may hold a partly executed task. Leak the runtime, but
     // not the world.
     if outcome.is_err() {
-        let empty = Trace::new(&Keep::Hash).expect("a hash-only trace opens no file");
+        let empty = Trace::new(&TraceMode::Hash).expect("a hash-only trace opens no file");
         let mut plan = Plan::clone(&world.env.plan);
         plan.disks.lmdb = false;
         *world = World::new(Arc::new(plan), empty);
@@ -305,13 +305,13 @@ impl Runner {
             let action = self.shared.world().hosts.pop_action();
             match action {
                 None => return,
-                Some(Action::Run(at)) => {
+                Some(HostAction::Run(at)) => {
                     if self.shared.world().hosts.grant(at) {
                         self.wait_for_turn().await;
                     }
                 }
-                Some(Action::Kill(at)) => self.handle.kill(self.nodes[at]),
-                Some(Action::Spawn(at)) => {
+                Some(HostAction::Kill(at)) => self.handle.kill(self.nodes[at]),
+                Some(HostAction::Spawn(at)) => {
                     self.shared.world().hosts.begin_turn();
                     self.handle.restart(self.nodes[at]);
                     let node = self.handle.get_node(self.nodes[at]);
@@ -383,7 +383,7 @@ impl Runner {
 
     /// Checks that load alone causes no election.
     fn check_stable_leader(&self, plan: &Plan, before: u64) {
-        if !plan.overload.calm {
+        if !plan.overload.remove_disturbances {
             return;
         }
         let after = self.shared.world().hosts.term();
@@ -470,7 +470,7 @@ impl Runner {
             let mut alive = (0..world.hosts.len()).filter(|at| world.hosts.is_active(*at));
             let committed = world.hosts.observer().committed();
             let equal = |at| {
-                let member: &Member = &world.hosts[at];
+                let member: &SimMember = &world.hosts[at];
                 member.serving && member.view.applied == committed
             };
             let acknowledged = world.hosts.membership().unacknowledged().is_none();

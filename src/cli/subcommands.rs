@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_stand_in_front_of_their_subcommand() {
+    fn flags_may_precede_their_subcommand() {
         for (line, expected) in [
             ("get a --limit=1", "get a --limit=1"),
             ("--limit=1 get a", "get --limit=1 a"),

@@ -19,7 +19,7 @@ use tonic_prost::ProstCodec;
 use super::{
     ClientError, ClientOptions, DialError, ServerStreamingCall, StreamingCall, UnaryCall,
     WarningSink,
-    credentials::{Credentials, is_token_error, to_header_value},
+    credentials::{LoginState, is_token_error, to_header_value},
     dial::Dialer,
     error::normalize_status,
     outage::OutageReport,
@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Client {
     channel: Channel,
     dialer: Arc<Dialer>,
-    credentials: Arc<Credentials>,
+    credentials: Arc<LoginState>,
     /// Whether calls wait for a connection without limit, with warnings.
     wait_for_ready: bool,
     request_bytes_max: usize,
@@ -67,7 +67,7 @@ impl Client {
         Ok(Self {
             channel: dialer.channel(options),
             dialer,
-            credentials: Arc::new(Credentials::new(&options.login)?),
+            credentials: Arc::new(LoginState::new(&options.login)?),
             wait_for_ready: false,
             request_bytes_max: options.request_bytes_max,
             response_bytes_max: options.response_bytes_max,

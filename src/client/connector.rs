@@ -33,7 +33,7 @@ impl Connector {
     /// Creates a connector that uses no HTTP proxy. Its channels use TLS if `tls` is given.
     pub fn new(dial_timeout: Duration, tls: Option<Tls>) -> Self {
         Self {
-            tcp: fated_net::Dialer::within(dial_timeout),
+            tcp: fated_net::Dialer::with_timeout(dial_timeout),
             tls,
         }
     }

@@ -31,7 +31,7 @@ pub enum Login {
         password: String,
     },
     /// A token that was issued elsewhere. It is never renewed.
-    Token(String),
+    ClientToken(String),
 }
 
 impl fmt::Debug for Login {
@@ -40,7 +40,7 @@ impl fmt::Debug for Login {
         f.write_str(match self {
             Self::Anonymous => "Anonymous",
             Self::Password { .. } => "Password { .. }",
-            Self::Token(_) => "Token(..)",
+            Self::ClientToken(_) => "Token(..)",
         })
     }
 }
@@ -53,34 +53,34 @@ impl Login {
             Self::Password { name, password } if !name.is_empty() && !password.is_empty() => {
                 Some((name, password))
             }
-            Self::Password { .. } | Self::Anonymous | Self::Token(_) => None,
+            Self::Password { .. } | Self::Anonymous | Self::ClientToken(_) => None,
         }
     }
 }
 
 /// Token of a client.
 #[derive(Clone, Default)]
-pub struct Token {
+pub struct ClientToken {
     /// Number of tokens before this one.
     pub number: u64,
     pub value: Option<AsciiMetadataValue>,
 }
 
 /// Login of a client and its current token.
-pub struct Credentials {
+pub struct LoginState {
     pub login: Login,
-    token: Mutex<Token>,
+    token: Mutex<ClientToken>,
     /// Held while a new token is requested, so that concurrent calls request only one.
     pub renewal: tokio::sync::Mutex<()>,
 }
 
-impl Credentials {
+impl LoginState {
     /// Starts with the token of the login, or without one.
     pub fn new(login: &Login) -> Result<Self, ClientError> {
-        let token = Token {
+        let token = ClientToken {
             number: 0,
             value: match login {
-                Login::Token(token) => {
+                Login::ClientToken(token) => {
                     Some(to_header_value(token).map_err(ClientError::InvalidOptions)?)
                 }
                 Login::Anonymous | Login::Password { .. } => None,
@@ -93,12 +93,12 @@ impl Credentials {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Token> {
+    fn lock(&self) -> MutexGuard<'_, ClientToken> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the current token.
-    pub fn token(&self) -> Token {
+    pub fn token(&self) -> ClientToken {
         self.lock().clone()
     }
 

@@ -17,7 +17,7 @@ use std::{
 use fated_core::kernel::effect::LogLevel;
 use fated_net::{ProxyRules, Socket};
 use fated_tls as tls;
-use fated_tls::{Party, Protocol, Tls};
+use fated_tls::{Protocol, Tls, TrafficKind};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::{
@@ -281,7 +281,7 @@ fn proxies(targets: &[Target]) -> Option<ProxyRules> {
 
 fn open_tls(options: &ClientOptions) -> Result<Tls, ClientError> {
     let on_warning = Arc::clone(&options.on_warning);
-    let write: tls::Write = Arc::new(move |level, message, fields| {
+    let write: tls::LogCallback = Arc::new(move |level, message, fields| {
         if matches!(level, LogLevel::Warn | LogLevel::Error) {
             let fields = fields
                 .iter()
@@ -292,6 +292,6 @@ fn open_tls(options: &ClientOptions) -> Result<Tls, ClientError> {
     });
     let settings = options.tls.to_settings();
     // Only listeners need reverse lookups.
-    Tls::open(Party::Clients, settings, |_| Ok(Vec::new()), write)
+    Tls::open(TrafficKind::Clients, settings, |_| Ok(Vec::new()), write)
         .map_err(ClientError::InvalidOptions)
 }

@@ -3,7 +3,7 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use fated_core::kernel::redact::REDACTED;
-use fated_tls::settings::{KeyPair, Settings};
+use fated_tls::settings::{KeyPair, TlsSettings};
 
 use crate::{Login, target::Target};
 
@@ -101,13 +101,13 @@ impl TlsOptions {
             || self.server_name.is_some()
     }
 
-    pub(crate) fn to_settings(&self) -> Settings {
-        Settings {
+    pub(crate) fn to_settings(&self) -> TlsSettings {
+        TlsSettings {
             client: self.key_pair.clone(),
             trusted_ca: self.trusted_ca.clone(),
             insecure: self.insecure_skip_verify,
             server_name: self.server_name.clone(),
-            ..Settings::default()
+            ..TlsSettings::default()
         }
     }
 }
@@ -141,7 +141,7 @@ mod tests {
             name: "root".into(),
             password: "hunter2".into(),
         };
-        for login in [password, Login::Token("hunter2".into())] {
+        for login in [password, Login::ClientToken("hunter2".into())] {
             options.login = login;
             let text = format!("{options:?}");
             assert!(text.contains("http://a:1"), "{text}");

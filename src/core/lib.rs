@@ -30,3 +30,5 @@ pub mod node;
 
 pub mod host;
 pub mod reactor;
+
+mod deprecated;

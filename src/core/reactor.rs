@@ -41,7 +41,7 @@ pub async fn run<M: Machine, H: Host<M::Event, M::Effect>>(machine: &mut M, host
     let mut events = Vec::new();
     let mut effects = Vec::new();
     loop {
-        if let Some(fault) = turn(machine, host, &mut events, &mut effects) {
+        if let Some(fault) = run_once(machine, host, &mut events, &mut effects) {
             return fault;
         }
         host.wait(machine.deadline(), &mut events).await;
@@ -51,7 +51,7 @@ pub async fn run<M: Machine, H: Host<M::Event, M::Effect>>(machine: &mut M, host
 /// Runs one iteration of the loop: one step of the machine, and the start of its effects. Returns
 /// the reason if the machine halts. Leaves `events` and `effects` empty. Public for hosts that
 /// inspect the machine between two iterations.
-pub fn turn<M: Machine, H: Host<M::Event, M::Effect>>(
+pub fn run_once<M: Machine, H: Host<M::Event, M::Effect>>(
     machine: &mut M,
     host: &mut H,
     events: &mut Vec<M::Event>,

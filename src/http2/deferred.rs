@@ -21,7 +21,7 @@ use super::{
     driver::ConnectionError,
     frame::ErrorCode,
     service::PreparedCall,
-    state::{ConnectionState, Stream},
+    state::{ConnectionState, Http2Stream},
 };
 use crate::limits;
 
@@ -95,7 +95,7 @@ impl Drop for DeferredCalls {
     }
 }
 
-impl<P: CallPlan> Stream<P> {
+impl<P: CallPlan> Http2Stream<P> {
     fn deferred_bytes(&self) -> usize {
         limits::DEFERRED_CALL_BYTES + self.header_bytes
     }
@@ -147,7 +147,7 @@ impl<P: CallPlan> ConnectionState<P> {
     }
 
     /// Stops counting the deferred call of a stream that ends.
-    pub fn release_deferred(&mut self, stream: &mut Stream<P>) {
+    pub fn release_deferred(&mut self, stream: &mut Http2Stream<P>) {
         if stream.deferred.take().is_some() {
             self.deferred.release(stream.deferred_bytes());
         }

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_are_read_as_they_are_written() {
+    fn frame_headers_round_trip() {
         let mut out = BytesMut::new();
         put_header(&mut out, 0x01_0203, HEADERS, END_HEADERS, 0x7fff_fffe);
         assert_eq!(FrameHeader::read(&out[..8]), None);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_is_taken_off() {
+    fn padding_is_removed() {
         let header = |flags| FrameHeader {
             length: 0,
             kind: DATA,

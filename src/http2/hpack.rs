@@ -69,7 +69,7 @@ pub(super) struct DecodedFields {
 
 /// Decodes the header blocks of a client.
 #[derive(Debug)]
-pub(super) struct Decoder {
+pub(super) struct HeaderDecoder {
     /// Dynamic table, newest entry first.
     table: VecDeque<Field>,
     bytes: usize,
@@ -104,7 +104,7 @@ impl SizedName {
     }
 }
 
-impl Decoder {
+impl HeaderDecoder {
     pub fn new() -> Self {
         Self {
             table: VecDeque::new(),
@@ -262,7 +262,7 @@ impl Cursor<'_> {
 /// Encodes header blocks. The two fields that every successful gRPC response has are added to the
 /// client's dynamic table. All others are sent as literals.
 #[derive(Debug, Default)]
-pub(super) struct Encoder {
+pub(super) struct HeaderEncoder {
     /// Number of entries in the client's dynamic table: first `content-type`, then also
     /// `grpc-status: 0`.
     entries: u8,
@@ -277,7 +277,7 @@ const NEWEST: u8 = 62;
 const STATUS_OK: u8 = 0x88;
 const GRPC: &str = "application/grpc";
 
-impl Encoder {
+impl HeaderEncoder {
     /// Applies the client's setting for the size of its dynamic table.
     pub fn on_table_size(&mut self, bytes: u32) {
         if (bytes as usize) < TABLE_BYTES && !self.table_disabled {

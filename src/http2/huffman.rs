@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn unsound_code_is_refused() {
+    fn invalid_codes_are_rejected() {
         assert_eq!(decoded(&[0xff]), None, "a byte of padding");
         assert_eq!(decoded(&[0xff; 4]), None, "the end inside");
         assert_eq!(decoded(&[0x00]), None, "padding of zeros");
@@ -211,7 +211,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_do_harm(bytes: Vec<u8>) {
+        fn arbitrary_bytes_cause_no_panic(bytes: Vec<u8>) {
             if let Some(text) = decoded(&bytes) {
                 prop_assert_eq!(encode(&text), bytes);
             }

@@ -16,13 +16,13 @@ use super::{
 };
 
 /// Request body of one stream. After it is dropped, further data is discarded.
-pub(super) struct Body<P: CallPlan> {
+pub(super) struct RequestBody<P: CallPlan> {
     shared: SharedConnection<P>,
     stream: u32,
     ended: bool,
 }
 
-impl<P: CallPlan> Body<P> {
+impl<P: CallPlan> RequestBody<P> {
     pub fn new(shared: SharedConnection<P>, stream: u32) -> Self {
         Self {
             shared,
@@ -32,7 +32,7 @@ impl<P: CallPlan> Body<P> {
     }
 }
 
-impl<P: CallPlan> HttpBody for Body<P> {
+impl<P: CallPlan> HttpBody for RequestBody<P> {
     type Data = Bytes;
     type Error = Status;
 
@@ -66,7 +66,7 @@ impl<P: CallPlan> HttpBody for Body<P> {
     }
 }
 
-impl<P: CallPlan> Drop for Body<P> {
+impl<P: CallPlan> Drop for RequestBody<P> {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         let Some(stream) = state.streams.get_mut(&self.stream) else {

@@ -20,14 +20,14 @@ const SMALL_BYTES: usize = 1024;
 
 /// Output queue of a connection.
 #[derive(Default, Debug)]
-pub(super) struct Outbox {
+pub(super) struct SendBuffer {
     /// Buffers before `last`.
     queue: VecDeque<Bytes>,
     last: BytesMut,
     bytes_queued: usize,
 }
 
-impl Outbox {
+impl SendBuffer {
     /// Returns the number of queued bytes.
     pub fn len(&self) -> usize {
         self.bytes_queued + self.last.len()

@@ -12,14 +12,14 @@ use super::{
     driver::ConnectionError,
     frame::{self, ErrorCode, FrameHeader, setting},
     handler::HandlerStream,
-    hpack::{DecodedFields, Decoder, Field, FieldName},
+    hpack::{DecodedFields, Field, FieldName, HeaderDecoder},
     inbound,
     ping_limit::{self, PingContext, PingLimiter},
     rapid_reset::{self, RapidResetCounter},
     request_header,
     responder::StreamResponder,
     service::PreparedCall,
-    state::{ConnectionState, RequestSink, SharedConnection, Stream},
+    state::{ConnectionState, Http2Stream, RequestSink, SharedConnection},
 };
 use crate::{
     framing::{PREFIX_BYTES, is_one_message},
@@ -58,7 +58,7 @@ pub(super) struct FrameReader<V: CallService> {
     service: V,
     config: ConnectionConfig,
     shared: SharedConnection<V::Plan>,
-    decoder: Decoder,
+    decoder: HeaderDecoder,
     ping_limiter: PingLimiter,
     /// Number of preface bytes received.
     preface: usize,
@@ -91,7 +91,7 @@ impl<V: CallService> FrameReader<V> {
             ping_limiter: PingLimiter::new(config.ping_interval_min),
             config,
             shared,
-            decoder: Decoder::new(),
+            decoder: HeaderDecoder::new(),
             preface: 0,
             first_frame_seen: false,
             block: None,
@@ -323,11 +323,11 @@ impl<V: CallService> FrameReader<V> {
     /// Serves a request on the slow path.
     fn spawn_slow_path(
         &self,
-        stream: &mut Stream<V::Plan>,
+        stream: &mut Http2Stream<V::Plan>,
         id: u32,
         prepared: &PreparedCall<V::Plan>,
     ) {
-        let body = Body::new(inbound::Body::new(self.shared.clone(), id));
+        let body = Body::new(inbound::RequestBody::new(self.shared.clone(), id));
         let method = prepared.header.method.clone();
         let response = Box::pin(self.service.respond(prepared.header.request(body)));
         let responder = StreamResponder::new(self.shared.clone(), id);
@@ -433,7 +433,7 @@ impl<V: CallService> FrameReader<V> {
             Some(None) => RequestSink::Unary(Arc::clone(&prepared), BytesMut::new()),
             None => RequestSink::Chunks(VecDeque::new(), None),
         };
-        let mut stream = Stream::new(inbound, state.stream_window, length);
+        let mut stream = Http2Stream::new(inbound, state.stream_window, length);
         stream.ended = end_stream;
         stream.header_bytes = header_bytes;
         let begins = plan.is_none();

@@ -108,7 +108,7 @@ fn host_and_port(authority: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::hpack::Decoder, *};
+    use super::{super::hpack::HeaderDecoder, *};
 
     fn literal(name: &str, value: &str) -> Vec<u8> {
         let string = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
@@ -117,7 +117,7 @@ mod tests {
 
     fn header(fields: &[(&str, &str)]) -> Result<RequestHeader, Malformed> {
         let block: Vec<u8> = fields.iter().flat_map(|(n, v)| literal(n, v)).collect();
-        let fields = Decoder::new().read(&block, 1 << 16).unwrap();
+        let fields = HeaderDecoder::new().read(&block, 1 << 16).unwrap();
         RequestHeader::from_fields(fields.list)
     }
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_put_together() {
+    fn requests_are_assembled() {
         let header = with(&[
             (":authority", "h:1"),
             ("te", "trailers"),

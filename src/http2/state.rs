@@ -20,9 +20,9 @@ use super::{
     deferred::{DeferredBytes, DeferredCalls},
     frame::{self, ErrorCode},
     handler::HandlerStream,
-    hpack::Encoder,
+    hpack::HeaderEncoder,
     limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
-    outbox::Outbox,
+    outbox::SendBuffer,
     service::PreparedCall,
 };
 use crate::limits;
@@ -59,9 +59,9 @@ impl<P: CallPlan> SharedConnection<P> {
 /// State of one connection.
 #[derive(Debug)]
 pub(super) struct ConnectionState<P: CallPlan> {
-    pub out: Outbox,
-    pub streams: BTreeMap<u32, Stream<P>>,
-    pub encoder: Encoder,
+    pub out: SendBuffer,
+    pub streams: BTreeMap<u32, Http2Stream<P>>,
+    pub encoder: HeaderEncoder,
     /// Send window of the connection in bytes.
     pub window: i64,
     /// Initial send window of new streams in bytes.
@@ -89,7 +89,7 @@ pub(super) struct ConnectionState<P: CallPlan> {
 
 /// An open stream.
 #[derive(Debug)]
-pub(super) struct Stream<P: CallPlan> {
+pub(super) struct Http2Stream<P: CallPlan> {
     pub inbound: RequestSink<P>,
     /// Whether the client has finished its request.
     pub ended: bool,
@@ -130,7 +130,7 @@ pub(super) enum RequestSink<P: CallPlan> {
     Discard,
 }
 
-impl<P: CallPlan> Stream<P> {
+impl<P: CallPlan> Http2Stream<P> {
     /// Creates a stream.
     pub fn new(inbound: RequestSink<P>, window: i64, length_left: Option<u64>) -> Self {
         Self {
@@ -194,9 +194,9 @@ pub(super) struct StreamClosed;
 impl<P: CallPlan> ConnectionState<P> {
     fn new(deferred: DeferredBytes) -> Self {
         Self {
-            out: Outbox::default(),
+            out: SendBuffer::default(),
             streams: BTreeMap::new(),
-            encoder: Encoder::default(),
+            encoder: HeaderEncoder::default(),
             window: frame::WINDOW_DEFAULT,
             stream_window: frame::WINDOW_DEFAULT,
             frame_max: frame::FRAME_BYTES_MAX,
@@ -357,17 +357,22 @@ impl<P: CallPlan> ConnectionState<P> {
 
     /// Appends the headers of a successful gRPC response.
     pub fn put_ok_header(&mut self, id: u32) {
-        self.put_short_block(id, frame::END_HEADERS, Encoder::put_ok_header);
+        self.put_short_block(id, frame::END_HEADERS, HeaderEncoder::put_ok_header);
     }
 
     /// Appends the trailers of a successful gRPC response.
     pub fn put_ok_trailers(&mut self, id: u32) {
         let flags = frame::END_HEADERS | frame::END_STREAM;
-        self.put_short_block(id, flags, Encoder::put_ok_trailers);
+        self.put_short_block(id, flags, HeaderEncoder::put_ok_trailers);
     }
 
     /// Appends a short header block. Its length is filled in afterwards.
-    fn put_short_block(&mut self, id: u32, flags: u8, block: fn(&mut Encoder, &mut BytesMut)) {
+    fn put_short_block(
+        &mut self,
+        id: u32,
+        flags: u8,
+        block: fn(&mut HeaderEncoder, &mut BytesMut),
+    ) {
         self.sent_since_ping = true;
         let out = self.out.frame_buffer();
         let start = out.len();
@@ -443,7 +448,7 @@ impl<P: CallPlan> ConnectionState<P> {
         }
     }
 
-    fn release_stream(&mut self, mut stream: Stream<P>) {
+    fn release_stream(&mut self, mut stream: Http2Stream<P>) {
         stream.wake_reader();
         stream.wake_sender();
         self.release_deferred(&mut stream);
@@ -513,7 +518,9 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         for id in (1..100_000).step_by(2) {
             let inbound = RequestSink::Chunks(VecDeque::new(), None);
-            state.streams.insert(id, Stream::new(inbound, 100, None));
+            state
+                .streams
+                .insert(id, Http2Stream::new(inbound, 100, None));
             assert!(state.poll_send_capacity(id, 10, &mut cx).is_pending());
             state.reset(id, ErrorCode::Refused);
         }

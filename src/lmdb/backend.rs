@@ -19,7 +19,7 @@ use heed::{Env, EnvFlags, EnvOpenOptions, WithoutTls};
 #[cfg(test)]
 use super::tests;
 use super::{
-    defragmentation::{self, Defragmentation},
+    defragmentation::{self, StoreCopy},
     environment::{self, Environment, LmdbSnapshot},
     layout::{self, DirectoryLayout},
     os_error::disk_error,
@@ -52,7 +52,7 @@ pub(super) struct LmdbState {
     live: Mutex<LiveStore>,
     staged: Mutex<Option<(SnapshotId, Environment)>>,
     /// The running defragmentation, or the error that prevents its completion.
-    defragmentation: Mutex<Option<Result<Defragmentation, DiskError>>>,
+    defragmentation: Mutex<Option<Result<StoreCopy, DiskError>>>,
     /// Replaced stores that have not been closed yet.
     replaced: Mutex<Vec<LiveStore>>,
     failed: Mutex<Option<DiskError>>,
@@ -132,7 +132,7 @@ impl Lmdb {
     }
 
     /// Releases the resident pages of the store's memory map. Called after reading the whole store.
-    pub fn give_back_map(&self) {
+    pub fn release_map_pages(&self) {
         self.live().store.release_map_pages(0);
     }
 
@@ -186,7 +186,7 @@ impl Lmdb {
                 layout.discard(&layout.fresh())?;
                 defragmentation::check_free_space(self.dir(), live.size()?.used_bytes)?;
                 self.crash_point("copy: before the directory")?;
-                Defragmentation::new(create_store(layout.fresh())?)
+                StoreCopy::new(create_store(layout.fresh())?)
             }
         };
         self.crash_point("copy: before the data")?;

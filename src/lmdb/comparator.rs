@@ -11,9 +11,9 @@ use std::cmp::Ordering;
 use fated_core::kernel::order;
 
 /// Compares keys by their bytes.
-pub enum ByteOrder {}
+pub enum BytewiseComparator {}
 
-impl heed::Comparator for ByteOrder {
+impl heed::Comparator for BytewiseComparator {
     #[inline]
     fn compare(left: &[u8], right: &[u8]) -> Ordering {
         order::compare(left, right)

@@ -33,7 +33,7 @@ const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 const MAPPED_BYTES: u64 = 16 * 1024 * 1024;
 
 /// An incomplete copy of a store.
-pub struct Defragmentation {
+pub struct StoreCopy {
     fresh: Environment,
     /// Index of the table that is being copied.
     table: usize,
@@ -47,7 +47,7 @@ pub struct Defragmentation {
     released_offset: u64,
 }
 
-impl Defragmentation {
+impl StoreCopy {
     /// Starts a copy to the empty store `fresh`.
     pub fn new(fresh: Environment) -> Self {
         Self {

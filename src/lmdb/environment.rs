@@ -19,7 +19,7 @@ use heed::{
 };
 
 use super::{
-    comparator::ByteOrder,
+    comparator::BytewiseComparator,
     layout::DATA_FILE,
     longkey::{self, PREFIX_BYTES},
     os_error::store_error,
@@ -29,7 +29,7 @@ use super::{
 };
 
 /// An LMDB database of the environment.
-pub type LmdbTable = Database<'static, types::Bytes, types::Bytes, ByteOrder>;
+pub type LmdbTable = Database<'static, types::Bytes, types::Bytes, BytewiseComparator>;
 
 const INTERNAL_NAME: &str = "internal";
 const STATE_KEY: &[u8] = b"state";
@@ -188,7 +188,7 @@ impl Environment {
     /// Releases the resident pages of the memory map from the file offset `from` on. Later accesses
     /// read them from the file again.
     pub fn release_map_pages(&self, from: u64) {
-        platform::give_back(&self.dir.join(DATA_FILE), from);
+        platform::release_pages(&self.dir.join(DATA_FILE), from);
     }
 
     /// Closes the store. Returns true if the environment is closed, and false if another handle
@@ -300,7 +300,8 @@ impl LmdbSnapshot {
         &self,
         table: LmdbTable,
         from: Bound<&[u8]>,
-    ) -> Result<heed::RoRange<'_, types::Bytes, types::Bytes, ByteOrder>, heed::Error> {
+    ) -> Result<heed::RoRange<'_, types::Bytes, types::Bytes, BytewiseComparator>, heed::Error>
+    {
         table.range(&self.txn, &(from, Bound::Unbounded))
     }
 
@@ -473,9 +474,9 @@ fn open_table<'e>(
     opener: &DatabaseOpener<'e, WithoutTls>,
     txn: &mut RwTxn<'_>,
     name: &str,
-) -> Result<Database<'e, types::Bytes, types::Bytes, ByteOrder>, heed::Error> {
+) -> Result<Database<'e, types::Bytes, types::Bytes, BytewiseComparator>, heed::Error> {
     let options = opener.database_options();
-    let mut options = options.types().key_comparator::<ByteOrder>();
+    let mut options = options.types().key_comparator::<BytewiseComparator>();
     options.name(name).create(txn)
 }
 

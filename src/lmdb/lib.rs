@@ -26,6 +26,7 @@ mod backend;
 mod call_recorder;
 mod comparator;
 mod defragmentation;
+mod deprecated;
 mod environment;
 mod layout;
 mod longkey;

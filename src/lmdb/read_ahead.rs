@@ -40,7 +40,7 @@ impl Prefetcher {
         let behind = key.as_ptr().wrapping_add(PAGE_BYTES);
         let behind = behind.wrapping_sub(HEADER_BYTES);
         for at in (0..bytes + LINE_BYTES - 1).step_by(LINE_BYTES) {
-            platform::ask_for(behind.wrapping_add(at));
+            platform::prefetch(behind.wrapping_add(at));
         }
     }
 }

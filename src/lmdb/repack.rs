@@ -69,7 +69,7 @@ pub struct Sweep {
 pub type Range = (Vec<u8>, Vec<u8>);
 
 /// A key and its value.
-type Record = (Vec<u8>, Vec<u8>);
+type StoredRecord = (Vec<u8>, Vec<u8>);
 
 impl Sweep {
     /// Increases the credit for a number of removed records.
@@ -256,8 +256,8 @@ impl Packer {
     }
 
     /// Removes and returns the records after `last` that may be on the current page.
-    fn pull(&mut self, txn: &mut RwTxn<'_>, last: &[u8]) -> Result<Vec<Record>, TxnError> {
-        let mut pulled: Vec<Record> = Vec::new();
+    fn pull(&mut self, txn: &mut RwTxn<'_>, last: &[u8]) -> Result<Vec<StoredRecord>, TxnError> {
+        let mut pulled: Vec<StoredRecord> = Vec::new();
         let mut bytes = 0;
         let bounds = (Bound::Excluded(last), Bound::Unbounded);
         for entry in self.table.range(txn, &bounds)? {

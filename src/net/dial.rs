@@ -39,7 +39,7 @@ pub struct Dialer {
 
 impl Dialer {
     /// Returns a dialer that connects within a time limit.
-    pub fn within(limit: Duration) -> Self {
+    pub fn with_timeout(limit: Duration) -> Self {
         Self {
             limit,
             resend: None,
@@ -50,7 +50,7 @@ impl Dialer {
 
     /// Repeats unanswered attempts after `interval`. The first packet to a machine that has just
     /// started is often lost, and the operating system resends it only after a second.
-    pub fn resending(self, interval: Duration) -> Self {
+    pub fn with_retry_interval(self, interval: Duration) -> Self {
         Self {
             resend: Some(interval),
             ..self
@@ -332,7 +332,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_address_costs_its_head_start() {
-        let dialer = Dialer::within(Duration::from_secs(20));
+        let dialer = Dialer::with_timeout(Duration::from_secs(20));
         let replies: &Replies<'_> = &[("[::1]:1", &[]), ("1.1.1.1:1", &[SOON])];
         let (resolved, starts) = dialled(&dialer, replies).await;
         assert_eq!(resolved.unwrap(), "1.1.1.1:1");
@@ -356,7 +356,7 @@ mod tests {
             ("1.1.1.3:1", &[]),
             ("1.1.1.4:1", &[]),
         ];
-        let dialer = Dialer::within(Duration::from_millis(400));
+        let dialer = Dialer::with_timeout(Duration::from_millis(400));
         let (outcome, starts) = dialled(&dialer, &replies).await;
         assert_eq!(starts.len(), 4, "{starts:?}");
         let error = outcome.unwrap_err();
@@ -374,7 +374,8 @@ mod tests {
 
     #[tokio::test]
     async fn lost_packets_are_sent_again() {
-        let dialer = Dialer::within(Duration::from_secs(20)).resending(Duration::from_millis(20));
+        let dialer = Dialer::with_timeout(Duration::from_secs(20))
+            .with_retry_interval(Duration::from_millis(20));
         let replies: &Replies<'_> = &[("1.1.1.1:1", &[Reply::Silent, SOON])];
         assert!(dialled(&dialer, replies).await.0.is_ok());
         // Also concurrently with an address that never replies.
@@ -394,7 +395,7 @@ mod tests {
     async fn connections_come_from_the_source_address_and_are_probed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let dialer = Dialer::within(Duration::from_secs(10));
+        let dialer = Dialer::with_timeout(Duration::from_secs(10));
         let source: IpAddr = "127.0.0.9".parse().unwrap();
         let bound = dialer.clone().from(Some(source));
         let socket = bound.connect(&format!("localhost:{port}")).await.unwrap();
@@ -417,7 +418,7 @@ mod tests {
     fn threads_without_a_runtime_connect_too() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let dialer = Dialer::within(Duration::from_secs(10));
+        let dialer = Dialer::with_timeout(Duration::from_secs(10));
         let mut socket = dialer.connect_blocking(&address).unwrap();
         io::Write::write_all(&mut listener.accept().unwrap().0, b"x").unwrap();
         let mut byte = [0];

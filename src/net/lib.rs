@@ -12,6 +12,7 @@
 //! - Clients connect through the HTTP proxy in the environment variables (`tunnel`).
 
 mod address;
+mod deprecated;
 mod dial;
 mod listen;
 mod socket;

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_is_shared_only_when_asked_for() {
+    async fn a_port_is_shared_only_with_reuse_port() {
         let first = TcpListener::bind("127.0.0.1:0", SHARED).await.unwrap();
         let address = first.local_addr().unwrap().to_string();
         let second = TcpListener::bind(&address, SHARED).await.unwrap();

@@ -24,18 +24,18 @@ const REPLY_BYTES_MAX: usize = 16 * 1024;
 /// The proxy of this process and the hosts that are excluded from it.
 #[derive(Debug)]
 pub struct ProxyRules {
-    proxy: Proxy,
+    proxy: HttpProxy,
     exclusions: Vec<NoProxyRule>,
 }
 
 /// One HTTP proxy.
-pub struct Proxy {
+pub struct HttpProxy {
     address: String,
     /// Value of the header `Proxy-Authorization`.
     authorization: Option<String>,
 }
 
-impl fmt::Debug for Proxy {
+impl fmt::Debug for HttpProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omits the authorization, which contains the password.
         f.debug_struct("Proxy")
@@ -55,14 +55,14 @@ impl ProxyRules {
             let given = |name| read(name).filter(|value| !value.is_empty());
             given(upper).or_else(|| given(lower))
         };
-        let proxy = Proxy::parse(&either("HTTPS_PROXY", "https_proxy")?)?;
+        let proxy = HttpProxy::parse(&either("HTTPS_PROXY", "https_proxy")?)?;
         let excluded = either("NO_PROXY", "no_proxy").unwrap_or_default();
         let exclusions = excluded.split(',').filter_map(NoProxyRule::parse).collect();
         Some(Self { proxy, exclusions })
     }
 
     /// Returns the proxy for connections to `host:port`, or `None` for direct connections.
-    pub fn for_address(&self, address: &str) -> Option<&Proxy> {
+    pub fn for_address(&self, address: &str) -> Option<&HttpProxy> {
         let (host, port) = split(address).ok()?;
         let host = host.to_lowercase();
         if host.is_empty() || host == "localhost" {
@@ -77,7 +77,7 @@ impl ProxyRules {
     }
 }
 
-impl Proxy {
+impl HttpProxy {
     /// Reads `[scheme://][user:password@]host[:port][/path]`. The scheme is ignored.
     fn parse(text: &str) -> Option<Self> {
         let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
@@ -364,10 +364,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_proxy_connects_or_says_why_not() {
+    async fn a_proxy_connects_or_returns_the_cause() {
         let dial = async |proxy: &str| {
             let rules = rules(&[("HTTPS_PROXY", &format!("http://u:p@{proxy}"))]);
-            let dialer = Dialer::within(Duration::from_secs(10)).through(rules.map(Arc::new));
+            let dialer = Dialer::with_timeout(Duration::from_secs(10)).through(rules.map(Arc::new));
             dialer.connect("members.example:2379").await
         };
         let (address, serving) = mock("HTTP/1.1 200 Connected\r\nA: b\r\n\r\nbehind");

@@ -22,7 +22,7 @@ pub const ENABLED: bool = cfg!(failpoints);
 
 /// The action of a term.
 #[derive(Clone, PartialEq, Debug)]
-enum Action {
+enum FailpointAction {
     /// Does nothing.
     Off,
     /// Returns a value to the code at the failpoint.
@@ -40,7 +40,7 @@ mod terms {
 
     use std::time::Duration;
 
-    use super::Action;
+    use super::FailpointAction;
 
     enum Modifier {
         Probability(f64),
@@ -49,7 +49,7 @@ mod terms {
 
     struct FailpointTerm {
         modifiers: Vec<Modifier>,
-        act: Action,
+        act: FailpointAction,
     }
 
     /// The terms of a failpoint.
@@ -77,7 +77,7 @@ mod terms {
 
         /// Returns the action for one evaluation of the failpoint. `chance` returns a random number
         /// from zero to one for each percentage.
-        pub fn next(&mut self, mut chance: impl FnMut() -> f64) -> Action {
+        pub fn next(&mut self, mut chance: impl FnMut() -> f64) -> FailpointAction {
             for term in &mut self.chain {
                 let allowed = term.modifiers.iter_mut().all(|modifier| match modifier {
                     Modifier::Probability(share) => chance() <= *share,
@@ -92,7 +92,7 @@ mod terms {
                     return term.act.clone();
                 }
             }
-            Action::Off
+            FailpointAction::Off
         }
     }
 
@@ -113,12 +113,12 @@ mod terms {
             None => (text, None),
         };
         let act = match action {
-            "off" => Action::Off,
-            "return" => Action::Return(unquoted(value.unwrap_or(""))?),
-            "sleep" => Action::Sleep(duration(value?)?),
-            "panic" => Action::Panic(unquoted(value.unwrap_or(""))?),
+            "off" => FailpointAction::Off,
+            "return" => FailpointAction::Return(unquoted(value.unwrap_or(""))?),
+            "sleep" => FailpointAction::Sleep(duration(value?)?),
+            "panic" => FailpointAction::Panic(unquoted(value.unwrap_or(""))?),
             // `break` prints as well, because there is no debugger to stop in.
-            "print" | "break" => Action::Print,
+            "print" | "break" => FailpointAction::Print,
             _ => return None,
         };
         Some(FailpointTerm { modifiers, act })
@@ -165,30 +165,36 @@ mod terms {
     mod tests {
         use super::*;
 
-        fn actions(text: &str, visits: usize) -> Vec<Action> {
+        fn actions(text: &str, visits: usize) -> Vec<FailpointAction> {
             let mut terms = Terms::parse(text).unwrap();
             (0..visits).map(|_| terms.next(|| 0.5)).collect()
         }
 
         #[test]
         fn terms_apply_in_order() {
-            let slept = Action::Sleep(Duration::from_millis(10));
-            let end = Action::Panic(String::new());
+            let slept = FailpointAction::Sleep(Duration::from_millis(10));
+            let end = FailpointAction::Panic(String::new());
             assert_eq!(
                 actions("2*sleep(10)->1*off->panic", 5),
-                [slept.clone(), slept, Action::Off, end.clone(), end]
+                [slept.clone(), slept, FailpointAction::Off, end.clone(), end]
             );
-            assert_eq!(actions("1*print", 2), [Action::Print, Action::Off]);
-            assert_eq!(actions("49.9%panic->print", 1), [Action::Print]);
-            assert_eq!(actions("50%1*panic->print", 2)[1], Action::Print);
+            assert_eq!(
+                actions("1*print", 2),
+                [FailpointAction::Print, FailpointAction::Off]
+            );
+            assert_eq!(actions("49.9%panic->print", 1), [FailpointAction::Print]);
+            assert_eq!(actions("50%1*panic->print", 2)[1], FailpointAction::Print);
             assert_eq!(
                 actions("return(\"a b\")", 1),
-                [Action::Return("a b".to_owned())]
+                [FailpointAction::Return("a b".to_owned())]
             );
-            assert_eq!(actions("return(7)", 1), [Action::Return("7".to_owned())]);
+            assert_eq!(
+                actions("return(7)", 1),
+                [FailpointAction::Return("7".to_owned())]
+            );
             assert_eq!(
                 actions("sleep(\"1m1.5s\")", 1),
-                [Action::Sleep(Duration::from_millis(61_500))]
+                [FailpointAction::Sleep(Duration::from_millis(61_500))]
             );
         }
 
@@ -227,7 +233,7 @@ mod table {
         thread,
     };
 
-    use super::{Action, ENABLED, terms::Terms};
+    use super::{ENABLED, FailpointAction, terms::Terms};
 
     /// Names of all failpoints.
     pub const NAMES: &[&str] = &[
@@ -346,19 +352,19 @@ mod table {
         }
         let act = set().get_mut(name)?.next(chance);
         match act {
-            Action::Off => None,
-            Action::Return(value) => Some(value),
-            Action::Sleep(time) => {
+            FailpointAction::Off => None,
+            FailpointAction::Return(value) => Some(value),
+            FailpointAction::Sleep(time) => {
                 thread::sleep(time);
                 None
             }
-            Action::Panic(text) => {
+            FailpointAction::Panic(text) => {
                 let message = if text.is_empty() { name } else { &text };
                 eprintln!("panic: failpoint panic: {message}");
                 // Like a panic in Go: exits immediately with status 2.
                 std::process::exit(2)
             }
-            Action::Print => {
+            FailpointAction::Print => {
                 println!("failpoint print: {name}");
                 None
             }

@@ -18,6 +18,6 @@ use linux as system;
 #[cfg(not(all(target_os = "linux", not(portable))))]
 use portable as system;
 
-pub use system::{UNCACHED, ask_for, give_back, reserve};
+pub use system::{UNCACHED, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
-pub use system::{end_if_silent, lock_memory, own_signals, process_metrics};
+pub use system::{lock_memory, platform_signals, process_metrics, set_tcp_timeout};

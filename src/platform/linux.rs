@@ -4,7 +4,7 @@ mod memory_map;
 
 use std::{fs::File, io};
 
-pub use self::memory_map::give_back;
+pub use self::memory_map::release_pages;
 
 /// Flag to open a file for I/O without the page cache, if the system has one.
 pub const UNCACHED: Option<i32> = Some(rustix::fs::OFlags::DIRECT.bits().cast_signed());
@@ -18,7 +18,7 @@ pub fn reserve(file: &File, bytes: u64) -> io::Result<()> {
 /// Prefetches a cache line that will be read soon.
 #[cfg(target_arch = "x86_64")]
 #[inline]
-pub fn ask_for(line: *const u8) {
+pub fn prefetch(line: *const u8) {
     use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
     // SAFETY: a prefetch is a hint without an effect on the program. An unmapped address is
     // ignored.
@@ -28,12 +28,12 @@ pub fn ask_for(line: *const u8) {
 /// Does nothing on other processors, because their prefetch intrinsics are not stable in Rust.
 #[cfg(not(target_arch = "x86_64"))]
 #[inline]
-pub fn ask_for(_line: *const u8) {}
+pub fn prefetch(_line: *const u8) {}
 
 /// Returns the Linux-specific signals that terminate a process by default: `SIGPWR` and the
 /// real-time signals not used by the C library.
 #[cfg(feature = "process")]
-pub fn own_signals() -> impl Iterator<Item = i32> {
+pub fn platform_signals() -> impl Iterator<Item = i32> {
     std::iter::once(30).chain(34..=64)
 }
 
@@ -48,7 +48,7 @@ pub fn lock_memory() -> io::Result<()> {
 /// Makes the system close a connection if sent data or keep-alive probes are not acknowledged
 /// within `idle_timeout`.
 #[cfg(feature = "process")]
-pub fn end_if_silent(
+pub fn set_tcp_timeout(
     socket: &impl std::os::fd::AsFd,
     idle_timeout: std::time::Duration,
 ) -> io::Result<()> {
@@ -80,7 +80,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let idle_timeout = Duration::from_secs(6);
-        super::end_if_silent(&socket, idle_timeout).unwrap();
+        super::set_tcp_timeout(&socket, idle_timeout).unwrap();
         assert_eq!(sockopt::tcp_user_timeout(&socket).unwrap(), 6000);
         assert_eq!(sockopt::tcp_keepidle(&socket).unwrap(), idle_timeout);
         assert!(sockopt::socket_keepalive(&socket).unwrap());

@@ -6,7 +6,7 @@ use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 pub const UNCACHED: Option<i32> = None;
 
 /// Does nothing: the system reclaims the pages of a map when memory is short.
-pub fn give_back(_path: &Path, _from: u64) {}
+pub fn release_pages(_path: &Path, _from: u64) {}
 
 /// Appends zeros until the file has a length of `bytes`, which allocates its disk space.
 pub fn reserve(file: &File, bytes: u64) -> io::Result<()> {
@@ -22,11 +22,11 @@ pub fn reserve(file: &File, bytes: u64) -> io::Result<()> {
 
 /// Does nothing: the processor prefetches automatically.
 #[inline]
-pub fn ask_for(_line: *const u8) {}
+pub fn prefetch(_line: *const u8) {}
 
 /// Returns nothing: system-specific signals keep their default effect.
 #[cfg(feature = "process")]
-pub fn own_signals() -> impl Iterator<Item = i32> {
+pub fn platform_signals() -> impl Iterator<Item = i32> {
     std::iter::empty()
 }
 
@@ -39,7 +39,7 @@ pub fn lock_memory() -> io::Result<()> {
 /// Makes the system probe an idle connection and close it if the probes are not acknowledged within
 /// `idle_timeout`. Unacknowledged data have the default time limit of the system.
 #[cfg(feature = "process")]
-pub fn end_if_silent(
+pub fn set_tcp_timeout(
     socket: &impl std::os::fd::AsFd,
     idle_timeout: std::time::Duration,
 ) -> io::Result<()> {

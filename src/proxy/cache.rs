@@ -22,14 +22,14 @@ use prost::Message;
 const AGE_MAX: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
 
 /// Token digest of the client, and the encoded request.
-pub(super) type Key = (Option<TokenDigest>, Bytes);
+pub(super) type CacheKey = (Option<TokenDigest>, Bytes);
 
 /// Cache of read responses.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    entries: BTreeMap<Key, CacheEntry>,
+    entries: BTreeMap<CacheKey, CacheEntry>,
     /// Entries in the order in which they were added.
-    order: VecDeque<(Instant, Key)>,
+    order: VecDeque<(Instant, CacheKey)>,
     bytes: usize,
     /// Latest writes with their revisions.
     written: VecDeque<(i64, CacheSpan)>,
@@ -82,7 +82,7 @@ impl CacheSpan {
 }
 
 /// Returns the cache key of a request. Linearizable and serializable reads share an entry.
-pub(super) fn cache_key(token: Option<TokenDigest>, request: &RangeRequest) -> Key {
+pub(super) fn cache_key(token: Option<TokenDigest>, request: &RangeRequest) -> CacheKey {
     let mut request = request.clone();
     request.serializable = true;
     (token, request.encode_to_vec().into())
@@ -95,7 +95,7 @@ impl Cache {
     }
 
     /// Returns the cached response to a serializable read.
-    pub fn get(&mut self, key: &Key, now: Instant) -> Option<RangeResponse> {
+    pub fn get(&mut self, key: &CacheKey, now: Instant) -> Option<RangeResponse> {
         self.evict_expired(now);
         let found = self.entries.get(key);
         match found {
@@ -116,7 +116,7 @@ impl Cache {
         }
     }
 
-    fn drop_if(&mut self, key: &Key, drops: impl FnOnce(&CacheEntry) -> bool) {
+    fn drop_if(&mut self, key: &CacheKey, drops: impl FnOnce(&CacheEntry) -> bool) {
         if self.entries.get(key).is_some_and(drops)
             && let Some(entry) = self.entries.remove(key)
         {
@@ -127,7 +127,7 @@ impl Cache {
     /// Caches the response to a read, unless a later write through this proxy may have changed it.
     pub fn add(
         &mut self,
-        key: Key,
+        key: CacheKey,
         request: &RangeRequest,
         response: &RangeResponse,
         now: Instant,
@@ -143,7 +143,7 @@ impl Cache {
         }
         self.evict_expired(now);
         self.drop_if(&key, |_| true);
-        while self.entries.len() >= limits::PROXY_CACHE_ANSWERS_MAX
+        while self.entries.len() >= limits::PROXY_CACHE_RESPONSES_MAX
             || self.bytes + bytes > limits::PROXY_CACHE_BYTES_MAX
         {
             let Some((since, oldest)) = self.order.pop_front() else {

@@ -15,7 +15,7 @@ pub enum ProxyEvent {
     /// Result of a request to a member.
     Answered {
         ask: CallId,
-        outcome: Result<Response, Failure>,
+        outcome: Result<Response, UpstreamError>,
     },
     /// Response of a member on a watch stream.
     Watched {
@@ -23,7 +23,10 @@ pub enum ProxyEvent {
         response: Box<rpc::WatchResponse>,
     },
     /// End of the stream of such a watch.
-    Unwatched { source: StreamId, failure: Failure },
+    Unwatched {
+        source: StreamId,
+        failure: UpstreamError,
+    },
     /// A member was unreachable for a forwarded call.
     Unreachable { endpoint: usize },
 }
@@ -62,7 +65,7 @@ pub enum ProxyEffect {
 
 /// Reason why a member has not responded successfully.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Failure {
+pub enum UpstreamError {
     /// The member was not reached, so it has not received the request.
     Unreachable,
     /// The connection failed. The member may have executed the request.
@@ -71,7 +74,7 @@ pub enum Failure {
     Said(ApiError),
 }
 
-impl Failure {
+impl UpstreamError {
     /// Returns the error for the client.
     pub(super) fn error(self) -> ApiError {
         match self {

@@ -25,7 +25,7 @@ use super::{
     registration::ProxyRegistrationState,
     renewals::Renewals,
     requests::{CompletedRequest, PendingRequests, RequestPurpose},
-    watches::{Watches, token_digest},
+    watches::{ProxyWatches, token_digest},
 };
 
 /// State machine of the gRPC proxy.
@@ -37,7 +37,7 @@ pub struct Proxy {
     endpoints: Endpoints,
     requests: PendingRequests,
     cache: Cache,
-    watches: Watches,
+    watches: ProxyWatches,
     leader: LeaderMonitor,
     renewals: Renewals,
     registration_state: Option<ProxyRegistrationState>,
@@ -103,7 +103,7 @@ impl Proxy {
             entropy,
             requests: PendingRequests::default(),
             cache: Cache::default(),
-            watches: Watches::default(),
+            watches: ProxyWatches::default(),
             leader: LeaderMonitor::default(),
             renewals: Renewals::default(),
             registration_state: None,
@@ -561,7 +561,7 @@ impl Proxy {
         report.counter(
             "etcd_grpc_proxy_events_coalescing_total",
             self.watches.joined,
-            "Total number of events coalescing",
+            "Total number of watches that joined an existing watch.",
         );
         report.counter(
             "etcd_grpc_proxy_renewals_coalescing_total",

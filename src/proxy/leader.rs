@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, time::Duration};
 use fated_core::kernel::{ApiError, Credentials, Instant, StreamId, StreamItem};
 use fated_proto::etcdserverpb::WatchCreateRequest;
 
-use super::{Failure, ProxyEffect, endpoints::Endpoints, grpc_proxy::StepOutput};
+use super::{ProxyEffect, UpstreamError, endpoints::Endpoints, grpc_proxy::StepOutput};
 
 /// ID of the watch. Sources have IDs from 1.
 pub(super) const LEADER_SOURCE: StreamId = StreamId::ZERO;
@@ -57,7 +57,7 @@ impl LeaderMonitor {
     /// failed and the last one reports that it has no leader, the streams end.
     pub fn on_end(
         &mut self,
-        failure: Failure,
+        failure: UpstreamError,
         endpoints: &mut Endpoints,
         out: &mut StepOutput<'_>,
     ) {
@@ -68,7 +68,7 @@ impl LeaderMonitor {
             out.announce_endpoint(endpoints);
         }
         self.failures += 1;
-        let is_lost = failure == Failure::Said(ApiError::NoLeader);
+        let is_lost = failure == UpstreamError::Said(ApiError::NoLeader);
         if is_lost && self.failures > endpoints.count() {
             for stream in std::mem::take(&mut self.streams) {
                 out.stream(stream, StreamItem::End(ApiError::NoLeader));

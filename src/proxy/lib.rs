@@ -37,7 +37,7 @@ mod watches;
 #[cfg(test)]
 mod tests;
 
-pub use event::{Failure, ProxyEffect, ProxyEvent};
+pub use event::{ProxyEffect, ProxyEvent, UpstreamError};
 pub use gateway::{Gateway, GatewayEffect, GatewayEvent, Target};
 pub use grpc_proxy::Proxy;
 pub use settings::{Member, ProxySettings, Registration};

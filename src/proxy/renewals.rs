@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use fated_core::kernel::{CallId, TokenDigest};
 
 /// Token digest of the client, and ID of the lease.
-pub(super) type Key = (Option<TokenDigest>, i64);
+pub(super) type RenewalKey = (Option<TokenDigest>, i64);
 
 /// Running renewals.
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
-    open: BTreeMap<Key, RenewalCalls>,
+    open: BTreeMap<RenewalKey, RenewalCalls>,
     /// Number of keep-alives answered by the renewal for another one.
     pub joined: u64,
 }
@@ -29,7 +29,7 @@ struct RenewalCalls {
 
 impl Renewals {
     /// Adds a keep-alive. Returns true if a renewal must be sent to a member.
-    pub fn add(&mut self, key: Key, call: CallId) -> bool {
+    pub fn add(&mut self, key: RenewalKey, call: CallId) -> bool {
         let is_first = !self.open.contains_key(&key);
         let renewal = self.open.entry(key).or_default();
         match is_first {
@@ -49,7 +49,7 @@ impl Renewals {
 
     /// Returns the calls that the completed renewal answers, and whether another renewal must be
     /// sent.
-    pub fn on_response(&mut self, key: Key) -> (Vec<CallId>, bool) {
+    pub fn on_response(&mut self, key: RenewalKey) -> (Vec<CallId>, bool) {
         let Some(mut renewal) = self.open.remove(&key) else {
             return (Vec::new(), false);
         };

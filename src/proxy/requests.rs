@@ -16,7 +16,9 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb::MemberListRequest;
 
-use super::{Failure, ProxyEffect, cache, endpoints::Endpoints, grpc_proxy::StepOutput, renewals};
+use super::{
+    ProxyEffect, UpstreamError, cache, endpoints::Endpoints, grpc_proxy::StepOutput, renewals,
+};
 
 /// Time during which a request is repeated while no member responds.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,13 +31,13 @@ pub(super) enum RequestPurpose {
     /// Client call that receives the response unmodified.
     Call(CallId),
     /// Client read whose response may be cached.
-    Read(CallId, cache::Key),
+    Read(CallId, cache::CacheKey),
     /// Client call that receives the next chunk of a RangeStream.
     Chunk(CallId, Box<RangeChunk>),
     /// Client call whose last chunk still needs the total number of keys.
     Count(CallId, Box<RangeChunkResponse>),
     /// Keep-alives of clients for one lease.
-    Renewal(renewals::Key),
+    Renewal(renewals::RenewalKey),
     /// Client request for the member list.
     Members(CallId),
     /// Health check of this proxy.
@@ -158,7 +160,7 @@ impl PendingRequests {
     pub fn on_response(
         &mut self,
         ask: CallId,
-        outcome: Result<Response, Failure>,
+        outcome: Result<Response, UpstreamError>,
         endpoints: &mut Endpoints,
         out: &mut StepOutput<'_>,
     ) -> Option<CompletedRequest> {
@@ -170,9 +172,9 @@ impl PendingRequests {
                 out.announce_endpoint(endpoints);
             }
             let repeats = match failure {
-                Failure::Unreachable => true,
-                Failure::Lost => is_read_only(&pending.request),
-                Failure::Said(_) => false,
+                UpstreamError::Unreachable => true,
+                UpstreamError::Lost => is_read_only(&pending.request),
+                UpstreamError::Said(_) => false,
             };
             if repeats && out.now.since(pending.since) < TIMEOUT {
                 let pause = match pending.attempts.is_multiple_of(endpoints.count()) {
@@ -191,7 +193,7 @@ impl PendingRequests {
             purpose: pending.purpose,
             credentials: pending.credentials,
             request: pending.request,
-            result: outcome.map_err(Failure::error),
+            result: outcome.map_err(UpstreamError::error),
         })
     }
 

@@ -214,7 +214,7 @@ fn response_event(ask: CallId, response: Response) -> Vec<ProxyEvent> {
     vec![ProxyEvent::Answered { ask, outcome }]
 }
 
-fn failed(ask: CallId, failure: Failure) -> Vec<ProxyEvent> {
+fn failed(ask: CallId, failure: UpstreamError) -> Vec<ProxyEvent> {
     let outcome = Err(failure);
     vec![ProxyEvent::Answered { ask, outcome }]
 }
@@ -222,18 +222,18 @@ fn failed(ask: CallId, failure: Failure) -> Vec<ProxyEvent> {
 #[test]
 fn only_undelivered_writes_are_retried() {
     let mut tried = TestProxy::new(settings());
-    let (call, effects) = tried.call(Identity::Nobody, put("k"));
+    let (call, effects) = tried.call(Identity::Anonymous, put("k"));
     let (ask, first, _) = sent_request(&effects);
-    let effects = tried.step(failed(ask, Failure::Unreachable));
+    let effects = tried.step(failed(ask, UpstreamError::Unreachable));
     let (ask, second, _) = sent_request(&effects);
     assert_ne!(first, second);
-    let effects = tried.step(failed(ask, Failure::Lost));
+    let effects = tried.step(failed(ask, UpstreamError::Lost));
     let lost = Err(ApiError::TimeoutDueToConnectionLost);
     assert_eq!(replies(&effects), [(call, lost)]);
     assert_eq!(tried.proxy.deadline(), None);
     // A read is repeated in both cases.
-    let (_, effects) = tried.call(Identity::Nobody, read("k"));
-    sent_request(&tried.step(failed(sent_request(&effects).0, Failure::Lost)));
+    let (_, effects) = tried.call(Identity::Anonymous, read("k"));
+    sent_request(&tried.step(failed(sent_request(&effects).0, UpstreamError::Lost)));
 }
 
 /// Goal: the proxy leaves a failed member even if the timeout of all clients is shorter than the
@@ -241,29 +241,29 @@ fn only_undelivered_writes_are_retried() {
 #[test]
 fn client_timeouts_do_not_hide_member_failure() {
     let mut tried = TestProxy::new(settings());
-    let (call, effects) = tried.call(Identity::Nobody, put("k"));
+    let (call, effects) = tried.call(Identity::Anonymous, put("k"));
     let (_, silent, _) = sent_request(&effects);
     let cancel = |call| vec![ProxyEvent::Client(Event::Cancel { call })];
     let (probe, active, _) = sent_request(&tried.step(cancel(call)));
     assert_eq!(active, silent);
     // A single test request is sent.
-    let (call, _) = tried.call(Identity::Nobody, put("k"));
+    let (call, _) = tried.call(Identity::Anonymous, put("k"));
     assert!(matches!(
         tried.step(cancel(call))[..],
         [ProxyEffect::GiveUp { .. }]
     ));
-    tried.step(failed(probe, Failure::Unreachable));
-    let (_, effects) = tried.call(Identity::Nobody, put("k"));
+    tried.step(failed(probe, UpstreamError::Unreachable));
+    let (_, effects) = tried.call(Identity::Anonymous, put("k"));
     assert_ne!(sent_request(&effects).1, silent);
 }
 
 #[test]
 fn retries_end_after_the_timeout() {
     let mut tried = TestProxy::new(settings());
-    let (call, effects) = tried.call(Identity::Nobody, read("k"));
+    let (call, effects) = tried.call(Identity::Anonymous, read("k"));
     let mut ask = sent_request(&effects).0;
     for _ in 0..1000 {
-        let mut effects = tried.step(failed(ask, Failure::Unreachable));
+        let mut effects = tried.step(failed(ask, UpstreamError::Unreachable));
         effects.extend(tried.wait(50));
         if let [(response_event, Err(_))] = &replies(&effects)[..] {
             assert_eq!(*response_event, call);
@@ -289,13 +289,13 @@ fn cached_reads_are_per_user_until_a_write() {
     let (call, effects) = tried.call(ann(), read("k"));
     assert_eq!(replies(&effects), [(call, Ok(answer(5)))]);
     // Other clients do not receive the cached response.
-    let (_, effects) = tried.call(Identity::Nobody, read("k"));
+    let (_, effects) = tried.call(Identity::Anonymous, read("k"));
     tried.step(failed(
         sent_request(&effects).0,
-        Failure::Said(ApiError::UserEmpty),
+        UpstreamError::Said(ApiError::UserEmpty),
     ));
     // A response read before a write is not cached after it, even if it arrives later.
-    let (_, early) = tried.call(Identity::Nobody, read("k"));
+    let (_, early) = tried.call(Identity::Anonymous, read("k"));
     let (_, effects) = tried.call(ann(), put("k"));
     let written = PutResponse {
         header: header(6),
@@ -306,7 +306,7 @@ fn cached_reads_are_per_user_until_a_write() {
         Response::Put(written),
     ));
     tried.step(response_event(sent_request(&early).0, answer(5)));
-    for identity in [ann(), Identity::Nobody] {
+    for identity in [ann(), Identity::Anonymous] {
         let (_, effects) = tried.call(identity, read("k"));
         tried.step(response_event(sent_request(&effects).0, answer(6)));
     }
@@ -366,7 +366,7 @@ fn a_watch_goes_on_at_another_member_where_it_stood() {
     let (source, _) = opened(&tried.watch(1, 0))[0];
     tried.watch_event(source, created(5));
     tried.watch_event(source, events(&[6]));
-    let failure = Failure::Lost;
+    let failure = UpstreamError::Lost;
     let effects = tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
     assert_eq!(opened(&effects), [(source, 7)]);
     // The client is not notified.
@@ -485,7 +485,7 @@ fn a_restored_cluster_resets_the_revision() {
         ..PutResponse::default()
     };
     for (cluster, revision) in [(1, 100), (2, 5)] {
-        let (_, effects) = tried.call(Identity::Nobody, put("k"));
+        let (_, effects) = tried.call(Identity::Anonymous, put("k"));
         let written = Response::Put(put_response(cluster, revision));
         tried.step(response_event(sent_request(&effects).0, written));
     }
@@ -510,7 +510,7 @@ fn keys_below_a_prefix_are_all_that_there_is() {
         range_end: Bytes::from_static(b"\0"),
         ..RangeRequest::default()
     });
-    let (call, effects) = tried.call(Identity::Nobody, all);
+    let (call, effects) = tried.call(Identity::Anonymous, all);
     let (ask, _, request) = sent_request(&effects);
     let Request::Range(range) = request else {
         panic!("it stays a range");
@@ -617,8 +617,8 @@ fn a_stream_that_requires_a_leader_ends_with_the_last_one() {
     assert_eq!(first.len(), 1, "{first:?}");
     assert!(tried.step(required(8)).is_empty(), "one watch serves all");
     tried.watch_event(StreamId::ZERO, created(5));
-    let no_leader = Failure::Said(ApiError::NoLeader);
-    for failure in [no_leader, Failure::Unreachable] {
+    let no_leader = UpstreamError::Said(ApiError::NoLeader);
+    for failure in [no_leader, UpstreamError::Unreachable] {
         assert!(leader_effects(&tried.step(unwatched(failure))).is_empty());
         assert_eq!(leader_effects(&tried.wait(100)).len(), 1, "another member");
     }

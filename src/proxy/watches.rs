@@ -26,7 +26,7 @@ use fated_proto::etcdserverpb::{
 use prost::Message;
 
 use super::{
-    Failure, ProxyEffect,
+    ProxyEffect, UpstreamError,
     endpoints::Endpoints,
     grpc_proxy::StepOutput,
     sources::{WatchKey, WatchSource, WatchSources, WatchTopic},
@@ -42,7 +42,7 @@ const RESPONSE_OVERHEAD_BYTES: u64 = 200;
 
 /// All watches of clients.
 #[derive(Debug, Default)]
-pub(super) struct Watches {
+pub(super) struct ProxyWatches {
     streams: BTreeMap<StreamId, ClientStream>,
     sources: WatchSources,
     in_flight: u64,
@@ -54,7 +54,7 @@ pub(super) struct Watches {
     pub joined: u64,
 }
 
-impl Watches {
+impl ProxyWatches {
     /// Returns the number of client watches and of sources.
     pub fn counts(&self) -> (usize, usize) {
         let watches = self.streams.values().map(|stream| stream.watches.len());
@@ -528,7 +528,7 @@ impl Watches {
     pub fn on_end(
         &mut self,
         id: StreamId,
-        failure: Failure,
+        failure: UpstreamError,
         endpoints: &mut Endpoints,
         out: &mut StepOutput<'_>,
     ) {
@@ -537,12 +537,12 @@ impl Watches {
         };
         let streams: BTreeSet<StreamId> = source.watches.iter().map(|key| key.0).collect();
         let is_permanent = match failure {
-            Failure::Said(error) if failure.is_credential_error() => Some(error),
-            Failure::Unreachable | Failure::Lost | Failure::Said(_) => None,
+            UpstreamError::Said(error) if failure.is_credential_error() => Some(error),
+            UpstreamError::Unreachable | UpstreamError::Lost | UpstreamError::Said(_) => None,
         };
         self.sources.on_end(id, endpoints, out);
         let all_failed = self.sources.failures(id) > endpoints.count()
-            && failure == Failure::Said(ApiError::NoLeader);
+            && failure == UpstreamError::Said(ApiError::NoLeader);
         for stream in streams {
             let requires_leader = self.streams[&stream].credentials.require_leader;
             let error = match is_permanent {
@@ -681,7 +681,7 @@ pub(super) fn token_digest(identity: &Identity) -> Option<TokenDigest> {
         Identity::Token(digest) => Some(*digest),
         // The proxy does not verify signed tokens. Members see the certificate of the proxy, not
         // that of the client.
-        Identity::Nobody
+        Identity::Anonymous
         | Identity::Signed { .. }
         | Identity::Forged
         | Identity::Certificate(_)

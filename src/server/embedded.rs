@@ -17,7 +17,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::{
     config::{
         self,
-        args::{Args, Stop},
+        args::{Args, EarlyExit},
         logging,
     },
     host::{log::Log, signal, supervisor::Supervisor},
@@ -92,7 +92,9 @@ impl Server {
         let flags = config.flags.iter();
         let flags = flags.map(|(name, value)| format!("--{name}={value}"));
         let args = Args::parse(flags, []).map_err(|stop| match stop {
-            Stop::Print(text) | Stop::Usage(text) | Stop::Fatal(text) => ServerError(text),
+            EarlyExit::Print(text) | EarlyExit::Usage(text) | EarlyExit::Fatal(text) => {
+                ServerError(text)
+            }
         })?;
         let log = logging::open_log(&args).map_err(ServerError)?;
         let ((start_sender, start_receiver), (ready_sender, ready)) = (channel(), channel());

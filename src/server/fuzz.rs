@@ -9,7 +9,7 @@ use fated_core::{
     apply,
     backend::{Backend, Memory, WriteBatch, stream},
     bolt,
-    host::wire::{HANDSHAKE_BYTES, HEADER_BYTES, Handshake, Header, Verdict},
+    host::wire::{FrameHeader, HANDSHAKE_BYTES, HEADER_BYTES, Handshake, HandshakeVerdict},
     kernel::{Bucket, ClusterId, EntryId, LogIndex, MemberId, Term},
     node::wire::{self, Frame},
     raft::{Body, EntryKind, Message},
@@ -67,12 +67,12 @@ fn peer(bytes: &[u8]) {
         encoded[HANDSHAKE_BYTES - 4..].copy_from_slice(&crc);
         if let Ok(handshake) = Handshake::decode(&encoded) {
             let (cluster, member) = (ClusterId::new(7), MemberId::new(9));
-            Handshake::answer(handshake, cluster, member).encode();
+            Handshake::reply(handshake, cluster, member).encode();
             Handshake::accept(handshake, cluster, member);
         }
     }
     if let Some((header, payload)) = bytes.split_first_chunk::<HEADER_BYTES>()
-        && let Ok(header) = Header::decode(header)
+        && let Ok(header) = FrameHeader::decode(header)
     {
         let _ = header.check(payload);
     }
@@ -90,7 +90,7 @@ fn peer(bytes: &[u8]) {
 
 fn peer_samples() -> Vec<Vec<u8>> {
     let (cluster, sender, receiver) = (ClusterId::new(7), MemberId::new(1), MemberId::new(9));
-    let verdict = Verdict::Welcome;
+    let verdict = HandshakeVerdict::Accepted;
     let handshake = Handshake {
         verdict,
         cluster,
@@ -273,7 +273,7 @@ mod tests {
         }
     }
 
-    fn endure(name: &str) {
+    fn run_decoder(name: &str) {
         let decoder = DECODERS.iter().find(|decoder| decoder.name == name);
         let decoder = decoder.expect("it is in the table");
         let found = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fuzz/found");
@@ -295,7 +295,7 @@ mod tests {
         ($($name:ident)*) => {
             $(#[test]
             fn $name() {
-                endure(stringify!($name));
+                run_decoder(stringify!($name));
             })*
 
             #[test]

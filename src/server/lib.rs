@@ -7,6 +7,7 @@
 
 pub mod api;
 pub mod config;
+mod deprecated;
 mod embedded;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

@@ -102,7 +102,7 @@ fn matches_name(pattern: &str, host: &str) -> bool {
 /// Returns an error if the first certificate of a file has a common name. A proxy must not use such
 /// a certificate for its connections to members, because members would authenticate each client
 /// without a token as that user.
-pub fn check_nameless(path: &Path) -> Result<(), String> {
+pub fn check_no_common_name(path: &Path) -> Result<(), String> {
     let error_text = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
     let file = fs::read(path).map_err(|error| error_text(&error))?;
     let found = PemFile::read(&file).certificates();
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_says_whom_it_names() {
+    fn certificate_names_are_parsed() {
         let mut params = CertificateParams::new(["a.example".to_owned(), "::1".to_owned()]);
         let params = params.as_mut().unwrap();
         let uri = "spiffe://example/a".try_into().unwrap();

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_end_where_their_lengths_say() {
+    fn elements_end_at_their_encoded_length() {
         let der = [0x30, 0x07, 0x02, 0x01, 0x05, 0x81, 0x02, b'a', b'b'];
         let mut inner = DerReader::from_sequence(&der).unwrap();
         assert_eq!(inner.expect(tag::BOOLEAN), None);

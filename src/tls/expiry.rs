@@ -90,9 +90,9 @@ mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
 
     use super::*;
-    use crate::made::{DAY, params};
+    use crate::generate::{DAY, params};
 
-    fn made(ends: SystemTime) -> CertificateDer<'static> {
+    fn certificate_until(ends: SystemTime) -> CertificateDer<'static> {
         let mut params: CertificateParams = params(ends);
         params.distinguished_name.push(DnType::CommonName, "etcd-1");
         let made = params.self_signed(&KeyPair::generate().unwrap());
@@ -103,7 +103,7 @@ mod tests {
     fn warnings_name_file_subject_and_date() {
         let now = SystemTime::now();
         let path = Path::new("server.crt");
-        let warned = |ends, margin| find_expiring(path, &[made(ends)], margin);
+        let warned = |ends, margin| find_expiring(path, &[certificate_until(ends)], margin);
         assert!(warned(now + DAY * 365, None).is_empty());
         assert!(
             warned(now + DAY * 5, None).is_empty(),

@@ -57,13 +57,13 @@ impl fmt::Display for KeyFault {
 /// Loads a private key for signing handshakes.
 pub(crate) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, KeyFault> {
     any_supported_type(key).or_else(|_| {
-        let short = ShortKey::read(key).ok_or_else(|| fault_of(key))?;
+        let short = ShortKey::read(key).ok_or_else(|| diagnose(key))?;
         Ok(Arc::new(short) as Arc<dyn SigningKey>)
     })
 }
 
 /// Returns the reason why the TLS library rejected a private key.
-pub fn fault_of(key: &PrivateKeyDer<'_>) -> KeyFault {
+pub fn diagnose(key: &PrivateKeyDer<'_>) -> KeyFault {
     let fault = match key {
         PrivateKeyDer::Pkcs1(key) => diagnose_rsa(key.secret_pkcs1_der()),
         PrivateKeyDer::Sec1(key) => diagnose_sec1(key.secret_sec1_der()),

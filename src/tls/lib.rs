@@ -17,15 +17,16 @@
 mod certificate;
 pub mod ciphers;
 mod connections;
+mod deprecated;
 mod der;
 mod dial;
 mod expiry;
 mod files;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod generate;
 pub mod key;
 mod listener;
-pub mod made;
 mod origin;
 pub mod pem;
 mod plaintext;
@@ -45,13 +46,13 @@ mod trust;
 mod verifier;
 
 pub use self::{
-    certificate::{ClientCertificate, check_nameless},
+    certificate::{ClientCertificate, check_no_common_name},
     dial::Protocol,
-    listener::{Accepted, Bound, Listener, Transport},
-    origin::NamesOf,
+    listener::{BoundSocket, IncomingConnection, Listener, Transport},
+    origin::ReverseLookup,
     reason::text as reason_of,
-    report::Write,
-    self_signed::OwnMade,
-    state::{Party, Tls},
+    report::LogCallback,
+    self_signed::SelfSignedCertificate,
+    state::{Tls, TrafficKind},
     stream::Stream,
 };

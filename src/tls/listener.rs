@@ -32,7 +32,7 @@ use super::{
     plaintext, reason,
     report::Rejection,
     socket::MovableSocket,
-    state::{Party, Tls, TlsContext},
+    state::{Tls, TlsContext, TrafficKind},
     stream::Stream,
     verifier::{PeerCertificate, capture_peer_certificate, revoked_text},
 };
@@ -53,7 +53,7 @@ const LINGER: Duration = Duration::from_secs(1);
 
 /// A bound socket that accepts connections.
 #[derive(Debug)]
-pub enum Bound {
+pub enum BoundSocket {
     /// TCP.
     Tcp(TcpListener),
     /// A unix socket and its path.
@@ -73,14 +73,14 @@ pub struct Listener {
 #[derive(Debug)]
 enum ListenerState {
     /// `accept` has not been called yet. Connections wait in the accept queue of the system.
-    Bound(Bound),
+    Bound(BoundSocket),
     Open(mpsc::Receiver<DetachedConnection>),
     Broken,
 }
 
 /// An accepted connection.
 #[derive(Debug)]
-pub struct Accepted {
+pub struct IncomingConnection {
     /// The connection.
     pub transport: Transport,
     /// Remote address, or `None` for a unix socket.
@@ -105,13 +105,13 @@ pub enum Transport {
 impl Tls {
     /// Returns a TLS listener for a bound socket. It accepts connections after the first call of
     /// [`Listener::accept`].
-    pub fn listen(&self, bound: Bound) -> Listener {
+    pub fn listen(&self, bound: BoundSocket) -> Listener {
         Listener {
             tls: self.clone(),
             accepts_plain: false,
             path: match &bound {
-                Bound::Tcp(_) => None,
-                Bound::Unix(_, path) => Some(path.clone()),
+                BoundSocket::Tcp(_) => None,
+                BoundSocket::Unix(_, path) => Some(path.clone()),
             },
             permits: None,
             state: ListenerState::Bound(bound),
@@ -122,13 +122,13 @@ impl Tls {
 impl Listener {
     /// Limits the number of connections by a semaphore. Each connection holds a permit from the
     /// start of its handshake.
-    pub fn within(mut self, permits: Arc<Semaphore>) -> Self {
+    pub fn with_connection_limit(mut self, permits: Arc<Semaphore>) -> Self {
         self.permits = Some(permits);
         self
     }
 
     /// Accepts connections without TLS as well. The first byte distinguishes them.
-    pub fn and_plain(mut self) -> Self {
+    pub fn allow_plaintext(mut self) -> Self {
         self.accepts_plain = true;
         self
     }
@@ -139,7 +139,7 @@ impl Listener {
     }
 
     /// Waits for the next connection with a completed handshake.
-    pub async fn accept(&mut self) -> io::Result<Accepted> {
+    pub async fn accept(&mut self) -> io::Result<IncomingConnection> {
         loop {
             match &mut self.state {
                 ListenerState::Bound(_) => self.open()?,
@@ -172,7 +172,7 @@ impl Listener {
         };
         // The listening socket is moved to the runtime of the TLS thread.
         match bound {
-            Bound::Tcp(listener) => {
+            BoundSocket::Tcp(listener) => {
                 let listener = listener.into_std()?;
                 self.tls.0.thread.spawn(async move {
                     if let Ok(listener) = TcpListener::from_std(listener) {
@@ -180,7 +180,7 @@ impl Listener {
                     }
                 });
             }
-            Bound::Unix(listener, _) => {
+            BoundSocket::Unix(listener, _) => {
                 let listener = listener.into_std()?;
                 self.tls.0.thread.spawn(async move {
                     if let Ok(listener) = UnixListener::from_std(listener) {
@@ -326,7 +326,7 @@ impl DetachedConnection {
     }
 
     /// Registers the connection with the current runtime.
-    fn attach(self) -> io::Result<Accepted> {
+    fn attach(self) -> io::Result<IncomingConnection> {
         let transport = match self.link {
             DetachedTransport::Tls(mut stream) => {
                 stream.attach()?;
@@ -345,7 +345,7 @@ impl DetachedConnection {
                 }
             }
         };
-        Ok(Accepted {
+        Ok(IncomingConnection {
             transport,
             from: self.from,
             certificate: self.certificate,
@@ -406,8 +406,8 @@ impl TlsContext {
             is_eof: failure.is_eof,
         };
         let message = match self.party {
-            Party::Clients => "rejected connection on client endpoint",
-            Party::Members => "rejected connection on peer endpoint",
+            TrafficKind::Clients => "rejected connection on client endpoint",
+            TrafficKind::Members => "rejected connection on peer endpoint",
         };
         self.report.log_rejection(message, &rejection);
     }

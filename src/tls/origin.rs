@@ -20,7 +20,7 @@ use tokio::{net::lookup_host, task::spawn_blocking};
 use super::certificate::ClientCertificate;
 
 /// Returns the names of an address by a reverse lookup. It may block.
-pub type NamesOf = fn(IpAddr) -> Result<Vec<String>, String>;
+pub type ReverseLookup = fn(IpAddr) -> Result<Vec<String>, String>;
 
 const ORIGIN_CACHE_TIME: Duration = Duration::from_secs(60);
 /// Maximum number of cached checks. Beyond it, the cache is cleared.
@@ -40,7 +40,7 @@ impl OriginCache {
         &self,
         certificate: &ClientCertificate,
         address: IpAddr,
-        reverse_lookup: NamesOf,
+        reverse_lookup: ReverseLookup,
     ) -> Result<(), String> {
         let names = certificate.dns_names.clone();
         let key = (address, names, certificate.ip_addresses.clone());
@@ -65,7 +65,7 @@ impl OriginCache {
 async fn check(
     certificate: &ClientCertificate,
     address: IpAddr,
-    reverse_lookup: NamesOf,
+    reverse_lookup: ReverseLookup,
 ) -> Result<(), String> {
     let address = address.to_canonical();
     let ClientCertificate {
@@ -142,7 +142,7 @@ mod tests {
 
     /// Goal: the rules are those of etcd. The test only looks up addresses and `localhost`.
     #[tokio::test]
-    async fn a_member_comes_from_where_its_certificate_says() {
+    async fn a_peer_address_must_match_its_certificate() {
         let certificate = |names: &[&str], addresses: &[&str]| ClientCertificate {
             dns_names: names.iter().map(|name| (*name).to_owned()).collect(),
             ip_addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),

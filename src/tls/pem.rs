@@ -22,7 +22,7 @@ const LABEL_BYTES_MAX: usize = 64;
 
 /// The type of a block, determined by its label.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum BlockKind {
     /// A certificate.
     Certificate,
     /// A certificate followed by OpenSSL's trust settings.
@@ -90,7 +90,7 @@ pub enum PemError {
         /// Type of the needed object.
         expected: PemObjectKind,
         /// Type of the first block.
-        found: Kind,
+        found: BlockKind,
     },
     /// The private key is password-protected.
     Encrypted,
@@ -99,7 +99,7 @@ pub enum PemError {
 /// An undamaged block.
 pub struct Block {
     /// Type of the block.
-    pub kind: Kind,
+    pub kind: BlockKind,
     /// Decoded content.
     pub der: Vec<u8>,
 }
@@ -174,8 +174,8 @@ impl PemFile {
     pub fn private_key(self) -> Result<PrivateKeyDer<'static>, PemError> {
         let Block { kind, der } = self.first(PemObjectKind::PrivateKey)?;
         match kind {
-            Kind::Pkcs1 => Ok(PrivatePkcs1KeyDer::from(der).into()),
-            Kind::Sec1 => Ok(PrivateSec1KeyDer::from(der).into()),
+            BlockKind::Pkcs1 => Ok(PrivatePkcs1KeyDer::from(der).into()),
+            BlockKind::Sec1 => Ok(PrivateSec1KeyDer::from(der).into()),
             _ => Ok(PrivatePkcs8KeyDer::from(der).into()),
         }
     }
@@ -208,7 +208,7 @@ impl PemFile {
 
     /// Returns the error if the file has no block of the wanted type.
     fn missing(&self, expected: PemObjectKind) -> PemError {
-        let is_encrypted = |block: &Block| block.kind == Kind::EncryptedKey;
+        let is_encrypted = |block: &Block| block.kind == BlockKind::EncryptedKey;
         if expected == PemObjectKind::PrivateKey && self.blocks.iter().any(is_encrypted) {
             return PemError::Encrypted;
         }
@@ -249,7 +249,7 @@ fn read_block(text: &[u8]) -> Result<(Block, usize), BlockError> {
 }
 
 /// Decodes the text between BEGIN and END.
-fn read_body(kind: Kind, body: &[u8]) -> Result<(Kind, Vec<u8>), BlockError> {
+fn read_body(kind: BlockKind, body: &[u8]) -> Result<(BlockKind, Vec<u8>), BlockError> {
     if !body.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
         return Err(match find(body, b"\\n").or(find(body, b"\\r")) {
             Some(_) => BlockError::EscapedNewlines,
@@ -274,22 +274,22 @@ fn read_body(kind: Kind, body: &[u8]) -> Result<(Kind, Vec<u8>), BlockError> {
         }
     })?;
     match is_encrypted {
-        true => Ok((Kind::EncryptedKey, der)),
+        true => Ok((BlockKind::EncryptedKey, der)),
         false => Ok((kind, der)),
     }
 }
 
-fn parse_label(label: &[u8]) -> Kind {
+fn parse_label(label: &[u8]) -> BlockKind {
     match label {
-        b"CERTIFICATE" | b"X509 CERTIFICATE" => Kind::Certificate,
-        b"TRUSTED CERTIFICATE" => Kind::TrustedCertificate,
-        b"X509 CRL" => Kind::RevocationList,
-        b"PRIVATE KEY" => Kind::Pkcs8,
-        b"RSA PRIVATE KEY" => Kind::Pkcs1,
-        b"EC PRIVATE KEY" => Kind::Sec1,
-        b"ENCRYPTED PRIVATE KEY" => Kind::EncryptedKey,
-        b"PUBLIC KEY" | b"RSA PUBLIC KEY" => Kind::PublicKey,
-        _ => Kind::Other,
+        b"CERTIFICATE" | b"X509 CERTIFICATE" => BlockKind::Certificate,
+        b"TRUSTED CERTIFICATE" => BlockKind::TrustedCertificate,
+        b"X509 CRL" => BlockKind::RevocationList,
+        b"PRIVATE KEY" => BlockKind::Pkcs8,
+        b"RSA PRIVATE KEY" => BlockKind::Pkcs1,
+        b"EC PRIVATE KEY" => BlockKind::Sec1,
+        b"ENCRYPTED PRIVATE KEY" => BlockKind::EncryptedKey,
+        b"PUBLIC KEY" | b"RSA PUBLIC KEY" => BlockKind::PublicKey,
+        _ => BlockKind::Other,
     }
 }
 
@@ -315,12 +315,14 @@ fn find(text: &[u8], part: &[u8]) -> Option<usize> {
 }
 
 impl PemObjectKind {
-    fn matches(self, kind: Kind) -> bool {
+    fn matches(self, kind: BlockKind) -> bool {
         match self {
-            Self::Certificate => kind == Kind::Certificate,
-            Self::PrivateKey => matches!(kind, Kind::Pkcs8 | Kind::Pkcs1 | Kind::Sec1),
-            Self::PublicKey => matches!(kind, Kind::PublicKey | Kind::Certificate),
-            Self::RevocationList => kind == Kind::RevocationList,
+            Self::Certificate => kind == BlockKind::Certificate,
+            Self::PrivateKey => {
+                matches!(kind, BlockKind::Pkcs8 | BlockKind::Pkcs1 | BlockKind::Sec1)
+            }
+            Self::PublicKey => matches!(kind, BlockKind::PublicKey | BlockKind::Certificate),
+            Self::RevocationList => kind == BlockKind::RevocationList,
         }
     }
 }
@@ -336,7 +338,7 @@ impl fmt::Display for PemObjectKind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for BlockKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Certificate => "a certificate",
@@ -383,9 +385,9 @@ impl fmt::Display for PemError {
                 write!(f, "no {expected} in the file, but {found}")?;
                 let is_swapped = match expected {
                     PemObjectKind::Certificate => {
-                        matches!(found, Kind::Pkcs8 | Kind::Pkcs1 | Kind::Sec1)
+                        matches!(found, BlockKind::Pkcs8 | BlockKind::Pkcs1 | BlockKind::Sec1)
                     }
-                    PemObjectKind::PrivateKey => *found == Kind::Certificate,
+                    PemObjectKind::PrivateKey => *found == BlockKind::Certificate,
                     PemObjectKind::PublicKey | PemObjectKind::RevocationList => false,
                 };
                 match is_swapped {

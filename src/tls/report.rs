@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 use super::certificate::ClientCertificate;
 
 /// Writes a log line.
-pub type Write = Arc<dyn Fn(LogLevel, &str, &[(&str, Value)]) + Send + Sync>;
+pub type LogCallback = Arc<dyn Fn(LogLevel, &str, &[(&str, Value)]) + Send + Sync>;
 
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// Writes log lines. Those about rejected connections are rate-limited, because clients can
 /// reconnect at any rate.
 pub struct TlsLog {
-    write: Write,
+    write: LogCallback,
     window: Mutex<RejectionWindow>,
 }
 
@@ -52,7 +52,7 @@ impl fmt::Debug for TlsLog {
 }
 
 impl TlsLog {
-    pub fn new(write: Write) -> Self {
+    pub fn new(write: LogCallback) -> Self {
         let window = RejectionWindow {
             since: Instant::now(),
             logged: 0,
@@ -110,7 +110,7 @@ impl TlsLog {
             window.since = now;
             window.logged = 0;
         }
-        if window.logged >= limits::TLS_REFUSALS_TOLD_MAX {
+        if window.logged >= limits::TLS_REJECTIONS_LOGGED_MAX {
             window.suppressed += 1;
             return None;
         }
@@ -124,10 +124,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_told_at_a_bounded_rate_and_none_is_forgotten() {
+    fn rejections_are_logged_at_a_bounded_rate_and_counted() {
         let report = TlsLog::new(Arc::new(|_, _, _| {}));
         let now = Instant::now();
-        for _ in 0..limits::TLS_REFUSALS_TOLD_MAX {
+        for _ in 0..limits::TLS_REJECTIONS_LOGGED_MAX {
             assert_eq!(report.admit(now), Some(0));
         }
         for _ in 0..5 {

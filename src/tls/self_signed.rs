@@ -19,7 +19,7 @@ use x509_parser::certificate::X509Certificate;
 use super::{
     certificate::parse,
     files::certified_key,
-    made::{DAY, certificate_error, names, params},
+    generate::{DAY, certificate_error, names, params},
     reload::Reloadable,
     settings::KeyPair as Files,
 };
@@ -31,7 +31,7 @@ const YEARS_MAX: u64 = 1000;
 
 /// Parameters of a self-signed certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OwnMade {
+pub struct SelfSignedCertificate {
     /// Directory of the files. It must exist.
     pub directory: PathBuf,
     /// Host names and IP addresses for which the certificate is valid.
@@ -40,7 +40,7 @@ pub struct OwnMade {
     pub years: u64,
 }
 
-impl OwnMade {
+impl SelfSignedCertificate {
     /// Returns the paths of the certificate and the key, with etcd's file names.
     pub fn files(&self) -> Files {
         Files {
@@ -111,8 +111,8 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn own_made(directory: &Path, years: u64) -> OwnMade {
-        OwnMade {
+    fn own_made(directory: &Path, years: u64) -> SelfSignedCertificate {
+        SelfSignedCertificate {
             directory: directory.to_owned(),
             hosts: vec!["127.0.0.1".to_owned(), "localhost".to_owned()],
             years,

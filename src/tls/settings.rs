@@ -2,18 +2,18 @@
 
 use std::path::PathBuf;
 
-use super::self_signed::OwnMade;
+use super::self_signed::SelfSignedCertificate;
 
 /// The TLS configuration for one kind of traffic, with etcd's semantics.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Settings {
+pub struct TlsSettings {
     /// Certificate for incoming connections.
     pub server: Option<KeyPair>,
     /// Certificate for outgoing connections. If `None`, that of `server` is used.
     pub client: Option<KeyPair>,
     /// Parameters of a self-signed certificate for incoming connections, if this process creates
     /// it.
-    pub own_made: Option<OwnMade>,
+    pub own_made: Option<SelfSignedCertificate>,
     /// File with trusted CAs. If `None`, those of the system are used.
     pub trusted_ca: Option<PathBuf>,
     /// Whether clients must present a certificate.
@@ -21,7 +21,7 @@ pub struct Settings {
     /// File with revocation lists.
     pub revoked: Option<PathBuf>,
     /// Restricts the accepted certificates.
-    pub allowed: Allowed,
+    pub allowed: AllowedNames,
     /// Whether the remote address must match the certificate. See `origin`.
     pub checks_origin: bool,
     /// Whether outgoing connections accept any certificate.
@@ -43,7 +43,7 @@ pub struct KeyPair {
 
 /// Restricts the accepted certificates, in addition to the trusted CAs.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub enum Allowed {
+pub enum AllowedNames {
     /// Accepts all certificates.
     #[default]
     Anybody,
@@ -74,7 +74,7 @@ impl Default for Protocol {
     }
 }
 
-impl Settings {
+impl TlsSettings {
     /// Returns true if there is a certificate for incoming connections.
     pub fn can_serve(&self) -> bool {
         self.server.is_some() || self.own_made.is_some()
@@ -82,7 +82,7 @@ impl Settings {
 
     /// Returns true if clients must present a certificate. This is the case with `client_cert_auth`
     /// or a trusted CA.
-    pub fn asks_for_certificates(&self) -> bool {
+    pub fn requires_client_certificate(&self) -> bool {
         self.client_cert_auth || self.trusted_ca.is_some()
     }
 }

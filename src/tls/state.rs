@@ -21,12 +21,12 @@ use super::{
     connections::ConnectionRegistry,
     expiry,
     files::{RevokedSerials, authorities, certified_key, revoked},
-    made::DAY,
-    origin::{NamesOf, OriginCache},
+    generate::DAY,
+    origin::{OriginCache, ReverseLookup},
     reload::{ReloadOutcome, Reloadable},
-    report::{TlsLog, Write},
+    report::{LogCallback, TlsLog},
     self_signed::RENEWAL_MARGIN,
-    settings::{KeyPair, Settings},
+    settings::{KeyPair, TlsSettings},
     system,
     thread::HandshakeThread,
     trust::TrustStore,
@@ -43,7 +43,7 @@ const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The kind of traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Party {
+pub enum TrafficKind {
     /// Connections of clients.
     Clients,
     /// Connections between members.
@@ -57,12 +57,12 @@ pub struct Tls(pub(super) Arc<TlsContext>);
 /// The state shared by the clones of [`Tls`].
 #[derive(Debug)]
 pub struct TlsContext {
-    pub party: Party,
-    pub settings: Settings,
+    pub party: TrafficKind,
+    pub settings: TlsSettings,
     pub thread: HandshakeThread,
     pub report: TlsLog,
     pub connections: ConnectionRegistry,
-    pub reverse_lookup: NamesOf,
+    pub reverse_lookup: ReverseLookup,
     pub origins: OriginCache,
     provider: Arc<CryptoProvider>,
     current: RwLock<Arc<ActiveConfig>>,
@@ -93,10 +93,13 @@ struct TlsFiles {
 }
 
 impl TlsFiles {
-    fn open(settings: &Settings) -> Result<Self, String> {
+    fn open(settings: &TlsSettings) -> Result<Self, String> {
         let pair =
             |pair: KeyPair| Reloadable::open(vec![pair.certificate, pair.key], certified_key);
-        let own_made = settings.own_made.as_ref().map(super::OwnMade::files);
+        let own_made = settings
+            .own_made
+            .as_ref()
+            .map(super::SelfSignedCertificate::files);
         let trusted = settings.trusted_ca.clone();
         let list = settings.revoked.clone();
         Ok(Self {
@@ -158,10 +161,10 @@ impl TlsFiles {
 impl Tls {
     /// Loads the files and starts watching them for changes. Fails if a file is unusable.
     pub fn open(
-        party: Party,
-        settings: Settings,
-        reverse_lookup: NamesOf,
-        log: Write,
+        party: TrafficKind,
+        settings: TlsSettings,
+        reverse_lookup: ReverseLookup,
+        log: LogCallback,
     ) -> Result<Self, String> {
         let report = TlsLog::new(log);
         renew(&settings, &report)?;
@@ -290,8 +293,8 @@ impl TlsContext {
 
 impl ActiveConfig {
     fn new(
-        party: Party,
-        settings: &Settings,
+        party: TrafficKind,
+        settings: &TlsSettings,
         files: &TlsFiles,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, String> {
@@ -317,7 +320,7 @@ impl ActiveConfig {
             let config = current.server_config(settings, key, provider);
             let mut config = config.map_err(config_error)?;
             // Links between members have no ALPN identifier.
-            if party == Party::Clients {
+            if party == TrafficKind::Clients {
                 config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
             }
             current.server = Some(Arc::new(config));
@@ -327,14 +330,14 @@ impl ActiveConfig {
 
     fn server_config(
         &self,
-        settings: &Settings,
+        settings: &TlsSettings,
         key: Arc<CertifiedKey>,
         provider: &Arc<CryptoProvider>,
     ) -> Result<ServerConfig, rustls::Error> {
         let versions = ciphers::versions(&settings.protocol);
         let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&versions)?;
-        let builder = match settings.asks_for_certificates() {
+        let builder = match settings.requires_client_certificate() {
             true => {
                 let verifier = self.verifier(settings, provider, self.trust.clone())?;
                 builder.with_client_cert_verifier(Arc::new(verifier))
@@ -351,7 +354,7 @@ impl ActiveConfig {
 
     fn client_config(
         &self,
-        settings: &Settings,
+        settings: &TlsSettings,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Arc<ClientConfig>, String> {
         let trust = match &self.trust {
@@ -386,7 +389,7 @@ impl ActiveConfig {
 
     fn verifier(
         &self,
-        settings: &Settings,
+        settings: &TlsSettings,
         provider: &CryptoProvider,
         trust: Option<Arc<TrustStore>>,
     ) -> Result<CertificateVerifier, rustls::Error> {
@@ -414,8 +417,11 @@ fn watch_files(context: &Weak<TlsContext>) {
 }
 
 /// Creates or renews the self-signed certificate, if it is configured and due.
-fn renew(settings: &Settings, report: &TlsLog) -> Result<(), String> {
-    let result = settings.own_made.as_ref().map(super::OwnMade::renew);
+fn renew(settings: &TlsSettings, report: &TlsLog) -> Result<(), String> {
+    let result = settings
+        .own_made
+        .as_ref()
+        .map(super::SelfSignedCertificate::renew);
     if let Some(expiry) = result.transpose()?.flatten() {
         let expiry = expiry.duration_since(UNIX_EPOCH).unwrap_or_default();
         let fields = [("not-after-unix-seconds", json!(expiry.as_secs()))];

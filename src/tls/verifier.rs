@@ -14,7 +14,7 @@ use super::{
     certificate::{ClientCertificate, parse, serial, to_hex},
     files::RevokedSerials,
     reason::{exclusion_error, verification_error},
-    settings::Allowed,
+    settings::AllowedNames,
     signature::{TlsVersion, verify_handshake_signature},
     trust::{KeyPurpose, TrustStore},
 };
@@ -49,7 +49,7 @@ pub struct CertificateVerifier {
     /// Trusted CAs, or `None` if every certificate is accepted (`--insecure-skip-tls-verify`).
     pub trust: Option<Arc<TrustStore>>,
     pub revoked: Arc<RevokedSerials>,
-    pub allowed: Allowed,
+    pub allowed: AllowedNames,
     /// Name that the certificate of a server must contain, or `None` for the host of the URL.
     pub server_name: Option<ServerName<'static>>,
     pub algorithms: WebPkiSupportedAlgorithms,
@@ -95,9 +95,11 @@ impl CertificateVerifier {
             return Err(exclusion_error(reason).into());
         }
         let is_allowed = match &self.allowed {
-            Allowed::Anybody => true,
-            Allowed::CommonNames(names) => names.contains(&certificate.common_name),
-            Allowed::Hostnames(names) => names.iter().any(|name| certificate.is_valid_for(name)),
+            AllowedNames::Anybody => true,
+            AllowedNames::CommonNames(names) => names.contains(&certificate.common_name),
+            AllowedNames::Hostnames(names) => {
+                names.iter().any(|name| certificate.is_valid_for(name))
+            }
         };
         match is_allowed {
             true => Ok(certificate),

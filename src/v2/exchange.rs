@@ -21,16 +21,16 @@ use super::{
 /// Next step of an exchange.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are requests")]
-pub enum Turn<T> {
+pub enum ExchangeStep<T> {
     /// Send this request to the core and pass its response to the next call of `turn`.
     Ask(Request),
     /// The exchange is complete.
-    End(Result<T, Failure>),
+    End(Result<T, ExchangeError>),
 }
 
 /// Reason why an exchange has no result.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Failure {
+pub enum ExchangeError {
     /// The v2 API rejects the request.
     Tree(Error),
     /// The core returned an error. A write may have been applied nevertheless.
@@ -46,15 +46,17 @@ pub trait Exchange {
 
     /// Returns the next step. The argument is the response to the previous request, and `None` in
     /// the first call.
-    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Self::End>;
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> ExchangeStep<Self::End>;
 }
 
 /// Returns the response to a transaction, or the failure that ends the exchange.
-pub(super) fn txn_response(reply: Result<Response, ApiError>) -> Result<TxnResponse, Failure> {
+pub(super) fn txn_response(
+    reply: Result<Response, ApiError>,
+) -> Result<TxnResponse, ExchangeError> {
     match reply.map(Response::joined) {
         Ok(Response::Txn(response)) => Ok(response),
-        Ok(_) => Err(Failure::Store(ApiError::UnknownMethod)),
-        Err(error) => Err(Failure::Store(error)),
+        Ok(_) => Err(ExchangeError::Store(ApiError::UnknownMethod)),
+        Err(error) => Err(ExchangeError::Store(error)),
     }
 }
 
@@ -76,8 +78,8 @@ pub(super) fn range_at(txn: &mut TxnResponse, position: usize) -> RangeResponse 
 }
 
 /// Decodes the value of a key.
-pub(super) fn decoded<M: Message + Default>(kv: &KeyValue) -> Result<M, Failure> {
-    M::decode(kv.value.clone()).map_err(|_| Failure::Damaged(kv.key.clone()))
+pub(super) fn decoded<M: Message + Default>(kv: &KeyValue) -> Result<M, ExchangeError> {
+    M::decode(kv.value.clone()).map_err(|_| ExchangeError::Damaged(kv.key.clone()))
 }
 
 pub(super) fn range_op(range: RangeRequest) -> RequestOp {
@@ -136,7 +138,7 @@ pub(super) fn mod_revision_equals(key: Bytes, revision: i64) -> Compare {
 
 impl TreeView {
     /// Decodes the responses to the reads of `lookup_ops`.
-    pub fn read(lookups: &[Lookup], txn: &mut TxnResponse) -> Result<Self, Failure> {
+    pub fn read(lookups: &[Lookup], txn: &mut TxnResponse) -> Result<Self, ExchangeError> {
         let mut view = Self::default();
         if let Some(kv) = range_at(txn, 0).kvs.first() {
             view.index = decoded::<Head>(kv)?.index;

@@ -16,7 +16,7 @@ use fated_proto::{
 };
 
 use super::{
-    Exchange, Failure, Path, Turn,
+    Exchange, ExchangeError, ExchangeStep, Path,
     exchange::{lookup_ops, range_at, range_op, reads, txn_response},
     layout,
     tree::{self, Lookup, TreeView},
@@ -28,7 +28,7 @@ const EXPIRATIONS_PER_TXN_MAX: i64 = 20;
 
 /// Exchange that removes expired nodes.
 #[derive(Debug)]
-pub struct Expiring {
+pub struct ExpiryExchange {
     now: i64,
     /// Latest expiration time to handle, in nanoseconds since 1970.
     until: i64,
@@ -45,7 +45,7 @@ enum ExpiryStage {
     Writing(u64),
 }
 
-impl Expiring {
+impl ExpiryExchange {
     /// Creates an exchange that expires nodes whose time is at most `until`. `now` is the time for
     /// the remaining TTLs in events. The result is the number of expired nodes, or `None` if no
     /// expiration record was due.
@@ -59,15 +59,15 @@ impl Expiring {
         }
     }
 
-    /// Sets the number of events that the tree keeps. Must match `Writing::keeping`.
+    /// Sets the number of events that the tree keeps. Must match `WriteExchange::with_history`.
     #[must_use]
-    pub fn keeping(self, history: u64) -> Self {
+    pub fn with_history(self, history: u64) -> Self {
         Self { history, ..self }
     }
 
-    fn list(&mut self) -> Turn<Option<u64>> {
+    fn list(&mut self) -> ExchangeStep<Option<u64>> {
         self.stage = ExpiryStage::Listing;
-        Turn::Ask(reads(vec![self.expiration_records()]))
+        ExchangeStep::Ask(reads(vec![self.expiration_records()]))
     }
 
     fn expiration_records(&self) -> RequestOp {
@@ -84,22 +84,25 @@ impl Expiring {
 
     /// Reads the nodes of these expiration records, and the records once more. Both must come from
     /// the same revision so that the node that expires first gets the first event.
-    fn lookup(&mut self, expiration_records: &RangeResponse) -> Result<Turn<Option<u64>>, Failure> {
+    fn lookup(
+        &mut self,
+        expiration_records: &RangeResponse,
+    ) -> Result<ExchangeStep<Option<u64>>, ExchangeError> {
         let due = expiration_records.kvs.iter().map(|kv| {
-            layout::expiration_of(&kv.key).ok_or_else(|| Failure::Damaged(kv.key.clone()))
+            layout::expiration_of(&kv.key).ok_or_else(|| ExchangeError::Damaged(kv.key.clone()))
         });
         let due: Vec<(i64, Path)> = due.collect::<Result<_, _>>()?;
         if due.is_empty() {
-            return Ok(Turn::End(Ok(None)));
+            return Ok(ExchangeStep::End(Ok(None)));
         }
         self.due = due;
         self.stage = ExpiryStage::Reading;
         let mut ops = lookup_ops(&self.lookups(), true);
         ops.push(self.expiration_records());
-        Ok(Turn::Ask(reads(ops)))
+        Ok(ExchangeStep::Ask(reads(ops)))
     }
 
-    fn decide(&mut self, mut txn: TxnResponse) -> Result<Turn<Option<u64>>, Failure> {
+    fn decide(&mut self, mut txn: TxnResponse) -> Result<ExchangeStep<Option<u64>>, ExchangeError> {
         let lookups = self.lookups();
         let expiration_records = range_at(&mut txn, lookups.len() + 1);
         let known = expiration_records.kvs.iter().map(|kv| &kv.key);
@@ -119,7 +122,7 @@ impl Expiring {
         paths.into_iter().cloned().map(Lookup::Node).collect()
     }
 
-    fn end(&mut self, view: &TreeView) -> Turn<Option<u64>> {
+    fn end(&mut self, view: &TreeView) -> ExchangeStep<Option<u64>> {
         let mut batch = ChangeBatch::new(view, self.history);
         let mut expired: Vec<&Path> = Vec::new();
         for (time, path) in &self.due {
@@ -143,30 +146,32 @@ impl Expiring {
             expired.push(path);
         }
         self.stage = ExpiryStage::Writing(batch.index - view.index);
-        Turn::Ask(batch.txn(vec![range_op(RangeRequest {
+        ExchangeStep::Ask(batch.txn(vec![range_op(RangeRequest {
             key: Bytes::from_static(layout::HEAD.as_bytes()),
             ..RangeRequest::default()
         })]))
     }
 }
 
-impl Exchange for Expiring {
+impl Exchange for ExpiryExchange {
     type End = Option<u64>;
 
-    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Option<u64>> {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> ExchangeStep<Option<u64>> {
         let Some(reply) = reply else {
             return self.list();
         };
         let mut txn = match txn_response(reply) {
             Ok(txn) => txn,
-            Err(failure) => return Turn::End(Err(failure)),
+            Err(failure) => return ExchangeStep::End(Err(failure)),
         };
         let turn = match self.stage {
             ExpiryStage::Listing => self.lookup(&range_at(&mut txn, 0)),
             ExpiryStage::Reading => self.decide(txn),
-            ExpiryStage::Writing(events) if txn.succeeded => Ok(Turn::End(Ok(Some(events)))),
+            ExpiryStage::Writing(events) if txn.succeeded => {
+                Ok(ExchangeStep::End(Ok(Some(events))))
+            }
             ExpiryStage::Writing(_) => Ok(self.list()),
         };
-        turn.unwrap_or_else(|failure| Turn::End(Err(failure)))
+        turn.unwrap_or_else(|failure| ExchangeStep::End(Err(failure)))
     }
 }

@@ -26,6 +26,7 @@
 //! - An expiration record is ignored unless a node exists that expires at its time. Removing a
 //!   directory leaves the records of the nodes in it.
 
+mod deprecated;
 mod error;
 mod exchange;
 mod expire;
@@ -38,13 +39,13 @@ mod wait;
 mod write;
 
 pub use error::{Code, Error};
-pub use exchange::{Exchange, Failure, Turn};
-pub use expire::Expiring;
+pub use exchange::{Exchange, ExchangeError, ExchangeStep};
+pub use expire::ExpiryExchange;
 pub use path::{PATH_PARTS_MAX, Path};
-pub use read::{Found, Listed, Reading};
-pub use tree::{Condition, Kind, Write};
-pub use wait::{Sight, Waited, Waiting, index_of};
-pub use write::{Writing, Written};
+pub use read::{NodeListing, ReadExchange, ReadResult};
+pub use tree::{Condition, Write, WriteKind};
+pub use wait::{EventMatch, WaitExchange, WaitResult, index_of};
+pub use write::{WriteExchange, WriteResult};
 
 #[cfg(test)]
 mod tests;

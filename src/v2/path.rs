@@ -65,7 +65,7 @@ impl Path {
     }
 
     /// Returns each directory on the path, starting below the root, and then the path itself.
-    pub fn ways(&self) -> impl Iterator<Item = Self> + '_ {
+    pub fn prefixes(&self) -> impl Iterator<Item = Self> + '_ {
         let ends = (1..=self.0.len()).filter(|end| self.0.get(*end).is_none_or(|at| *at == b'/'));
         ends.map(|end| Self(self.0.slice(..end)))
     }

@@ -12,7 +12,7 @@ use fated_proto::{
 };
 
 use super::{
-    Exchange, Failure, Path, Turn,
+    Exchange, ExchangeError, ExchangeStep, Path,
     exchange::{decoded, lookup_ops, range_at, range_op, reads, txn_response},
     layout,
     tree::{Lookup, TreeView, client_node},
@@ -23,7 +23,7 @@ const PAGE_NODES: i64 = 1000;
 
 /// Exchange that reads a node.
 #[derive(Debug)]
-pub struct Reading {
+pub struct ReadExchange {
     path: Path,
     recursive: bool,
     /// Whether the read is linearizable.
@@ -38,23 +38,23 @@ pub struct Reading {
 
 /// Result of a read.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Found {
+pub struct ReadResult {
     /// The node with its content.
-    pub listed: Listed,
+    pub listed: NodeListing,
     /// Index of the tree.
     pub index: u64,
 }
 
 /// A node with its content, ordered by name and without hidden nodes.
 #[derive(Clone, Default, PartialEq, Debug)]
-pub struct Listed {
+pub struct NodeListing {
     /// The node itself.
     pub shown: Shown,
     /// Children of the node. Those of nested directories are filled only by a recursive read.
-    pub nodes: Vec<Listed>,
+    pub nodes: Vec<NodeListing>,
 }
 
-impl Reading {
+impl ReadExchange {
     /// Creates an exchange that reads a node with everything below it if `recursive`, otherwise
     /// with its direct children.
     pub fn new(path: Path, recursive: bool, quorum: bool, now: i64) -> Self {
@@ -70,7 +70,7 @@ impl Reading {
     }
 
     fn lookups(&self) -> Vec<Lookup> {
-        self.path.ways().map(Lookup::Node).collect()
+        self.path.prefixes().map(Lookup::Node).collect()
     }
 
     fn page(&self, after: Option<Bytes>) -> RangeRequest {
@@ -88,23 +88,26 @@ impl Reading {
         }
     }
 
-    fn begin(&mut self) -> Turn<Found> {
+    fn begin(&mut self) -> ExchangeStep<ReadResult> {
         self.view = None;
         self.revision = 0;
         self.below.clear();
         let mut ops = lookup_ops(&self.lookups(), !self.quorum);
         ops.push(range_op(self.page(None)));
-        Turn::Ask(reads(ops))
+        ExchangeStep::Ask(reads(ops))
     }
 
-    fn on_first_page(&mut self, reply: Result<Response, ApiError>) -> Result<Turn<Found>, Failure> {
+    fn on_first_page(
+        &mut self,
+        reply: Result<Response, ApiError>,
+    ) -> Result<ExchangeStep<ReadResult>, ExchangeError> {
         let mut txn = txn_response(reply)?;
         let lookups = self.lookups();
         let page = range_at(&mut txn, lookups.len() + 1);
         self.revision = txn.header.as_ref().map_or(0, |header| header.revision);
         let view = TreeView::read(&lookups, &mut txn)?;
         if let Err(rejection) = view.find(&self.path) {
-            return Err(Failure::Tree(view.refuse(rejection)));
+            return Err(ExchangeError::Tree(view.refuse(rejection)));
         }
         self.view = Some(view);
         self.add_page(&page)
@@ -112,15 +115,21 @@ impl Reading {
 
     /// Stores the nodes of a page. Returns the request for the next page, or the result after the
     /// last one.
-    fn add_page(&mut self, page: &RangeResponse) -> Result<Turn<Found>, Failure> {
+    fn add_page(
+        &mut self,
+        page: &RangeResponse,
+    ) -> Result<ExchangeStep<ReadResult>, ExchangeError> {
         for kv in &page.kvs {
-            let path = layout::path_of(&kv.key).ok_or_else(|| Failure::Damaged(kv.key.clone()))?;
+            let path =
+                layout::path_of(&kv.key).ok_or_else(|| ExchangeError::Damaged(kv.key.clone()))?;
             self.below.insert(path, decoded(kv)?);
         }
         if let Some(last) = page.kvs.last().filter(|_| page.more) {
             let mut after = BytesMut::from(&last.key[..]);
             after.put_u8(0);
-            return Ok(Turn::Ask(Request::Range(self.page(Some(after.freeze())))));
+            return Ok(ExchangeStep::Ask(Request::Range(
+                self.page(Some(after.freeze())),
+            )));
         }
         let view = self.view.take().unwrap_or_default();
         let mut inside: BTreeMap<Path, Vec<(Path, Node)>> = BTreeMap::new();
@@ -134,7 +143,7 @@ impl Reading {
             ..Node::default()
         };
         let node = view.nodes.get(&self.path).cloned().flatten();
-        Ok(Turn::End(Ok(Found {
+        Ok(ExchangeStep::End(Ok(ReadResult {
             listed: self.list(&self.path, &node.unwrap_or(root), &mut inside),
             index: view.index,
         })))
@@ -145,40 +154,40 @@ impl Reading {
         path: &Path,
         node: &Node,
         inside: &mut BTreeMap<Path, Vec<(Path, Node)>>,
-    ) -> Listed {
+    ) -> NodeListing {
         let nodes = inside.remove(path).unwrap_or_default();
         let nodes = nodes
             .iter()
             .map(|(path, node)| self.list(path, node, inside));
         let nodes = nodes.collect();
-        Listed {
+        NodeListing {
             shown: client_node(path, node, self.now),
             nodes,
         }
     }
 }
 
-impl Exchange for Reading {
-    type End = Found;
+impl Exchange for ReadExchange {
+    type End = ReadResult;
 
-    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Found> {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> ExchangeStep<ReadResult> {
         let Some(reply) = reply else {
             return self.begin();
         };
         if self.view.is_none() {
             return self
                 .on_first_page(reply)
-                .unwrap_or_else(|failure| Turn::End(Err(failure)));
+                .unwrap_or_else(|failure| ExchangeStep::End(Err(failure)));
         }
         match reply.map(Response::joined) {
             Ok(Response::Range(page)) => {
                 let taken = self.add_page(&page);
-                taken.unwrap_or_else(|failure| Turn::End(Err(failure)))
+                taken.unwrap_or_else(|failure| ExchangeStep::End(Err(failure)))
             }
             // The revision of the pages was compacted meanwhile. Start again.
             Err(ApiError::Compacted) => self.begin(),
-            Ok(_) => Turn::End(Err(Failure::Store(ApiError::UnknownMethod))),
-            Err(error) => Turn::End(Err(Failure::Store(error))),
+            Ok(_) => ExchangeStep::End(Err(ExchangeError::Store(ApiError::UnknownMethod))),
+            Err(error) => ExchangeStep::End(Err(ExchangeError::Store(error))),
         }
     }
 }

@@ -105,25 +105,25 @@ impl TestStore {
         }
     }
 
-    fn run<E: Exchange>(&mut self, mut exchange: E) -> Result<E::End, Failure> {
+    fn run<E: Exchange>(&mut self, mut exchange: E) -> Result<E::End, ExchangeError> {
         let mut reply = None;
         loop {
             match exchange.turn(reply) {
-                Turn::Ask(request) => reply = Some(self.execute(request)),
-                Turn::End(end) => return end,
+                ExchangeStep::Ask(request) => reply = Some(self.execute(request)),
+                ExchangeStep::End(end) => return end,
             }
         }
     }
 
-    fn write(&mut self, path: &str, kind: Kind) -> Result<Written, Failure> {
+    fn write(&mut self, path: &str, kind: WriteKind) -> Result<WriteResult, ExchangeError> {
         self.make(write(path, kind))
     }
 
     /// Applies a single write.
-    fn make(&mut self, write: Write) -> Result<Written, Failure> {
-        let mut outcomes = self.run(Writing::new(vec![write], NOW))?;
+    fn make(&mut self, write: Write) -> Result<WriteResult, ExchangeError> {
+        let mut outcomes = self.run(WriteExchange::new(vec![write], NOW))?;
         assert_eq!(outcomes.len(), 1);
-        outcomes.remove(0).map_err(Failure::Tree)
+        outcomes.remove(0).map_err(ExchangeError::Tree)
     }
 }
 
@@ -134,7 +134,7 @@ fn is_in(key: &Bytes, begin: &Bytes, end: &Bytes) -> bool {
     }
 }
 
-fn write(path: &str, kind: Kind) -> Write {
+fn write(path: &str, kind: WriteKind) -> Write {
     Write {
         path: Path::clean(path.as_bytes()),
         kind,
@@ -144,15 +144,15 @@ fn write(path: &str, kind: Kind) -> Write {
     }
 }
 
-fn code<T>(end: Result<T, Failure>) -> (Code, Bytes, u64) {
+fn code<T>(end: Result<T, ExchangeError>) -> (Code, Bytes, u64) {
     match end {
-        Err(Failure::Tree(error)) => (error.code, error.cause, error.index),
+        Err(ExchangeError::Tree(error)) => (error.code, error.cause, error.index),
         Err(other) => panic!("{other:?}"),
         Ok(_) => panic!("it had to be refused"),
     }
 }
 
-const SET: Kind = Kind::Set { dir: false };
+const SET: WriteKind = WriteKind::Set { dir: false };
 
 #[test]
 fn paths_are_cleaned_and_keys_lead_back_to_them() {
@@ -172,7 +172,7 @@ fn paths_are_cleaned_and_keys_lead_back_to_them() {
         let (directory, _) = path.split().unwrap();
         let (begin, end) = layout::children(&directory);
         assert!(is_in(&key, &begin, &end), "{key:?}");
-        for above in directory.ways().chain([Path::default()]) {
+        for above in directory.prefixes().chain([Path::default()]) {
             let (begin, end) = layout::below(&above);
             assert!(is_in(&key, &begin, &end), "{key:?} in {above:?}");
         }
@@ -187,18 +187,18 @@ fn paths_are_cleaned_and_keys_lead_back_to_them() {
 #[test]
 fn a_lost_race_costs_one_round() {
     let mut store = TestStore::default();
-    let mut slow = Writing::new(vec![write("/a/b", SET)], NOW);
-    let Turn::Ask(read) = slow.turn(None) else {
+    let mut slow = WriteExchange::new(vec![write("/a/b", SET)], NOW);
+    let ExchangeStep::Ask(read) = slow.turn(None) else {
         panic!("it reads first");
     };
-    let Turn::Ask(first) = slow.turn(Some(store.execute(read))) else {
+    let ExchangeStep::Ask(first) = slow.turn(Some(store.execute(read))) else {
         panic!("it writes then");
     };
     store.write("/a/b", SET).unwrap();
-    let Turn::Ask(second) = slow.turn(Some(store.execute(first))) else {
+    let ExchangeStep::Ask(second) = slow.turn(Some(store.execute(first))) else {
         panic!("it writes again at once");
     };
-    let Turn::End(Ok(mut outcomes)) = slow.turn(Some(store.execute(second))) else {
+    let ExchangeStep::End(Ok(mut outcomes)) = slow.turn(Some(store.execute(second))) else {
         panic!("no concurrent write happened");
     };
     let written = outcomes.remove(0).unwrap();
@@ -219,13 +219,13 @@ fn a_lost_race_costs_one_round() {
 #[test]
 fn rejections_are_confirmed_by_a_second_read() {
     let mut store = TestStore::default();
-    let mut update = Writing::new(vec![write("/a", Kind::Update)], NOW);
-    let Turn::Ask(read) = update.turn(None) else {
+    let mut update = WriteExchange::new(vec![write("/a", WriteKind::Update)], NOW);
+    let ExchangeStep::Ask(read) = update.turn(None) else {
         panic!("it reads first");
     };
     let old = store.execute(read);
     store.write("/a", SET).unwrap();
-    let Turn::Ask(Request::Txn(again)) = update.turn(Some(old)) else {
+    let ExchangeStep::Ask(Request::Txn(again)) = update.turn(Some(old)) else {
         panic!("it reads again");
     };
     let serializable = |op: &RequestOp| match &op.request {
@@ -233,14 +233,14 @@ fn rejections_are_confirmed_by_a_second_read() {
         _ => panic!("a read"),
     };
     assert!(!again.success.iter().any(serializable));
-    let Turn::Ask(write) = update.turn(Some(store.execute(Request::Txn(again)))) else {
+    let ExchangeStep::Ask(write) = update.turn(Some(store.execute(Request::Txn(again)))) else {
         panic!("it writes");
     };
     assert!(matches!(
         update.turn(Some(store.execute(write))),
-        Turn::End(Ok(_))
+        ExchangeStep::End(Ok(_))
     ));
-    let refused = store.write("/b/c", Kind::Update);
+    let refused = store.write("/b/c", WriteKind::Update);
     assert_eq!(
         code(refused),
         (Code::KeyNotFound, Bytes::from_static(b"/b"), 2)
@@ -255,13 +255,13 @@ fn a_directory_goes_with_all_in_it() {
     }
     let refused = store.write(
         "/a",
-        Kind::Delete {
+        WriteKind::Delete {
             dir: true,
             recursive: false,
         },
     );
     assert_eq!(code(refused).0, Code::DirNotEmpty);
-    let removal = Kind::Delete {
+    let removal = WriteKind::Delete {
         dir: true,
         recursive: true,
     };
@@ -282,13 +282,13 @@ fn the_deepest_path_fits_into_a_transaction() {
     let deep = "/b".repeat(PATH_PARTS_MAX - 1);
     let write = Write {
         expiration: Some(NOW + SECOND),
-        ..write(&deep, Kind::CreateInOrder { dir: false })
+        ..write(&deep, WriteKind::CreateInOrder { dir: false })
     };
     let written = store.make(write).unwrap();
     assert_eq!(written.index, limits::V2_EVENTS_MAX + 1);
     assert!(!store.pairs.contains_key(&layout::event(1)));
     assert!(store.pairs.contains_key(&layout::event(2)));
-    let waiting = |since| Waiting::new(Path::clean(b"/a"), false, since);
+    let waiting = |since| WaitExchange::new(Path::clean(b"/a"), false, since);
     assert_eq!(code(store.run(waiting(1))).0, Code::EventIndexCleared);
     let waited = store.run(waiting(2)).unwrap();
     assert_eq!((index_of(&waited.event.unwrap()), waited.next), (2, 3));
@@ -313,14 +313,15 @@ fn nodes_expire_in_order_of_time() {
     store
         .write(
             "/dir",
-            Kind::Delete {
+            WriteKind::Delete {
                 dir: true,
                 recursive: true,
             },
         )
         .unwrap();
     store.write("/dir/inner", SET).unwrap();
-    let expire = |store: &mut TestStore, at| store.run(Expiring::new(NOW + at, NOW + at)).unwrap();
+    let expire =
+        |store: &mut TestStore, at| store.run(ExpiryExchange::new(NOW + at, NOW + at)).unwrap();
     assert_eq!(expire(&mut store, 0), None);
     assert_eq!(expire(&mut store, 4 * SECOND), Some(2));
     assert_eq!(expire(&mut store, 4 * SECOND), None);
@@ -349,7 +350,7 @@ fn a_large_directory_comes_in_pages() {
     store.write("/d/_hidden/x", SET).unwrap();
     store.write("/d/e/f", SET).unwrap();
     let found = store
-        .run(Reading::new(Path::clean(b"/d"), true, false, NOW))
+        .run(ReadExchange::new(Path::clean(b"/d"), true, false, NOW))
         .unwrap();
     let names = found.listed.nodes.iter().map(|listed| &listed.shown.path);
     assert!(names.clone().is_sorted());
@@ -362,13 +363,13 @@ fn a_large_directory_comes_in_pages() {
 /// that depend on each other and writes that are rejected. Method: apply the same writes both ways.
 #[test]
 fn writes_made_together_are_as_if_made_in_turn() {
-    let delete = |recursive| Kind::Delete {
+    let delete = |recursive| WriteKind::Delete {
         dir: true,
         recursive,
     };
-    let order = Kind::CreateInOrder { dir: false };
+    let order = WriteKind::CreateInOrder { dir: false };
     let known = |index| {
-        Kind::CompareAndSwap(Condition {
+        WriteKind::CompareAndSwap(Condition {
             index,
             value: Bytes::new(),
         })
@@ -382,8 +383,8 @@ fn writes_made_together_are_as_if_made_in_turn() {
         ("/a/b/c", SET),
         ("/a", delete(false)),
         ("/a", delete(true)),
-        ("/a/b", Kind::Update),
-        ("/a/d", Kind::Create { dir: false }),
+        ("/a/b", WriteKind::Update),
+        ("/a/d", WriteKind::Create { dir: false }),
         ("/a/d", delete(true)),
         ("/a", delete(false)),
         ("/q", order),
@@ -395,12 +396,16 @@ fn writes_made_together_are_as_if_made_in_turn() {
     });
     let (mut alone, mut batched) = (TestStore::default(), TestStore::default());
     let in_turn = writes.iter().map(|write| alone.make(write.clone()));
-    let in_turn: Vec<Result<Written, Failure>> = in_turn.collect();
+    let in_turn: Vec<Result<WriteResult, ExchangeError>> = in_turn.collect();
     let (mut at_once, mut rounds) = (Vec::new(), 0);
     while at_once.len() < writes.len() {
         let rest = writes[at_once.len()..].to_vec();
-        let outcomes = batched.run(Writing::new(rest, NOW)).unwrap();
-        at_once.extend(outcomes.into_iter().map(|one| one.map_err(Failure::Tree)));
+        let outcomes = batched.run(WriteExchange::new(rest, NOW)).unwrap();
+        at_once.extend(
+            outcomes
+                .into_iter()
+                .map(|one| one.map_err(ExchangeError::Tree)),
+        );
         rounds += 1;
     }
     assert_eq!(at_once, in_turn);
@@ -420,7 +425,7 @@ fn a_name_in_order_may_be_taken() {
     let mut store = TestStore::default();
     let taken = format!("/q/{}", layout::in_order(2));
     store.write(&taken, SET).unwrap();
-    let order = || Kind::CreateInOrder { dir: false };
+    let order = || WriteKind::CreateInOrder { dir: false };
     let refused = store.write("/q", order());
     assert_eq!(code(refused), (Code::NodeExist, taken.into(), 1));
     store.write("/other", SET).unwrap();

@@ -20,7 +20,7 @@ pub struct Write {
     /// Path of the node.
     pub path: Path,
     /// Operation on the node.
-    pub kind: Kind,
+    pub kind: WriteKind,
     /// New value of the node.
     pub value: Bytes,
     /// Expiration time in nanoseconds since 1970.
@@ -31,7 +31,7 @@ pub struct Write {
 
 /// Operation on a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum WriteKind {
     /// Creates or replaces the node.
     Set { dir: bool },
     /// Creates the node. Fails if it exists.
@@ -119,7 +119,7 @@ impl TreeView {
     /// Returns an existing node, or `None` for the root. The error names the first missing part.
     pub fn find(&self, path: &Path) -> Result<Option<&Node>, Rejection> {
         let mut found = None;
-        for way in path.ways() {
+        for way in path.prefixes() {
             let Some(node) = self.node(&way) else {
                 return rejection(Code::KeyNotFound, &way);
             };
@@ -180,9 +180,9 @@ impl Write {
     /// Returns the parts of the tree that the write depends on. A generated name is not among them
     /// because it depends on the index.
     pub(super) fn lookups(&self) -> Vec<Lookup> {
-        let mut lookups: Vec<Lookup> = self.path.ways().map(Lookup::Node).collect();
+        let mut lookups: Vec<Lookup> = self.path.prefixes().map(Lookup::Node).collect();
         if self.kind
-            == (Kind::Delete {
+            == (WriteKind::Delete {
                 dir: true,
                 recursive: false,
             })
@@ -195,27 +195,29 @@ impl Write {
     /// Computes the change from the current state.
     pub(super) fn apply(&self, view: &TreeView, now: i64) -> Result<TreeChange, Rejection> {
         match &self.kind {
-            Kind::Set { dir } => self.set(view, *dir, now),
-            Kind::Create { dir } => self.create(view, self.path.clone(), *dir, Action::Create, now),
-            Kind::CreateInOrder { dir } => {
+            WriteKind::Set { dir } => self.set(view, *dir, now),
+            WriteKind::Create { dir } => {
+                self.create(view, self.path.clone(), *dir, Action::Create, now)
+            }
+            WriteKind::CreateInOrder { dir } => {
                 let name = layout::in_order(view.index + 1);
                 let path = self.path.child(name.as_bytes());
                 self.create(view, path, *dir, Action::Create, now)
             }
-            Kind::Update if self.path.is_root() => Err(root()),
-            Kind::Update => {
+            WriteKind::Update if self.path.is_root() => Err(root()),
+            WriteKind::Update => {
                 let before = view.target(&self.path)?;
                 if before.dir && !self.value.is_empty() {
                     return rejection(Code::NotFile, &self.path);
                 }
                 Ok(self.replace(view, before, Action::Update, now))
             }
-            Kind::CompareAndSwap(_) if self.path.is_root() => Err(root()),
-            Kind::CompareAndSwap(condition) => {
+            WriteKind::CompareAndSwap(_) if self.path.is_root() => Err(root()),
+            WriteKind::CompareAndSwap(condition) => {
                 let before = view.matching_file(&self.path, condition)?;
                 Ok(self.replace(view, before, Action::CompareAndSwap, now))
             }
-            Kind::Delete { dir, recursive } => {
+            WriteKind::Delete { dir, recursive } => {
                 let before = match self.path.is_root() {
                     true => return Err(root()),
                     false => view.target(&self.path)?,
@@ -236,7 +238,7 @@ impl Write {
                     now,
                 ))
             }
-            Kind::CompareAndDelete(condition) => {
+            WriteKind::CompareAndDelete(condition) => {
                 let before = view.matching_file(&self.path, condition)?;
                 let (index, action) = (view.index + 1, Action::CompareAndDelete);
                 Ok(remove(index, &self.path, before, action, now))
@@ -284,7 +286,7 @@ impl Write {
             expiration: None,
         };
         let mut change = TreeChange::default();
-        for way in directory.ways() {
+        for way in directory.prefixes() {
             match view.node(&way) {
                 Some(node) if node.dir => {}
                 Some(_) => return rejection(Code::NotDir, &way),

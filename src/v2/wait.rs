@@ -13,7 +13,7 @@ use fated_proto::{
 };
 
 use super::{
-    Code, Error, Exchange, Failure, Path, Turn,
+    Code, Error, Exchange, ExchangeError, ExchangeStep, Path,
     exchange::{decoded, get, range_at, range_op, reads, txn_response},
     layout,
 };
@@ -23,7 +23,7 @@ const PAGE_EVENTS: i64 = 50;
 
 /// Exchange that searches the stored events.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct WaitExchange {
     path: Path,
     recursive: bool,
     /// Index of the first event to consider. Zero selects only new events.
@@ -36,7 +36,7 @@ pub struct Waiting {
 
 /// Result of the search.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Waited {
+pub struct WaitResult {
     /// Index of the tree.
     pub index: u64,
     /// First matching event.
@@ -47,7 +47,7 @@ pub struct Waited {
 
 /// Whether a new event matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sight {
+pub enum EventMatch {
     /// It does not match.
     Passes,
     /// It matches.
@@ -56,7 +56,7 @@ pub enum Sight {
     IfThere,
 }
 
-impl Waiting {
+impl WaitExchange {
     /// Creates a search for changes of `path`, and of everything below it if `recursive`.
     pub fn new(path: Path, recursive: bool, since: u64) -> Self {
         Self {
@@ -69,32 +69,32 @@ impl Waiting {
         }
     }
 
-    /// Sets the number of events that the tree keeps. Must match `Writing::keeping`.
+    /// Sets the number of events that the tree keeps. Must match `WriteExchange::with_history`.
     #[must_use]
-    pub fn keeping(self, history: u64) -> Self {
+    pub fn with_history(self, history: u64) -> Self {
         Self { history, ..self }
     }
 
     /// Returns whether a new event matches.
-    pub fn sees(&self, event: &Event) -> Sight {
+    pub fn match_event(&self, event: &Event) -> EventMatch {
         let Some(node) = event.node.as_ref().filter(|_| !event.refresh) else {
-            return Sight::Passes;
+            return EventMatch::Passes;
         };
         let changed = Path::stored(node.path.clone());
         if changed == self.path {
-            return Sight::Matches;
+            return EventMatch::Matches;
         }
         if self.path.is_below(&changed) {
             return match removes(event) {
-                true => Sight::IfThere,
-                false => Sight::Passes,
+                true => EventMatch::IfThere,
+                false => EventMatch::Passes,
             };
         }
         let below = changed.bytes().strip_prefix(&self.path.bytes()[..]);
         let shown = below.is_some_and(|below| !below.windows(2).any(|pair| pair == b"/_"));
         match self.recursive && changed.is_below(&self.path) && shown {
-            true => Sight::Matches,
-            false => Sight::Passes,
+            true => EventMatch::Matches,
+            false => EventMatch::Passes,
         }
     }
 
@@ -120,19 +120,19 @@ impl Waiting {
         }
     }
 
-    fn begin(&mut self) -> Turn<Waited> {
+    fn begin(&mut self) -> ExchangeStep<WaitResult> {
         (self.index, self.revision) = (0, 0);
         let mut ops = vec![get(Bytes::from_static(layout::HEAD.as_bytes()), true)];
         if self.since > 0 {
             ops.push(range_op(self.page(self.since)));
         }
-        Turn::Ask(reads(ops))
+        ExchangeStep::Ask(reads(ops))
     }
 
     fn on_first_page(
         &mut self,
         reply: Result<Response, ApiError>,
-    ) -> Result<Turn<Waited>, Failure> {
+    ) -> Result<ExchangeStep<WaitResult>, ExchangeError> {
         let mut txn = txn_response(reply)?;
         self.revision = txn.header.as_ref().map_or(0, |header| header.revision);
         if let Some(kv) = range_at(&mut txn, 0).kvs.first() {
@@ -145,7 +145,7 @@ impl Waiting {
         if self.index > 0 && self.since < oldest {
             let since = self.since;
             let cause = format!("the requested history has been cleared [{oldest}/{since}]");
-            return Err(Failure::Tree(Error {
+            return Err(ExchangeError::Tree(Error {
                 code: Code::EventIndexCleared,
                 cause: cause.into(),
                 index: self.index,
@@ -154,7 +154,10 @@ impl Waiting {
         self.search_page(&range_at(&mut txn, 1))
     }
 
-    fn search_page(&mut self, page: &RangeResponse) -> Result<Turn<Waited>, Failure> {
+    fn search_page(
+        &mut self,
+        page: &RangeResponse,
+    ) -> Result<ExchangeStep<WaitResult>, ExchangeError> {
         for kv in &page.kvs {
             let event = decoded(kv)?;
             if self.matches_stored(&event) {
@@ -165,15 +168,17 @@ impl Waiting {
         let Some(event) = last.map(decoded::<Event>).transpose()? else {
             return Ok(self.ended(None));
         };
-        Ok(Turn::Ask(Request::Range(self.page(index_of(&event) + 1))))
+        Ok(ExchangeStep::Ask(Request::Range(
+            self.page(index_of(&event) + 1),
+        )))
     }
 
-    fn ended(&self, event: Option<Event>) -> Turn<Waited> {
+    fn ended(&self, event: Option<Event>) -> ExchangeStep<WaitResult> {
         let next = match &event {
             Some(event) => index_of(event) + 1,
             None => self.since.max(self.index + 1),
         };
-        Turn::End(Ok(Waited {
+        ExchangeStep::End(Ok(WaitResult {
             index: self.index,
             event,
             next,
@@ -197,10 +202,10 @@ pub fn index_of(event: &Event) -> u64 {
     node.map_or(0, |node| node.modified_index)
 }
 
-impl Exchange for Waiting {
-    type End = Waited;
+impl Exchange for WaitExchange {
+    type End = WaitResult;
 
-    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Waited> {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> ExchangeStep<WaitResult> {
         let Some(reply) = reply else {
             return self.begin();
         };
@@ -210,10 +215,10 @@ impl Exchange for Waiting {
                 Ok(Response::Range(page)) => self.search_page(&page),
                 // The remaining events were compacted meanwhile. Start again.
                 Err(ApiError::Compacted) => return self.begin(),
-                Ok(_) => Err(Failure::Store(ApiError::UnknownMethod)),
-                Err(error) => Err(Failure::Store(error)),
+                Ok(_) => Err(ExchangeError::Store(ApiError::UnknownMethod)),
+                Err(error) => Err(ExchangeError::Store(error)),
             },
         };
-        taken.unwrap_or_else(|failure| Turn::End(Err(failure)))
+        taken.unwrap_or_else(|failure| ExchangeStep::End(Err(failure)))
     }
 }

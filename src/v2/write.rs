@@ -21,7 +21,7 @@ use fated_proto::{
 use prost::Message;
 
 use super::{
-    Error, Exchange, Kind, Path, Turn, Write,
+    Error, Exchange, ExchangeStep, Path, Write, WriteKind,
     exchange::{lookup_ops, mod_revision_equals, reads, txn_response},
     layout, planted,
     tree::{Lookup, TreeChange, TreeView},
@@ -36,7 +36,7 @@ const OPERATIONS_PER_CHANGE: usize = 6;
 
 /// Exchange that applies writes.
 #[derive(Debug)]
-pub struct Writing {
+pub struct WriteExchange {
     writes: Vec<Write>,
     now: i64,
     /// Number of events that the tree keeps.
@@ -52,19 +52,19 @@ enum WriteStage {
     /// Whether the read is linearizable.
     Reading { linearizable: bool },
     /// Results of the writes if the transaction succeeds.
-    Writing(Vec<Result<Written, Error>>),
+    WriteExchange(Vec<Result<WriteResult, Error>>),
 }
 
 /// An applied write.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Written {
+pub struct WriteResult {
     /// Event of the change.
     pub event: Event,
     /// Index of the change.
     pub index: u64,
 }
 
-impl Writing {
+impl WriteExchange {
     /// Creates an exchange that applies writes at `now`, in nanoseconds since 1970. The result
     /// covers the first writes, at least one. The caller has to submit the others again.
     pub fn new(mut writes: Vec<Write>, now: i64) -> Self {
@@ -94,7 +94,7 @@ impl Writing {
     /// Sets the number of events that the tree keeps. All writers of a tree must use the same
     /// number.
     #[must_use]
-    pub fn keeping(self, history: u64) -> Self {
+    pub fn with_history(self, history: u64) -> Self {
         Self { history, ..self }
     }
 
@@ -102,9 +102,9 @@ impl Writing {
         self.lookups.iter().chain(&self.names).cloned().collect()
     }
 
-    fn read(&mut self, linearizable: bool) -> Turn<Vec<Result<Written, Error>>> {
+    fn read(&mut self, linearizable: bool) -> ExchangeStep<Vec<Result<WriteResult, Error>>> {
         self.stage = WriteStage::Reading { linearizable };
-        Turn::Ask(reads(lookup_ops(&self.all_lookups(), !linearizable)))
+        ExchangeStep::Ask(reads(lookup_ops(&self.all_lookups(), !linearizable)))
     }
 
     /// Computes the changes from the state that was read.
@@ -112,7 +112,7 @@ impl Writing {
         &mut self,
         mut view: TreeView,
         linearizable: bool,
-    ) -> Turn<Vec<Result<Written, Error>>> {
+    ) -> ExchangeStep<Vec<Result<WriteResult, Error>>> {
         let mut batch = ChangeBatch::new(&view, self.history);
         let mut results = Vec::new();
         self.names.clear();
@@ -125,7 +125,7 @@ impl Writing {
                     self.names.extend(change.absent.clone().map(Lookup::Node));
                     batch.add(&change);
                     view.apply(&change);
-                    results.push(Ok(Written {
+                    results.push(Ok(WriteResult {
                         event: change.event,
                         index: batch.index,
                     }));
@@ -135,37 +135,37 @@ impl Writing {
         }
         if batch.changes > 0 {
             let on_conflict = lookup_ops(&self.all_lookups(), false);
-            self.stage = WriteStage::Writing(results);
-            return Turn::Ask(batch.txn(on_conflict));
+            self.stage = WriteStage::WriteExchange(results);
+            return ExchangeStep::Ask(batch.txn(on_conflict));
         }
         match linearizable || mutant!("v2-refusal-of-an-old-state") {
-            true => Turn::End(Ok(results)),
+            true => ExchangeStep::End(Ok(results)),
             false => self.read(true),
         }
     }
 }
 
-impl Exchange for Writing {
-    type End = Vec<Result<Written, Error>>;
+impl Exchange for WriteExchange {
+    type End = Vec<Result<WriteResult, Error>>;
 
-    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> Turn<Self::End> {
+    fn turn(&mut self, reply: Option<Result<Response, ApiError>>) -> ExchangeStep<Self::End> {
         let Some(reply) = reply else {
             return self.read(false);
         };
         let mut txn = match txn_response(reply) {
             Ok(txn) => txn,
-            Err(failure) => return Turn::End(Err(failure)),
+            Err(failure) => return ExchangeStep::End(Err(failure)),
         };
         let linearizable = match &mut self.stage {
             WriteStage::Reading { linearizable } => *linearizable,
-            WriteStage::Writing(results) if txn.succeeded => {
-                return Turn::End(Ok(std::mem::take(results)));
+            WriteStage::WriteExchange(results) if txn.succeeded => {
+                return ExchangeStep::End(Ok(std::mem::take(results)));
             }
-            WriteStage::Writing(_) => true,
+            WriteStage::WriteExchange(_) => true,
         };
         match TreeView::read(&self.all_lookups(), &mut txn) {
             Ok(view) => self.decide(view, linearizable),
-            Err(failure) => Turn::End(Err(failure)),
+            Err(failure) => ExchangeStep::End(Err(failure)),
         }
     }
 }
@@ -212,7 +212,7 @@ impl ChangeBatch {
         let more = write.path.parts() + OPERATIONS_PER_CHANGE;
         let lookups = matches!(
             write.kind,
-            Kind::Delete {
+            WriteKind::Delete {
                 dir: true,
                 recursive: false
             }

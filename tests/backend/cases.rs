@@ -186,7 +186,7 @@ fn log_operations_are_refused() {
     let op = DiskOp::WalRemove {
         before: SegmentId::new(1),
     };
-    assert_eq!(op.queue(), IoQueue::Keep);
+    assert_eq!(op.queue(), IoQueue::Segments);
     let error = executor.execute(&op).unwrap_err();
     assert!(error.detail.contains("Keep"), "{error}");
 }

@@ -12,10 +12,10 @@ use fated_core::{
     apply::StateMachine,
     backend::{Backend, Bucket, Memory, ReadSnapshot},
     kernel::{BackendSize, EntryId, Instant, LogIndex, Term},
-    mvcc::SliceMax,
+    mvcc::SliceLimits,
     node::{
         DefragmentRules,
-        applier::{compaction::quarters_max, waste::Waste},
+        applier::{compaction::quarters_max, waste::DefragmentSchedule},
     },
     raft::{Entry, EntryKind},
 };
@@ -82,7 +82,7 @@ struct ChurnRun<B: Backend> {
     quarters_max: usize,
     now: Instant,
     /// The member's defragmentation rule, and the start time of a running defragmentation.
-    waste: Waste,
+    waste: DefragmentSchedule,
     defragmentation: Option<Instant>,
     put_bytes: u64,
     rewritten_bytes: u64,
@@ -97,7 +97,7 @@ impl<B: Backend> ChurnRun<B> {
             index: 0,
             quarters_max: quarters_max(0),
             now: Instant::ZERO,
-            waste: Waste::new(DefragmentRules::default()),
+            waste: DefragmentSchedule::new(DefragmentRules::default()),
             defragmentation: None,
             put_bytes: 0,
             rewritten_bytes: 0,
@@ -126,11 +126,11 @@ impl<B: Backend> ChurnRun<B> {
         let size = self.backend.size().expect("a size");
         self.quarters_max = quarters_max(size.used_bytes);
         self.put_bytes += bytes as u64;
-        self.waste.pay(bytes);
-        self.waste.weigh(size, self.now);
+        self.waste.on_written(bytes);
+        self.waste.update(size, self.now);
         self.now = self.now.after(BATCH_INTERVAL);
         if self.defragmentation.is_none() && self.waste.due().is_some_and(|due| due <= self.now) {
-            self.waste.on_begun();
+            self.waste.clear();
             self.defragmentation = Some(self.now);
         }
         let Some(began) = self.defragmentation else {
@@ -149,7 +149,7 @@ impl<B: Backend> ChurnRun<B> {
 
     /// Runs one slice of a compaction in a separate batch.
     fn slice(&mut self) -> bool {
-        let sliced = self.machine.compact_slice(SliceMax {
+        let sliced = self.machine.compact_slice(SliceLimits {
             records: usize::MAX,
             quarters: self.quarters_max,
         });

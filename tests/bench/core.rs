@@ -17,10 +17,10 @@ use fated_core::{
     reactor,
 };
 use fated_server::{
-    config::{ServerConfig, args::Args, security::Secured},
+    config::{ServerConfig, args::Args, security::LoadedTls},
     host::{
         TokioHost, events,
-        links::{Identity, Links},
+        links::{LinkIdentity, Links},
         log::{Log, LogFormat, LogOutput},
         metrics::Metrics,
     },
@@ -126,9 +126,9 @@ async fn drive(
     let metrics = Metrics::new(registry);
     let fault_text = |fault: Fault| fault.to_string();
     let mut booted =
-        boot::boot(config, &Secured::default(), None, log, &metrics).map_err(fault_text)?;
+        boot::boot(config, &LoadedTls::default(), None, log, &metrics).map_err(fault_text)?;
     let queue = events();
-    let identity = Identity {
+    let identity = LinkIdentity {
         cluster: booted.config.cluster,
         member: booted.config.member,
         timeout: booted.config.election,

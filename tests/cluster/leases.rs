@@ -46,7 +46,7 @@ fn a_follower_renews_leases() {
 /// A lease survives a change of leader. With checkpoints, the next leader grants at least the
 /// remaining time and slightly more, but not the full TTL.
 #[test]
-fn a_lease_keeps_its_remaining_time_when_the_leader_dies() {
+fn a_lease_keeps_its_remaining_time_after_a_leader_failure() {
     let gate = "--feature-gates=LeaseCheckpoint=true";
     let mut cluster = Cluster::builder(3).flag(gate).start();
     let leader = cluster.leader();

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use fated_core::{
     kernel::{Entropy, EntryId, LogIndex, MemberId, ReadId, Term},
     raft::{
-        Body, ConfState, Config, Entry, EntryKind, LEAVE_JOINT, Message, Raft, Recovered, Role,
+        Body, ConfState, Config, Entry, EntryKind, LEAVE_JOINT, Message, Raft, RecoveredState, Role,
         SnapshotMeta,
     },
 };
@@ -25,7 +25,7 @@ fn entry(term: u64, index: u64) -> Entry {
 
 fn member(voters: impl IntoIterator<Item = u64>, log: &[u64]) -> Raft {
     let conf_state = ConfState::of_voters(voters.into_iter().map(MemberId::new));
-    let mut recovered = Recovered::fresh(conf_state);
+    let mut recovered = RecoveredState::fresh(conf_state);
     recovered.entries = (1..)
         .zip(log)
         .map(|(index, &term)| entry(term, index))

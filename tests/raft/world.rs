@@ -11,7 +11,7 @@ use fated_core::{
     kernel::{Digest, Entropy, EntryId, LogIndex, MemberId, ReadId, Term},
     raft::{
         Body, ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, Output, Raft,
-        ReadState, Recovered, SnapshotMeta,
+        ReadState, RecoveredState, SnapshotMeta,
     },
 };
 
@@ -201,7 +201,7 @@ impl SimCluster {
         member.boots += 1;
         let entropy = Entropy::from_seed(seed ^ (id.get() << 32) ^ member.boots);
         member.state = member.disk.state.clone();
-        let recovered = Recovered {
+        let recovered = RecoveredState {
             hard_state: member.disk.hard_state,
             first: member.disk.first,
             entries: member.disk.entries.clone(),

@@ -4,7 +4,7 @@
 //! between its call and its return. Some requests and responses are lost, and watches lag behind.
 
 use crate::history::*;
-use crate::model::{Answer, KeyRange, Model, Refusal};
+use crate::model::{KeyRange, Model, ModelResponse, Refusal};
 
 /// Small pseudorandom generator. The seed determines the whole history.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ impl HistoryRng {
 
 /// Parameters of a generated history.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct HistoryParams {
     /// Seed of the random generator.
     pub seed: u64,
     /// Number of operations.
@@ -65,9 +65,9 @@ pub struct Shape {
     pub commits: bool,
 }
 
-impl Default for Shape {
+impl Default for HistoryParams {
     fn default() -> Self {
-        Shape {
+        HistoryParams {
             seed: 1,
             ops: 100,
             clients: 5,
@@ -85,7 +85,7 @@ impl Default for Shape {
 enum ClientState {
     Idle,
     Pending(Operation),
-    Executed(Operation, Result<Answer, Refusal>),
+    Executed(Operation, Result<ModelResponse, Refusal>),
 }
 
 struct GeneratedWatch {
@@ -97,7 +97,7 @@ struct GeneratedWatch {
 
 struct HistoryGenerator {
     rng: HistoryRng,
-    shape: Shape,
+    shape: HistoryParams,
     model: Model,
     time: Time,
     next_id: u64,
@@ -115,7 +115,7 @@ struct HistoryGenerator {
 const SECOND: Time = 1_000_000_000;
 
 /// Generates a correct history.
-pub fn history(shape: &Shape) -> History {
+pub fn history(shape: &HistoryParams) -> History {
     let meta = Meta {
         lease_late_max: Some(60 * SECOND),
         ..Meta::default()
@@ -207,7 +207,7 @@ impl HistoryGenerator {
         self.history.ops.push(op);
     }
 
-    fn respond(&mut self, mut op: Operation, answer: Result<Answer, Refusal>) {
+    fn respond(&mut self, mut op: Operation, answer: Result<ModelResponse, Refusal>) {
         op.ret = Some(self.time);
         op.outcome = match answer {
             Ok(answer) => Outcome::Ok(Response {
@@ -222,7 +222,7 @@ impl HistoryGenerator {
         self.history.ops.push(op);
     }
 
-    fn apply(&mut self, op: &Operation) -> Result<Answer, Refusal> {
+    fn apply(&mut self, op: &Operation) -> Result<ModelResponse, Refusal> {
         if let Request::Range(range) = &op.request
             && range.serializable
         {
@@ -232,7 +232,7 @@ impl HistoryGenerator {
             return Model::at(archive, revision, &self.history.meta).step(&op.request);
         }
         let mut answer = self.model.step(&op.request);
-        if let Ok(Answer {
+        if let Ok(ModelResponse {
             reply: Reply::LeaseTimeToLive(reply),
             ..
         }) = &mut answer
@@ -283,7 +283,7 @@ impl HistoryGenerator {
         });
     }
 
-    fn renew(&mut self, request: &Request, answer: Option<&Answer>) {
+    fn renew(&mut self, request: &Request, answer: Option<&ModelResponse>) {
         let Some(answer) = answer else { return };
         match (request, &answer.reply) {
             (_, Reply::LeaseGrant(reply) | Reply::LeaseKeepAlive(reply)) if reply.ttl > 0 => {
@@ -584,3 +584,7 @@ fn matches_filter(watcher: &GeneratedWatch, event: &WatchEvent) -> bool {
     };
     !filtered && watcher.range.has(&event.kv.key)
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::HistoryParams as Shape;

@@ -2,10 +2,10 @@
 //! format.
 
 use super::recording::*;
-use super::{Trial, TrialCase, guided_only};
+use super::{CheckerTrial, TrialCase, guided_only};
 use crate::history::*;
 use crate::model::Refusal;
-use crate::{Guarantee, Options, Weakness};
+use crate::{CheckOptions, Guarantee, Weakness};
 
 pub(super) fn order_cases() -> Vec<TrialCase> {
     use Guarantee::Linearizable;
@@ -394,25 +394,25 @@ pub(super) fn format_cases() -> Vec<TrialCase> {
 
 /// Returns trials without a broken cluster guarantee: a correct history must pass, and a search
 /// that gives up must report [`Guarantee::Undecided`].
-pub(super) fn verdict_trials() -> Vec<Trial> {
+pub(super) fn verdict_trials() -> Vec<CheckerTrial> {
     let mut recording = base();
     recording.execute(get("b"));
     let mut unanswered = without_log(recording);
     drop_response(&mut unanswered.ops[6]);
     vec![
-        Trial {
+        CheckerTrial {
             name: "a correct history with a lost write response".into(),
             history: unanswered,
             expected: None,
             needs: vec![Weakness::UnknownNeverApplied],
             options: guided_only(),
         },
-        Trial {
+        CheckerTrial {
             name: "a history that exceeds the step limit".into(),
             history: without_log(base()),
             expected: Some(Guarantee::Undecided),
             needs: vec![Weakness::GivingUpPasses],
-            options: Options {
+            options: CheckOptions {
                 steps_max: 3,
                 ..guided_only()
             },

@@ -16,7 +16,7 @@ fn base_histories_pass_all_checks() {
             if !commits {
                 history.commits.clear();
             }
-            let report = crate::check(&history, &Options::default());
+            let report = crate::check(&history, &CheckOptions::default());
             assert!(report.is_ok(), "{report}");
             assert_eq!(report.plain, plain::Verdict::Ordered);
         }
@@ -37,9 +37,9 @@ fn each_trial_returns_its_expected_verdict() {
         let named = named.find(|v| v.guarantee == guarantee).unwrap();
         let is_watch = format!("{guarantee:?}").starts_with("Watch");
         let is_named = !named.ops.is_empty() || named.text.contains("revision");
-        let says_nothing = [Guarantee::Format, Guarantee::Undecided].contains(&guarantee);
+        let is_uninformative = [Guarantee::Format, Guarantee::Undecided].contains(&guarantee);
         assert!(
-            is_watch || is_named || says_nothing,
+            is_watch || is_named || is_uninformative,
             "{}: {named}",
             trial.name
         );

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::Incarnation;
 use crate::history::*;
-use crate::prepare::Prepared;
+use crate::prepare::PreparedHistory;
 
 /// Renewals, revocations and grants by lease.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(super) struct LeaseRequestIndex {
 }
 
 impl LeaseRequestIndex {
-    pub(super) fn new(prepared: &Prepared<'_>) -> LeaseRequestIndex {
+    pub(super) fn new(prepared: &PreparedHistory<'_>) -> LeaseRequestIndex {
         let mut requests = LeaseRequestIndex::default();
         for op in &prepared.ops {
             let (call, ret) = (op.source.call, op.source.ret);

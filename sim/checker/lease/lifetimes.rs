@@ -4,9 +4,9 @@ use super::*;
 
 /// Returns the lifetimes of each lease id, in order.
 pub(super) fn incarnations(
-    prepared: &Prepared<'_>,
+    prepared: &PreparedHistory<'_>,
     timeline: &Timeline,
-    times: &Times,
+    times: &RevisionTimes,
 ) -> BTreeMap<i64, Vec<Incarnation>> {
     let mut incarnations: BTreeMap<i64, Vec<Incarnation>> = BTreeMap::new();
     let meta = &prepared.history.meta;
@@ -109,7 +109,7 @@ fn attached(timeline: &Timeline, revision: i64) -> BTreeSet<i64> {
 }
 
 /// Returns the revisions for which a watch delivered a deletion.
-fn observed_deletions(prepared: &Prepared<'_>) -> BTreeSet<i64> {
+fn observed_deletions(prepared: &PreparedHistory<'_>) -> BTreeSet<i64> {
     let lines = prepared.history.watches.iter();
     let responses = lines.filter_map(|line| match &line.item {
         WatchItem::Response(response) => Some(response),
@@ -123,7 +123,7 @@ fn observed_deletions(prepared: &Prepared<'_>) -> BTreeSet<i64> {
 /// Returns true if an operation with unknown outcome can have produced a revision that was observed
 /// at time `seen`.
 fn has_other_possible_writer(
-    prepared: &Prepared<'_>,
+    prepared: &PreparedHistory<'_>,
     timeline: &Timeline,
     seen: Option<Time>,
 ) -> bool {
@@ -156,7 +156,7 @@ fn mark_ambiguous_ends(
 /// search may have assigned the revocation to the wrong lifetime.
 fn mark_overlapping_revocations(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
-    prepared: &Prepared<'_>,
+    prepared: &PreparedHistory<'_>,
 ) {
     let mut grants: BTreeMap<i64, Vec<(Time, Time)>> = BTreeMap::new();
     let mut ends: BTreeMap<i64, Vec<(Time, Time)>> = BTreeMap::new();
@@ -198,7 +198,7 @@ fn mark_overlapping_revocations(
 /// attached to the lease. The search may have confused this write with the end of the lease.
 fn mark_uncertain(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
-    prepared: &Prepared<'_>,
+    prepared: &PreparedHistory<'_>,
     timeline: &Timeline,
 ) {
     if timeline.unresolved.is_empty() {
@@ -270,7 +270,7 @@ fn end(
     op: Option<&Operation>,
     context: EntryContext,
     incarnation: &Incarnation,
-    times: &Times,
+    times: &RevisionTimes,
 ) -> (Time, Time) {
     let EntryContext {
         changed_revision,
@@ -327,7 +327,7 @@ fn bound_open_leases(
 /// executed nevertheless.
 fn add_unplaced_grants(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
-    prepared: &Prepared<'_>,
+    prepared: &PreparedHistory<'_>,
     granted: &[usize],
 ) {
     for (op_index, op) in prepared.ops.iter().enumerate() {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::advance::SearchLimits;
 use super::{
-    Model, Moment, ORDER_ROOT, OrderStep, SearchAbort, SearchState, Searcher, Time,
+    Model, ORDER_ROOT, OpBoundary, OrderStep, SearchAbort, SearchState, Searcher, Time,
     UnresolvedOperations, end_of,
 };
 
@@ -138,7 +138,7 @@ impl Searcher<'_, '_> {
     pub(super) fn backtrack(
         &mut self,
         end: SearchAbort,
-        events: &[(Time, Moment, usize)],
+        events: &[(Time, OpBoundary, usize)],
     ) -> Option<SearchAbort> {
         let deepest_dead_end = self.backtracker.deepest_dead_end.as_ref();
         let is_dead_end = !self.states.is_empty();
@@ -194,11 +194,11 @@ impl Searcher<'_, '_> {
     /// Returns the operations with unknown outcome that were called so far.
     fn called_unresolved_operations(
         &self,
-        events: &[(Time, Moment, usize)],
+        events: &[(Time, OpBoundary, usize)],
     ) -> UnresolvedOperations {
         let mut unresolved_ops = UnresolvedOperations::default();
         for (_, moment, op_index) in &events[..self.at.min(events.len())] {
-            if *moment == Moment::Call && self.is_unresolved(*op_index) {
+            if *moment == OpBoundary::Call && self.is_unresolved(*op_index) {
                 let kind = self.prepared.ops[*op_index].kind;
                 unresolved_ops.push(kind, self.equivalent.class_of(*op_index), *op_index);
             }

@@ -8,8 +8,8 @@ use super::*;
 
 /// Search from one state.
 pub(super) struct Explorer<'s, 'p, 'h> {
-    prepared: &'p Prepared<'h>,
-    options: &'p Options,
+    prepared: &'p PreparedHistory<'h>,
+    options: &'p CheckOptions,
     evidence: &'s Evidence,
     witness: &'s Witness<'h>,
     open: &'s [usize],
@@ -106,7 +106,8 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         let up_to = |revision| self.claimed.partition_point(|claimed| *claimed <= revision);
         let claimed = up_to(until) - up_to(current);
         let waiting = self.unplaced_ops();
-        let is_revocation = |op_index: &&usize| matches!(self.op(**op_index).kind, Kind::Revoke(_));
+        let is_revocation =
+            |op_index: &&usize| matches!(self.op(**op_index).kind, OpEffect::Revoke(_));
         let revocations = waiting.iter().filter(is_revocation).count();
         let unclaimed = (until - current) as usize - claimed;
         unclaimed.saturating_sub(revocations)
@@ -179,15 +180,15 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             let current = self.state.model.revision();
             let due = kind.revision();
             let is_late = match kind {
-                Kind::Write(at) => at <= current,
-                Kind::Read(_)
-                | Kind::Grant(_)
-                | Kind::Revoke(_)
-                | Kind::Compact
-                | Kind::Aside
-                | Kind::MaybeWrite
-                | Kind::MaybeGrant
-                | Kind::MaybeCompact => due.is_some_and(|due| due < current),
+                OpEffect::Write(at) => at <= current,
+                OpEffect::Read(_)
+                | OpEffect::Grant(_)
+                | OpEffect::Revoke(_)
+                | OpEffect::Compact
+                | OpEffect::Aside
+                | OpEffect::MaybeWrite
+                | OpEffect::MaybeGrant
+                | OpEffect::MaybeCompact => due.is_some_and(|due| due < current),
             };
             if let (true, Some(due)) = (is_late, due) {
                 self.record_blocker(
@@ -196,7 +197,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
                 );
                 return Ok(false);
             }
-            let Kind::Read(at) = kind else { continue };
+            let OpEffect::Read(at) = kind else { continue };
             if at.is_none_or(|at| at == current) && !self.attempt(op_index)? && at.is_some() {
                 return Ok(false);
             }
@@ -219,9 +220,9 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         let answer = self.state.model.step(&op.request);
         let weakened = self.weakened(op_index);
         let outcome = weakened.as_ref().unwrap_or(&op.source.outcome);
-        if !agrees(&self.state.model, &op.request, &answer, outcome) {
+        if !outcome_matches(&self.state.model, &op.request, &answer, outcome) {
             if self.is_new_mismatch(op_index) {
-                let verdict = agree(&self.state.model, &op.request, &answer, outcome);
+                let verdict = compare_outcome(&self.state.model, &op.request, &answer, outcome);
                 let text = verdict.expect_err("outcome and model differ");
                 self.state.model.take_back(savepoint);
                 self.record_blocker(op_index, text);
@@ -288,15 +289,15 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         op_indexes.retain(|op_index| {
             let op = self.op(*op_index);
             match op.kind {
-                Kind::Compact => true,
-                Kind::Grant(at) => at == current && self.lease_is_free(&op.leases),
-                Kind::Revoke(at) => at == current && !self.has_keys(&op.leases),
-                Kind::Aside
-                | Kind::Read(_)
-                | Kind::Write(_)
-                | Kind::MaybeWrite
-                | Kind::MaybeGrant
-                | Kind::MaybeCompact => false,
+                OpEffect::Compact => true,
+                OpEffect::Grant(at) => at == current && self.lease_is_free(&op.leases),
+                OpEffect::Revoke(at) => at == current && !self.has_keys(&op.leases),
+                OpEffect::Aside
+                | OpEffect::Read(_)
+                | OpEffect::Write(_)
+                | OpEffect::MaybeWrite
+                | OpEffect::MaybeGrant
+                | OpEffect::MaybeCompact => false,
             }
         });
         if self.is_compaction_required() {
@@ -321,7 +322,8 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         let current = self.state.model.revision();
         let waiting = self.unplaced_ops();
         // A grant at the current revision must be placed before the next revision.
-        let is_current_grant = |op_index: &usize| self.op(*op_index).kind == Kind::Grant(current);
+        let is_current_grant =
+            |op_index: &usize| self.op(*op_index).kind == OpEffect::Grant(current);
         if waiting.iter().any(is_current_grant) {
             return Ok(());
         }
@@ -337,7 +339,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             let in_time = self
                 .witness
                 .is_called_before_observation(next, op.source.call);
-            if in_time && op.kind == Kind::Revoke(next) && self.has_keys(&op.leases) {
+            if in_time && op.kind == OpEffect::Revoke(next) && self.has_keys(&op.leases) {
                 self.branch(op_index, Some(next))?;
             }
         }
@@ -448,15 +450,15 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         for op_index in self.unplaced_ops() {
             let op = self.op(op_index);
             let depends = match op.kind {
-                Kind::Grant(_) => true,
-                Kind::Read(_) => matches!(op.source.outcome, Outcome::Failed(_)),
-                Kind::Aside
-                | Kind::Write(_)
-                | Kind::Revoke(_)
-                | Kind::Compact
-                | Kind::MaybeWrite
-                | Kind::MaybeGrant
-                | Kind::MaybeCompact => false,
+                OpEffect::Grant(_) => true,
+                OpEffect::Read(_) => matches!(op.source.outcome, Outcome::Failed(_)),
+                OpEffect::Aside
+                | OpEffect::Write(_)
+                | OpEffect::Revoke(_)
+                | OpEffect::Compact
+                | OpEffect::MaybeWrite
+                | OpEffect::MaybeGrant
+                | OpEffect::MaybeCompact => false,
             };
             if depends {
                 leases.extend(&op.leases);

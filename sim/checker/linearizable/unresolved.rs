@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::Kind;
+use crate::OpEffect;
 
 /// Operations with unknown outcome, by equivalence class.
 #[derive(Clone, Debug, Default)]
@@ -14,22 +14,22 @@ pub(super) struct UnresolvedOperations {
 }
 
 impl UnresolvedOperations {
-    fn classes_mut(&mut self, kind: Kind) -> Option<&mut BTreeMap<usize, Vec<usize>>> {
+    fn classes_mut(&mut self, kind: OpEffect) -> Option<&mut BTreeMap<usize, Vec<usize>>> {
         match kind {
-            Kind::MaybeWrite => Some(&mut self.writes),
-            Kind::MaybeGrant => Some(&mut self.grants),
-            Kind::MaybeCompact => Some(&mut self.compactions),
-            Kind::Aside
-            | Kind::Read(_)
-            | Kind::Write(_)
-            | Kind::Grant(_)
-            | Kind::Revoke(_)
-            | Kind::Compact => None,
+            OpEffect::MaybeWrite => Some(&mut self.writes),
+            OpEffect::MaybeGrant => Some(&mut self.grants),
+            OpEffect::MaybeCompact => Some(&mut self.compactions),
+            OpEffect::Aside
+            | OpEffect::Read(_)
+            | OpEffect::Write(_)
+            | OpEffect::Grant(_)
+            | OpEffect::Revoke(_)
+            | OpEffect::Compact => None,
         }
     }
 
     /// Adds an operation that was called.
-    pub(super) fn push(&mut self, kind: Kind, class: usize, op_index: usize) {
+    pub(super) fn push(&mut self, kind: OpEffect, class: usize, op_index: usize) {
         let classes = self
             .classes_mut(kind)
             .expect("only unknown operations are pushed");
@@ -37,7 +37,7 @@ impl UnresolvedOperations {
     }
 
     /// Removes an operation that has a place in every order.
-    pub(super) fn remove(&mut self, kind: Kind, class: usize, op_index: usize) {
+    pub(super) fn remove(&mut self, kind: OpEffect, class: usize, op_index: usize) {
         let Some(classes) = self.classes_mut(kind) else {
             return;
         };

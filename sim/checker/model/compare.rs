@@ -5,15 +5,15 @@
 //! order of pairs with equal sort fields.
 
 use super::range::pairs_agree;
-use super::{Answer, Model, Refusal};
+use super::{Model, ModelResponse, Refusal};
 use crate::history::*;
 
 /// Returns true if the outcome matches the model's response. Must be called right after the step
 /// that returned `answer`.
-pub fn agrees(
+pub fn outcome_matches(
     model: &Model,
     request: &Request,
-    answer: &Result<Answer, Refusal>,
+    answer: &Result<ModelResponse, Refusal>,
     outcome: &Outcome,
 ) -> bool {
     match (answer, outcome) {
@@ -35,14 +35,14 @@ pub fn agrees(
     }
 }
 
-/// Same as [`agrees`], but returns a description of the difference.
-pub fn agree(
+/// Same as [`outcome_matches`], but returns a description of the difference.
+pub fn compare_outcome(
     model: &Model,
     request: &Request,
-    answer: &Result<Answer, Refusal>,
+    answer: &Result<ModelResponse, Refusal>,
     outcome: &Outcome,
 ) -> Result<(), String> {
-    if agrees(model, request, answer, outcome) {
+    if outcome_matches(model, request, answer, outcome) {
         return Ok(());
     }
     Err(match (answer, outcome) {

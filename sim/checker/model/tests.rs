@@ -15,7 +15,7 @@ fn replay(model: &mut Model, twist: impl Fn(&mut Operation)) -> (usize, Option<S
     for mut op in recorded().ops {
         twist(&mut op);
         let answer = model.step(&op.request);
-        if let Err(text) = agree(model, &op.request, &answer, &op.outcome) {
+        if let Err(text) = compare_outcome(model, &op.request, &answer, &op.outcome) {
             return (
                 agreed,
                 Some(format!("operation {}: {:?} {text}", op.id, op.request)),

@@ -136,7 +136,7 @@ impl Users {
         }
         let name = match identity {
             Identity::Member => return true,
-            Identity::Nobody | Identity::Forged => return needs.is_empty(),
+            Identity::Anonymous | Identity::Forged => return needs.is_empty(),
             Identity::Token(digest) => match self.tokens.get(&digest.as_bytes()[..]) {
                 Some(user) => user,
                 None => return false,
@@ -154,7 +154,7 @@ impl Users {
     /// Returns the user name of an identity. Empty if there is none, or if its token is unknown.
     pub fn name_of(&self, identity: &Identity) -> String {
         match identity {
-            Identity::Member | Identity::Nobody | Identity::Forged => String::new(),
+            Identity::Member | Identity::Anonymous | Identity::Forged => String::new(),
             Identity::Token(digest) => {
                 let user = self.tokens.get(&digest.as_bytes()[..]);
                 user.cloned().unwrap_or_default()

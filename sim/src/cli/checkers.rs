@@ -60,7 +60,7 @@ pub struct HistoryArgs {
 /// Writes a correct history with overlapping requests and lost responses, as input for the
 /// checkers.
 pub fn write_history(args: &HistoryArgs, json: bool) -> CommandResult {
-    let shape = generate::Shape {
+    let shape = generate::HistoryParams {
         seed: args.from,
         ops: args.count,
         clients: 10,
@@ -68,7 +68,7 @@ pub fn write_history(args: &HistoryArgs, json: bool) -> CommandResult {
         keys: 100,
         watches: args.watches,
         commits: args.log,
-        ..generate::Shape::default()
+        ..generate::HistoryParams::default()
     };
     let history = generate::history(&shape);
     File::create(&args.file)

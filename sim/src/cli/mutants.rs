@@ -15,8 +15,8 @@ use std::{
 use clap::Args;
 use fated_core::kernel::Entropy;
 use fated_sim::{
-    mutants::{self, ASSERTION, Check, Planted},
-    observe::trace::Keep,
+    mutants::{self, ASSERTION, Check, PlantedBug},
+    observe::trace::TraceMode,
     run,
 };
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ struct MutantBatch {
 
 /// Results of all batches of a bug.
 struct MutantResult {
-    bug: &'static Planted,
+    bug: &'static PlantedBug,
     batches: Vec<MutantBatch>,
 }
 
@@ -165,7 +165,7 @@ pub fn mutants(options: &MutantsArgs, json: bool) -> CommandResult {
 }
 
 impl MutantsArgs {
-    fn selected_bugs(&self) -> Result<Vec<&'static Planted>, String> {
+    fn selected_bugs(&self) -> Result<Vec<&'static PlantedBug>, String> {
         for table in &self.table {
             if !mutants::TABLES.iter().any(|(name, _)| name == table) {
                 let names: Vec<&str> = mutants::TABLES.iter().map(|(name, _)| *name).collect();
@@ -177,18 +177,18 @@ impl MutantsArgs {
         let tables = mutants::TABLES
             .iter()
             .filter(|(name, _)| is_table_selected(name));
-        let mut bugs: Vec<&Planted> = tables.flat_map(|(_, table)| table.iter()).collect();
+        let mut bugs: Vec<&PlantedBug> = tables.flat_map(|(_, table)| table.iter()).collect();
         for name in &self.names {
             if !bugs.iter().any(|bug| bug.name.contains(name.as_str())) {
                 return Err(format!("no planted bug matches {name:?}"));
             }
         }
         let is_exact_name = |name: &String| mutants::all().any(|bug| bug.name == name);
-        let fits = |bug: &&Planted, name: &String| match is_exact_name(name) {
+        let fits = |bug: &&PlantedBug, name: &String| match is_exact_name(name) {
             true => bug.name == name,
             false => bug.name.contains(name.as_str()),
         };
-        let all = |bug: &Planted| !self.shrink || bug.faults_min >= 2;
+        let all = |bug: &PlantedBug| !self.shrink || bug.faults_min >= 2;
         bugs.retain(|bug| match self.names.is_empty() {
             true => all(bug),
             false => self.names.iter().any(|name| fits(bug, name)),
@@ -204,15 +204,15 @@ impl MutantsArgs {
     }
 
     /// Runs the biased plans without the bug. Any violation is a false alarm or an unplanted bug.
-    fn clean(&self, bugs: &[&'static Planted], seeds: u64, json: bool) -> CommandResult {
+    fn clean(&self, bugs: &[&'static PlantedBug], seeds: u64, json: bool) -> CommandResult {
         let started = Instant::now();
-        let jobs: Vec<(&Planted, u64)> = bugs
+        let jobs: Vec<(&PlantedBug, u64)> = bugs
             .iter()
             .flat_map(|bug| (0..seeds).map(move |number| (*bug, number)))
             .collect();
         let runs = parallel_map(self.pool.threads(), &jobs, |(bug, number)| {
             let seed = self.pool.from.wrapping_add(*number);
-            let report = run::run(bug.clean_plan(seed), Keep::Hash);
+            let report = run::run(bug.clean_plan(seed), TraceMode::Hash);
             if let Some(violation) = &report.violation {
                 let message: String = violation.message.chars().take(600).collect();
                 eprintln!(
@@ -243,7 +243,7 @@ impl MutantsArgs {
 }
 
 /// Runs seeds until the expected check fails.
-fn run_batch(bug: &Planted, first: u64, most: u64) -> MutantBatch {
+fn run_batch(bug: &PlantedBug, first: u64, most: u64) -> MutantBatch {
     let started = Instant::now();
     let mut batch = MutantBatch {
         caught: None,
@@ -255,7 +255,7 @@ fn run_batch(bug: &Planted, first: u64, most: u64) -> MutantBatch {
     };
     while batch.caught.is_none() && batch.seeds < most {
         let seed = first.wrapping_add(batch.seeds);
-        let mut report = run::run(bug.plan(seed), Keep::Hash);
+        let mut report = run::run(bug.plan(seed), TraceMode::Hash);
         batch.seeds += 1;
         let violation = report.violation.take();
         batch.totals.add(&report);
@@ -317,7 +317,7 @@ pub(super) fn parallel_map<J: Sync, T: Send>(
 }
 
 impl MutantResult {
-    fn new(bug: &'static Planted) -> Self {
+    fn new(bug: &'static PlantedBug) -> Self {
         let batches = Vec::new();
         Self { bug, batches }
     }

@@ -2,7 +2,7 @@
 
 use std::{fs, io::BufWriter};
 
-use fated_sim::{observe::trace::Keep, plan::Plan, run};
+use fated_sim::{observe::trace::TraceMode, plan::Plan, run};
 
 use super::{
     CommandResult, OutputArgs, file_error, plan_text,
@@ -15,8 +15,8 @@ pub fn run_plan(plan: Plan, command: &str, files: &OutputArgs, json: bool) -> Co
         fs::write(file, plan_text(&plan)).map_err(|error| file_error(file, &error))?;
     }
     let keep = match &files.trace {
-        Some(file) => Keep::File(file.display().to_string()),
-        None => Keep::Hash,
+        Some(file) => TraceMode::File(file.display().to_string()),
+        None => TraceMode::Hash,
     };
     let report = run::run(plan.clone(), keep);
     if let Some(file) = &files.history {

@@ -6,9 +6,9 @@ use fated_sim::{
     check,
     counters::{
         Counters,
-        required::{self, Required},
+        required::{self, RequiredCounter},
     },
-    observe::{relevant::relevant, trace::Keep},
+    observe::{relevant::relevant_lines, trace::TraceMode},
     plan::Plan,
     run::{self, Report},
 };
@@ -80,7 +80,7 @@ impl BatchTotals {
     }
 
     /// Returns the totals of a checked history.
-    pub fn from_check(report: &check::Report) -> Self {
+    pub fn from_check(report: &check::CheckReport) -> Self {
         let failures = report.violations.iter().map(|violation| SeedFailure {
             seed: 0,
             guarantee: format!("{:?}", violation.guarantee),
@@ -171,7 +171,7 @@ pub fn table(counters: &Counters) -> String {
 
 /// Returns the required counters with their minimum, then all other counters, then those below
 /// their minimum.
-pub fn required(all: &[Required], counters: &Counters, seeds: u64) -> String {
+pub fn required(all: &[RequiredCounter], counters: &Counters, seeds: u64) -> String {
     let missing = required::missing(all.to_vec(), counters, seeds);
     let mut text = format!("{:>12} {:>10} {:>8}\n", "count", "per seed", "in 1000");
     let mut line = |name: &str, least: &str, meaning: &str| {
@@ -210,9 +210,12 @@ pub fn failure(plan: &Plan, report: &Report, command: &str) -> String {
     let Some(violation) = &report.violation else {
         return String::new();
     };
-    let rerun = run::run(plan.clone(), violation.at.map_or(Keep::Lines, Keep::Until));
+    let rerun = run::run(
+        plan.clone(),
+        violation.at.map_or(TraceMode::Lines, TraceMode::Until),
+    );
     let mut text = String::new();
-    for line in relevant(&rerun.lines, &violation.message, LINES_SHOWN) {
+    for line in relevant_lines(&rerun.lines, &violation.message, LINES_SHOWN) {
         text += line;
         text.push('\n');
     }

@@ -14,11 +14,11 @@ use std::{
 use clap::Args;
 use fated_sim::{
     mutants::ASSERTION,
-    observe::trace::Keep,
+    observe::trace::TraceMode,
     plan::{
         Plan,
         faults::Fault,
-        shrink::{Broken, Shrink, Size, Trial},
+        shrink::{PlanFailure, PlanSize, Shrinker, Trial},
     },
     run::{self, Report},
 };
@@ -61,9 +61,9 @@ pub struct ShrinkLimits {
 /// Result of shrinking a plan.
 pub struct ShrinkResult {
     pub shrunk: Plan,
-    pub broken: Broken,
-    pub before: Size,
-    pub after: Size,
+    pub broken: PlanFailure,
+    pub before: PlanSize,
+    pub after: PlanSize,
     pub runs: usize,
     pub took: Duration,
     /// Whether shrinking stopped because of a limit.
@@ -79,7 +79,7 @@ impl ShrinkResult {
     }
 
     pub fn json(&self) -> Value {
-        let size = |size: Size| {
+        let size = |size: PlanSize| {
             json!({ "faults": size.faults, "operations": size.operations,
                     "clients": size.clients, "watchers": size.watchers,
                     "members": size.members })
@@ -195,7 +195,7 @@ pub fn shrink_plan(
 ) -> Option<ShrinkResult> {
     let started = Instant::now();
     let broken = check(&plan)?;
-    let before = Size::of(&plan);
+    let before = PlanSize::of(&plan);
     let mut runs = CandidateRunner {
         used: 0,
         limits,
@@ -207,12 +207,12 @@ pub fn shrink_plan(
         started,
     };
     runs.tell("nothing yet", &plan);
-    let shrunk = Shrink::new(plan, broken.clone(), &mut runs).run();
+    let shrunk = Shrinker::new(plan, broken.clone(), &mut runs).run();
     let (unfinished, runs) = (!runs.may_go_on(), runs.used);
-    let report = run::run(shrunk.clone(), Keep::Hash);
+    let report = run::run(shrunk.clone(), TraceMode::Hash);
     Some(ShrinkResult {
         before,
-        after: Size::of(&shrunk),
+        after: PlanSize::of(&shrunk),
         broken,
         runs,
         took: started.elapsed(),
@@ -230,7 +230,7 @@ pub struct ShrinkProgress<'p> {
     lines: bool,
     /// Whether standard error is a terminal, on which the last line is overwritten.
     is_terminal: bool,
-    size: Option<Size>,
+    size: Option<PlanSize>,
 }
 
 impl ShrinkProgress<'_> {
@@ -245,7 +245,7 @@ impl ShrinkProgress<'_> {
     }
 
     fn on_smaller_plan(&mut self, started: Instant, runs: usize, pass: &str, plan: &Plan) {
-        let size = Size::of(plan);
+        let size = PlanSize::of(plan);
         if let Some(out) = self.out {
             // Saves the plan in case the command is interrupted. Errors are ignored, because the
             // file is written again at the end.
@@ -295,14 +295,14 @@ struct CandidateRunner<'r, 'p> {
 }
 
 impl CandidateRunner<'_, '_> {
-    fn check(&self, plan: &Plan, what: &str) -> Option<Broken> {
+    fn check(&self, plan: &Plan, what: &str) -> Option<PlanFailure> {
         let broken = check(plan).filter(|broken| broken.what == what)?;
         (!self.requires_mutant || check(&without_mutant(plan)).is_none()).then_some(broken)
     }
 }
 
 impl Trial for CandidateRunner<'_, '_> {
-    fn first(&mut self, plans: Vec<Plan>, what: &str) -> Option<(usize, Broken)> {
+    fn first(&mut self, plans: Vec<Plan>, what: &str) -> Option<(usize, PlanFailure)> {
         self.used += plans.len();
         self.progress.on_attempt(self.started, self.used);
         if !self.is_parallel {
@@ -310,7 +310,7 @@ impl Trial for CandidateRunner<'_, '_> {
             return plans.find_map(|(at, plan)| Some((at, self.check(plan, what)?)));
         }
         let this = &*self;
-        let verdicts: Vec<Option<Broken>> = thread::scope(|scope| {
+        let verdicts: Vec<Option<PlanFailure>> = thread::scope(|scope| {
             let check = |plan| scope.spawn(move || this.check(plan, what));
             let running: Vec<_> = plans.iter().map(check).collect();
             let joined = running.into_iter().map(|run| run.join());
@@ -341,11 +341,11 @@ pub fn without_mutant(plan: &Plan) -> Plan {
 }
 
 /// Runs a plan. Returns how it breaks, or `None` if all guarantees hold.
-pub fn check(plan: &Plan) -> Option<Broken> {
-    broken_by(plan, &run::run(plan.clone(), Keep::Hash))
+pub fn check(plan: &Plan) -> Option<PlanFailure> {
+    broken_by(plan, &run::run(plan.clone(), TraceMode::Hash))
 }
 
-fn broken_by(plan: &Plan, report: &Report) -> Option<Broken> {
+fn broken_by(plan: &Plan, report: &Report) -> Option<PlanFailure> {
     let violation = report.violation.as_ref()?;
     let mut what = violation.guarantee.clone();
     if what == ASSERTION {
@@ -363,7 +363,7 @@ fn broken_by(plan: &Plan, report: &Report) -> Option<Broken> {
         ops.filter(|op| op.client == client as u64 && op.call <= at)
             .count()
     };
-    Some(Broken {
+    Some(PlanFailure {
         what,
         at_ms: Some(at / 1_000_000),
         sent: (0..plan.clients.len()).map(sent).collect(),

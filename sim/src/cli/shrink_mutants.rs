@@ -11,9 +11,9 @@ use std::{fs, path::PathBuf, time::Instant};
 
 use clap::Args;
 use fated_sim::{
-    mutants::Planted,
-    observe::trace::Keep,
-    plan::{Plan, shrink::Size},
+    mutants::PlantedBug,
+    observe::trace::TraceMode,
+    plan::{Plan, shrink::PlanSize},
     run,
 };
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ pub struct SizeLimits {
 
 /// Result for one bug.
 struct ShrunkMutant {
-    bug: &'static Planted,
+    bug: &'static PlantedBug,
     /// Seed that triggered the bug, and its shrunk plan.
     done: Option<(u64, ShrinkResult)>,
     /// Reason why the result is not acceptable, if any.
@@ -58,7 +58,7 @@ struct ShrunkMutant {
 
 /// Shrinks the first plan that triggers each bug. Succeeds if all of them become small enough.
 pub fn shrink_all(
-    bugs: &[&'static Planted],
+    bugs: &[&'static PlantedBug],
     bounds: &SizeLimits,
     limits: ShrinkLimits,
     pool: &PoolArgs,
@@ -105,7 +105,7 @@ pub fn shrink_all(
 }
 
 impl ShrunkMutant {
-    fn new(bug: &'static Planted, bounds: &SizeLimits, limits: ShrinkLimits, from: u64) -> Self {
+    fn new(bug: &'static PlantedBug, bounds: &SizeLimits, limits: ShrinkLimits, from: u64) -> Self {
         let mut row = Self {
             bug,
             done: None,
@@ -131,8 +131,8 @@ impl ShrunkMutant {
     }
 
     /// Returns true if one of the expected checks finds the bug with this seed.
-    fn is_detected(&mut self, bug: &Planted, seed: u64) -> bool {
-        let mut report = run::run(bug.plan(seed), Keep::Hash);
+    fn is_detected(&mut self, bug: &PlantedBug, seed: u64) -> bool {
+        let mut report = run::run(bug.plan(seed), TraceMode::Hash);
         let violation = report.violation.take();
         self.totals.add(&report);
         violation.is_some_and(|violation| bug.is_caught_by(&violation))
@@ -149,7 +149,7 @@ impl ShrunkMutant {
             self.bug.name
         );
         if let Some((seed, done)) = &self.done {
-            let Size {
+            let PlanSize {
                 faults,
                 operations,
                 watchers,
@@ -183,7 +183,7 @@ impl ShrunkMutant {
 }
 
 /// Returns the reason why a shrunk plan is not acceptable, if any.
-fn rejection(bug: &Planted, bounds: &SizeLimits, done: &ShrinkResult) -> Option<String> {
+fn rejection(bug: &PlantedBug, bounds: &SizeLimits, done: &ShrinkResult) -> Option<String> {
     let after = done.after;
     if !done.reproduces_failure() {
         return Some("the shrunk plan does not reproduce the failure".to_owned());

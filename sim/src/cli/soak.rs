@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use fated_sim::{
-    check::history::History, counters::required, observe::trace::Keep, plan::Plan, run,
+    check::history::History, counters::required, observe::trace::TraceMode, plan::Plan, run,
 };
 
 use super::{
@@ -87,7 +87,7 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
         count,
         || minutes.is_none_or(|seconds| started.elapsed().as_secs_f64() < seconds),
         |seed| {
-            let mut report = run::run(batch.plan(seed), Keep::Hash);
+            let mut report = run::run(batch.plan(seed), TraceMode::Hash);
             report.history = History::default();
             let failure_report = report.violation.is_some().then(|| {
                 let flag = if batch.recipes { " --recipes" } else { "" };

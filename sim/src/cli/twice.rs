@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command, time:
 
 use clap::Args;
 use fated_sim::{
-    observe::trace::Keep,
+    observe::trace::TraceMode,
     plan::Plan,
     run::{self, Report},
 };
@@ -101,7 +101,7 @@ pub fn hashes(seeds: &SeedArgs, json: bool) -> CommandResult {
     seeds.pool.for_each_seed(
         seeds.count,
         || true,
-        |seed| run::run(Plan::draw(seed), Keep::Hash),
+        |seed| run::run(Plan::draw(seed), TraceMode::Hash),
         |seed, report| {
             // Seeds that break a guarantee have a hash too.
             lines.insert(seed, report.hash);
@@ -141,11 +141,11 @@ fn compare(seed: u64, lmdb: bool) -> (Report, Option<String>) {
         plan.disks.lmdb ^= flips;
         plan
     };
-    let both = |keep: Keep| {
+    let both = |keep: TraceMode| {
         let first = run::run(plan(false), keep.clone());
         (first, run::run_with_other_runtime_seed(plan(lmdb), keep))
     };
-    let (mut first, second) = both(Keep::Marks);
+    let (mut first, second) = both(TraceMode::Marks);
     let marks = std::mem::take(&mut first.marks);
     if marks == second.marks && first.violation == second.violation {
         return (first, None);
@@ -153,7 +153,7 @@ fn compare(seed: u64, lmdb: bool) -> (Report, Option<String>) {
     let pairs = marks.iter().zip(&second.marks);
     let step = pairs.take_while(|(one, other)| one == other).count();
     let mut message = format!("seed {seed} differs from step {} on", step + 1);
-    let (one, other) = both(Keep::Lines);
+    let (one, other) = both(TraceMode::Lines);
     let mut lines = one.lines.iter().zip(&other.lines);
     if let Some((one, other)) = lines.find(|(one, other)| one != other) {
         message += &format!("\n  {one}\n  {other}");

@@ -14,14 +14,14 @@ mod trees;
 mod users;
 
 use super::Counters;
-use crate::plan::faults::{DiskFault, Point};
+use crate::plan::faults::{CrashPoint, DiskFault};
 
 /// Number of seeds to which the minimum counts refer.
 pub const SEEDS: u64 = 1000;
 
 /// Counter with a required minimum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Required {
+pub struct RequiredCounter {
     /// Name of the counter.
     pub name: &'static str,
     /// Description of the counted event.
@@ -614,7 +614,7 @@ const CHANGES: &[CounterSpec] = &[
 ];
 
 /// Returns all required counters, in the order of the report.
-pub fn all() -> Vec<Required> {
+pub fn all() -> Vec<RequiredCounter> {
     let lines = [
         RAFT,
         SNAPSHOTS,
@@ -634,12 +634,12 @@ pub fn all() -> Vec<Required> {
     ]
     .concat();
     let mut all = from_specs(&lines);
-    all.extend(DiskFault::ALL.iter().map(|on| Required {
+    all.extend(DiskFault::ALL.iter().map(|on| RequiredCounter {
         name: on.counter(),
         meaning: "an operation of a disk failed, and the member halted",
         least: 5,
     }));
-    all.extend(Point::ALL.iter().map(|point| Required {
+    all.extend(CrashPoint::ALL.iter().map(|point| RequiredCounter {
         name: point.counter(),
         meaning: "a member crashed at exactly this point",
         least: 1,
@@ -647,8 +647,8 @@ pub fn all() -> Vec<Required> {
     all
 }
 
-fn from_specs(lines: &[CounterSpec]) -> Vec<Required> {
-    let required = |(name, meaning, least): &CounterSpec| Required {
+fn from_specs(lines: &[CounterSpec]) -> Vec<RequiredCounter> {
+    let required = |(name, meaning, least): &CounterSpec| RequiredCounter {
         name,
         meaning,
         least: *least,
@@ -658,14 +658,18 @@ fn from_specs(lines: &[CounterSpec]) -> Vec<Required> {
 
 /// Returns the counters below their minimum, which is scaled to the number of seeds but never less
 /// than 1.
-pub fn missing(all: Vec<Required>, counters: &Counters, seeds: u64) -> Vec<Required> {
-    let scaled = |required: Required| Required {
+pub fn missing(all: Vec<RequiredCounter>, counters: &Counters, seeds: u64) -> Vec<RequiredCounter> {
+    let scaled = |required: RequiredCounter| RequiredCounter {
         least: (required.least * seeds / SEEDS).max(1),
         ..required
     };
-    let short = |required: &Required| counters.get(required.name) < required.least;
+    let short = |required: &RequiredCounter| counters.get(required.name) < required.least;
     all.into_iter().map(scaled).filter(short).collect()
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::RequiredCounter as Required;
 
 #[cfg(test)]
 mod tests {

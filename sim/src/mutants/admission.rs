@@ -4,7 +4,7 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased, planted,
+    PlantedBug, biased, planted,
 };
 use crate::plan::{
     ClockPlan, Plan, draw,
@@ -16,7 +16,7 @@ const ALIVE: Check = Holds("what keeps leases alive has a limit of its own");
 const SLOTS_RELEASED: Check = Holds("a call counts until it ends and no longer");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     planted(
         "cancelled-call-keeps-its-room",
         "overload",

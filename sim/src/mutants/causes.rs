@@ -5,7 +5,7 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased,
+    PlantedBug, biased,
     domains::biases as domains,
     planted, rare,
 };
@@ -13,7 +13,7 @@ use crate::plan::{
     MaintenancePlan, Plan, draw,
     faults::{FaultKind, Target},
     membership::{MemberChange, MemberStep, MembershipPlan},
-    script::{Step, What},
+    script::{ClientAction, ClientStep},
 };
 
 const STORED: Check = Holds("what is stored is what the log says");
@@ -31,7 +31,7 @@ const DURABLE_AFTER_RESTART: Check = Holds("what was durable comes back");
 const PROMISE: Check = Holds("a promise outlives a restart");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     // Not reached by any run.
     planted(
         "progress-of-the-store",
@@ -202,12 +202,12 @@ fn long_batches(plan: &mut Plan) {
 /// Makes clients write more than the quota allows, and sometimes delete keys.
 fn fill_quota(plan: &mut Plan, entropy: &mut Entropy) {
     let pause_us = plan.faults_ms * 1000 / 300;
-    let step = |entropy: &mut Entropy| Step {
+    let step = |entropy: &mut Entropy| ClientStep {
         wait_us: entropy.below(2 * pause_us),
         what: match entropy.below(10) {
-            0 => What::DeleteRange { from: 0, to: 12 },
-            1 => What::Compact { back: 1 },
-            _ => What::Put {
+            0 => ClientAction::DeleteRange { from: 0, to: 12 },
+            1 => ClientAction::Compact { back: 1 },
+            _ => ClientAction::Put {
                 key: entropy.below(12),
                 bytes: 500 + entropy.below(1000),
             },

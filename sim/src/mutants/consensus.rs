@@ -3,7 +3,7 @@
 
 use super::{
     Check::{self, Asserts, Holds},
-    Planted, biased, planted, rare,
+    PlantedBug, biased, planted, rare,
 };
 
 pub mod biases;
@@ -29,7 +29,7 @@ const MAKES_PROGRESS: Check = Holds("a snapshot on its way gets on");
 const CUT: Check = Asserts("a committed entry must not be truncated");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     // Persistence.
     biased(
         planted(
@@ -123,7 +123,7 @@ pub const TABLE: &[Planted] = &[
             "A corrupt write is truncated from the log as if it were torn.",
             &[DURABLE_AFTER_RESTART, REFUSED, PROMISE, COMPLETE],
         ),
-        biases::rot,
+        biases::bit_rot,
     ),
     biased(
         planted(
@@ -247,7 +247,7 @@ pub const TABLE: &[Planted] = &[
                 SAFETY,
                 ON_QUORUM,
                 Asserts("log terms must not decrease"),
-                Asserts("of a lower term"),
+                Asserts("has a lower term"),
             ],
         ),
         biases::deposed_leaders,

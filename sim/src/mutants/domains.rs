@@ -2,7 +2,7 @@
 
 use super::{
     Check::{self, Holds},
-    Planted, biased,
+    PlantedBug, biased,
     consensus::biases as raft,
     planted, rare,
 };
@@ -12,7 +12,7 @@ pub(super) mod biases;
 const RESTORED: Check = Holds("a store that is saved and restored is the same");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     rare(biased(
         planted(
             "read-answer-of-an-earlier-life",
@@ -64,7 +64,7 @@ pub const TABLE: &[Planted] = &[
         "With an even number of voters two leaders can be elected in one term.",
         &[Holds("a leader has the votes of a quorum")],
     ),
-    Planted {
+    PlantedBug {
         seeds_max: 300,
         ..planted(
             "vote-reply-commits-by-index",

@@ -2,7 +2,7 @@
 
 use super::{
     Check::{self, Asserts, Holds},
-    Planted, biased,
+    PlantedBug, biased,
     consensus::biases,
     planted,
 };
@@ -24,7 +24,7 @@ const RESTORED_CLUSTER_KEEPS_BACKUP: Check =
 const JOINED_MEMBER_VOTES: Check = Holds("a member that joins comes to vote");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "learner-counts",
@@ -34,7 +34,7 @@ pub const TABLE: &[Planted] = &[
         ),
         biases::many_learners,
     ),
-    Planted {
+    PlantedBug {
         seeds_max: 150,
         ..biased(
             planted(
@@ -46,7 +46,7 @@ pub const TABLE: &[Planted] = &[
             biases::joint_changes,
         )
     },
-    Planted {
+    PlantedBug {
         seeds_max: 150,
         ..biased(
             planted(

@@ -6,15 +6,15 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased,
-    consensus::biases::{begin, busy, isolated_leaders, set_members},
+    PlantedBug, biased,
+    consensus::biases::{base_cluster, busy_clients, isolated_leaders, set_members},
     planted, requiring_two_faults,
 };
 use crate::plan::{
     ClockPlan, HostilePlan, Plan, draw,
-    faults::{DiskFault, Fault, FaultKind, Point, Target},
+    faults::{CrashPoint, DiskFault, Fault, FaultKind, Target},
     membership::MembershipPlan,
-    script::What,
+    script::ClientAction,
 };
 
 const DURABLE: Check = Holds("what was committed is durable");
@@ -24,7 +24,7 @@ const SAFETY: Check = Holds("state-machine safety");
 const NO_HALT: Check = Holds("a member halts only for a fault of its own disk");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     requiring_two_faults(biased(
         planted(
             "failed-sync-ignored",
@@ -66,8 +66,8 @@ pub const TABLE: &[Planted] = &[
 /// Disables everything that goes wrong except the planned faults, and ends the run after the fault
 /// phase.
 fn disable_background_faults(plan: &mut Plan) {
-    begin(plan);
-    busy(plan);
+    base_cluster(plan);
+    busy_clients(plan);
     plan.faults_ms = 10_000;
     let network = &mut plan.network;
     (network.loss_ppm, network.corrupt_ppm) = (0, 0);
@@ -127,22 +127,22 @@ fn kills_after_rename_and_power_cuts(plan: &mut Plan) {
     plan.cluster.append_bytes = 500;
     plan.disks.sync_us = plan.disks.sync_us.max(2_000);
     for step in plan.clients.iter_mut().flatten() {
-        if let What::Put { bytes, .. } = &mut step.what {
+        if let ClientAction::Put { bytes, .. } = &mut step.what {
             *bytes = 3_500;
         }
     }
-    let at = |power| move |target| crash_at_point(target, Point::SegmentRenamed, power);
+    let at = |power| move |target| crash_at_point(target, CrashPoint::SegmentRenamed, power);
     pairs(plan, (200, 900), at(false), at(true));
 }
 
 /// Kills a member after a write that is not synced, and cuts its power at the next such point.
 fn kills_after_write_and_power_cuts(plan: &mut Plan) {
     disable_background_faults(plan);
-    let at = |power| move |target| crash_at_point(target, Point::LogWritten, power);
+    let at = |power| move |target| crash_at_point(target, CrashPoint::LogWritten, power);
     pairs(plan, (300, 900), at(false), at(true));
 }
 
-fn crash_at_point(target: Target, point: Point, power: bool) -> FaultKind {
+fn crash_at_point(target: Target, point: CrashPoint, power: bool) -> FaultKind {
     FaultKind::CrashAt {
         target,
         point,

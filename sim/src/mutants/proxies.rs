@@ -2,7 +2,7 @@
 
 use super::{
     Check::{self, Holds},
-    Planted, biased, inject_frequent_faults, planted,
+    PlantedBug, biased, inject_frequent_faults, planted,
     state::biases,
 };
 use crate::plan::{
@@ -11,7 +11,7 @@ use crate::plan::{
     membership::MembershipPlan,
     overload::OverloadPlan,
     proxy::ProxyPlan,
-    script::What,
+    script::ClientAction,
 };
 
 const OWN_WRITES: Check = Holds("what was written through a proxy is read there");
@@ -23,7 +23,7 @@ const RELIABLE: Check = Holds("WatchReliable");
 const RESUMABLE: Check = Holds("WatchResumable");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "gateway-never-looks-again",
@@ -104,13 +104,13 @@ fn proxied(plan: &mut Plan) {
     plan.membership = MembershipPlan::default();
     plan.overload = OverloadPlan::default();
     for step in plan.clients.iter_mut().flatten() {
-        if let What::User(_) = step.what {
-            step.what = What::Get {
+        if let ClientAction::User(_) = step.what {
+            step.what = ClientAction::Get {
                 key: 1,
                 serializable: true,
             };
         }
-        if let What::Get { serializable, .. } = &mut step.what {
+        if let ClientAction::Get { serializable, .. } = &mut step.what {
             *serializable = true;
         }
     }

@@ -3,12 +3,12 @@
 
 use super::{
     Check::{self, Holds},
-    Planted, biased, planted,
+    PlantedBug, biased, planted,
 };
 use crate::plan::{
     Plan,
-    recipes::{Role, with_roles},
-    script::What,
+    recipes::{RecipeRole, with_roles},
+    script::ClientAction,
 };
 
 const SOURCE: &str = "common mistakes in recipes";
@@ -18,35 +18,35 @@ const fn recipe_bug(
     breaks: &'static str,
     checks: &'static [Check],
     bias: fn(&mut Plan),
-) -> Planted {
+) -> PlantedBug {
     biased(planted(name, SOURCE, breaks, checks), bias)
 }
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     recipe_bug(
         "recipe-write-without-the-lock",
         "A lock holder writes without checking that it still holds the lock.",
         &[Holds("fencing tokens only grow")],
-        |plan| with_roles(plan, &[Role::Locker]),
+        |plan| with_roles(plan, &[RecipeRole::Locker]),
     ),
     recipe_bug(
         "recipe-renewal-taken-for-granted",
         "A leader continues although its lease was not renewed.",
         &[Holds("who works under a lease still has it")],
-        |plan| with_roles(plan, &[Role::Candidate]),
+        |plan| with_roles(plan, &[RecipeRole::Candidate]),
     ),
     recipe_bug(
         "recipe-watch-from-now",
         "A subscriber watches from the current revision instead of the one after its read.",
         &[Holds("who follows a configuration misses no version of it")],
-        |plan| with_roles(plan, &[Role::Publisher, Role::Subscriber]),
+        |plan| with_roles(plan, &[RecipeRole::Publisher, RecipeRole::Subscriber]),
     ),
     recipe_bug(
         "recipe-table-keeps-the-dead",
         "A load balancer tracks only new instances.",
         &[Holds("a table has exactly the instances that there are")],
-        |plan| with_roles(plan, &[Role::Instance, Role::Balancer]),
+        |plan| with_roles(plan, &[RecipeRole::Instance, RecipeRole::Balancer]),
     ),
     recipe_bug(
         "recipe-list-from-any-member",
@@ -58,33 +58,42 @@ pub const TABLE: &[Planted] = &[
         "recipe-heartbeat-without-a-lease",
         "The reports of a worker remain after it crashes.",
         &[Holds("what was written under a lease is gone with it")],
-        |plan| with_roles(plan, &[Role::Worker, Role::Overseer]),
+        |plan| with_roles(plan, &[RecipeRole::Worker, RecipeRole::Overseer]),
     ),
     recipe_bug(
         "recipe-item-taken-twice",
         "A worker takes an item without checking whether it is claimed.",
         &[Holds("a recipe lets one at a time hold what it gives out")],
-        |plan| with_roles(plan, &[Role::Producer, Role::Consumer]),
+        |plan| with_roles(plan, &[RecipeRole::Producer, RecipeRole::Consumer]),
     ),
     recipe_bug(
         "recipe-barrier-forgotten",
         "A worker takes items although a barrier is set.",
         &[Holds("a barrier holds items back")],
-        |plan| with_roles(plan, &[Role::Producer, Role::Consumer, Role::Barrier]),
+        |plan| {
+            with_roles(
+                plan,
+                &[
+                    RecipeRole::Producer,
+                    RecipeRole::Consumer,
+                    RecipeRole::Barrier,
+                ],
+            )
+        },
     ),
     recipe_bug(
         "recipe-name-overwritten",
         "A process claims a key without a comparison.",
         &[Holds("of all who want their name in a key one gets it")],
-        |plan| with_roles(plan, &[Role::Claimant]),
+        |plan| with_roles(plan, &[RecipeRole::Claimant]),
     ),
 ];
 
 /// Makes clients look up instances often, because a member is behind only for a short time.
 fn frequent_instance_lookups(plan: &mut Plan) {
-    with_roles(plan, &[Role::Instance, Role::Finder]);
+    with_roles(plan, &[RecipeRole::Instance, RecipeRole::Finder]);
     for step in plan.clients.iter_mut().flatten() {
-        if let What::Recipe(step) = &mut step.what {
+        if let ClientAction::Recipe(step) = &mut step.what {
             (step.times, step.pause_us) = (200, 20_000);
             // Instances must also disappear during the run.
             step.lives_ms = step.lives_ms.min(4000);

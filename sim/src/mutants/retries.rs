@@ -2,13 +2,13 @@
 
 use super::{
     Check::{self, Asserts, Holds},
-    Planted, biased,
+    PlantedBug, biased,
     consensus::biases::many_learners,
     planted, stalls,
 };
 use crate::plan::{
     Plan,
-    faults::{Fault, FaultKind, Shape, Target},
+    faults::{Fault, FaultKind, PartitionShape, Target},
 };
 
 const ENDED: Check = Holds("a lease that is renewed stays while a majority works");
@@ -16,7 +16,7 @@ const UNANSWERED: Check = Holds("a session is answered in time while a majority 
 const REFUSED: Check = Holds("a change of the members that cannot be is refused");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "lost-questions-wait-for-their-retry",
@@ -63,13 +63,13 @@ pub const TABLE: &[Planted] = &[
 
 /// Disables all faults except broken links, which occur often.
 fn broken_links(plan: &mut Plan) {
-    stalls::begin(plan, 3);
+    stalls::base_cluster(plan, 3);
     plan.network.hostile.truncated_ppm = 2_000;
 }
 
 /// Kills leaders while every sixth message is lost.
 fn lossy_elections(plan: &mut Plan) {
-    stalls::begin(plan, 3);
+    stalls::base_cluster(plan, 3);
     plan.network.loss_ppm = 160_000;
     for number in 0..3 {
         plan.faults.push(Fault {
@@ -85,7 +85,7 @@ fn lossy_elections(plan: &mut Plan) {
 /// Kills leaders when only one other member has the latest entries, and all remaining members are
 /// needed for a quorum.
 fn single_electable_member(plan: &mut Plan) {
-    stalls::begin(plan, 5);
+    stalls::base_cluster(plan, 5);
     plan.cluster.pre_vote = false;
     (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (100, 1_000);
     let mut fault = |at_ms, for_ms, kind| {
@@ -106,7 +106,7 @@ fn single_electable_member(plan: &mut Plan) {
     for at_ms in [5_000, 17_000, 29_000] {
         let pairs = (0..4).flat_map(|from| [(from, 2), (from, 3)]);
         let cut = FaultKind::Block {
-            shape: Shape::OneWay,
+            shape: PartitionShape::OneWay,
             pairs: pairs.filter(|(from, to)| from != to).collect(),
             hold: false,
         };

@@ -4,8 +4,8 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased,
-    consensus::biases::{begin, set_members},
+    PlantedBug, biased,
+    consensus::biases::{base_cluster, set_members},
     planted,
 };
 use crate::plan::{
@@ -21,7 +21,7 @@ const LOST_MACHINE_IS_DISCONNECTED: Check = Holds("a machine that is gone is not
 const LOST_MACHINE_IS_UNHEALTHY: Check = Holds("a machine that is gone is no healthy member");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "silent-links-kept",
@@ -96,7 +96,7 @@ fn delayed_responses(plan: &mut Plan) {
 
 /// Disables all faults except machines and networks that disappear without closing connections.
 fn outages(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.faults_ms = 30_000;
     if plan.cluster.members > 5 {
         set_members(plan, 5);

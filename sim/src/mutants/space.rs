@@ -4,13 +4,13 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased, inject_frequent_faults, planted,
+    PlantedBug, biased, inject_frequent_faults, planted,
 };
 use crate::plan::{
     ClockPlan, MaintenancePlan, Plan, draw,
     faults::{FaultKind, Target},
     membership::MembershipPlan,
-    script::{Step, What},
+    script::{ClientAction, ClientStep},
 };
 
 const ONE_STATE: Check = Holds("one state after one index");
@@ -20,7 +20,7 @@ const SERVES: Check = Holds("a healed cluster serves");
 const EQUAL: Check = Holds("healed members become equal");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "no-space-refuses-deletes",
@@ -74,7 +74,7 @@ fn small_quota(plan: &mut Plan) {
     let steps = 300;
     let pause_us = (plan.faults_ms * 1000 / steps).max(2);
     let script = |_| {
-        let step = |_| Step {
+        let step = |_| ClientStep {
             wait_us: entropy.below(pause_us),
             what: step(&mut entropy),
         };
@@ -83,13 +83,13 @@ fn small_quota(plan: &mut Plan) {
     plan.clients = (0..4).map(script).collect();
 }
 
-fn step(entropy: &mut Entropy) -> What {
+fn step(entropy: &mut Entropy) -> ClientAction {
     let key = entropy.below(12);
     match entropy.below(12) {
-        0 | 1 => What::Delete { key },
-        2 => What::DeleteRange { from: 0, to: 12 },
-        3 => What::Compact { back: 1 },
-        _ => What::Put {
+        0 | 1 => ClientAction::Delete { key },
+        2 => ClientAction::DeleteRange { from: 0, to: 12 },
+        3 => ClientAction::Compact { back: 1 },
+        _ => ClientAction::Put {
             key,
             bytes: 500 + entropy.below(1000),
         },

@@ -4,7 +4,7 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased,
+    PlantedBug, biased,
     consensus::biases,
     planted,
 };
@@ -21,7 +21,7 @@ const UNANSWERED: Check = Holds("a session is answered in time while a majority 
 const OLDER: Check = Holds("no member answers from a state older than its joining");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "stalled-leader-stays",
@@ -94,8 +94,8 @@ pub const TABLE: &[Planted] = &[
 ];
 
 /// Sets a cluster of this size without faults, to which callers add disk stalls.
-pub fn begin(plan: &mut Plan, members: usize) -> Entropy {
-    biases::begin(plan);
+pub fn base_cluster(plan: &mut Plan, members: usize) -> Entropy {
+    biases::base_cluster(plan);
     biases::set_members(plan, members);
     plan.faults_ms = 40_000;
     plan.ends_early = true;
@@ -118,7 +118,7 @@ fn stall(at_ms: u64, for_ms: u64, target: Target) -> Fault {
 
 /// Stalls the disk of the leader for a long time.
 fn one_stall(plan: &mut Plan) {
-    let mut entropy = begin(plan, 3);
+    let mut entropy = base_cluster(plan, 3);
     // The shortest lease lasts only slightly longer than a transfer of leadership.
     (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (132, 660);
     let at_ms = entropy.between(8_000, 12_000);
@@ -127,7 +127,7 @@ fn one_stall(plan: &mut Plan) {
 
 /// Stalls the disks of the leader and of another member.
 fn two_stalls(plan: &mut Plan) {
-    let mut entropy = begin(plan, 5);
+    let mut entropy = base_cluster(plan, 5);
     plan.cluster.heartbeat_ms = plan.cluster.heartbeat_ms.min(20);
     plan.cluster.election_ms = plan.cluster.heartbeat_ms * 10;
     let at_ms = entropy.between(5_000, 8_000);
@@ -138,7 +138,7 @@ fn two_stalls(plan: &mut Plan) {
 
 /// Stalls the disk of the leader when a member returns that needs a snapshot.
 fn stall_during_snapshot_catch_up(plan: &mut Plan) {
-    let mut entropy = begin(plan, 3);
+    let mut entropy = base_cluster(plan, 3);
     (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (20, 200);
     (plan.cluster.snapshot_count, plan.cluster.catchup_entries) = (1, 0);
     let target = Target::Member(draw::index(3, &mut entropy));
@@ -152,7 +152,7 @@ fn stall_during_snapshot_catch_up(plan: &mut Plan) {
 
 /// Stalls one disk for a long time, and kills leaders.
 fn stalls_and_kills(plan: &mut Plan) {
-    let mut entropy = begin(plan, 5);
+    let mut entropy = base_cluster(plan, 5);
     let at_ms = entropy.between(3_000, 5_000);
     let other = Target::Member(draw::index(5, &mut entropy));
     plan.faults.push(stall(at_ms, 30_000, other));
@@ -170,7 +170,7 @@ fn stalls_and_kills(plan: &mut Plan) {
 /// Stalls the disk of the leader repeatedly, for less than the time after which it transfers
 /// leadership.
 fn short_leader_stalls(plan: &mut Plan) {
-    let mut entropy = begin(plan, 3);
+    let mut entropy = base_cluster(plan, 3);
     (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (65, 650);
     let mut at_ms = 8_000;
     while at_ms < plan.faults_ms {
@@ -179,3 +179,7 @@ fn short_leader_stalls(plan: &mut Plan) {
         at_ms += for_ms + entropy.between(50, 200);
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::base_cluster as begin;

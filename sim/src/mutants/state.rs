@@ -3,7 +3,7 @@
 
 use super::{
     Check::{self, Asserts, Holds},
-    Planted, biased, planted,
+    PlantedBug, biased, planted,
 };
 
 pub mod biases;
@@ -33,7 +33,7 @@ const LEASE_ANSWER: Check = Holds("LeaseAnswer");
 const VERSION: Check = Holds("the version of the cluster follows its downgrade");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     // Reads and application of entries.
     planted(
         "compare-at-propose",
@@ -255,7 +255,7 @@ pub const TABLE: &[Planted] = &[
             "A snapshot that waits for a defragmentation never resumes.",
             &[SERVES, CONVERGE, EQUAL],
         ),
-        biases::rewritten_snapshots,
+        biases::snapshots_during_defragmentation,
     ),
     biased(
         planted(
@@ -264,7 +264,7 @@ pub const TABLE: &[Planted] = &[
             "Commits during a defragmentation are missing from the new file.",
             &[Asserts("LMDB reads")],
         ),
-        biases::rewritten,
+        biases::frequent_defragmentation,
     ),
     // Watches.
     biased(
@@ -274,7 +274,7 @@ pub const TABLE: &[Planted] = &[
             "A watch counts as synced after a batch of history without matching events.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -283,7 +283,7 @@ pub const TABLE: &[Planted] = &[
             "Catch-up starts one revision late.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -292,7 +292,7 @@ pub const TABLE: &[Planted] = &[
             "Events that a blocked stream cannot accept are dropped.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -301,7 +301,7 @@ pub const TABLE: &[Planted] = &[
             "A response contains one event and is not marked as a fragment.",
             &[ATOMIC, RELIABLE, RESUMABLE],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -310,7 +310,7 @@ pub const TABLE: &[Planted] = &[
             "Only the last fragment of a large response is sent.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -337,7 +337,7 @@ pub const TABLE: &[Planted] = &[
             "Progress is reported while older events are pending.",
             &[BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -346,7 +346,7 @@ pub const TABLE: &[Planted] = &[
             "Progress is reported for a watch that has not reached its start.",
             &[BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -355,7 +355,7 @@ pub const TABLE: &[Planted] = &[
             "A watch from the current revision starts after it.",
             &[RESUMABLE, RELIABLE, BOOKMARK],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -364,7 +364,7 @@ pub const TABLE: &[Planted] = &[
             "A resumed watch repeats the previous revision.",
             &[RESUMABLE],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -382,7 +382,7 @@ pub const TABLE: &[Planted] = &[
             "A watch that is cancelled still gets events.",
             &[LIFETIME],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -391,7 +391,7 @@ pub const TABLE: &[Planted] = &[
             "A watch that filters out puts receives them.",
             &[FILTER],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(
@@ -409,7 +409,7 @@ pub const TABLE: &[Planted] = &[
             "The `prev_kv` of an event is the new pair.",
             &[PREV_KV],
         ),
-        biases::watched,
+        biases::many_watchers,
     ),
     biased(
         planted(

@@ -4,17 +4,17 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased, planted,
+    PlantedBug, biased, planted,
 };
 use crate::plan::{
     Plan,
-    script::{What, draw_v2},
+    script::{ClientAction, draw_v2},
 };
 
 const TREE: Check = Holds("the v2 tree is what its requests make of it");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "v2-head-not-compared",
@@ -76,7 +76,7 @@ fn trees(plan: &mut Plan) {
     let mut entropy = Entropy::from_seed(plan.seed).fork("trees");
     for step in plan.clients.iter_mut().flatten() {
         if !entropy.one_in(3) {
-            step.what = What::V2(draw_v2(&mut entropy));
+            step.what = ClientAction::V2(draw_v2(&mut entropy));
         }
     }
 }

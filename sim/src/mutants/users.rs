@@ -4,12 +4,12 @@ use fated_core::kernel::Entropy;
 
 use super::{
     Check::{self, Holds},
-    Planted, biased, inject_frequent_faults, planted,
+    PlantedBug, biased, inject_frequent_faults, planted,
 };
 use crate::plan::{
     Plan, draw,
     faults::{FaultKind, Target},
-    script::{Step, What, draw_user},
+    script::{ClientAction, ClientStep, draw_user},
 };
 
 const PERMITTED: Check = Holds("who may do something can, and nobody else");
@@ -19,7 +19,7 @@ const STORED: Check = Holds("what is stored is what the log says");
 const HASH: Check = Holds("HashKV is the hash of what the log says");
 
 /// Planted bugs of this table.
-pub const TABLE: &[Planted] = &[
+pub const TABLE: &[PlantedBug] = &[
     biased(
         planted(
             "else-branch-not-checked",
@@ -128,9 +128,9 @@ fn users(plan: &mut Plan) {
     let steps = 400;
     let pause_us = (plan.faults_ms * 1000 / steps).max(2);
     let script = |_| {
-        let step = |_| Step {
+        let step = |_| ClientStep {
             wait_us: entropy.below(pause_us),
-            what: What::User(draw_user(&mut entropy)),
+            what: ClientAction::User(draw_user(&mut entropy)),
         };
         (0..steps).map(step).collect()
     };

@@ -8,7 +8,7 @@
 const ROUTINE_LINES: [&str; 4] = ["<- disk done ", "Heartbeat", "StateHash", "StreamCredit"];
 
 /// Returns the last relevant lines for a message, at most `most`.
-pub fn relevant<'a>(lines: &'a [String], message: &str, most: usize) -> Vec<&'a str> {
+pub fn relevant_lines<'a>(lines: &'a [String], message: &str, most: usize) -> Vec<&'a str> {
     let named = mentioned_members(message);
     let is_relevant = |line: &&'a str| {
         let member = line.split_whitespace().nth(2);
@@ -32,6 +32,10 @@ fn mentioned_members(message: &str) -> Vec<u64> {
     ids.collect()
 }
 
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::relevant_lines as relevant;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -50,10 +54,10 @@ mod tests {
             line(10, "<- disk done 7"),
             line(10, "killed"),
         ];
-        let shown = relevant(&lines, "MemberId(10) went from term 2 to 1", 9);
+        let shown = relevant_lines(&lines, "MemberId(10) went from term 2 to 1", 9);
         assert_eq!(shown, [&lines[0], &lines[2], &lines[4]]);
-        let shown = relevant(&lines, "nobody is named", 9);
+        let shown = relevant_lines(&lines, "nobody is named", 9);
         assert_eq!(shown, [&lines[0], &lines[1], &lines[2], &lines[4]]);
-        assert_eq!(relevant(&lines, "", 1), [&lines[4]]);
+        assert_eq!(relevant_lines(&lines, "", 1), [&lines[4]]);
     }
 }

@@ -42,7 +42,7 @@ pub enum FaultKind {
     /// Directed pairs of members are disconnected. Messages are dropped, or held until the fault
     /// ends.
     Block {
-        shape: Shape,
+        shape: PartitionShape,
         pairs: Vec<(usize, usize)>,
         hold: bool,
     },
@@ -76,7 +76,7 @@ pub enum FaultKind {
     /// At its next start, the member reads one sector of the log from another position.
     Misread { member: usize },
     /// The data directory is lost, partly or completely.
-    LostDisk { member: usize, part: Part },
+    LostDisk { member: usize, part: DataDirPart },
     /// The wall clock jumps. If it jumps forward, the monotonic clock does too.
     ClockJump { target: Target, ms: i64 },
     /// Only the wall clock jumps.
@@ -86,18 +86,18 @@ pub enum FaultKind {
     /// The member crashes the next time it reaches an exact point of its disk operations.
     CrashAt {
         target: Target,
-        point: Point,
+        point: CrashPoint,
         power: bool,
     },
     /// The first member that reaches this point crashes there.
-    CrashFirst { point: Point, power: bool },
+    CrashFirst { point: CrashPoint, power: bool },
     /// Leadership is transferred to this member.
     MoveLeader { to: usize },
 }
 
 /// Shape of a partition, for reports and counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Shape {
+pub enum PartitionShape {
     OneWay,
     Pair,
     Split,
@@ -113,7 +113,7 @@ pub enum Shape {
 
 /// Part of a data directory that is lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Part {
+pub enum DataDirPart {
     Log,
     Store,
     All,
@@ -122,7 +122,7 @@ pub enum Part {
 /// Exact point at which a member crashes: right after this step took effect and before it is
 /// reported to any other component, unless stated otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Point {
+pub enum CrashPoint {
     LogWritten,
     LogSynced,
     SegmentCreated,
@@ -174,7 +174,7 @@ pub enum Point {
     ChangeApplied,
 }
 
-impl Point {
+impl CrashPoint {
     /// All points from which the fault schedule is drawn.
     pub const ALL: [Self; 31] = [
         Self::LogWritten,
@@ -426,7 +426,7 @@ fn draw_kind(
         }
         16 | 17 => FaultKind::CrashAt {
             target,
-            point: Point::ALL[draw::index(Point::ALL.len(), entropy)],
+            point: CrashPoint::ALL[draw::index(CrashPoint::ALL.len(), entropy)],
             power: entropy.one_in(2),
         },
         15 if members > 1 => FaultKind::MoveLeader {
@@ -436,46 +436,50 @@ fn draw_kind(
     })
 }
 
-fn draw_shape(entropy: &mut Entropy) -> Shape {
+fn draw_shape(entropy: &mut Entropy) -> PartitionShape {
     let shapes = [
-        Shape::OneWay,
-        Shape::Pair,
-        Shape::Split,
-        Shape::Ring,
-        Shape::Bridge,
+        PartitionShape::OneWay,
+        PartitionShape::Pair,
+        PartitionShape::Split,
+        PartitionShape::Ring,
+        PartitionShape::Bridge,
     ];
     shapes[draw::index(shapes.len(), entropy)]
 }
 
 /// Returns the directed pairs that a partition disconnects.
-fn pairs(shape: Shape, members: usize, entropy: &mut Entropy) -> Vec<(usize, usize)> {
+fn pairs(shape: PartitionShape, members: usize, entropy: &mut Entropy) -> Vec<(usize, usize)> {
     let all = (0..members).flat_map(|a| (0..members).map(move |b| (a, b)));
     let all = all.filter(|(a, b)| a != b);
     let first = draw::index(members, entropy);
     let second = (first + 1 + draw::index(members - 1, entropy)) % members;
     match shape {
-        Shape::OneWay => vec![(first, second)],
-        Shape::Pair => vec![(first, second), (second, first)],
-        Shape::Split => {
+        PartitionShape::OneWay => vec![(first, second)],
+        PartitionShape::Pair => vec![(first, second), (second, first)],
+        PartitionShape::Split => {
             let size = 1 + draw::index(members - 1, entropy);
             let one = draw::subset(members, size, entropy);
             all.filter(|(a, b)| one.contains(a) != one.contains(b))
                 .collect()
         }
         // Each member is connected only to its two neighbours.
-        Shape::Ring => all
+        PartitionShape::Ring => all
             .filter(|(a, b)| {
                 let distance = a.abs_diff(*b);
                 distance != 1 && distance != members - 1
             })
             .collect(),
-        Shape::Swizzle => unreachable!("swizzles are drawn separately"),
-        Shape::Silence => unreachable!("silent outages are drawn separately"),
+        PartitionShape::Swizzle => unreachable!("swizzles are drawn separately"),
+        PartitionShape::Silence => unreachable!("silent outages are drawn separately"),
         // Two halves that are connected only through one member.
-        Shape::Bridge => {
+        PartitionShape::Bridge => {
             let side = |member: usize| (member + members - first) % members > members / 2;
             all.filter(|(a, b)| *a != first && *b != first && side(*a) != side(*b))
                 .collect()
         }
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{CrashPoint as Point, DataDirPart as Part, PartitionShape as Shape};

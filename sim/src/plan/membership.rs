@@ -62,7 +62,7 @@ pub struct MemberStep {
 
 /// Invalid membership change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum WrongChange {
+pub enum InvalidChange {
     /// Adds a member with the peer URL of another one, preferably of a learner.
     TakenUrl,
     /// Removes the only voter of a cluster that has learners.
@@ -77,7 +77,7 @@ pub enum WrongChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MemberChange {
     /// A change that the cluster must reject.
-    Wrong { what: WrongChange, nth: usize },
+    Wrong { what: InvalidChange, nth: usize },
     /// Adds a member as a voter or as a learner.
     Add { learner: bool },
     /// A new member joins by itself: it is added as a learner and requests its own promotion.
@@ -145,10 +145,10 @@ impl MembershipPlan {
         if wrong.one_in(2) {
             for _ in 0..wrong.between(1, 12) {
                 let what = match wrong.below(6) {
-                    0..=2 => WrongChange::TakenUrl,
-                    3 => WrongChange::LastVoter,
-                    4 => WrongChange::Voter,
-                    _ => WrongChange::Nobody,
+                    0..=2 => InvalidChange::TakenUrl,
+                    3 => InvalidChange::LastVoter,
+                    4 => InvalidChange::Voter,
+                    _ => InvalidChange::Nobody,
                 };
                 let nth = draw::usize(wrong.below(64));
                 let what = MemberChange::Wrong { what, nth };
@@ -219,3 +219,7 @@ impl MemberChange {
         }
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::InvalidChange as WrongChange;

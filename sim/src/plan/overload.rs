@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use fated_core::{
     kernel::{Entropy, bound, limits},
-    mvcc::Part,
+    mvcc::PartLimits,
     node::{NodeConfig, frontend::AdmissionLimits},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{
     ClockPlan, HostilePlan, Plan, draw,
-    script::{LeaseStep, MaintenanceStep, Naming, Step, What},
+    script::{ClientAction, ClientStep, LeaseIdSource, LeaseStep, MaintenanceStep},
 };
 
 mod bounds;
@@ -35,7 +35,7 @@ pub struct OverloadPlan {
     /// Bytes in flight to all watch streams above which each stream gets only a small window.
     pub windows_bytes_max: u64,
     /// Whether all other faults are disabled, so that every error is caused by the load.
-    pub calm: bool,
+    pub remove_disturbances: bool,
     /// Number of operators that transfer leadership concurrently. If it is not 0, all other faults
     /// are disabled.
     #[serde(default)]
@@ -64,7 +64,7 @@ impl Default for OverloadPlan {
             part_keys: limits::RANGE_PART_KEYS,
             part_bytes: limits::RANGE_PART_BYTES,
             windows_bytes_max: limits::STREAM_WINDOWS_BYTES_MAX,
-            calm: false,
+            remove_disturbances: false,
             movers: 0,
             bounds: BTreeMap::new(),
             request_bytes_max: 0,
@@ -94,7 +94,7 @@ impl OverloadPlan {
     /// run.
     pub fn settle(&self, config: &mut NodeConfig) {
         config.admission = self.admission();
-        config.range_part = Part {
+        config.range_part = PartLimits {
             keys_max: self.part_keys,
             bytes_max: self.part_bytes,
         };
@@ -130,7 +130,7 @@ impl OverloadPlan {
             part_keys: draw::usize(draw::log_uniform(1, 16, entropy)),
             part_bytes: draw::usize(draw::log_uniform(1, 4096, entropy)),
             windows_bytes_max,
-            calm: entropy.one_in(2),
+            remove_disturbances: entropy.one_in(2),
             ..standard
         }
     }
@@ -138,7 +138,7 @@ impl OverloadPlan {
     /// Draws the limits that are independent of overload.
     fn draw_limits(&mut self, entropy: &mut Entropy) {
         self.bounds = bounds::draw(&mut entropy.fork("bounds"));
-        if self.calm {
+        if self.remove_disturbances {
             // After a snapshot, a member cannot determine the outcome of its earlier proposals.
             self.bounds.remove("LOG_BYTES_MAX");
         }
@@ -162,9 +162,9 @@ pub fn overload(plan: &mut Plan, entropy: &mut Entropy) {
     if entropy.one_in(4) {
         flood(plan, entropy);
     } else if limits.one_in(12) {
-        plan.overload.calm = true;
+        plan.overload.remove_disturbances = true;
         plan.cluster.catchup_entries = 100_000;
-        calm(plan);
+        remove_disturbances(plan);
     } else if limits.one_in(12) {
         move_leaders(plan, &mut limits);
     }
@@ -178,16 +178,16 @@ pub fn overload(plan: &mut Plan, entropy: &mut Entropy) {
 
 /// Disables all faults and adds operators that transfer leadership back and forth.
 pub fn move_leaders(plan: &mut Plan, entropy: &mut Entropy) {
-    calm(plan);
+    remove_disturbances(plan);
     plan.overload.movers = entropy.between(1, 3);
     let each_us = 2 * draw::log_uniform(100_000, 4_000_000, entropy);
     // Leaves enough time between two transfers for a response to a session.
     let each_us = each_us.max(40 * plan.network.delay_us);
     for _ in 0..plan.overload.movers {
         let count = draw::usize(plan.faults_ms * 2000 / each_us);
-        let step = |_| Step {
+        let step = |_| ClientStep {
             wait_us: entropy.below(each_us),
-            what: What::Maintenance(MaintenanceStep::MoveLeader {
+            what: ClientAction::Maintenance(MaintenanceStep::MoveLeader {
                 to: draw::index(plan.cluster.members, entropy),
             }),
         };
@@ -198,8 +198,8 @@ pub fn move_leaders(plan: &mut Plan, entropy: &mut Entropy) {
 /// Gives the members small limits and adds clients that send requests in bursts.
 pub fn flood(plan: &mut Plan, entropy: &mut Entropy) {
     plan.overload = OverloadPlan::draw(entropy);
-    if plan.overload.calm {
-        calm(plan);
+    if plan.overload.remove_disturbances {
+        remove_disturbances(plan);
     }
     let span_us = plan.faults_ms * 1000;
     let bursts = entropy.between(3, 6);
@@ -210,7 +210,7 @@ pub fn flood(plan: &mut Plan, entropy: &mut Entropy) {
         let mut steps = Vec::new();
         for _ in 0..bursts {
             for round in 0..rounds {
-                steps.push(Step {
+                steps.push(ClientStep {
                     wait_us: if round == 0 { span_us / bursts } else { 0 },
                     what: step(keys, entropy),
                 });
@@ -220,26 +220,26 @@ pub fn flood(plan: &mut Plan, entropy: &mut Entropy) {
     }
 }
 
-fn step(keys: u64, entropy: &mut Entropy) -> What {
+fn step(keys: u64, entropy: &mut Entropy) -> ClientAction {
     let key = entropy.below(keys);
     match entropy.below(8) {
-        0 => What::Get {
+        0 => ClientAction::Get {
             key,
             serializable: entropy.one_in(2),
         },
-        1 | 2 => What::Range {
+        1 | 2 => ClientAction::Range {
             from: 0,
             to: keys,
             back: 0,
         },
-        3 if entropy.one_in(4) => What::Lease(LeaseStep::Grant {
+        3 if entropy.one_in(4) => ClientAction::Lease(LeaseStep::Grant {
             ttl: 1 + entropy.below(8).cast_signed(),
-            naming: Naming::Fresh,
+            naming: LeaseIdSource::Fresh,
         }),
-        3 => What::Lease(LeaseStep::KeepAlive {
+        3 => ClientAction::Lease(LeaseStep::KeepAlive {
             pick: entropy.below(8),
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key,
             bytes: 1 + entropy.below(2000),
         },
@@ -255,7 +255,7 @@ const CALM_SEGMENT_BYTES: u64 = 64 << 10;
 
 /// Disables all faults, and limits the delays of network and disks to a small part of the election
 /// timeout.
-fn calm(plan: &mut Plan) {
+fn remove_disturbances(plan: &mut Plan) {
     plan.faults.clear();
     plan.membership = crate::plan::membership::MembershipPlan::default();
     plan.clocks.fill(ClockPlan::EXACT);

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Plan,
     overload::OverloadPlan,
-    script::{Step, What},
+    script::{ClientAction, ClientStep},
 };
 
 /// Clients and watchers behind the proxy, and clients behind the gateway, as bit masks. All are 0
@@ -32,7 +32,7 @@ impl ProxyPlan {
     /// One of four plans has a proxy, if it has default limits, no membership changes and no
     /// authentication. One of eight has a gateway, if it has no membership changes.
     pub fn draw(plan: &Plan, entropy: &mut Entropy) -> Self {
-        let names_users = |step: &Step| matches!(step.what, What::User(_));
+        let names_users = |step: &ClientStep| matches!(step.what, ClientAction::User(_));
         let fits = plan.membership.has_fixed_members()
             && plan.overload.calls_max == OverloadPlan::default().calls_max
             && !plan.clients.iter().flatten().any(names_users);

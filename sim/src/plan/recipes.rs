@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::plan::{
     Plan, draw,
-    script::{Step, What},
+    script::{ClientAction, ClientStep},
 };
 
 /// One process that runs a recipe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecipeStep {
     /// Recipe and role of the process.
-    pub role: Role,
+    pub role: RecipeRole,
     /// Number of the lock, queue, service or key.
     pub name: u64,
     /// TTL of its lease in seconds.
@@ -31,7 +31,7 @@ pub struct RecipeStep {
 
 /// Role of a process in a recipe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Role {
+pub enum RecipeRole {
     /// Holds a lock and writes under it.
     Locker,
     /// Campaigns in an election and leads.
@@ -62,7 +62,7 @@ pub enum Role {
     Claimant,
 }
 
-impl Role {
+impl RecipeRole {
     /// All roles.
     pub const ALL: [Self; 14] = [
         Self::Locker,
@@ -85,12 +85,12 @@ impl Role {
 /// Draws the plan of a seed and replaces the steps of its clients by recipes.
 pub fn draw(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed);
-    with_roles(&mut plan, &Role::ALL);
+    with_roles(&mut plan, &RecipeRole::ALL);
     plan
 }
 
 /// Replaces the steps of all clients by recipes with the given roles.
-pub fn with_roles(plan: &mut Plan, roles: &[Role]) {
+pub fn with_roles(plan: &mut Plan, roles: &[RecipeRole]) {
     let mut entropy = Entropy::from_seed(plan.seed).fork("recipes");
     let clients = entropy.between(4, 8);
     let few = entropy.between(1, 3);
@@ -102,20 +102,20 @@ pub fn with_roles(plan: &mut Plan, roles: &[Role]) {
             let step = step(few, ttl_max, roles, &mut entropy);
             // Most processes finish long before they are killed.
             at_ms += step.lives_ms / 4;
-            script.push(Step {
+            script.push(ClientStep {
                 wait_us: entropy.below(500_000),
-                what: What::Recipe(step),
+                what: ClientAction::Recipe(step),
             });
         }
         script
     };
     plan.clients = (0..clients).map(script).collect();
     // The checks for plans without faults rely on the requests of regular clients.
-    (plan.overload.calm, plan.overload.movers) = (false, 0);
+    (plan.overload.remove_disturbances, plan.overload.movers) = (false, 0);
     plan.operations_min = 0;
 }
 
-fn step(few: u64, ttl_max: u64, roles: &[Role], entropy: &mut Entropy) -> RecipeStep {
+fn step(few: u64, ttl_max: u64, roles: &[RecipeRole], entropy: &mut Entropy) -> RecipeStep {
     let stalls = entropy.one_in(4);
     let stalls_ms = draw::log_uniform(1000, 12_000, entropy);
     RecipeStep {
@@ -129,10 +129,14 @@ fn step(few: u64, ttl_max: u64, roles: &[Role], entropy: &mut Entropy) -> Recipe
     }
 }
 
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::RecipeRole as Role;
+
 #[cfg(test)]
 mod tests {
-    use super::{Role, draw};
-    use crate::plan::{Plan, script::What};
+    use super::{RecipeRole, draw};
+    use crate::plan::{Plan, script::ClientAction};
 
     /// Goal: plans with recipes can be saved and loaded, contain every role, and have the same
     /// faults as the regular plan of the seed.
@@ -145,12 +149,12 @@ mod tests {
             assert_eq!(serde_json::from_str::<Plan>(&text).unwrap(), plan);
             assert_eq!(plan.faults, Plan::draw(seed).faults);
             for step in plan.clients.iter().flatten() {
-                let What::Recipe(step) = step.what else {
+                let ClientAction::Recipe(step) = step.what else {
                     panic!("{step:?}");
                 };
                 roles.push(step.role);
             }
         }
-        assert!(Role::ALL.iter().all(|role| roles.contains(role)));
+        assert!(RecipeRole::ALL.iter().all(|role| roles.contains(role)));
     }
 }

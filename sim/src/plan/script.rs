@@ -11,16 +11,16 @@ pub use steps::*;
 
 /// One step of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Step {
+pub struct ClientStep {
     /// Pause before the step, in microseconds.
     pub wait_us: u64,
     /// Action of the step.
-    pub what: What,
+    pub what: ClientAction,
 }
 
 /// Action of a client. Keys are small numbers. Values are made unique when they are sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum What {
+pub enum ClientAction {
     Put {
         key: u64,
         bytes: u64,
@@ -56,9 +56,9 @@ pub enum What {
         back: i64,
     },
     /// Reads with filters, sort order and limit.
-    Look(LookStep),
+    Look(FilteredReadStep),
     /// Executes a transaction with many operations.
-    Wide(WideStep),
+    Wide(LargeTxnStep),
     Lease(LeaseStep),
     Lock(LockStep),
     Queue(QueueStep),
@@ -75,7 +75,7 @@ pub const STEPS_MIN: u64 = 1050;
 const STEPS_MAX: u64 = 1500;
 
 /// Draws scripts that keep the clients busy for about `span_ms` milliseconds.
-pub fn draw(span_ms: u64, members: usize, entropy: &mut Entropy) -> Vec<Vec<Step>> {
+pub fn draw(span_ms: u64, members: usize, entropy: &mut Entropy) -> Vec<Vec<ClientStep>> {
     let clients = entropy.between(1, 8);
     let total = entropy.between(STEPS_MIN, STEPS_MAX);
     let each = total.div_ceil(clients);
@@ -87,17 +87,17 @@ pub fn draw(span_ms: u64, members: usize, entropy: &mut Entropy) -> Vec<Vec<Step
     let mut trees = entropy.fork("v2");
     let trees_on = trees.one_in(6);
     let script = |_| {
-        let step = |_| Step {
+        let step = |_| ClientStep {
             wait_us: entropy.below(mean_us),
             what: mix.draw_step(entropy),
         };
-        let mut steps: Vec<Step> = (0..each).map(step).collect();
+        let mut steps: Vec<ClientStep> = (0..each).map(step).collect();
         for step in &mut steps {
             if users_on && users.one_in(4) {
-                step.what = What::User(draw_user(&mut users));
+                step.what = ClientAction::User(draw_user(&mut users));
             }
             if trees_on && trees.one_in(3) {
-                step.what = What::V2(draw_v2(&mut trees));
+                step.what = ClientAction::V2(draw_v2(&mut trees));
             }
         }
         steps
@@ -172,11 +172,15 @@ pub fn draw_v2(entropy: &mut Entropy) -> V2Step {
     }
 }
 
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{ClientAction as What, ClientStep as Step};
+
 #[cfg(test)]
 mod tests {
     use fated_core::kernel::Entropy;
 
-    use super::{STEPS_MIN, What, draw};
+    use super::{ClientAction, STEPS_MIN, draw};
 
     /// Goal: every class of steps occurs in about half of the plans, no plan is empty, and none is
     /// too short. Method: counts the classes in many plans.
@@ -190,23 +194,23 @@ mod tests {
             let mut found = [false; 9];
             for step in steps {
                 let class = match step.what {
-                    What::Look(_) | What::Wide(_) => 1,
-                    What::Lease(_) => 2,
-                    What::Lock(_) => 3,
-                    What::Queue(_) => 4,
-                    What::Kube(_) => 5,
-                    What::Maintenance(_) => 6,
-                    What::User(_) => 7,
-                    What::Recipe(_) => unreachable!("plans of their own have recipes"),
-                    What::V2(_) => 8,
-                    What::Put { .. }
-                    | What::Get { .. }
-                    | What::Range { .. }
-                    | What::Delete { .. }
-                    | What::DeleteRange { .. }
-                    | What::Swap { .. }
-                    | What::Txn { .. }
-                    | What::Compact { .. } => 0,
+                    ClientAction::Look(_) | ClientAction::Wide(_) => 1,
+                    ClientAction::Lease(_) => 2,
+                    ClientAction::Lock(_) => 3,
+                    ClientAction::Queue(_) => 4,
+                    ClientAction::Kube(_) => 5,
+                    ClientAction::Maintenance(_) => 6,
+                    ClientAction::User(_) => 7,
+                    ClientAction::Recipe(_) => unreachable!("plans of their own have recipes"),
+                    ClientAction::V2(_) => 8,
+                    ClientAction::Put { .. }
+                    | ClientAction::Get { .. }
+                    | ClientAction::Range { .. }
+                    | ClientAction::Delete { .. }
+                    | ClientAction::DeleteRange { .. }
+                    | ClientAction::Swap { .. }
+                    | ClientAction::Txn { .. }
+                    | ClientAction::Compact { .. } => 0,
                 };
                 found[class] = true;
             }

@@ -27,7 +27,7 @@ mod tests;
 
 /// Failure of a candidate.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Broken {
+pub struct PlanFailure {
     /// Identifier of the broken guarantee. Only failures with the same identifier count as equal.
     pub what: String,
     /// Time of the failure in milliseconds after the cluster began to serve, if it occurred during
@@ -39,7 +39,7 @@ pub struct Broken {
 
 /// Size of a plan.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Size {
+pub struct PlanSize {
     /// Number of faults and membership changes.
     pub faults: usize,
     /// Number of client steps.
@@ -52,7 +52,7 @@ pub struct Size {
     pub members: usize,
 }
 
-impl Size {
+impl PlanSize {
     /// Returns the size of a plan.
     pub fn of(plan: &Plan) -> Self {
         let busy = plan.clients.iter().filter(|steps| !steps.is_empty());
@@ -76,7 +76,7 @@ impl Size {
 /// Runs candidate plans.
 pub trait Trial {
     /// Returns the index and the failure of the first plan that breaks as described by `what`.
-    fn first(&mut self, plans: Vec<Plan>, what: &str) -> Option<(usize, Broken)>;
+    fn first(&mut self, plans: Vec<Plan>, what: &str) -> Option<(usize, PlanFailure)>;
 
     /// Reports a smaller plan that still breaks.
     fn tell(&mut self, pass: &str, plan: &Plan);
@@ -117,16 +117,16 @@ struct EffortLevel {
 }
 
 /// Shrinks one plan.
-pub struct Shrink<'t> {
+pub struct Shrinker<'t> {
     plan: Plan,
-    broken: Broken,
+    broken: PlanFailure,
     trial: &'t mut dyn Trial,
     level: EffortLevel,
 }
 
-impl<'t> Shrink<'t> {
+impl<'t> Shrinker<'t> {
     /// Creates a shrinker for a plan with a known failure.
-    pub fn new(plan: Plan, broken: Broken, trial: &'t mut dyn Trial) -> Self {
+    pub fn new(plan: Plan, broken: PlanFailure, trial: &'t mut dyn Trial) -> Self {
         Self {
             plan,
             broken,
@@ -148,7 +148,7 @@ impl<'t> Shrink<'t> {
                     break;
                 }
             }
-            let size = Size::of(&self.plan);
+            let size = PlanSize::of(&self.plan);
             let is_readable = size.faults <= READABLE_SIZE.0 && size.operations <= READABLE_SIZE.1;
             if (is_readable && level.parts == usize::MAX) || !self.trial.may_go_on() {
                 break;
@@ -208,3 +208,7 @@ impl<'t> Shrink<'t> {
         }
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{PlanFailure as Broken, PlanSize as Size, Shrinker as Shrink};

@@ -36,7 +36,7 @@ pub struct WatcherPlan {
     pub requires_leader: bool,
     /// Keys to watch. By default the range above.
     #[serde(default)]
-    pub scope: Scope,
+    pub scope: WatchScope,
     /// Additional watches on the same stream.
     #[serde(default)]
     pub more: Vec<WatchPlan>,
@@ -48,7 +48,7 @@ pub struct WatcherPlan {
 
 /// Keys that a watch covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Scope {
+pub enum WatchScope {
     /// A range of numbered keys.
     #[default]
     Keys,
@@ -61,7 +61,7 @@ pub enum Scope {
 /// One watch of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WatchPlan {
-    pub scope: Scope,
+    pub scope: WatchScope,
     pub from: u64,
     pub to: u64,
     /// Same as [`WatcherPlan::start`].
@@ -115,7 +115,7 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
             keep_ms: draw::log_uniform(500, 60_000, entropy),
             fragment: false,
             cancels: false,
-            scope: Scope::Keys,
+            scope: WatchScope::Keys,
             more: Vec::new(),
             swaps_ms: 0,
             requires_leader: false,
@@ -146,11 +146,11 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
     watchers
 }
 
-fn draw_scope(entropy: &mut Entropy) -> Scope {
+fn draw_scope(entropy: &mut Entropy) -> WatchScope {
     match entropy.below(8) {
-        0 | 1 => Scope::Everything,
-        2 => Scope::Objects,
-        _ => Scope::Keys,
+        0 | 1 => WatchScope::Everything,
+        2 => WatchScope::Objects,
+        _ => WatchScope::Keys,
     }
 }
 
@@ -172,3 +172,7 @@ fn draw_watch(entropy: &mut Entropy) -> WatchPlan {
         fragment: entropy.one_in(2),
     }
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::WatchScope as Scope;

@@ -18,7 +18,7 @@ use fated_core::{
 use crate::{
     device::{disk::Disk, store::Store},
     observe::Violation,
-    plan::faults::Point,
+    plan::faults::CrashPoint,
     world::{World, crash, event::WorldEvent},
 };
 
@@ -78,7 +78,7 @@ impl LogFiles for BootFiles<'_> {
     }
 
     fn sync_names(&mut self) -> Result<(), BootAbort> {
-        self.world.boot_point(self.at, Point::BootBegun)?;
+        self.world.boot_point(self.at, CrashPoint::BootBegun)?;
         if !mutant!("boot-trusts-names") {
             self.disk().sync_names();
         }
@@ -111,7 +111,7 @@ impl LogFiles for BootFiles<'_> {
         if !mutant!("boot-trusts-the-cache") {
             self.disk().write(&segment_name(segment), 0, content)?;
         }
-        self.world.boot_point(self.at, Point::BootLogWritten)
+        self.world.boot_point(self.at, CrashPoint::BootLogWritten)
     }
 
     fn sync(&mut self, segment: SegmentId) -> Result<(), BootAbort> {
@@ -119,7 +119,7 @@ impl LogFiles for BootFiles<'_> {
             self.disk().sync(&segment_name(segment))?;
         }
         self.require_log_rejection();
-        self.world.boot_point(self.at, Point::BootLogSynced)
+        self.world.boot_point(self.at, CrashPoint::BootLogSynced)
     }
 }
 
@@ -143,18 +143,18 @@ impl World {
         let mut files = BootFiles { world: self, at };
         remove_unfinished(&mut files)?;
         let log = recover(&mut files, &backend)?;
-        self.boot_point(at, Point::BootSnapshotSettled)?;
+        self.boot_point(at, CrashPoint::BootSnapshotSettled)?;
         if log.as_ref().is_some_and(|log| log.torn.is_some()) {
             self.env.counters.hit("boot: torn tail cut");
         }
-        self.boot_point(at, Point::BootLogRead)?;
+        self.boot_point(at, CrashPoint::BootLogRead)?;
         let member = &mut self.hosts[at];
         member.executor = Some(Executor::new(member.store.clone()));
         let seed = member.entropy.next_u64();
         let founded = log.is_none();
         let node = Node::boot(&config, log, backend, Entropy::from_seed(seed))?;
         if founded {
-            self.boot_point(at, Point::BootFounded)?;
+            self.boot_point(at, CrashPoint::BootFounded)?;
         }
         if self.hosts[at].must_reject_log {
             let message = format!("{:x?} started from a damaged log", self.hosts[at].id);
@@ -168,7 +168,7 @@ impl World {
         Ok(node)
     }
 
-    fn boot_point(&mut self, at: usize, point: Point) -> Result<(), BootAbort> {
+    fn boot_point(&mut self, at: usize, point: CrashPoint) -> Result<(), BootAbort> {
         match self.survives(at, &[point]) {
             true => Ok(()),
             false => Err(BootAbort::Crashed),

@@ -12,13 +12,13 @@ use fated_proxy::ProxyEvent;
 use self::gateway::GatewayHost;
 use crate::{
     counters::Counters,
-    plan::{Plan, script::Step},
+    plan::{Plan, script::ClientStep},
     world::{
         env::Environment,
         event::{ClientEvent, ClientReply, WorldEvent},
         hosts::Hosts,
         network::Network,
-        operation::{Operation, Outcome, is_definite_failure},
+        operation::{CallOutcome, ClientOperation, is_definite_failure},
         proxies::{ProxyHost, is_request_proxied},
         record,
         work::{
@@ -42,11 +42,11 @@ mod users;
 /// All clients and the history of their operations.
 #[derive(Debug)]
 pub struct Clients {
-    clients: Vec<Client>,
+    clients: Vec<SimClient>,
     open: BTreeMap<CallId, usize>,
     calls: u64,
     /// All operations in the order of their calls.
-    history: Vec<Operation>,
+    history: Vec<ClientOperation>,
     /// Whether scripts have stopped. No further steps start.
     stopped: bool,
     /// Whether clients skip their pauses to finish their scripts quickly.
@@ -73,7 +73,7 @@ pub struct Clients {
 }
 
 #[derive(Debug)]
-struct Client {
+struct SimClient {
     script: Script,
     /// Member for its next request.
     member: usize,
@@ -94,7 +94,7 @@ struct Client {
 #[derive(Debug)]
 enum Script {
     Steps {
-        steps: Vec<Step>,
+        steps: Vec<ClientStep>,
         next: usize,
     },
     /// Repeats requests to one member until `left` more have succeeded.
@@ -106,12 +106,12 @@ enum Script {
 impl Clients {
     /// Creates the clients of a plan. None has started.
     pub fn new(plan: &Plan) -> Self {
-        let client = |(number, steps): (usize, &Vec<Step>)| {
+        let client = |(number, steps): (usize, &Vec<ClientStep>)| {
             let script = Script::Steps {
                 steps: steps.clone(),
                 next: 0,
             };
-            Client::new(script, number % plan.cluster.members)
+            SimClient::new(script, number % plan.cluster.members)
         };
         let mut shared = JobState::new(plan.drift_ppm());
         shared.movers = plan.overload.movers;
@@ -154,13 +154,14 @@ impl Clients {
 
     /// Returns the members whose probe has not succeeded yet.
     pub fn probes_open(&self) -> Vec<usize> {
-        let open = |client: &&Client| matches!(client.script, Script::Probe { left } if left > 0);
+        let open =
+            |client: &&SimClient| matches!(client.script, Script::Probe { left } if left > 0);
         let clients = self.clients.iter().filter(open);
         clients.map(|client| client.member).collect()
     }
 
     /// Returns all operations in the order of their calls.
-    pub fn history(&self) -> &[Operation] {
+    pub fn history(&self) -> &[ClientOperation] {
         &self.history
     }
 
@@ -209,7 +210,7 @@ impl Clients {
     /// Adds a client that sends requests to this member until a write and a read have succeeded.
     pub fn probe(&mut self, env: &mut Environment, member: usize) {
         let client = self.clients.len();
-        let probe = Client::new(Script::Probe { left: 2 }, member);
+        let probe = SimClient::new(Script::Probe { left: 2 }, member);
         self.clients.push(probe);
         schedule_step(env, client, 0);
     }
@@ -320,7 +321,7 @@ impl Clients {
             // The requested member no longer exists.
             JobAction::SendTo(..) => {
                 self.with_job(env, hosts, network, number, |job, context| {
-                    job.on_outcome(context, &Outcome::Refused)
+                    job.on_outcome(context, &CallOutcome::Refused)
                 });
                 let pause = self.pause_nanos(SHORT_PAUSE_NANOS);
                 schedule_step(env, number, pause);
@@ -380,14 +381,14 @@ impl Clients {
         let streamed = std::mem::take(&mut shared.streamed);
         let stream_ops = std::mem::take(&mut shared.recipes.stream_ops);
         let member = self.clients[number].member;
-        let lists = streamed.into_iter().map(|list| Operation {
+        let lists = streamed.into_iter().map(|list| ClientOperation {
             client: number,
             member,
             proxied: false,
             call_at: list.sent_at,
             return_at: Some(env.now()),
             request: Request::Range(list.request),
-            outcome: Outcome::Ok(Response::Range(list.response)),
+            outcome: CallOutcome::Ok(Response::Range(list.response)),
         });
         self.history.extend(lists);
         if let Some(violation) = violation {
@@ -441,14 +442,14 @@ impl Clients {
         if self.has_users {
             self.identities.on_call(call, next_identity);
         }
-        self.history.push(Operation {
+        self.history.push(ClientOperation {
             client: number,
             member,
             proxied,
             call_at: now,
             return_at: None,
             request,
-            outcome: Outcome::Open,
+            outcome: CallOutcome::Open,
         });
         let timeout = env.plan.timeout_ms * 1_000_000;
         env.schedule_after(timeout, WorldEvent::Client(ClientEvent::Timeout { call }));
@@ -598,17 +599,19 @@ impl Clients {
         let number = operation.client;
         let client = &mut self.clients[number];
         operation.outcome = match answer {
-            ClientReply::Reply(Ok(response)) => Outcome::Ok(response),
-            ClientReply::Reply(Err(error)) if is_definite_failure(error) => Outcome::Failed(error),
-            ClientReply::Reply(Err(_)) | ClientReply::Lost => Outcome::Unknown,
-            ClientReply::Refused => Outcome::Refused,
+            ClientReply::Reply(Ok(response)) => CallOutcome::Ok(response),
+            ClientReply::Reply(Err(error)) if is_definite_failure(error) => {
+                CallOutcome::Failed(error)
+            }
+            ClientReply::Reply(Err(_)) | ClientReply::Lost => CallOutcome::Unknown,
+            ClientReply::Refused => CallOutcome::Refused,
         };
         client.open = None;
         let mut pause = 0;
-        let is_ok = matches!(operation.outcome, Outcome::Ok(_));
-        let is_full = operation.outcome == Outcome::Failed(ApiError::NoSpace);
+        let is_ok = matches!(operation.outcome, CallOutcome::Ok(_));
+        let is_full = operation.outcome == CallOutcome::Failed(ApiError::NoSpace);
         match &operation.outcome {
-            Outcome::Ok(response) => {
+            CallOutcome::Ok(response) => {
                 operation.return_at = Some(env.now());
                 client.record_response(&operation.request, response);
                 if operation.proxied {
@@ -623,7 +626,7 @@ impl Clients {
                     env.counters.hit(counter);
                 }
             }
-            Outcome::Failed(error) => {
+            CallOutcome::Failed(error) => {
                 operation.return_at = Some(env.now());
                 if *error == ApiError::NotSupportedForLearner
                     && let Script::Steps { .. } = client.script
@@ -632,8 +635,8 @@ impl Clients {
                 }
                 env.counters.hit("client: refused with an error");
             }
-            Outcome::Refused | Outcome::Unknown | Outcome::Open => {
-                let unknown = operation.outcome == Outcome::Unknown;
+            CallOutcome::Refused | CallOutcome::Unknown | CallOutcome::Open => {
+                let unknown = operation.outcome == CallOutcome::Unknown;
                 env.counters.hit(match unknown {
                     true => "client: unknown outcome",
                     false => "client: nobody there",
@@ -668,13 +671,13 @@ impl Clients {
 }
 
 /// Counts the code paths that a response reveals.
-fn count_response(operation: &Operation, elected_at: u64, counters: &mut Counters) {
+fn count_response(operation: &ClientOperation, elected_at: u64, counters: &mut Counters) {
     match (&operation.request, &operation.outcome) {
-        (_, Outcome::Ok(Response::Txn(txn))) => counters.hit(match txn.succeeded {
+        (_, CallOutcome::Ok(Response::Txn(txn))) => counters.hit(match txn.succeeded {
             true => "client: txn took its first branch",
             false => "client: txn took its second branch",
         }),
-        (Request::Range(range), Outcome::Ok(_))
+        (Request::Range(range), CallOutcome::Ok(_))
             if !range.serializable && elected_at > operation.call_at =>
         {
             counters.hit("read: served after a change of leader");

@@ -5,7 +5,7 @@
 
 use crate::world::{
     env::Environment,
-    hosts::{Hosts, member::Member},
+    hosts::{Hosts, member::SimMember},
     network::Network,
     workload::Workload,
 };
@@ -57,7 +57,7 @@ pub fn power_cut(
         hosts.abort_task(at);
     }
     let member = &mut hosts[at];
-    let Member { disk, entropy, .. } = member;
+    let SimMember { disk, entropy, .. } = member;
     disk.power_cut(entropy, &mut env.counters);
     hosts.check_disks(env);
 }

@@ -8,7 +8,7 @@ use fated_core::{
 use crate::{
     device::store::Store,
     observe::trace,
-    plan::faults::Point,
+    plan::faults::CrashPoint,
     world::{World, event::WorldEvent, hosts::config, operator::machines::on_switch_off},
 };
 
@@ -87,7 +87,7 @@ impl World {
     }
 
     /// Crashes a member if a crash is armed for one of these points. Returns true if it still runs.
-    pub(super) fn survives(&mut self, at: usize, points: &[Point]) -> bool {
+    pub(super) fn survives(&mut self, at: usize, points: &[CrashPoint]) -> bool {
         self.nemesis.maybe_crash(
             &mut self.env,
             &mut self.hosts,
@@ -179,7 +179,7 @@ impl World {
             self.hosts[at].known_peers = node.machine().addresses();
         }
         if self.hosts.observer().change_applied {
-            let (boot, point) = (self.hosts[at].boot, Point::ChangeApplied);
+            let (boot, point) = (self.hosts[at].boot, CrashPoint::ChangeApplied);
             self.env
                 .schedule_after(0, WorldEvent::CrashPoint { at, boot, point });
         }

@@ -10,10 +10,10 @@ use fated_core::kernel::MemberId;
 
 use crate::{
     counters::Counters,
-    mutants::{self, Planted},
+    mutants::{self, PlantedBug},
     observe::{
         Violation,
-        trace::{Trace, View},
+        trace::{MemberView, Trace},
     },
     plan::Plan,
     world::{event::WorldEvent, queue::Queue},
@@ -29,7 +29,7 @@ pub struct Environment {
     faults_ended: bool,
     violation: Option<Violation>,
     /// Enabled mutant, if it is registered together with its checks.
-    planted: Option<&'static Planted>,
+    planted: Option<&'static PlantedBug>,
     /// First violation that is not one of those expected from the enabled mutant.
     unexpected_violation: Option<Violation>,
 }
@@ -127,9 +127,9 @@ impl Environment {
     /// Writes a trace line that belongs to no member.
     pub fn note(&mut self, what: &str) {
         if self.trace.has_lines() {
-            let view = View {
+            let view = MemberView {
                 role: "world",
-                ..View::default()
+                ..MemberView::default()
             };
             self.trace.line(self.now, MemberId::ZERO, &view, what);
         }

@@ -7,7 +7,7 @@ use fated_core::kernel::{
 };
 use fated_proxy::ProxyEvent;
 
-use crate::plan::faults::Point;
+use crate::plan::faults::CrashPoint;
 
 /// Event in the queue of the world.
 #[derive(Debug)]
@@ -41,7 +41,11 @@ pub enum WorldEvent {
     /// Shutdown of a removed member's machine.
     SwitchOff { at: usize, boot: u64 },
     /// Crash point that a member reached within its turn.
-    CrashPoint { at: usize, boot: u64, point: Point },
+    CrashPoint {
+        at: usize,
+        boot: u64,
+        point: CrashPoint,
+    },
     /// Start of a planned fault.
     FaultStart(usize),
     /// End of a planned fault.

@@ -28,13 +28,13 @@ use fated_core::{
 use self::{
     admission::CallTracker,
     calls::DirectCalls,
-    member::{Member, disk_image, new_member},
+    member::{SimMember, disk_image, new_member},
 };
 use crate::{
-    device::store::{Home, Store},
+    device::store::{RunDirectory, Store},
     observe::{
         DiskImage, Observer,
-        trace::{self, View},
+        trace::{self, MemberView},
     },
     plan::Plan,
     world::{env::Environment, event::WorldEvent},
@@ -45,7 +45,7 @@ pub const CLUSTER: ClusterId = ClusterId::new(77);
 
 /// Step that the executor must take before the world advances.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Action {
+pub enum HostAction {
     /// Let a member process its events.
     Run(usize),
     /// Spawn the task of a member.
@@ -56,14 +56,14 @@ pub enum Action {
 
 /// All machines. Dereferences to their members, indexed by slot.
 pub struct Hosts {
-    members: Vec<Member>,
+    members: Vec<SimMember>,
     /// Directory for the files of members with an LMDB backend.
-    home: Option<Home>,
+    home: Option<RunDirectory>,
     observer: Observer,
     /// Observer of the members restored from a backup, which have a separate log.
     restored: Observer,
     direct_calls: DirectCalls,
-    actions: VecDeque<Action>,
+    actions: VecDeque<HostAction>,
     /// Whether a member is processing its turn.
     busy: bool,
     /// Waker of the executor while it waits for the end of a turn.
@@ -71,15 +71,15 @@ pub struct Hosts {
 }
 
 impl Deref for Hosts {
-    type Target = [Member];
+    type Target = [SimMember];
 
-    fn deref(&self) -> &[Member] {
+    fn deref(&self) -> &[SimMember] {
         &self.members
     }
 }
 
 impl DerefMut for Hosts {
-    fn deref_mut(&mut self) -> &mut [Member] {
+    fn deref_mut(&mut self) -> &mut [SimMember] {
         &mut self.members
     }
 }
@@ -87,7 +87,7 @@ impl DerefMut for Hosts {
 impl Hosts {
     /// Creates the machines of a plan. Direct calls carry `credentials`.
     pub fn new(plan: &Plan, root: &Entropy, credentials: Credentials) -> Self {
-        let home = plan.disks.lmdb.then(Home::create);
+        let home = plan.disks.lmdb.then(RunDirectory::create);
         let slots = 0..plan.cluster.members + plan.membership.clocks.len();
         let members = slots.map(|at| new_member(plan, at, root, home.as_ref()));
         Self {
@@ -115,7 +115,7 @@ impl Hosts {
     }
 
     /// Removes and returns the next step for the executor.
-    pub fn pop_action(&mut self) -> Option<Action> {
+    pub fn pop_action(&mut self) -> Option<HostAction> {
         self.actions.pop_front()
     }
 
@@ -165,7 +165,7 @@ impl Hosts {
         };
         if due <= now {
             member.granted = true;
-            self.actions.push_back(Action::Run(at));
+            self.actions.push_back(HostAction::Run(at));
         } else if member.wake_at.is_none_or(|wake| due < wake) {
             member.wake_at = Some(due);
             let boot = member.boot;
@@ -270,7 +270,7 @@ impl Hosts {
         // Applied membership changes that were not durable must be observed again in the next run.
         member.known_peers.clear();
         member.clock.on_boot(env.now());
-        self.actions.push_back(Action::Spawn(at));
+        self.actions.push_back(HostAction::Spawn(at));
     }
 
     /// Clears the volatile state of a member whose process has ended.
@@ -294,7 +294,7 @@ impl Hosts {
         member.up = false;
         member.serving = false;
         member.is_leader = false;
-        member.view = View::default();
+        member.view = MemberView::default();
         member.inbox.clear();
         member.calls = CallTracker::default();
         member.granted = false;
@@ -318,7 +318,7 @@ impl Hosts {
 
     /// Makes the executor abort the task of a member.
     pub fn abort_task(&mut self, at: usize) {
-        self.actions.push_back(Action::Kill(at));
+        self.actions.push_back(HostAction::Kill(at));
     }
 
     /// Handles the timer of a member.
@@ -339,7 +339,7 @@ impl Hosts {
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();
         member.leases = node.machine().lessor().len();
-        member.view = View {
+        member.view = MemberView {
             role: line.role,
             term: line.term,
             commit: line.commit,

@@ -10,7 +10,7 @@ use fated_proto::etcdserverpb as rpc;
 
 use self::disks::inject_disk_fault;
 use crate::{
-    plan::faults::{Fault, FaultKind, Point, Shape, Target},
+    plan::faults::{CrashPoint, Fault, FaultKind, PartitionShape, Target},
     world::{
         client::Clients,
         crash,
@@ -34,7 +34,7 @@ pub struct Nemesis {
     /// Revert action of each active fault.
     active: BTreeMap<usize, Undo>,
     /// Points at which the first member to arrive crashes, and whether by a power cut.
-    armed_crashes: Vec<(Point, bool)>,
+    armed_crashes: Vec<(CrashPoint, bool)>,
     /// Blocked directions between members in the liveness phase.
     cut_off: BTreeSet<(usize, usize)>,
 }
@@ -167,7 +167,7 @@ impl Nemesis {
                 power,
             } => {
                 let at = resolve_target(hosts, *target)?;
-                if *point == Point::BootFounded {
+                if *point == CrashPoint::BootFounded {
                     return None; // Members are founded before faults begin.
                 }
                 hosts[at].crash_at = Some((*point, *power));
@@ -210,9 +210,9 @@ impl Nemesis {
         network: &mut Network,
         workload: &mut Workload,
         at: usize,
-        points: &[Point],
+        points: &[CrashPoint],
     ) {
-        let is_reached = |armed: &mut (Point, bool)| points.contains(&armed.0);
+        let is_reached = |armed: &mut (CrashPoint, bool)| points.contains(&armed.0);
         let mut armed = hosts[at].crash_at.take_if(is_reached);
         if armed.is_none() {
             let mut first = self.armed_crashes.iter();
@@ -306,7 +306,7 @@ fn inject_network_fault(
     match kind {
         FaultKind::Block { shape, pairs, hold } => {
             let kind = shape_counter(*shape);
-            if *shape == Shape::Silence {
+            if *shape == PartitionShape::Silence {
                 for (from, to) in pairs {
                     network.silence_links(env, *from, *to);
                 }
@@ -407,7 +407,7 @@ pub fn arm_initial_members(env: &Environment, hosts: &mut Hosts) {
     for fault in &env.plan.clone().faults {
         if let FaultKind::CrashAt {
             target,
-            point: Point::BootFounded,
+            point: CrashPoint::BootFounded,
             power,
         } = fault.kind
         {
@@ -415,7 +415,7 @@ pub fn arm_initial_members(env: &Environment, hosts: &mut Hosts) {
                 Target::Member(at) => at,
                 Target::Leader => 0,
             };
-            hosts[at].crash_at = Some((Point::BootFounded, power));
+            hosts[at].crash_at = Some((CrashPoint::BootFounded, power));
         }
     }
 }
@@ -527,14 +527,14 @@ fn move_leader(env: &mut Environment, hosts: &mut Hosts, to: usize) {
     hosts.call(env, at, request);
 }
 
-fn shape_counter(shape: Shape) -> &'static str {
+fn shape_counter(shape: PartitionShape) -> &'static str {
     match shape {
-        Shape::OneWay => "blocked: one direction",
-        Shape::Pair => "blocked: one pair",
-        Shape::Split => "blocked: split",
-        Shape::Ring => "blocked: ring",
-        Shape::Bridge => "blocked: bridge",
-        Shape::Swizzle => "blocked: swizzle",
-        Shape::Silence => "blocked: silence",
+        PartitionShape::OneWay => "blocked: one direction",
+        PartitionShape::Pair => "blocked: one pair",
+        PartitionShape::Split => "blocked: split",
+        PartitionShape::Ring => "blocked: ring",
+        PartitionShape::Bridge => "blocked: bridge",
+        PartitionShape::Swizzle => "blocked: swizzle",
+        PartitionShape::Silence => "blocked: silence",
     }
 }

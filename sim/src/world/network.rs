@@ -23,7 +23,7 @@ use crate::{
     world::{
         env::Environment,
         event::{ClientEvent, ClientReply, Dial, FrameInTransit, WorldEvent},
-        hosts::{Hosts, member::Member},
+        hosts::{Hosts, member::SimMember},
     },
 };
 
@@ -263,7 +263,7 @@ impl Network {
         self.outdated_dials
             .check_dial(env, hosts, from, peer, &dial.url);
         let back = self.delay();
-        let responder = |member: &Member| member.url == dial.url && member.slot_state.may_run();
+        let responder = |member: &SimMember| member.url == dial.url && member.slot_state.may_run();
         let Some(to) = hosts.iter().position(responder) else {
             hosts.deliver_after(env, back, from, link_down(link, "nobody listens there"));
             return;

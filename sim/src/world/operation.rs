@@ -5,7 +5,7 @@ use fated_core::kernel::{ApiError, Request, Response, error::Code};
 
 /// Request of a client and its outcome.
 #[derive(Clone, Debug)]
-pub struct Operation {
+pub struct ClientOperation {
     /// Index of the client.
     pub client: usize,
     /// Slot of the member that received the request. For proxied requests, the member that the
@@ -20,13 +20,13 @@ pub struct Operation {
     /// The request.
     pub request: Request,
     /// Outcome of the request.
-    pub outcome: Outcome,
+    pub outcome: CallOutcome,
 }
 
 /// Outcome of a request.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are answers")]
-pub enum Outcome {
+pub enum CallOutcome {
     /// Not answered yet.
     Open,
     /// Successful response.
@@ -41,7 +41,7 @@ pub enum Outcome {
 
 /// Completely read backup.
 #[derive(Clone, Debug)]
-pub struct Backup {
+pub struct BackupResult {
     /// Index of the last log entry it contains.
     pub index: u64,
     /// Records of the key bucket.

@@ -27,8 +27,8 @@ use crate::{
     device::store::Store,
     plan::{
         draw,
-        faults::Point,
-        membership::{MemberChange, WrongChange},
+        faults::CrashPoint,
+        membership::{InvalidChange, MemberChange},
     },
     world::{
         crash,
@@ -66,7 +66,7 @@ pub struct Operator {
     version: u64,
     entropy: Entropy,
     /// Invalid calls that must be rejected, with the member whose URL they reuse.
-    invalid: Vec<(CallId, Option<ClusterMember>, WrongChange)>,
+    invalid: Vec<(CallId, Option<ClusterMember>, InvalidChange)>,
     /// Last call for a goal, whether the membership was certain at that time, and the number of the
     /// attempt.
     last_call: Option<(CallId, Goal, bool, u32)>,
@@ -277,7 +277,7 @@ impl Operator {
             }
             MemberChange::CrashAtChange { nth, power } => {
                 let at = hosts.nth(*nth, |at| hosts.is_active(*at))?;
-                hosts[at].crash_at = Some((Point::ChangeApplied, *power));
+                hosts[at].crash_at = Some((CrashPoint::ChangeApplied, *power));
                 None
             }
         }

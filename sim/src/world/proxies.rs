@@ -16,7 +16,7 @@ use fated_core::kernel::{
 use fated_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request,
 };
-use fated_proxy::{Failure, Proxy, ProxyEffect, ProxyEvent, ProxySettings};
+use fated_proxy::{Proxy, ProxyEffect, ProxyEvent, ProxySettings, UpstreamError};
 
 use crate::{
     observe::Violation,
@@ -262,7 +262,7 @@ impl ProxyHost {
             true => network.client_delay(),
             false => UNREACHABLE_AFTER_NANOS,
         };
-        let failure = Failure::Unreachable;
+        let failure = UpstreamError::Unreachable;
         match event {
             Event::Call { call, .. } => {
                 let ask = request_id(call);
@@ -294,7 +294,10 @@ impl ProxyHost {
         }
         let ask = request_id(call);
         if self.attempt_id(ask) == call && self.pending.remove(&ask).is_some() {
-            let outcome = result.clone().map(Response::joined).map_err(Failure::Said);
+            let outcome = result
+                .clone()
+                .map(Response::joined)
+                .map_err(UpstreamError::Said);
             let delay = network.client_delay();
             send_to_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
@@ -325,7 +328,7 @@ impl ProxyHost {
             }
             StreamItem::End(error) => {
                 self.watches.remove(&source);
-                let failure = Failure::Said(error);
+                let failure = UpstreamError::Said(error);
                 ProxyEvent::Unwatched { source, failure }
             }
             StreamItem::Shared { .. } => unreachable!("`single` converts shared items"),
@@ -353,7 +356,7 @@ impl ProxyHost {
             true => network.client_delay(),
             false => UNREACHABLE_AFTER_NANOS,
         };
-        let failure = Failure::Lost;
+        let failure = UpstreamError::Lost;
         let pending = self.pending.iter().filter(|(_, pending)| **pending == at);
         let pending: Vec<CallId> = pending.map(|(ask, _)| *ask).collect();
         for ask in pending {

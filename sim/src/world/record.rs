@@ -17,7 +17,7 @@ use crate::{
     check::{history as h, users::Users},
     counters::Counters,
     world::{
-        operation::{Operation, Outcome, is_authorization_error},
+        operation::{CallOutcome, ClientOperation, is_authorization_error},
         work::requests::NEVER_PREFIX,
     },
 };
@@ -28,7 +28,7 @@ mod space;
 mod written;
 
 pub use replica::{AutomaticCompaction, ExpectedState};
-use space::Alarms;
+use space::AlarmModel;
 
 /// Client number for automatic compactions.
 const AUTO_COMPACTION_CLIENT: u64 = 1 << 32;
@@ -46,7 +46,7 @@ pub fn commits<'a>(
     automatic: &BTreeMap<u64, u64>,
 ) -> (Vec<h::Commit>, u64) {
     let mut matcher = EntryMatcher::new(operations);
-    let mut alarms = Alarms::default();
+    let mut alarms = AlarmModel::default();
     let mut refused = 0;
     let mut leases = ActiveLeases::default();
     let mut compacted = 0;
@@ -356,7 +356,7 @@ fn body(body: command::Body) -> Option<h::Request> {
 }
 
 /// Builds the history of a run. Omits requests that reached no member.
-pub fn history(operations: &[Operation], watches: &[h::WatchRecord]) -> h::History {
+pub fn history(operations: &[ClientOperation], watches: &[h::WatchRecord]) -> h::History {
     let ops = operations.iter().enumerate();
     let ops = ops.filter_map(|(id, operation)| op(id as u64 + 1, operation));
     h::History {
@@ -366,22 +366,22 @@ pub fn history(operations: &[Operation], watches: &[h::WatchRecord]) -> h::Histo
     }
 }
 
-fn op(id: u64, operation: &Operation) -> Option<h::Operation> {
+fn op(id: u64, operation: &ClientOperation) -> Option<h::Operation> {
     let outcome = match (&operation.outcome, renewed(&operation.request)) {
-        (Outcome::Open | Outcome::Unknown, _) => h::Outcome::Unknown,
-        (Outcome::Refused, _) => return None,
+        (CallOutcome::Open | CallOutcome::Unknown, _) => h::Outcome::Unknown,
+        (CallOutcome::Refused, _) => return None,
         // Like in etcd, the API layer converts this error to a response with TTL 0.
-        (Outcome::Failed(ApiError::LeaseNotFound), Some(id)) => h::Outcome::Ok(h::Response {
+        (CallOutcome::Failed(ApiError::LeaseNotFound), Some(id)) => h::Outcome::Ok(h::Response {
             header: h::Header::default(),
             reply: h::Reply::LeaseKeepAlive(h::LeaseReply { id, ttl: 0 }),
         }),
         // Permission errors are checked in `client::users`, where the identity is available.
-        (Outcome::Failed(error), _) if is_authorization_error(*error) => return None,
-        (Outcome::Failed(error), _) => h::Outcome::Failed(h::Failure {
+        (CallOutcome::Failed(error), _) if is_authorization_error(*error) => return None,
+        (CallOutcome::Failed(error), _) => h::Outcome::Failed(h::Failure {
             code: error.code() as u32,
             text: error.text().to_owned(),
         }),
-        (Outcome::Ok(answer), _) => h::Outcome::Ok(response(answer)?),
+        (CallOutcome::Ok(answer), _) => h::Outcome::Ok(response(answer)?),
     };
     Some(h::Operation {
         id,

@@ -95,7 +95,7 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
     let (mut events, mut effects) = (Vec::new(), Vec::new());
     loop {
         // Same loop as `reactor::run`, with a check of the node after each turn.
-        if let Some(fault) = reactor::turn(&mut node, &mut host, &mut events, &mut effects) {
+        if let Some(fault) = reactor::run_once(&mut node, &mut host, &mut events, &mut effects) {
             return shared.world().on_halt(at, &fault);
         }
         shared.world().observe(at, &node);

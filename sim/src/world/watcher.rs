@@ -40,7 +40,7 @@ const OPEN_AFTER_CANCEL_NANOS: u64 = 400_000_000;
 /// All watchers and the history of their streams.
 #[derive(Debug)]
 pub struct Watchers {
-    watchers: Vec<Watcher>,
+    watchers: Vec<WatchClient>,
     open: BTreeMap<StreamId, usize>,
     streams: u64,
     entropy: Entropy,
@@ -63,7 +63,7 @@ struct LeaderlessPeriod {
 }
 
 #[derive(Debug)]
-struct Watcher {
+struct WatchClient {
     plan: WatcherPlan,
     member: usize,
     /// Highest revision received.
@@ -71,9 +71,9 @@ struct Watcher {
     /// Revision at which each planned watch resumes.
     next: Vec<i64>,
     /// Watches on its stream, by watch ID.
-    watches: BTreeMap<i64, Watch>,
+    watches: BTreeMap<i64, SimWatch>,
     /// Requested watches, oldest first. A member creates them in that order.
-    pending_creates: VecDeque<Watch>,
+    pending_creates: VecDeque<SimWatch>,
     last_arrival: u64,
     /// Whether it cancelled its watch and is checking that no more events arrive.
     cancelled: bool,
@@ -84,7 +84,7 @@ struct Watcher {
 
 /// Watch on a stream.
 #[derive(Clone, Debug)]
-struct Watch {
+struct SimWatch {
     /// Index in the watcher's plan.
     plan: usize,
     request: h::WatchRequest,
@@ -96,7 +96,7 @@ struct Watch {
 impl Watchers {
     /// Creates the watchers of a plan. None has started.
     pub fn new(plan: &Plan, entropy: Entropy) -> Self {
-        let watcher = |(number, watcher_plan): (usize, &WatcherPlan)| Watcher {
+        let watcher = |(number, watcher_plan): (usize, &WatcherPlan)| WatchClient {
             plan: watcher_plan.clone(),
             member: number % plan.cluster.members,
             revision: 1,
@@ -292,7 +292,7 @@ impl Watchers {
             true => watcher.next[plan].max(compacted),
             false => compacted,
         };
-        let watch = Watch {
+        let watch = SimWatch {
             plan,
             request: request(
                 &watcher.plan.watches()[plan],
@@ -608,7 +608,7 @@ impl Watchers {
     }
 }
 
-impl Watcher {
+impl WatchClient {
     /// Returns a watch that was cancelled before the answered progress request, if the cancellation
     /// was not confirmed first.
     fn unconfirmed_cancellation(&mut self, response: &rpc::WatchResponse) -> Option<i64> {
@@ -632,14 +632,18 @@ impl Watcher {
     }
 
     /// Returns the oldest unanswered watch if the response creates a later one.
-    fn skipped(&self, response: &rpc::WatchResponse) -> Option<Watch> {
+    fn skipped(&self, response: &rpc::WatchResponse) -> Option<SimWatch> {
         let pending_creates = self.pending_creates.front().filter(|watch| watch.id != 0)?;
         let is_next = response.watch_id == pending_creates.id || response.watch_id == -1;
         (response.created && !is_next).then(|| pending_creates.clone())
     }
 
     /// Updates the resume revisions of the watches. Returns the watch that the response belongs to.
-    fn record_response(&mut self, response: &rpc::WatchResponse, revision: i64) -> Option<Watch> {
+    fn record_response(
+        &mut self,
+        response: &rpc::WatchResponse,
+        revision: i64,
+    ) -> Option<SimWatch> {
         let id = response.watch_id;
         if response.created {
             let watch = self.pending_creates.pop_front()?;

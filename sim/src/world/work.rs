@@ -20,8 +20,8 @@ use fated_core::kernel::{Identity, Request, Response, SnapshotId};
 use crate::{
     counters::Counters,
     observe::Violation,
-    plan::script::What,
-    world::operation::{Backup, Outcome},
+    plan::script::ClientAction,
+    world::operation::{BackupResult, CallOutcome},
 };
 
 pub mod downgrades;
@@ -39,7 +39,7 @@ mod users;
 mod wide;
 
 use requests::WriteId;
-pub use trees::{Change as V2Change, PREFIX as V2_PREFIX};
+pub use trees::{PREFIX as V2_PREFIX, TreeChange as V2Change};
 
 /// Next step of a job.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub trait Job: Debug + Send {
     /// Returns the next step.
     fn next(&mut self, context: &mut JobContext<'_>) -> JobAction;
     /// Receives the outcome of the last request.
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome);
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome);
 }
 
 /// State that a job may read and update.
@@ -100,7 +100,7 @@ pub struct JobState {
     /// Completely read snapshots: last log index and state hash that each one declares.
     pub snapshots: Vec<(u64, u64)>,
     /// Contents of completely read snapshots that are not checked yet.
-    pub backups: Vec<Backup>,
+    pub backups: Vec<BackupResult>,
     /// Snapshots whose clients stopped reading. Their members release them.
     pub abandoned: Vec<(usize, SnapshotId)>,
     /// Streamed range responses that are not in the history yet.
@@ -181,26 +181,26 @@ impl JobState {
 }
 
 /// Returns the job for a script step, or `None` if the step is a single request.
-pub fn job(what: &What) -> Option<Box<dyn Job>> {
+pub fn job(what: &ClientAction) -> Option<Box<dyn Job>> {
     Some(match what {
-        What::Look(step) => wide::range_job(step),
-        What::Wide(step) => wide::txn_job(step),
-        What::Lease(step) => leases::job(step),
-        What::Lock(step) => locks::job(step),
-        What::Queue(step) => queues::job(step),
-        What::Kube(step) => kube::job(step),
-        What::Maintenance(step) => maintenance::job(step),
-        What::User(step) => users::job(step),
-        What::Recipe(step) => recipes::job(step),
-        What::V2(step) => trees::job(step),
-        What::Put { .. }
-        | What::Get { .. }
-        | What::Range { .. }
-        | What::Delete { .. }
-        | What::DeleteRange { .. }
-        | What::Swap { .. }
-        | What::Txn { .. }
-        | What::Compact { .. } => return None,
+        ClientAction::Look(step) => wide::range_job(step),
+        ClientAction::Wide(step) => wide::txn_job(step),
+        ClientAction::Lease(step) => leases::job(step),
+        ClientAction::Lock(step) => locks::job(step),
+        ClientAction::Queue(step) => queues::job(step),
+        ClientAction::Kube(step) => kube::job(step),
+        ClientAction::Maintenance(step) => maintenance::job(step),
+        ClientAction::User(step) => users::job(step),
+        ClientAction::Recipe(step) => recipes::job(step),
+        ClientAction::V2(step) => trees::job(step),
+        ClientAction::Put { .. }
+        | ClientAction::Get { .. }
+        | ClientAction::Range { .. }
+        | ClientAction::Delete { .. }
+        | ClientAction::DeleteRange { .. }
+        | ClientAction::Swap { .. }
+        | ClientAction::Txn { .. }
+        | ClientAction::Compact { .. } => return None,
     })
 }
 
@@ -235,13 +235,16 @@ impl<F: FnOnce(&mut JobContext<'_>) -> JobAction + Send> Job for SingleRequestJo
             .map_or(JobAction::Done, |build_request| build_request(context))
     }
 
-    fn on_outcome(&mut self, _: &mut JobContext<'_>, _: &Outcome) {}
+    fn on_outcome(&mut self, _: &mut JobContext<'_>, _: &CallOutcome) {}
 }
 
 /// Returns the response of a successful request.
-fn ok_response(outcome: &Outcome) -> Option<&Response> {
+fn ok_response(outcome: &CallOutcome) -> Option<&Response> {
     match outcome {
-        Outcome::Ok(response) => Some(response),
-        Outcome::Open | Outcome::Failed(_) | Outcome::Refused | Outcome::Unknown => None,
+        CallOutcome::Ok(response) => Some(response),
+        CallOutcome::Open
+        | CallOutcome::Failed(_)
+        | CallOutcome::Refused
+        | CallOutcome::Unknown => None,
     }
 }

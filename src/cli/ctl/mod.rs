@@ -59,15 +59,15 @@ const ETCDCTL_NAME: &str = "etcdctl";
 /// A command line client for etcd and fated
 #[derive(Parser, Debug)]
 #[command(disable_version_flag = true, subcommand_required = false)]
-struct Arguments {
+struct CtlArguments {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<CtlCommand>,
 }
 
 #[derive(Subcommand, Clone, Debug)]
-enum Command {
+enum CtlCommand {
     Get(kv::Get),
     Put(kv::Put),
     Del(kv::Del),
@@ -167,7 +167,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
-    let plain = flags::as_etcdctl(Arguments::command().name(name).bin_name(name));
+    let plain = flags::as_etcdctl(CtlArguments::command().name(name).bin_name(name));
     let command = global::with_environment(plain.clone());
     let line = CommandLine::read(&command, arguments.iter().cloned());
     let advice = || line.advice(&utl::command());
@@ -191,23 +191,23 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
         .clone()
         .try_get_matches_from(&line.arguments)
         .map_err(to_failure)?;
-    let parsed = Arguments::from_arg_matches(&matches).map_err(to_failure)?;
+    let parsed = CtlArguments::from_arg_matches(&matches).map_err(to_failure)?;
     let mut global = parsed.global;
     let endpoints = global.endpoints.iter().map(|url| without_user_info(url));
     global.endpoints = endpoints.collect();
     match parsed.command {
         None => write_stdout(terse.clone().render_help().to_string().as_bytes()),
-        Some(Command::Completion { shell }) => {
+        Some(CtlCommand::Completion { shell }) => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut plain.clone(), name, &mut script);
             write_stdout(&script)
         }
-        Some(Command::Man { directory }) => {
+        Some(CtlCommand::Man { directory }) => {
             let result = clap_mangen::generate_to(plain, &directory);
             result.map_err(|error| Failure::error(format!("{}: {error}", directory.display())))
         }
-        Some(Command::Options) => print_options(&plain),
-        Some(Command::Version) => {
+        Some(CtlCommand::Options) => print_options(&plain),
+        Some(CtlCommand::Version) => {
             let package_version = env!("CARGO_PKG_VERSION");
             let version = if name == ETCDCTL_NAME {
                 ETCD_VERSION
@@ -242,7 +242,7 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
     }
 }
 
-impl Command {
+impl CtlCommand {
     async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Get(get) => get.run(context).await,
@@ -331,7 +331,7 @@ mod tests {
                 .get_subcommands()
                 .for_each(|command| check(command, global));
         }
-        let command = Arguments::command();
+        let command = CtlArguments::command();
         let global = command
             .get_arguments()
             .map(|argument| argument.get_id().to_string());

@@ -251,7 +251,7 @@ impl Host<GatewayEvent, GatewayEffect> for GatewayHost {
                 events.push(event);
             }
             Some(_) = self.signals.recv() => events.push(GatewayEvent::Terminate),
-            () = clock.reached(until) => {}
+            () = clock.sleep_until(until) => {}
         }
     }
 
@@ -291,5 +291,5 @@ impl Host<GatewayEvent, GatewayEffect> for GatewayHost {
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
-    Dialer::within(CONNECT_TIMEOUT).connect(address).await
+    Dialer::with_timeout(CONNECT_TIMEOUT).connect(address).await
 }

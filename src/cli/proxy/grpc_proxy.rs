@@ -12,14 +12,14 @@ use fated_server::{
     api::{
         Handle,
         handle::ApiLimits,
-        login::Shown,
-        metrics::{Detail, Instruments},
-        serve::{Listener, Service, Traffic},
+        login::TokenStore,
+        metrics::{ApiMetrics, MetricsLevel},
+        serve::{ClientListener, ClientService, Traffic},
     },
     config::ETCD_VERSION,
     host::{events, log::Log, signal, supervisor::Supervisor},
 };
-use fated_tls::{Bound, Tls};
+use fated_tls::{BoundSocket, Tls};
 use prometheus::Registry;
 use serde_json::json;
 use tokio::{
@@ -179,7 +179,7 @@ impl GrpcProxyFlags {
         }
         match self.cert.is_empty() {
             true => Ok(()),
-            false => fated_tls::check_nameless(self.cert.as_ref()),
+            false => fated_tls::check_no_common_name(self.cert.as_ref()),
         }
     }
 
@@ -243,22 +243,27 @@ impl GrpcProxyFlags {
         let registry = Registry::new();
         let process = registry.register(platform::process_metrics());
         process.expect("the registry is empty");
-        let instruments = Instruments::new(registry, Detail::Basic, Arc::new(|| Duration::ZERO));
-        let handle = Handle::measured(queue.0.clone(), self.limits(), instruments);
-        let tokens = Arc::new(Shown::default());
-        handle.logins().keep(Arc::clone(&tokens));
+        let instruments =
+            ApiMetrics::new(registry, MetricsLevel::Basic, Arc::new(|| Duration::ZERO));
+        let handle = Handle::with_metrics(queue.0.clone(), self.limits(), instruments);
+        let tokens = Arc::new(TokenStore::default());
+        handle.logins().set_token_store(Arc::clone(&tokens));
         let (response_sender, responses) = unbounded_channel();
         let members = MemberPool::new(dialer, options, tokens, response_sender.clone());
         let members = Arc::new(members);
         for endpoint in &found {
             members.add(endpoint)?;
         }
-        handle.stand_before(Arc::clone(&members) as _);
+        handle.set_upstream(Arc::clone(&members) as _);
         let (stop, stopped) = watch::channel(false);
-        let service = Service::new(handle.clone());
+        let service = ClientService::new(handle.clone());
         let mut servers = JoinSet::new();
         for (listener, traffic) in listeners {
-            servers.spawn(service.only(traffic).serve(listener, stopped.clone()));
+            servers.spawn(
+                service
+                    .with_traffic(traffic)
+                    .serve(listener, stopped.clone()),
+            );
         }
         let fields = [
             ("address", json!(self.listen_addr)),
@@ -288,7 +293,7 @@ impl GrpcProxyFlags {
         Ok(fault)
     }
 
-    async fn listen(&self, tls: Option<&Tls>) -> Result<Vec<(Listener, Traffic)>, String> {
+    async fn listen(&self, tls: Option<&Tls>) -> Result<Vec<(ClientListener, Traffic)>, String> {
         let mut listeners = Vec::new();
         let addresses = [
             (&self.listen_addr, Traffic::Both),
@@ -305,8 +310,8 @@ impl GrpcProxyFlags {
             let bound = TcpListener::bind(bare, ListenOptions::default()).await;
             let bound = bound.map_err(|error| format!("cannot listen on {address}: {error}"))?;
             let listener = match tls.filter(|_| !is_plain) {
-                Some(tls) => Listener::Tls(tls.listen(Bound::Tcp(bound))),
-                None => Listener::Tcp(bound),
+                Some(tls) => ClientListener::Tls(tls.listen(BoundSocket::Tcp(bound))),
+                None => ClientListener::Tcp(bound),
             };
             listeners.push((listener, traffic));
         }

@@ -84,7 +84,7 @@ impl Host<ProxyEvent, ProxyEffect> for ProxyHost {
         tokio::select! {
             Some(event) = self.clients.recv() => events.push(ProxyEvent::Client(event)),
             Some(event) = self.members.recv() => events.push(event),
-            () = clock.reached(until) => return,
+            () = clock.sleep_until(until) => return,
         }
         while events.len() < limits::EVENTS_PER_STEP_MAX {
             let client = self.clients.try_recv().ok().map(ProxyEvent::Client);

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use fated_server::{config::security, host::log::Log};
 use fated_tls::{
-    OwnMade, Party, Tls, ciphers,
-    settings::{KeyPair, Protocol, Settings},
+    SelfSignedCertificate, Tls, TrafficKind, ciphers,
+    settings::{KeyPair, Protocol, TlsSettings},
 };
 
 #[derive(Args, Clone, Debug)]
@@ -42,7 +42,7 @@ pub(super) struct ListenerTlsFlags {
 
 impl ListenerTlsFlags {
     /// Validates the flags. Returns `None` if clients connect without TLS.
-    fn settings(&self, listen: &str, data_dir: &str) -> Result<Option<Settings>, String> {
+    fn settings(&self, listen: &str, data_dir: &str) -> Result<Option<TlsSettings>, String> {
         let protocol = self.protocol()?;
         let path = |text: &str| (!text.is_empty()).then(|| PathBuf::from(text));
         let server = match (path(&self.cert_file), path(&self.key_file)) {
@@ -61,19 +61,19 @@ impl ListenerTlsFlags {
                 let reason = "selfSignedCertValidity is invalid,it should be greater than 0";
                 return Err(reason.to_owned());
             }
-            true => Some(OwnMade {
+            true => Some(SelfSignedCertificate {
                 directory: PathBuf::from(data_dir).join("fixtures").join("proxy"),
                 hosts: vec![listen.rsplit_once(':').map_or(listen, |it| it.0).to_owned()],
                 years: self.self_signed_cert_validity,
             }),
         };
-        let settings = Settings {
+        let settings = TlsSettings {
             server,
             own_made,
             trusted_ca: path(&self.trusted_ca_file),
             revoked: path(&self.client_crl_file),
             protocol,
-            ..Settings::default()
+            ..TlsSettings::default()
         };
         if !settings.can_serve() && settings.trusted_ca.is_some() {
             return Err("--trusted-ca-file needs --cert-file and --key-file".to_owned());
@@ -85,7 +85,7 @@ impl ListenerTlsFlags {
         let names = self.listen_cipher_suites.iter().map(String::as_str);
         let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
         ciphers::check(&names)?;
-        security::protocol_of(&self.tls_min_version, &self.tls_max_version, &names)
+        security::parse_protocol(&self.tls_min_version, &self.tls_max_version, &names)
     }
 
     /// Reads the files and reloads them when they change.
@@ -93,7 +93,7 @@ impl ListenerTlsFlags {
         let Some(settings) = self.settings(listen, data_dir)? else {
             return Ok(None);
         };
-        let opened = security::open(Party::Clients, &settings, log);
+        let opened = security::open(TrafficKind::Clients, &settings, log);
         opened.map(Some).map_err(|fault| fault.to_string())
     }
 }

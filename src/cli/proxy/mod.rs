@@ -28,13 +28,13 @@ use crate::{
 /// Runs a proxy in front of the members of a cluster
 #[derive(Parser, Debug)]
 #[command(name = "fated", bin_name = "fated")]
-struct Arguments {
+struct ProxyArguments {
     #[command(subcommand)]
-    command: Command,
+    command: ProxyCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum ProxyCommand {
     /// Forwards TCP connections to members without reading them
     Gateway {
         #[command(subcommand)]
@@ -58,19 +58,19 @@ enum GrpcProxy {
 }
 
 /// Returns true if the first argument selects one of the proxies.
-pub fn is_asked(first: Option<&OsStr>) -> bool {
+pub fn is_proxy_command(first: Option<&OsStr>) -> bool {
     first.is_some_and(|first| first == "gateway" || first == "grpc-proxy")
 }
 
 /// Runs the command line.
 pub fn main(supervisor: &Supervisor) -> ExitCode {
-    let command = as_etcdctl(Arguments::command());
+    let command = as_etcdctl(ProxyArguments::command());
     let line = CommandLine::read(&command, env::args_os());
     let parsed = command
         .try_get_matches_from(&line.arguments)
-        .and_then(|matches| Arguments::from_arg_matches(&matches));
+        .and_then(|matches| ProxyArguments::from_arg_matches(&matches));
     let subcommand = match parsed {
-        Ok(Arguments { command }) => command,
+        Ok(ProxyArguments { command }) => command,
         Err(error) => {
             return match error.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -89,10 +89,10 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
         }
     };
     let level = match &subcommand {
-        Command::GrpcProxy {
+        ProxyCommand::GrpcProxy {
             command: GrpcProxy::Start(start),
         } if start.debug => LogLevel::Debug,
-        Command::GrpcProxy { .. } | Command::Gateway { .. } => LogLevel::Info,
+        ProxyCommand::GrpcProxy { .. } | ProxyCommand::Gateway { .. } => LogLevel::Info,
     };
     let log = match Log::open(level, LogFormat::Json, &[LogOutput::Stderr]) {
         Ok(log) => log,
@@ -103,10 +103,10 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
     };
     fated_server::startup::start::raise_file_limit();
     let result = match subcommand {
-        Command::Gateway {
+        ProxyCommand::Gateway {
             command: Gateway::Start(start),
         } => start.run(&log, supervisor),
-        Command::GrpcProxy {
+        ProxyCommand::GrpcProxy {
             command: GrpcProxy::Start(start),
         } => start.run(&log, supervisor),
     };

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_read_again_and_nothing_else_is() {
+    fn only_valid_registrations_are_decoded() {
         let stored = record("/proxies", "10.0.0.1:23790", 60);
         assert_eq!(&stored.key[..], b"/proxies/10.0.0.1:23790");
         let pair = |value: &Bytes| KeyValue {

@@ -15,8 +15,8 @@ use fated_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchProgressRequest,
     WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use fated_proxy::{Failure, ProxyEvent};
-use fated_server::api::{behind::Behind, login::Shown, status};
+use fated_proxy::{ProxyEvent, UpstreamError};
+use fated_server::api::{login::TokenStore, status, upstream::UpstreamMembers};
 use futures_util::future::BoxFuture;
 use http::{Request as HttpRequest, Response as HttpResponse, uri::PathAndQuery};
 use http_body_util::{BodyExt, Full, Limited};
@@ -40,7 +40,7 @@ const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub(super) struct MemberPool {
     dialer: Dialer,
     options: ClientOptions,
-    tokens: Arc<Shown>,
+    tokens: Arc<TokenStore>,
     /// Members by number. `None` if the address is invalid.
     connections: Mutex<Vec<Option<MemberConnection>>>,
     current: AtomicUsize,
@@ -64,7 +64,7 @@ impl MemberPool {
     pub fn new(
         dialer: Dialer,
         options: ClientOptions,
-        tokens: Arc<Shown>,
+        tokens: Arc<TokenStore>,
         events: UnboundedSender<ProxyEvent>,
     ) -> Self {
         Self {
@@ -133,8 +133,8 @@ impl MemberPool {
     }
 }
 
-impl Behind for MemberPool {
-    fn pass(&self, request: HttpRequest<Body>) -> BoxFuture<'static, HttpResponse<Body>> {
+impl UpstreamMembers for MemberPool {
+    fn forward(&self, request: HttpRequest<Body>) -> BoxFuture<'static, HttpResponse<Body>> {
         let members = self.in_failover_order();
         let events = self.events.clone();
         Box::pin(async move {
@@ -151,7 +151,7 @@ impl Behind for MemberPool {
                 let request = HttpRequest::from_parts(head.clone(), full_body);
                 match member.channel.oneshot(request).await {
                     Ok(response) if is_for_leader && is_follower(&response) => {
-                        last_status = status::of(ApiError::NotLeader);
+                        last_status = status::from_error(ApiError::NotLeader);
                         continue;
                     }
                     Ok(response) => return response,
@@ -234,7 +234,7 @@ impl Upstream {
         let task = tokio::spawn(async move {
             let outcome = match members.get(endpoint) {
                 Some(member) => forward(&members, &member, &credentials, request).await,
-                None => Err(Failure::Unreachable),
+                None => Err(UpstreamError::Unreachable),
             };
             let _ = events.send(ProxyEvent::Answered {
                 ask: call_id,
@@ -309,14 +309,14 @@ async fn watch(
     credentials: &Credentials,
     request_queue: UnboundedReceiver<WatchRequest>,
     on_response: impl Fn(WatchResponse),
-) -> Failure {
+) -> UpstreamError {
     let Some(member) = members.get(endpoint) else {
-        return Failure::Unreachable;
+        return UpstreamError::Unreachable;
     };
     let request = members.with_token(credentials, UnboundedReceiverStream::new(request_queue));
     let mut request = match request {
         Ok(request) => request,
-        Err(error) => return Failure::Said(error),
+        Err(error) => return UpstreamError::Said(error),
     };
     // Makes a member without a leader end the stream, so that another member can serve the watch.
     let has_leader = AsciiMetadataValue::from_static("true");
@@ -334,7 +334,7 @@ async fn watch(
     loop {
         match responses.message().await {
             Ok(Some(response)) => on_response(response),
-            Ok(None) => return Failure::Lost,
+            Ok(None) => return UpstreamError::Lost,
             Err(status) => return classify_status(&status),
         }
     }
@@ -351,7 +351,7 @@ async fn forward(
     member: &MemberConnection,
     credentials: &Credentials,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, UpstreamError> {
     macro_rules! dispatch {
         ($($kind:ident)*) => {
             match request {
@@ -372,7 +372,7 @@ async fn forward(
                 | Request::SnapshotClose { .. }
                 | Request::Invalid(..)
                 | Request::Health
-                | Request::Metrics => Err(Failure::Said(ApiError::NotCapable)),
+                | Request::Metrics => Err(UpstreamError::Said(ApiError::NotCapable)),
             }
         };
     }
@@ -388,10 +388,10 @@ async fn call<Q: UnaryCall>(
     member: &MemberConnection,
     credentials: &Credentials,
     message: Q,
-) -> Result<Q::Response, Failure> {
+) -> Result<Q::Response, UpstreamError> {
     let request = members
         .with_token(credentials, message)
-        .map_err(Failure::Said)?;
+        .map_err(UpstreamError::Said)?;
     let mut grpc = grpc(member, members);
     let ready = grpc.ready().await;
     ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
@@ -409,12 +409,12 @@ async fn renew(
     member: &MemberConnection,
     credentials: &Credentials,
     message: LeaseKeepAliveRequest,
-) -> Result<Response, Failure> {
+) -> Result<Response, UpstreamError> {
     let id = message.id;
     let messages = tokio_stream::once(message);
     let request = members
         .with_token(credentials, messages)
-        .map_err(Failure::Said)?;
+        .map_err(UpstreamError::Said)?;
     let mut grpc = grpc(member, members);
     let ready = grpc.ready().await;
     ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
@@ -428,7 +428,7 @@ async fn renew(
             Ok(Response::LeaseKeepAlive(response))
         }
         Some(Err(status)) => Err(classify_status(&status)),
-        None => Err(Failure::Lost),
+        None => Err(UpstreamError::Lost),
     }
 }
 
@@ -450,23 +450,25 @@ fn is_connect_error(status: &Status) -> bool {
 }
 
 /// Converts a status to a failure. Errors of etcd are identified by their texts.
-fn classify_status(status: &Status) -> Failure {
+fn classify_status(status: &Status) -> UpstreamError {
     if is_connect_error(status) {
-        return Failure::Unreachable;
+        return UpstreamError::Unreachable;
     }
     let known = ApiError::ALL
         .iter()
         .find(|error| error.text() == status.message());
     if let Some(error) = known {
-        return Failure::Said(*error);
+        return UpstreamError::Said(*error);
     }
     match status.code() {
-        Code::PermissionDenied => Failure::Said(ApiError::PermissionDenied),
-        Code::Unauthenticated => Failure::Said(ApiError::InvalidAuthToken),
+        Code::PermissionDenied => UpstreamError::Said(ApiError::PermissionDenied),
+        Code::Unauthenticated => UpstreamError::Said(ApiError::InvalidAuthToken),
         // For example, a response that is longer than `--max-recv-bytes`.
-        Code::ResourceExhausted | Code::OutOfRange => Failure::Said(ApiError::RequestTooLarge),
-        Code::DeadlineExceeded => Failure::Said(ApiError::DeadlineExceeded),
-        Code::Unimplemented => Failure::Said(ApiError::NotCapable),
-        _ => Failure::Lost,
+        Code::ResourceExhausted | Code::OutOfRange => {
+            UpstreamError::Said(ApiError::RequestTooLarge)
+        }
+        Code::DeadlineExceeded => UpstreamError::Said(ApiError::DeadlineExceeded),
+        Code::Unimplemented => UpstreamError::Said(ApiError::NotCapable),
+        _ => UpstreamError::Lost,
     }
 }

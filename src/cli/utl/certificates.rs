@@ -17,8 +17,8 @@ use std::{
 
 use clap::{Args, value_parser};
 use fated_tls::{
-    key::fault_of,
-    made::{DAY, certificate_error, names, params},
+    generate::{DAY, certificate_error, names, params},
+    key::diagnose,
     pem::PemFile,
 };
 use rcgen::{
@@ -327,7 +327,7 @@ fn key(path: &Path) -> Result<KeyPair, String> {
             let found = PemFile::read(&file).private_key();
             let found = found.map_err(|error| unusable_file_error(path, &error))?;
             // The library's error may contain bytes of the key.
-            KeyPair::try_from(&found).map_err(|_| unusable_file_error(path, &fault_of(&found)))
+            KeyPair::try_from(&found).map_err(|_| unusable_file_error(path, &diagnose(&found)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let key = KeyPair::generate().map_err(certificate_error)?;

@@ -3,7 +3,7 @@
 use std::{fmt::Display, path::Path, time::Duration};
 
 use clap::Args;
-use fated_core::{apply::StateMachine, backend::Backend, kernel::MemberId, wal::Recovered};
+use fated_core::{apply::StateMachine, backend::Backend, kernel::MemberId, wal::RecoveredLog};
 use fated_lmdb::Lmdb;
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
@@ -74,7 +74,7 @@ impl Doctor {
     }
 }
 
-fn log(findings: &mut Findings, log: Option<&Recovered>) {
+fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
     let Some(log) = log else {
         findings.add_fact("log", "none");
         findings.advice.push(
@@ -108,7 +108,7 @@ fn log(findings: &mut Findings, log: Option<&Recovered>) {
     }
 }
 
-fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&Recovered>) {
+fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&RecoveredLog>) {
     let everything = RangeRequest {
         key: b"\0"[..].into(),
         range_end: b"\0"[..].into(),

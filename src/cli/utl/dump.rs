@@ -159,7 +159,7 @@ fn record(bucket: Bucket, key: &[u8], value: &[u8]) -> Value {
             let deleted = revision.as_ref().is_ok_and(|outline| outline.is_deletion);
             let revision = revision.map_or(0, |outline| outline.revision);
             let key = json!({ "revision": revision, "deleted": deleted });
-            (key, message("mvccpb.KeyValue", mvcc::plain(value)))
+            (key, message("mvccpb.KeyValue", mvcc::strip_writer(value)))
         }
         Bucket::AuthUsers => (key_as_text(key), message("authpb.User", value)),
         Bucket::AuthRoles => (key_as_text(key), message("authpb.Role", value)),

@@ -35,7 +35,7 @@ use crate::{
 /// Works on snapshots and data directories, without a server.
 #[derive(Parser, Debug)]
 #[command(name = "fatedutl", infer_subcommands = true)]
-struct Arguments {
+struct UtlArguments {
     /// Format of the output.
     #[arg(short = 'w', long, global = true, value_enum, default_value = "simple")]
     write_out: ReportFormat,
@@ -145,15 +145,15 @@ impl Migrate {
 
 /// Returns the definition of the command line.
 pub fn command() -> clap::Command {
-    Arguments::command()
+    UtlArguments::command()
 }
 
 /// Parses the flags as `etcdutl` does, which also accepts `--skip-hash-check=true`.
-fn parse() -> Result<Arguments, ExitCode> {
+fn parse() -> Result<UtlArguments, ExitCode> {
     let command = as_etcdctl(command());
     let line = CommandLine::read(&command, env::args_os());
     let matches = command.try_get_matches_from(&line.arguments);
-    let parsed = matches.and_then(|matches| Arguments::from_arg_matches(&matches));
+    let parsed = matches.and_then(|matches| UtlArguments::from_arg_matches(&matches));
     parsed.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             print!("{error}");
@@ -197,7 +197,7 @@ fn usage_error(error: &clap::Error, kind: ErrorKind) -> (String, u8) {
 
 /// Runs the command line.
 pub fn main() -> ExitCode {
-    let Arguments {
+    let UtlArguments {
         write_out,
         timeout,
         command,
@@ -222,10 +222,10 @@ pub fn main() -> ExitCode {
         Command::Store(records) => records.run(timeout),
         Command::Completion { shell } => {
             let mut out = std::io::stdout();
-            clap_complete::generate(shell, &mut Arguments::command(), "fatedutl", &mut out);
+            clap_complete::generate(shell, &mut UtlArguments::command(), "fatedutl", &mut out);
             Ok(())
         }
-        Command::Man { directory } => clap_mangen::generate_to(Arguments::command(), &directory)
+        Command::Man { directory } => clap_mangen::generate_to(UtlArguments::command(), &directory)
             .and_then(|()| fated_server::config::manual::write(&directory))
             .map_err(|error| format!("{}: {error}", directory.display())),
         Command::Version => {

@@ -11,7 +11,7 @@ use fated_core::{
     apply::StateMachine,
     kernel::{self, Fault},
     node::boot::recover,
-    wal::Recovered,
+    wal::RecoveredLog,
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
@@ -48,7 +48,7 @@ pub struct OfflineMember {
     /// The store.
     pub store: Lmdb,
     /// The log. `None` if the directory has none.
-    pub log: Option<Recovered>,
+    pub log: Option<RecoveredLog>,
     _lock: DirLock,
 }
 
@@ -105,7 +105,7 @@ impl OfflineMember {
 fn lock(directory: &Path, lock_timeout: Duration) -> Result<DirLock, Fault> {
     let start = Instant::now();
     loop {
-        match DirLock::take(directory) {
+        match DirLock::acquire(directory) {
             Err(Fault::State(_)) if lock_timeout.is_zero() || start.elapsed() < lock_timeout => {
                 thread::sleep(LOCK_RETRY_DELAY);
             }

@@ -24,7 +24,7 @@ use fated_server::{
         metrics::Metrics,
         wal::{SegmentWorker, WalDir, WalWriter, create_private},
     },
-    startup::boot::members_of,
+    startup::boot::derive_ids,
 };
 
 use super::{
@@ -161,7 +161,7 @@ impl Restore {
         let advertised: Vec<String> = advertised.map(|url| url.trim().to_owned()).collect();
         verify_advertised(&initial, &self.name, &advertised).map_err(text)?;
         let (initial_cluster, members) =
-            members_of(&initial, &self.initial_cluster_token).map_err(text)?;
+            derive_ids(&initial, &self.initial_cluster_token).map_err(text)?;
         let local = members.iter().find(|member| member.name == self.name);
         Ok(RestoredIdentity {
             initial_cluster,

@@ -75,7 +75,7 @@ impl Alarms {
     }
 
     /// Returns true if an alarm of this kind is raised for this member.
-    pub fn stands(&self, member: MemberId, kind: AlarmType) -> bool {
+    pub fn is_raised(&self, member: MemberId, kind: AlarmType) -> bool {
         self.raised.contains_key(&(member, kind as i32))
     }
 

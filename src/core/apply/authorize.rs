@@ -27,11 +27,11 @@ enum Authorization<'a> {
     /// All permissions: authentication is disabled, or the caller is the member itself.
     All,
     /// Permissions of a user.
-    User(Caller<'a>),
+    User(Principal<'a>),
 }
 
 /// The caller of a request.
-struct Caller<'a> {
+struct Principal<'a> {
     lessor: &'a Lessor,
     /// User name. `None` without credentials.
     name: Option<&'a str>,
@@ -57,14 +57,14 @@ impl<B: Backend> StateMachine<B> {
             Request::Invalid(ApiError::UnknownMethod, request) => request.kind().access,
             request => request.kind().access,
         };
-        if access == Access::Anybody {
+        if access == Access::Public {
             return Ok(());
         }
         let Authorization::User(caller) = self.authorization(identity)? else {
             return Ok(());
         };
         match access {
-            Access::Anybody => Ok(()),
+            Access::Public => Ok(()),
             Access::User => caller.require_user(),
             Access::Root => caller.require_root(),
             Access::Content => caller.authorize_content(request),
@@ -135,7 +135,7 @@ impl<B: Backend> StateMachine<B> {
         let mut stale = false;
         let name = match identity {
             Identity::Member => return Ok(Authorization::All),
-            Identity::Nobody => None,
+            Identity::Anonymous => None,
             Identity::Forged => return Err(ApiError::InvalidAuthToken),
             Identity::Token(digest) => {
                 let holder = self.auth.holder(digest);
@@ -147,7 +147,7 @@ impl<B: Backend> StateMachine<B> {
             }
             Identity::Certificate(name) => Some(&**name),
         };
-        Ok(Authorization::User(Caller {
+        Ok(Authorization::User(Principal {
             lessor: &self.lessor,
             name,
             user: name.and_then(|name| self.auth.user(name)),
@@ -156,7 +156,7 @@ impl<B: Backend> StateMachine<B> {
     }
 }
 
-impl Caller<'_> {
+impl Principal<'_> {
     fn require_user(&self) -> AuthResult {
         self.name.map(|_| ()).ok_or(ApiError::UserEmpty)
     }

@@ -12,7 +12,7 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{Applied, ApplyError, Notice, Origin, StateMachine, kv::header};
+use super::{AppliedEntry, ApplyError, Notice, Origin, StateMachine, kv::header};
 use crate::{
     backend::Backend,
     kernel::{
@@ -113,7 +113,7 @@ impl<B: Backend> StateMachine<B> {
     pub(super) fn apply_conf_change(
         &mut self,
         data: &Bytes,
-        applied: &mut Applied,
+        applied: &mut AppliedEntry,
     ) -> Result<(), Fault> {
         applied.notices.push(Notice::Members);
         if data[..] == *LEAVE_JOINT {
@@ -171,7 +171,7 @@ impl<B: Backend> StateMachine<B> {
     ) -> Result<Option<ConfChange>, ApiError> {
         let before: BTreeSet<MemberId> = self.cluster.removed().collect();
         let change = self.change_set(command)?;
-        self.cluster.unsettle(&mut self.view, &before, index);
+        self.cluster.record_removals(&mut self.view, &before, index);
         Ok(change)
     }
 
@@ -210,7 +210,7 @@ impl<B: Backend> StateMachine<B> {
                 Some(voter(id))
             }
             Kind::ForceNewCluster => {
-                self.cluster.apply_alone(view, id)?;
+                self.cluster.apply_force_new_cluster(view, id)?;
                 Some(ConfChange::single(ChangeKind::ForceNewCluster, id))
             }
             Kind::Update => {

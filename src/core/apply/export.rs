@@ -120,10 +120,10 @@ impl Export {
     fn put(&mut self, bucket: Bucket, key: &Bytes, value: &Bytes) {
         let lease;
         let value: &[u8] = match bucket {
-            Bucket::Key => mvcc::plain(value),
+            Bucket::Key => mvcc::strip_writer(value),
             Bucket::Lease if mutant!("saved-without-leases") => return,
             Bucket::Lease => {
-                lease = lease::as_etcd_stores(key, value);
+                lease = lease::to_etcd(key, value);
                 &lease
             }
             Bucket::Meta if mutant!("saved-without-the-compaction") => return,

@@ -9,7 +9,7 @@ use crate::kernel::{Identity, TokenDigest};
 /// that no token can have.
 pub fn command_of(identity: &Identity) -> Command {
     let (user, auth_revision, token) = match identity {
-        Identity::Nobody => (String::new(), 0, Bytes::new()),
+        Identity::Anonymous => (String::new(), 0, Bytes::new()),
         Identity::Token(digest) => {
             let digest = Bytes::copy_from_slice(digest.as_bytes());
             (String::new(), 0, digest)
@@ -41,7 +41,7 @@ pub fn identity_of(command: &Command) -> Identity {
     }
     match (&command.user[..], command.auth_revision) {
         ("", u64::MAX) => Identity::Member,
-        ("", _) => Identity::Nobody,
+        ("", _) => Identity::Anonymous,
         (user, 0) => Identity::Certificate(user.into()),
         (user, revision) => Identity::Signed {
             user: user.into(),

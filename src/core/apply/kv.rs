@@ -16,7 +16,7 @@ use crate::{
     kernel::{ApiError, EncodedRange, LeaseId, RangeChunk, RangeChunkResponse, Response},
     lease::Lessor,
     mutant,
-    mvcc::{Part, RangeQuery, RangeResult, RangeWalk, Store, Walked, WriteTxn},
+    mvcc::{PartLimits, RangeQuery, RangeResult, RangeWalk, Store, WalkResult, WriteTxn},
 };
 
 /// Returns a header with only the revision. The responding member fills in the other fields.
@@ -87,7 +87,11 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Reads the next part of the walk. Returns true if more parts remain.
-    pub fn walk_on(&self, walk: &mut RangeWalk, part: Part) -> Result<bool, ApplyError> {
+    pub fn continue_walk(
+        &self,
+        walk: &mut RangeWalk,
+        part: PartLimits,
+    ) -> Result<bool, ApplyError> {
         Ok(walk.step(&self.store, &self.view, part)?)
     }
 
@@ -310,7 +314,7 @@ pub(super) fn is_encoded(request: &RangeRequest) -> bool {
 /// Serves a Range for which [`is_encoded`] is true. The records stay encoded.
 pub(super) fn serve_encoded_range(
     request: &RangeRequest,
-    read: impl Fn(&RangeQuery<'_>) -> Result<Walked, ApplyError>,
+    read: impl Fn(&RangeQuery<'_>) -> Result<WalkResult, ApplyError>,
 ) -> Result<EncodedRange, ApplyError> {
     let walked = read(&query(request, read_limit(request)))?;
     Ok(encoded_response(request, walked))
@@ -346,7 +350,7 @@ fn build_range_response(request: &RangeRequest, result: RangeResult) -> RangeRes
 }
 
 /// Returns the response for records that need neither filters nor sorting. Only truncates them.
-fn encoded_response(request: &RangeRequest, walked: Walked) -> EncodedRange {
+fn encoded_response(request: &RangeRequest, walked: WalkResult) -> EncodedRange {
     let (rest, keys) =
         response_without_records(request, walked.records, walked.count, walked.revision);
     let parts = walked.parts;

@@ -32,7 +32,7 @@ use prost::Message;
 pub use alarm::Alarms;
 pub use cluster::InitialMember;
 pub use identity::identity_of;
-pub use result::{Applied, ApplyError, Notice, Origin, settle};
+pub use result::{AppliedEntry, ApplyError, Notice, Origin, split_error};
 
 use fated_proto::{
     etcdserverpb::AlarmType,
@@ -50,7 +50,7 @@ use crate::{
     lease::Lessor,
     membership::Cluster,
     mutant,
-    mvcc::{SliceMax, Sliced, Store},
+    mvcc::{SliceLimits, SliceResult, Store},
     raft::{ConfChange, ConfState, Entry, EntryKind, SnapshotMeta},
 };
 
@@ -150,13 +150,13 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Applies the next entry. `now` only starts the expiry of leases on a leader.
-    pub fn apply(&mut self, entry: &Entry, now: Instant) -> Result<Applied, Fault> {
+    pub fn apply(&mut self, entry: &Entry, now: Instant) -> Result<AppliedEntry, Fault> {
         assert_eq!(
             entry.id.index,
             self.applied.index.next(),
             "entries are applied in order"
         );
-        let mut applied = Applied {
+        let mut applied = AppliedEntry {
             id: entry.id,
             origin: None,
             op: None,
@@ -187,7 +187,7 @@ impl<B: Backend> StateMachine<B> {
         &mut self,
         data: &Bytes,
         now: Instant,
-        applied: &mut Applied,
+        applied: &mut AppliedEntry,
     ) -> Result<(), Fault> {
         let mut command = Command::decode(data.clone()).map_err(|error| {
             Fault::State(format!(
@@ -214,7 +214,7 @@ impl<B: Backend> StateMachine<B> {
             }
             None => Err(ApiError::NotCapable.into()),
         };
-        applied.result = settle(outcome)?;
+        applied.result = split_error(outcome)?;
         Ok(())
     }
 
@@ -262,10 +262,10 @@ impl<B: Backend> StateMachine<B> {
         &mut self,
         body: Body,
         now: Instant,
-        applied: &mut Applied,
+        applied: &mut AppliedEntry,
     ) -> Result<Response, ApplyError> {
         let grant_index = applied.id.index;
-        let Applied {
+        let AppliedEntry {
             revisions,
             notices,
             origin,
@@ -315,7 +315,7 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Adds the effects of an entry to the running hash: position, result, records and revisions.
-    fn fold(&mut self, applied: &Applied) {
+    fn fold(&mut self, applied: &AppliedEntry) {
         let hash = &mut self.hash;
         hash.number(applied.id.term.get());
         hash.number(applied.id.index.get());
@@ -429,7 +429,7 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Continues a running compaction by one slice.
-    pub fn compact_slice(&mut self, max: SliceMax) -> Sliced {
+    pub fn compact_slice(&mut self, max: SliceLimits) -> SliceResult {
         self.store.compact_slice(&mut self.view, max)
     }
 

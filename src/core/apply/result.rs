@@ -13,7 +13,7 @@ use crate::{
 
 /// Result of one applied entry.
 #[derive(Debug)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// Id of the entry.
     pub id: EntryId,
     /// Proposer and request id. `None` for a leader's empty entry.
@@ -97,7 +97,7 @@ impl From<CompactError> for ApplyError {
 }
 
 /// Separates client errors from disk errors, which stop the member.
-pub fn settle<T>(outcome: Result<T, ApplyError>) -> Result<Result<T, ApiError>, Fault> {
+pub fn split_error<T>(outcome: Result<T, ApplyError>) -> Result<Result<T, ApiError>, Fault> {
     match outcome {
         Ok(value) => Ok(Ok(value)),
         Err(ApplyError::Api(error)) => Ok(Err(error)),

@@ -94,7 +94,8 @@ impl<B: Backend> StateMachine<B> {
                 unreachable!("a transaction with another operation is not read-only")
             };
             if kv::is_encoded(range) {
-                let read = |query: &RangeQuery<'_>| Ok(self.store.walked(&self.view, query)?);
+                let read =
+                    |query: &RangeQuery<'_>| Ok(self.store.range_encoded(&self.view, query)?);
                 answer.push_range(kv::serve_encoded_range(range, read)?);
                 continue;
             }
@@ -256,7 +257,7 @@ fn execute<B: Backend>(
     for op in branch.drain(..) {
         let response = match op.request {
             Some(Request::RequestRange(range)) if kv::is_encoded(&range) => {
-                let read = |query: &RangeQuery<'_>| Ok(txn.walked(query)?);
+                let read = |query: &RangeQuery<'_>| Ok(txn.range_encoded(query)?);
                 answer.push_range(kv::serve_encoded_range(&range, read)?);
                 continue;
             }

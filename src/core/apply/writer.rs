@@ -31,7 +31,7 @@ impl<B: Backend> StateMachine<B> {
 
     fn writer_name(&self, identity: &Identity) -> String {
         match identity {
-            Identity::Nobody | Identity::Forged | Identity::Member => String::new(),
+            Identity::Anonymous | Identity::Forged | Identity::Member => String::new(),
             Identity::Token(token) => self.auth.holder(token).unwrap_or_default().to_owned(),
             Identity::Signed { user, .. } | Identity::Certificate(user) => user.to_string(),
         }

@@ -157,7 +157,7 @@ pub fn decode_chunk(chunk: &[u8]) -> Result<(WriteBatch, Option<Trailer>), Strea
         let batch = decoder.take();
         Ok((batch, decoder.trailer))
     } else {
-        Err(decoder.error(StreamFlaw::Truncated))
+        Err(decoder.error(StreamErrorKind::Truncated))
     }
 }
 
@@ -238,7 +238,7 @@ impl Decoder {
         }
         match self.trailer {
             Some(trailer) if self.buffer.is_empty() => Ok(trailer),
-            Some(_) | None => Err(self.error(StreamFlaw::Truncated)),
+            Some(_) | None => Err(self.error(StreamErrorKind::Truncated)),
         }
     }
 
@@ -257,7 +257,7 @@ impl Decoder {
                 (KIND_RECORDS, DecoderStage::Records) => self.on_records(&payload)?,
                 (KIND_TRAILER, DecoderStage::Records) => self.on_trailer(&payload)?,
                 (KIND_PADDING, DecoderStage::Padding) if payload.iter().all(|byte| *byte == 0) => {}
-                _ => return Err(self.error(StreamFlaw::Block)),
+                _ => return Err(self.error(StreamErrorKind::Block)),
             }
             self.offset += whole as u64;
         }
@@ -267,14 +267,14 @@ impl Decoder {
     fn check_header(&self) -> Result<(), StreamError> {
         let header = &self.buffer[..HEADER_BYTES];
         if header[..MAGIC.len()] != MAGIC {
-            return Err(self.error(StreamFlaw::Magic));
+            return Err(self.error(StreamErrorKind::Magic));
         }
         if crc32fast::hash(&header[..12]) != read_u32(&header[12..16]) {
-            return Err(self.error(StreamFlaw::Checksum));
+            return Err(self.error(StreamErrorKind::Checksum));
         }
         match read_u32(&header[8..12]) {
             VERSION..=VERSION_WITH_WRITERS => Ok(()),
-            other => Err(self.error(StreamFlaw::Version(other))),
+            other => Err(self.error(StreamErrorKind::Version(other))),
         }
     }
 
@@ -287,7 +287,7 @@ impl Decoder {
         let kind = self.buffer[0];
         let length = read_u32(&self.buffer[1..5]) as usize;
         if length > BLOCK_BYTES_MAX {
-            return Err(self.error(StreamFlaw::Block));
+            return Err(self.error(StreamErrorKind::Block));
         }
         if self.buffer.len() < BLOCK_HEADER_BYTES + length {
             return Ok(None);
@@ -295,7 +295,7 @@ impl Decoder {
         let mut block = self.buffer.split_to(BLOCK_HEADER_BYTES + length).freeze();
         let payload = block.split_off(BLOCK_HEADER_BYTES);
         if block_checksum(kind, &payload) != read_u32(&block[5..9]) {
-            return Err(self.error(StreamFlaw::Checksum));
+            return Err(self.error(StreamErrorKind::Checksum));
         }
         Ok(Some((kind, payload)))
     }
@@ -304,14 +304,14 @@ impl Decoder {
         let mut at = 0;
         while at < payload.len() {
             let Some((bucket, key, value)) = split_record(payload, &mut at) else {
-                return Err(self.error(StreamFlaw::Block));
+                return Err(self.error(StreamErrorKind::Block));
             };
             let ascends = self
                 .last
                 .as_ref()
                 .is_none_or(|(last, before)| (*last, before) < (bucket, &key));
             if !ascends {
-                return Err(self.error(StreamFlaw::Order));
+                return Err(self.error(StreamErrorKind::Order));
             }
             self.last = Some((bucket, key.clone()));
             self.records += 1;
@@ -322,7 +322,7 @@ impl Decoder {
 
     fn on_trailer(&mut self, payload: &[u8]) -> Result<(), StreamError> {
         if payload.len() != TRAILER_BYTES {
-            return Err(self.error(StreamFlaw::Block));
+            return Err(self.error(StreamErrorKind::Block));
         }
         let (term, index) = (read_u64(&payload[..8]), read_u64(&payload[8..16]));
         let trailer = Trailer {
@@ -331,7 +331,7 @@ impl Decoder {
             records: read_u64(&payload[24..32]),
         };
         if trailer.records != self.records && !self.partial {
-            return Err(self.error(StreamFlaw::Count));
+            return Err(self.error(StreamErrorKind::Count));
         }
         self.batch.consistent = trailer.consistent;
         self.batch.state_hash = trailer.state_hash;
@@ -345,7 +345,7 @@ impl Decoder {
         self.offset += bytes as u64;
     }
 
-    fn error(&self, flaw: StreamFlaw) -> StreamError {
+    fn error(&self, flaw: StreamErrorKind) -> StreamError {
         StreamError {
             offset: self.offset,
             flaw,
@@ -359,12 +359,12 @@ pub struct StreamError {
     /// Offset of the invalid block in the stream, in bytes.
     pub offset: u64,
     /// Kind of error.
-    pub flaw: StreamFlaw,
+    pub flaw: StreamErrorKind,
 }
 
 /// Kind of error in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StreamFlaw {
+pub enum StreamErrorKind {
     /// The stream does not begin with the magic number.
     Magic,
     /// The format version is not supported.
@@ -385,18 +385,18 @@ impl fmt::Display for StreamError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "snapshot stream, block at byte {}: ", self.offset)?;
         match self.flaw {
-            StreamFlaw::Magic => f.write_str("not a snapshot"),
-            StreamFlaw::Version(version) => {
+            StreamErrorKind::Magic => f.write_str("not a snapshot"),
+            StreamErrorKind::Version(version) => {
                 write!(
                     f,
                     "format version {version}, only those up to {VERSION_WITH_WRITERS} are known"
                 )
             }
-            StreamFlaw::Checksum => f.write_str("checksum mismatch"),
-            StreamFlaw::Block => f.write_str("malformed or misplaced block"),
-            StreamFlaw::Order => f.write_str("records out of order"),
-            StreamFlaw::Count => f.write_str("records are missing"),
-            StreamFlaw::Truncated => f.write_str("ended early"),
+            StreamErrorKind::Checksum => f.write_str("checksum mismatch"),
+            StreamErrorKind::Block => f.write_str("malformed or misplaced block"),
+            StreamErrorKind::Order => f.write_str("records out of order"),
+            StreamErrorKind::Count => f.write_str("records are missing"),
+            StreamErrorKind::Truncated => f.write_str("ended early"),
         }
     }
 }

@@ -25,7 +25,7 @@ const FIRST_CHUNK_KEYS: u64 = 10;
 
 /// State of one RangeStream.
 #[derive(Clone, Debug)]
-pub struct Chunks {
+pub struct RangeStreamCursor {
     /// Request for the remaining keys.
     request: RangeRequest,
     /// Last key that was sent.
@@ -39,14 +39,14 @@ pub struct Chunks {
 
 /// Message for the client, and whether the stream continues.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Sent {
+pub enum StreamChunk {
     /// Send this chunk, then request the next one.
     More(RangeResponse),
     /// Send this chunk, then end the stream.
     Last(RangeResponse),
 }
 
-impl Chunks {
+impl RangeStreamCursor {
     /// Starts a stream for a checked request.
     pub fn new(request: RangeRequest, target_bytes: usize) -> Self {
         Self {
@@ -59,7 +59,7 @@ impl Chunks {
     }
 
     /// Returns the next request to the core.
-    pub fn question(&self) -> RangeChunk {
+    pub fn next_request(&self) -> RangeChunk {
         RangeChunk {
             request: self.request.clone(),
             after: self.after.clone(),
@@ -68,7 +68,7 @@ impl Chunks {
     }
 
     /// Processes the core's response. Returns `None` if the response is inconsistent.
-    pub fn take(&mut self, chunk: RangeChunkResponse) -> Option<Sent> {
+    pub fn take(&mut self, chunk: RangeChunkResponse) -> Option<StreamChunk> {
         let mut response = chunk.response;
         let header = response.header.take();
         if self.header.is_none() || mutant!("stream-header-of-its-end") {
@@ -76,7 +76,7 @@ impl Chunks {
         }
         if chunk.last {
             response.header = self.header.take();
-            return Some(Sent::Last(response));
+            return Some(StreamChunk::Last(response));
         }
         response.more = mutant!("stream-claims-more");
         response.count = 0;
@@ -90,20 +90,20 @@ impl Chunks {
             self.request.limit = self.request.limit.saturating_sub(sent).max(1);
         }
         self.keys_max = next_keys(self.keys_max, response.encoded_len(), self.target_bytes);
-        Some(Sent::More(response))
+        Some(StreamChunk::More(response))
     }
 }
 
 /// Splits a complete response into chunks. Used for ranges that must be sorted.
 #[derive(Debug)]
-pub struct Cut {
+pub struct ResponseChunks {
     kvs: vec::IntoIter<KeyValue>,
     /// Header, `more` and `count` for the last chunk.
     rest: Option<RangeResponse>,
     target_bytes: usize,
 }
 
-impl Cut {
+impl ResponseChunks {
     /// Ends each chunk with the record that reaches the target size.
     pub fn new(mut whole: RangeResponse, target_bytes: usize) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Cut {
     }
 }
 
-impl Iterator for Cut {
+impl Iterator for ResponseChunks {
     type Item = RangeResponse;
 
     fn next(&mut self) -> Option<RangeResponse> {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_grow_and_shrink_toward_the_aim() {
+    fn chunks_approach_the_target_size() {
         assert_eq!(next_keys(10, 49, 100), 20);
         assert_eq!(next_keys(10, 50, 100), 10);
         assert_eq!(next_keys(10, 200, 100), 10);
@@ -185,15 +185,15 @@ mod tests {
     // from revision 5 to 9 between the two responses.
     #[test]
     fn only_the_last_chunk_has_header_and_count() {
-        let mut chunks = Chunks::new(RangeRequest::default(), 100);
-        let Some(Sent::More(first)) = chunks.take(answer(5, "a", false)) else {
+        let mut chunks = RangeStreamCursor::new(RangeRequest::default(), 100);
+        let Some(StreamChunk::More(first)) = chunks.take(answer(5, "a", false)) else {
             panic!("it is not the last");
         };
         assert_eq!((first.header, first.more, first.count), (None, false, 0));
-        let question = chunks.question();
+        let question = chunks.next_request();
         assert_eq!(question.after, Some("a".into()));
         assert_eq!(question.request.revision, 5);
-        let Some(Sent::Last(last)) = chunks.take(answer(9, "b", true)) else {
+        let Some(StreamChunk::Last(last)) = chunks.take(answer(9, "b", true)) else {
             panic!("it is the last");
         };
         assert_eq!(last.header.map(|header| header.revision), Some(5));
@@ -205,7 +205,7 @@ mod tests {
         let mut whole = answer(5, "a", true).response;
         whole.kvs = vec![whole.kvs[0].clone(); 9];
         for target_bytes in [1, 7, 1000] {
-            let chunks: Vec<_> = Cut::new(whole.clone(), target_bytes).collect();
+            let chunks: Vec<_> = ResponseChunks::new(whole.clone(), target_bytes).collect();
             assert_eq!(chunks.len(), 9_usize.div_ceil(target_bytes.div_ceil(3)));
             let merged: Vec<_> = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
             assert_eq!(merged, whole.kvs);
@@ -214,12 +214,15 @@ mod tests {
             assert_eq!((&last.header, last.count), (&whole.header, 7));
         }
         let none = RangeResponse::default();
-        assert_eq!(Cut::new(none.clone(), 9).collect::<Vec<_>>(), [none]);
+        assert_eq!(
+            ResponseChunks::new(none.clone(), 9).collect::<Vec<_>>(),
+            [none]
+        );
     }
 
     #[test]
     fn an_empty_chunk_before_the_end_is_invalid() {
-        let mut chunks = Chunks::new(RangeRequest::default(), 100);
+        let mut chunks = RangeStreamCursor::new(RangeRequest::default(), 100);
         let mut odd = answer(5, "a", false);
         odd.response.kvs.clear();
         assert_eq!(chunks.take(odd), None);

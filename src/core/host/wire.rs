@@ -19,7 +19,7 @@
 //! detected before any frame is sent.
 //!
 //! A handshake whose cluster, sender and receiver are zero is an inquiry of a process that is not a
-//! member yet. The reply is a handshake with the verdict `Welcome` and one frame with a
+//! member yet. The reply is a handshake with the verdict `Accepted` and one frame with a
 //! `MemberListResponse`. Then the link is closed.
 //!
 //! This module only encodes and decodes, for the sockets of production and for simulated links.
@@ -39,8 +39,8 @@ pub const HEADER_BYTES: usize = 8;
 /// The first message of each side of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Handshake {
-    /// Result of the accepting side. The dialing side sends `Welcome`.
-    pub verdict: Verdict,
+    /// Result of the accepting side. The dialing side sends `Accepted`.
+    pub verdict: HandshakeVerdict,
     /// Cluster of the sender.
     pub cluster: ClusterId,
     /// Member id of the sender.
@@ -52,9 +52,9 @@ pub struct Handshake {
 /// The result of a handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
-pub enum Verdict {
+pub enum HandshakeVerdict {
     /// The link is accepted, and frames can follow.
-    Welcome = 0,
+    Accepted = 0,
     /// The protocol versions differ.
     Version = 1,
     /// The members belong to different clusters.
@@ -63,9 +63,9 @@ pub enum Verdict {
     Receiver = 3,
 }
 
-impl Verdict {
+impl HandshakeVerdict {
     fn from_number(number: u32) -> Option<Self> {
-        [Self::Welcome, Self::Version, Self::Cluster, Self::Receiver]
+        [Self::Accepted, Self::Version, Self::Cluster, Self::Receiver]
             .into_iter()
             .find(|verdict| *verdict as u32 == number)
     }
@@ -74,7 +74,7 @@ impl Verdict {
     /// adds.
     pub fn reason(self) -> &'static str {
         match self {
-            Self::Welcome => "welcome",
+            Self::Accepted => "welcome",
             Self::Version => "the members use different versions of the link protocol",
             Self::Cluster => "cluster ID mismatch: the members belong to different clusters",
             Self::Receiver => "another member answers at this address",
@@ -84,7 +84,7 @@ impl Verdict {
 
 /// A decoded handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Heard {
+pub enum DecodedHandshake {
     /// A handshake of this version.
     Handshake(Handshake),
     /// A handshake of another version.
@@ -108,19 +108,19 @@ impl Handshake {
 
     /// Decodes a handshake. Fails if the remote end does not use this protocol or the checksum is
     /// wrong.
-    pub fn decode(bytes: &[u8; HANDSHAKE_BYTES]) -> Result<Heard, String> {
+    pub fn decode(bytes: &[u8; HANDSHAKE_BYTES]) -> Result<DecodedHandshake, String> {
         if &bytes[..8] != MAGIC {
             return Err("the remote end does not use fated's peer protocol".to_owned());
         }
         if read_u32(&bytes[8..12]) != VERSION {
-            return Ok(Heard::OtherVersion);
+            return Ok(DecodedHandshake::OtherVersion);
         }
         if read_u32(&bytes[40..]) != crc32fast::hash(&bytes[..40]) {
             return Err("handshake checksum mismatch".to_owned());
         }
-        let verdict = Verdict::from_number(read_u32(&bytes[12..16]))
+        let verdict = HandshakeVerdict::from_number(read_u32(&bytes[12..16]))
             .ok_or_else(|| "a handshake with an unknown verdict".to_owned())?;
-        Ok(Heard::Handshake(Self {
+        Ok(DecodedHandshake::Handshake(Self {
             verdict,
             cluster: ClusterId::new(read_u64(&bytes[16..24])),
             sender: MemberId::new(read_u64(&bytes[24..32])),
@@ -130,25 +130,27 @@ impl Handshake {
 
     /// Requests the cluster id and the member list from the remote end.
     pub const INQUIRY: Self = Self {
-        verdict: Verdict::Welcome,
+        verdict: HandshakeVerdict::Accepted,
         cluster: ClusterId::ZERO,
         sender: MemberId::ZERO,
         receiver: MemberId::ZERO,
     };
 
     /// Returns the reply of `member` to a received handshake. Frames can follow only if its verdict
-    /// is `Welcome`.
-    pub fn answer(decoded: Heard, cluster: ClusterId, member: MemberId) -> Self {
+    /// is `Accepted`.
+    pub fn reply(decoded: DecodedHandshake, cluster: ClusterId, member: MemberId) -> Self {
         let (verdict, receiver) = match decoded {
-            Heard::OtherVersion => (Verdict::Version, MemberId::ZERO),
-            Heard::Handshake(Self::INQUIRY) => (Verdict::Welcome, MemberId::ZERO),
-            Heard::Handshake(remote) if remote.cluster != cluster => {
-                (Verdict::Cluster, remote.sender)
+            DecodedHandshake::OtherVersion => (HandshakeVerdict::Version, MemberId::ZERO),
+            DecodedHandshake::Handshake(Self::INQUIRY) => {
+                (HandshakeVerdict::Accepted, MemberId::ZERO)
             }
-            Heard::Handshake(remote) if remote.receiver != member => {
-                (Verdict::Receiver, remote.sender)
+            DecodedHandshake::Handshake(remote) if remote.cluster != cluster => {
+                (HandshakeVerdict::Cluster, remote.sender)
             }
-            Heard::Handshake(remote) => (Verdict::Welcome, remote.sender),
+            DecodedHandshake::Handshake(remote) if remote.receiver != member => {
+                (HandshakeVerdict::Receiver, remote.sender)
+            }
+            DecodedHandshake::Handshake(remote) => (HandshakeVerdict::Accepted, remote.sender),
         };
         Self {
             verdict,
@@ -160,9 +162,9 @@ impl Handshake {
 
     /// Returns the reason why a member of cluster `own` has no link to the sender of this
     /// handshake, and a remedy.
-    pub fn refusal(decoded: Heard, own: ClusterId, verdict: Verdict) -> String {
+    pub fn refusal(decoded: DecodedHandshake, own: ClusterId, verdict: HandshakeVerdict) -> String {
         match decoded {
-            Heard::Handshake(remote) if verdict == Verdict::Cluster => format!(
+            DecodedHandshake::Handshake(remote) if verdict == HandshakeVerdict::Cluster => format!(
                 "cluster ID mismatch: this member belongs to cluster {:x}, member {:x} to cluster \
                  {:x}; if one of the clusters was restored from a backup, stop the member of the \
                  old cluster and restore its data directory from the same file with the same flags",
@@ -170,18 +172,30 @@ impl Handshake {
                 remote.sender.get(),
                 remote.cluster.get()
             ),
-            Heard::Handshake(_) | Heard::OtherVersion => verdict.reason().to_owned(),
+            DecodedHandshake::Handshake(_) | DecodedHandshake::OtherVersion => {
+                verdict.reason().to_owned()
+            }
         }
     }
 
     /// Checks the reply to a handshake that was sent to `peer`.
-    pub fn accept(decoded: Heard, cluster: ClusterId, peer: MemberId) -> Verdict {
+    pub fn accept(
+        decoded: DecodedHandshake,
+        cluster: ClusterId,
+        peer: MemberId,
+    ) -> HandshakeVerdict {
         match decoded {
-            Heard::OtherVersion => Verdict::Version,
-            Heard::Handshake(answer) if answer.verdict != Verdict::Welcome => answer.verdict,
-            Heard::Handshake(answer) if answer.cluster != cluster => Verdict::Cluster,
-            Heard::Handshake(answer) if answer.sender != peer => Verdict::Receiver,
-            Heard::Handshake(_) => Verdict::Welcome,
+            DecodedHandshake::OtherVersion => HandshakeVerdict::Version,
+            DecodedHandshake::Handshake(answer) if answer.verdict != HandshakeVerdict::Accepted => {
+                answer.verdict
+            }
+            DecodedHandshake::Handshake(answer) if answer.cluster != cluster => {
+                HandshakeVerdict::Cluster
+            }
+            DecodedHandshake::Handshake(answer) if answer.sender != peer => {
+                HandshakeVerdict::Receiver
+            }
+            DecodedHandshake::Handshake(_) => HandshakeVerdict::Accepted,
         }
     }
 }
@@ -201,12 +215,12 @@ pub fn header(payload: &[u8]) -> [u8; HEADER_BYTES] {
 
 /// The header of a frame: length and checksum of its payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub struct FrameHeader {
     length: usize,
     crc: u32,
 }
 
-impl Header {
+impl FrameHeader {
     /// Decodes a header. Rejects a length above the limit, so that no memory is allocated for it.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, String> {
         let length = read_u32(&bytes[..4]) as usize;
@@ -246,7 +260,7 @@ fn read_u64(bytes: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    fn handshake(verdict: Verdict) -> Handshake {
+    fn handshake(verdict: HandshakeVerdict) -> Handshake {
         Handshake {
             verdict,
             cluster: ClusterId::new(7),
@@ -257,14 +271,24 @@ mod tests {
 
     #[test]
     fn damaged_handshakes_are_rejected() {
-        for verdict in [Verdict::Welcome, Verdict::Cluster, Verdict::Receiver] {
+        for verdict in [
+            HandshakeVerdict::Accepted,
+            HandshakeVerdict::Cluster,
+            HandshakeVerdict::Receiver,
+        ] {
             let remote = handshake(verdict);
             let bytes = remote.encode();
-            assert_eq!(Handshake::decode(&bytes), Ok(Heard::Handshake(remote)));
+            assert_eq!(
+                Handshake::decode(&bytes),
+                Ok(DecodedHandshake::Handshake(remote))
+            );
             for at in 0..bytes.len() {
                 let mut damaged = bytes;
                 damaged[at] ^= 0x40;
-                assert_ne!(Handshake::decode(&damaged), Ok(Heard::Handshake(remote)));
+                assert_ne!(
+                    Handshake::decode(&damaged),
+                    Ok(DecodedHandshake::Handshake(remote))
+                );
             }
         }
     }
@@ -272,43 +296,54 @@ mod tests {
     /// Goal: the error names both clusters, in the logs of both members.
     #[test]
     fn handshake_errors_name_both_clusters() {
-        let decoded = Heard::Handshake(handshake(Verdict::Cluster));
+        let decoded = DecodedHandshake::Handshake(handshake(HandshakeVerdict::Cluster));
         let refusal = |verdict| Handshake::refusal(decoded, ClusterId::new(0xab), verdict);
-        let text = refusal(Verdict::Cluster);
+        let text = refusal(HandshakeVerdict::Cluster);
         for part in ["cluster ID mismatch", "to cluster ab,", "to cluster 7;"] {
             assert!(text.contains(part), "{text}");
         }
-        assert_eq!(refusal(Verdict::Receiver), Verdict::Receiver.reason());
+        assert_eq!(
+            refusal(HandshakeVerdict::Receiver),
+            HandshakeVerdict::Receiver.reason()
+        );
     }
 
     /// Goal: a link is accepted only between the intended members of the same cluster.
     #[test]
     fn links_of_foreign_members_are_rejected() {
         let (cluster, member) = (ClusterId::new(7), MemberId::new(9));
-        let remote = Heard::Handshake(handshake(Verdict::Welcome));
-        let verdict =
-            |decoded, cluster, member| Handshake::answer(decoded, cluster, member).verdict;
-        assert_eq!(verdict(remote, cluster, member), Verdict::Welcome);
-        assert_eq!(verdict(remote, ClusterId::new(8), member), Verdict::Cluster);
+        let remote = DecodedHandshake::Handshake(handshake(HandshakeVerdict::Accepted));
+        let verdict = |decoded, cluster, member| Handshake::reply(decoded, cluster, member).verdict;
+        assert_eq!(verdict(remote, cluster, member), HandshakeVerdict::Accepted);
+        assert_eq!(
+            verdict(remote, ClusterId::new(8), member),
+            HandshakeVerdict::Cluster
+        );
         assert_eq!(
             verdict(remote, cluster, MemberId::new(8)),
-            Verdict::Receiver
+            HandshakeVerdict::Receiver
         );
         assert_eq!(
-            verdict(Heard::OtherVersion, cluster, member),
-            Verdict::Version
+            verdict(DecodedHandshake::OtherVersion, cluster, member),
+            HandshakeVerdict::Version
         );
         let peer = MemberId::new(u64::MAX);
-        assert_eq!(Handshake::accept(remote, cluster, peer), Verdict::Welcome);
+        assert_eq!(
+            Handshake::accept(remote, cluster, peer),
+            HandshakeVerdict::Accepted
+        );
         assert_eq!(
             Handshake::accept(remote, cluster, member),
-            Verdict::Receiver
+            HandshakeVerdict::Receiver
         );
         assert_eq!(
             Handshake::accept(remote, ClusterId::new(8), peer),
-            Verdict::Cluster
+            HandshakeVerdict::Cluster
         );
-        let refused = Heard::Handshake(handshake(Verdict::Cluster));
-        assert_eq!(Handshake::accept(refused, cluster, peer), Verdict::Cluster);
+        let refused = DecodedHandshake::Handshake(handshake(HandshakeVerdict::Cluster));
+        assert_eq!(
+            Handshake::accept(refused, cluster, peer),
+            HandshakeVerdict::Cluster
+        );
     }
 }

@@ -56,7 +56,7 @@ impl<'a, M> Context<'a, M> {
     }
 
     /// Sends a message to an actor of this node. It is delivered later in the same step.
-    pub fn tell(&mut self, mail: M) {
+    pub fn send(&mut self, mail: M) {
         self.outbox.mail.push_back(mail);
     }
 

@@ -5,7 +5,7 @@ use fated_proto::etcdserverpb as messages;
 
 use super::{
     TokenDigest,
-    request::{Access, Kind, Load},
+    request::{Access, Load, RequestProperties},
 };
 
 /// Defines the requests, one row for each RPC: variant name, request message, response message, RPC
@@ -48,9 +48,9 @@ macro_rules! calls {
             }
 
             /// Returns the properties of this kind of request.
-            pub(super) fn kind(&self) -> Kind {
+            pub(super) fn kind(&self) -> RequestProperties {
                 match self {
-                    $(Self::$name(_) => Kind {
+                    $(Self::$name(_) => RequestProperties {
                         load: Load::$load,
                         rpc: Some(concat!("/etcdserverpb.Auth/", $rpc)),
                         timed: Some($timed),
@@ -58,27 +58,27 @@ macro_rules! calls {
                         by_learners: false,
                         shows_state: true,
                     },)*
-                    Self::Holder(_) => Kind {
+                    Self::Holder(_) => RequestProperties {
                         load: Load::Vital,
                         rpc: None,
                         timed: None,
-                        access: Access::Anybody,
+                        access: Access::Public,
                         by_learners: true,
                         shows_state: true,
                     },
-                    Self::Password { .. } => Kind {
+                    Self::Password { .. } => RequestProperties {
                         load: Load::Read,
                         rpc: None,
                         timed: None,
-                        access: Access::Anybody,
+                        access: Access::Public,
                         by_learners: false,
                         shows_state: true,
                     },
-                    Self::Login(_) => Kind {
+                    Self::Login(_) => RequestProperties {
                         load: Load::Write,
                         rpc: Some("/etcdserverpb.Auth/Authenticate"),
                         timed: Some("Authenticate"),
-                        access: Access::Anybody,
+                        access: Access::Public,
                         by_learners: false,
                         shows_state: true,
                     },

@@ -14,7 +14,7 @@ pub enum IoQueue {
     /// Appends to the log. Holds no slow operations, because they would delay the appends.
     Wal,
     /// Creates log segments and removes old ones.
-    Keep,
+    Segments,
     /// Commits to the live backend, and replaces it.
     Backend,
     /// Reads pinned snapshots and writes received ones.
@@ -25,7 +25,7 @@ pub enum IoQueue {
 #[derive(Clone, Debug)]
 pub enum DiskOp {
     /// Creates a segment of `bytes` zero bytes. The segment and its directory entry are durable on
-    /// completion. Runs on `IoQueue::Keep`.
+    /// completion. Runs on `IoQueue::Segments`.
     WalPrepare { segment: SegmentId, bytes: u64 },
     /// Writes whole sectors to a prepared segment. If `sync` is set, they are durable on
     /// completion. Runs on `IoQueue::Wal`.
@@ -35,7 +35,7 @@ pub enum DiskOp {
         bytes: Bytes,
         sync: bool,
     },
-    /// Removes every segment before this one. Runs on `IoQueue::Keep`.
+    /// Removes every segment before this one. Runs on `IoQueue::Segments`.
     WalRemove { before: SegmentId },
     /// Commits one atomic, durable transaction. Runs on `IoQueue::Backend`.
     Commit { batch: Arc<WriteBatch> },
@@ -75,7 +75,7 @@ impl DiskOp {
     pub fn queue(&self) -> IoQueue {
         match self {
             Self::WalWrite { .. } => IoQueue::Wal,
-            Self::WalPrepare { .. } | Self::WalRemove { .. } => IoQueue::Keep,
+            Self::WalPrepare { .. } | Self::WalRemove { .. } => IoQueue::Segments,
             Self::Commit { .. }
             | Self::Defragment { .. }
             | Self::SnapshotOpen { .. }

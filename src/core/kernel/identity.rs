@@ -40,7 +40,7 @@ impl fmt::Debug for TokenDigest {
 pub enum Identity {
     /// An anonymous client: no token, and no certificate that names a user.
     #[default]
-    Nobody,
+    Anonymous,
     /// The holder of the token with this digest.
     Token(TokenDigest),
     /// The user of a token with a valid signature of this cluster.

@@ -68,10 +68,10 @@ pub const WATCHES_PER_STREAM_MAX: usize = 1_000_000;
 
 /// Concurrent responses of one connection. Further calls wait. Serializable reads, calls that need
 /// a quorum, and calls on the slow path are counted separately.
-pub const CLIENT_ANSWERS_MAX: usize = 64;
-/// Replaces `CLIENT_ANSWERS_MAX` while `LARGE_READS_BYTES_MAX` or more bytes wait to be sent to all
-/// clients.
-pub const CLIENT_ANSWERS_MIN: usize = 4;
+pub const CLIENT_RESPONSES_MAX: usize = 64;
+/// Replaces `CLIENT_RESPONSES_MAX` while `LARGE_READS_BYTES_MAX` or more bytes wait to be sent to
+/// all clients.
+pub const CLIENT_RESPONSES_MIN: usize = 4;
 /// Bytes of a response that is compressed if the client supports it. Longer ones are sent
 /// uncompressed and in pieces, because a compressed message must be buffered until its length is
 /// known.
@@ -145,7 +145,7 @@ pub const TLS_HANDSHAKES_MAX: usize = 4096;
 pub const TLS_HANDSHAKE_SECONDS_MAX: u64 = 10;
 /// Rejected TLS handshakes that are logged in ten seconds. The next log line contains the number of
 /// suppressed ones.
-pub const TLS_REFUSALS_TOLD_MAX: u32 = 20;
+pub const TLS_REJECTIONS_LOGGED_MAX: u32 = 20;
 
 /// Maximum TTL of a lease, in seconds. Longer ones are rejected with LeaseTtlTooLarge.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
@@ -169,7 +169,7 @@ const _: () = assert!(REQUEST_BYTES_MAX + REQUEST_OVERHEAD_BYTES < FRAME_BYTES_M
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < FRAME_BYTES_MAX);
 
 /// Responses that a proxy caches for serializable reads. The oldest are evicted first.
-pub const PROXY_CACHE_ANSWERS_MAX: usize = 2048;
+pub const PROXY_CACHE_RESPONSES_MAX: usize = 2048;
 /// Bytes of the responses cached by a proxy. A response larger than an eighth of it is not cached.
 pub const PROXY_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Time for which a proxy caches a response. Serializable reads through the proxy can miss more

@@ -77,7 +77,7 @@ pub struct RangeChunk {
 
 /// Properties of a kind of request. [`Request::kind`] has one row for each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Kind {
+pub struct RequestProperties {
     /// Load class of the request.
     pub load: Load,
     /// gRPC path, or `None` for parts of streams and internal requests.
@@ -108,7 +108,7 @@ pub enum Load {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
     /// No permission. Also used for requests that only this member makes.
-    Anybody,
+    Public,
     /// Any authenticated user.
     User,
     /// The role `root`.
@@ -117,8 +117,8 @@ pub enum Access {
     Content,
 }
 
-const fn part(load: Load) -> Kind {
-    Kind {
+const fn part(load: Load) -> RequestProperties {
+    RequestProperties {
         load,
         rpc: None,
         timed: None,
@@ -128,14 +128,14 @@ const fn part(load: Load) -> Kind {
     }
 }
 
-const fn rpc(load: Load, rpc: &'static str) -> Kind {
-    Kind {
+const fn rpc(load: Load, rpc: &'static str) -> RequestProperties {
+    RequestProperties {
         rpc: Some(rpc),
         ..part(load)
     }
 }
 
-impl Kind {
+impl RequestProperties {
     const fn timed(self, name: &'static str) -> Self {
         Self {
             timed: Some(name),
@@ -164,8 +164,8 @@ impl Kind {
 
 impl Request {
     /// Returns the properties of the request that do not depend on its content.
-    pub fn kind(&self) -> Kind {
-        use Access::{Anybody, Root, User};
+    pub fn kind(&self) -> RequestProperties {
+        use Access::{Public, Root, User};
         use Load::{Read, Vital, Write};
         match self {
             Self::Range(_) => rpc(Read, "/etcdserverpb.KV/Range").timed("Range"),
@@ -208,13 +208,11 @@ impl Request {
             Self::Auth(request) => request.kind(),
             Self::SnapshotOpen => part(Read).by_learners().open_to(Root),
             // The permission was checked when the snapshot was opened.
-            Self::SnapshotRead { .. } => part(Read).by_learners().without_state().open_to(Anybody),
-            Self::SnapshotClose { .. } => {
-                part(Vital).by_learners().without_state().open_to(Anybody)
-            }
-            Self::Health | Self::Metrics => part(Vital).by_learners().open_to(Anybody),
+            Self::SnapshotRead { .. } => part(Read).by_learners().without_state().open_to(Public),
+            Self::SnapshotClose { .. } => part(Vital).by_learners().without_state().open_to(Public),
+            Self::Health | Self::Metrics => part(Vital).by_learners().open_to(Public),
             // The response only contains the error.
-            Self::Invalid(..) => part(Vital).open_to(Anybody),
+            Self::Invalid(..) => part(Vital).open_to(Public),
         }
     }
 }

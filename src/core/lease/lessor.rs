@@ -465,7 +465,7 @@ impl Lessor {
     /// Postpones the deadlines of these leases to at least `until`, because clients have renewed
     /// them and this member could not process the renewals yet. Leases that are being revoked are
     /// skipped.
-    pub fn put_off(&mut self, now: Instant, until: Instant, leases: &BTreeSet<LeaseId>) {
+    pub fn postpone(&mut self, now: Instant, until: Instant, leases: &BTreeSet<LeaseId>) {
         for id in leases {
             self.postpone_expiry(*id, (now, until));
         }
@@ -580,7 +580,7 @@ fn encode(lease: &Lease) -> Bytes {
 }
 
 /// Encodes a lease record in etcd's format, in seconds. An invalid record gives an empty result.
-pub fn as_etcd_stores(key: &[u8], value: &[u8]) -> Vec<u8> {
+pub fn to_etcd(key: &[u8], value: &[u8]) -> Vec<u8> {
     let lease = decode(key, value).map(|(id, lease)| EtcdLease {
         id: id.get(),
         ttl: lease.ttl,

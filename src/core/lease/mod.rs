@@ -35,6 +35,6 @@ pub use expiry::{
     checkpoint_period, checkpoint_timeout,
 };
 pub use lessor::{
-    Grant, Incarnation, Lessor, Renewal, Reset, TimeToLive, as_etcd_stores, from_etcd, id_of,
-    minimum_ttl_seconds,
+    Grant, Incarnation, Lessor, Renewal, Reset, TimeToLive, from_etcd, id_of, minimum_ttl_seconds,
+    to_etcd,
 };

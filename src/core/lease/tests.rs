@@ -410,7 +410,7 @@ fn a_checkpointed_lease_is_renewed_through_the_log() {
 /// A race that exists in etcd: a checkpoint is proposed, the client renews before it is applied,
 /// and the leader fails. A later leader must grant the full time for every order of application.
 #[test]
-fn a_checkpoint_on_its_way_also_asks_for_a_reset() {
+fn a_pending_checkpoint_also_requires_a_reset() {
     let (mut lessor, mut view) = leader(&[80]);
     let first = lessor.due_checkpoints(at(30_000), 10);
     let Ok(Renewal::ResetFirst(one)) = lessor.renew(id(1), at(30_001)) else {

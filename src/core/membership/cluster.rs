@@ -303,7 +303,7 @@ impl Cluster {
     }
 
     /// Records the removal index of all removed members that are not in `before`.
-    pub fn unsettle<B: Backend>(
+    pub fn record_removals<B: Backend>(
         &mut self,
         view: &mut View<B>,
         before: &BTreeSet<MemberId>,
@@ -328,7 +328,7 @@ impl Cluster {
     }
 
     /// Applies a forced new cluster: removes all other members and makes the remaining one a voter.
-    pub fn apply_alone<B: Backend>(
+    pub fn apply_force_new_cluster<B: Backend>(
         &mut self,
         view: &mut View<B>,
         id: MemberId,

@@ -114,7 +114,7 @@ enum CompactionPhase {
 
 /// Limits of one slice.
 #[derive(Clone, Copy, Debug)]
-pub struct SliceMax {
+pub struct SliceLimits {
     /// Maximum number of removed records.
     pub records: usize,
     /// Maximum change of the backend, in quarters of a page.
@@ -123,7 +123,7 @@ pub struct SliceMax {
 
 /// Result of one slice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sliced {
+pub struct SliceResult {
     /// Whether more slices are needed.
     pub more: bool,
     /// Estimated change of the backend, in quarters of a page.
@@ -163,9 +163,13 @@ impl Store {
 
     /// Continues the running compaction: hashes, collects or removes some records. Must not be
     /// called within a write transaction.
-    pub fn compact_slice<B: Backend>(&mut self, view: &mut View<B>, max: SliceMax) -> Sliced {
+    pub fn compact_slice<B: Backend>(
+        &mut self,
+        view: &mut View<B>,
+        max: SliceLimits,
+    ) -> SliceResult {
         assert!(!self.writing, "a slice within a write transaction");
-        let mut sliced = Sliced {
+        let mut sliced = SliceResult {
             more: false,
             quarters: 0,
         };

@@ -286,7 +286,7 @@ impl HashKv {
     }
 
     fn feed(&mut self, key: &[u8], value: &[u8], strict: bool) {
-        let value = planted::hash_input(writer::plain(value), value);
+        let value = planted::hash_input(writer::strip_writer(value), value);
         if strict {
             self.strict = add(self.strict, key, value);
         }

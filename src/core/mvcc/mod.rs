@@ -36,7 +36,8 @@ mod writer;
 mod tests;
 
 pub use compact::{
-    CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceMax, Sliced,
+    CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceLimits,
+    SliceResult,
 };
 pub use files::{compaction_of, compaction_record, outline};
 pub use hash::{HashKv, HashResult};
@@ -47,6 +48,6 @@ pub use prefixes::{PrefixCount, PrefixQuery};
 pub use read::{RangeQuery, RangeResult, ReadError};
 pub use revision::Revision;
 pub use store::Store;
-pub use walk::{Part, RangeWalk, Walked};
-pub use write::{Committed, WriteTxn};
-pub use writer::plain;
+pub use walk::{PartLimits, RangeWalk, WalkResult};
+pub use write::{TxnResult, WriteTxn};
+pub use writer::strip_writer;

@@ -97,13 +97,13 @@ pub(super) fn append(
 ) -> Result<(Vec<u8>, usize), DiskError> {
     let (mut bytes, mut taken) = (0, 0);
     while taken < stored.len() && bytes < bytes_max {
-        bytes += EncodedRange::appended_bytes(writer::plain(stored[taken]));
+        bytes += EncodedRange::appended_bytes(writer::strip_writer(stored[taken]));
         taken += 1;
     }
     let mut part = Vec::with_capacity(bytes);
     for (requested, stored) in requested.iter().zip(stored).take(taken) {
         requested.check(stored)?;
-        EncodedRange::append(&mut part, writer::plain(stored));
+        EncodedRange::append(&mut part, writer::strip_writer(stored));
     }
     Ok((part, taken))
 }

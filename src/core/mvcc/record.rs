@@ -86,7 +86,7 @@ pub(super) fn decode(record: Bytes) -> Result<KeyValue, DiskError> {
 
 /// Decodes a record without its value.
 pub(super) fn header(record: &[u8]) -> Result<RecordHeader<'_>, DiskError> {
-    parse(writer::plain(record)).map_err(decode_error)
+    parse(writer::strip_writer(record)).map_err(decode_error)
 }
 
 fn parse(mut rest: &[u8]) -> Result<RecordHeader<'_>, DecodeError> {
@@ -229,7 +229,7 @@ mod tests {
         for ((key, record), at, writer, kv) in written {
             assert_eq!(key, at.encode().to_bytes());
             assert_eq!(record, encode(writer, &kv));
-            assert_eq!(writer::plain(&record), encode(&[], &kv));
+            assert_eq!(writer::strip_writer(&record), encode(&[], &kv));
         }
     }
 

@@ -19,7 +19,7 @@ use crate::backend::{Backend, View};
 
 /// Limits of one part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Part {
+pub struct PartLimits {
     /// Maximum number of keys.
     pub keys_max: usize,
     /// Size in bytes after which the part ends.
@@ -49,7 +49,7 @@ pub struct RangeWalk {
 
 /// Result of a completed walk.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Walked {
+pub struct WalkResult {
     /// Encoded records in key order, in the format of `EncodedRange`.
     pub parts: Vec<Bytes>,
     /// Number of records.
@@ -67,24 +67,24 @@ impl Store {
     }
 
     /// Reads a whole range at once.
-    pub fn walked<B: Backend>(
+    pub fn range_encoded<B: Backend>(
         &self,
         view: &View<B>,
         query: &RangeQuery<'_>,
-    ) -> Result<Walked, ReadError> {
-        self.walked_seen_at(view, query, self.revision)
+    ) -> Result<WalkResult, ReadError> {
+        self.range_encoded_at(view, query, self.revision)
     }
 
     /// Reads a whole range with `current` as the current revision. Within a write transaction that
     /// made changes, it is one above the store revision.
-    pub(super) fn walked_seen_at<B: Backend>(
+    pub(super) fn range_encoded_at<B: Backend>(
         &self,
         view: &View<B>,
         query: &RangeQuery<'_>,
         current: i64,
-    ) -> Result<Walked, ReadError> {
+    ) -> Result<WalkResult, ReadError> {
         let mut walk = self.walk_seen_at(query, current)?;
-        let part = Part {
+        let part = PartLimits {
             keys_max: read_many::BATCH_RECORDS_MAX,
             bytes_max: usize::MAX,
         };
@@ -142,7 +142,7 @@ impl RangeWalk {
         &mut self,
         store: &Store,
         view: &View<B>,
-        part: Part,
+        part: PartLimits,
     ) -> Result<bool, ReadError> {
         assert!(part.keys_max > 0, "the part limits must be positive");
         let next = self.last.take().map(|mut last| {
@@ -184,14 +184,14 @@ impl RangeWalk {
     }
 
     /// Returns the result after the last part.
-    pub fn finish(self, store: &Store) -> Walked {
+    pub fn finish(self, store: &Store) -> WalkResult {
         let count = match self.limit {
             0 => self.records as u64,
             _ => store
                 .index
                 .count(KeyRange::new(&self.key, &self.range_end), self.at),
         };
-        Walked {
+        WalkResult {
             parts: self.parts,
             records: self.records,
             count,

@@ -18,7 +18,7 @@ use super::{
     record,
     revision::{RecordKey, Revision},
     store::Store,
-    walk::Walked,
+    walk::WalkResult,
 };
 use crate::{
     backend::{Backend, Bucket, View},
@@ -35,7 +35,7 @@ pub struct WriteTxn<'a, B: Backend> {
 
 /// Result of a transaction.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Committed {
+pub struct TxnResult {
     /// Store revision after the transaction.
     pub revision: i64,
     /// Changes in the order in which they were made. Puts contain the record, deletions only key
@@ -96,9 +96,9 @@ impl<B: Backend> WriteTxn<'_, B> {
     }
 
     /// Reads a range like `range`, but returns encoded records.
-    pub fn walked(&self, query: &RangeQuery<'_>) -> Result<Walked, ReadError> {
+    pub fn range_encoded(&self, query: &RangeQuery<'_>) -> Result<WalkResult, ReadError> {
         self.store
-            .walked_seen_at(self.view, query, self.revision_seen())
+            .range_encoded_at(self.view, query, self.revision_seen())
     }
 
     /// Reads the current record of a key.
@@ -126,7 +126,7 @@ impl<B: Backend> WriteTxn<'_, B> {
     }
 
     /// Finishes the transaction and advances the store revision if something changed.
-    pub fn finish(self) -> Committed {
+    pub fn finish(self) -> TxnResult {
         let revision = self.revision_seen();
         if !self.store.has_writers && !self.store.writer.is_empty() && !self.events.is_empty() {
             let key = Bytes::from_static(Bucket::WRITERS_KEY);
@@ -140,7 +140,7 @@ impl<B: Backend> WriteTxn<'_, B> {
         );
         self.store.writing = false;
         self.store.revision = revision;
-        Committed {
+        TxnResult {
             revision,
             events: self.events,
         }

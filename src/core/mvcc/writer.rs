@@ -34,7 +34,7 @@ const CHANGE_BYTES: usize = 16;
 
 /// Returns the record without its writer, as stored by etcd.
 #[inline]
-pub fn plain(stored: &[u8]) -> &[u8] {
+pub fn strip_writer(stored: &[u8]) -> &[u8] {
     match stored {
         [TAG, behind @ ..] => split(behind).map_or(stored, |(_, record)| record),
         _ => stored,

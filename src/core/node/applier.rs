@@ -32,15 +32,15 @@ use super::{
     NodeConfig,
     log_bytes::LogBytes,
     mail::{
-        ApplierInput, Asked, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
+        ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, LocalRead, Mail,
         MaintenanceInput, PeersInput, RaftStatus, TokensInput, WatchesInput,
     },
     query,
-    reconfigure::{Change, ReconfigureRules},
+    reconfigure::{MembershipChange, ReconfigureRules},
     ticket::{TicketOwner, Tickets},
 };
 use crate::{
-    apply::{Applied, ApplyError, Notice, StateMachine, settle},
+    apply::{AppliedEntry, ApplyError, Notice, StateMachine, split_error},
     backend::Backend,
     bound,
     kernel::{
@@ -78,7 +78,7 @@ pub struct Applier<B: Backend> {
     /// Latest time at which the open batch is committed.
     commit_at: Option<Instant>,
     /// Reads that wait until an index is applied.
-    pending_reads: BTreeMap<LogIndex, Vec<Asked>>,
+    pending_reads: BTreeMap<LogIndex, Vec<LocalRead>>,
     /// The snapshot that is being installed.
     install: Option<SnapshotInstall>,
     /// Entries committed during the installation.
@@ -225,7 +225,7 @@ impl<B: Backend> Applier<B> {
                 let call = validation.call;
                 let rules = &self.settings.rules;
                 let outcome = rules.validate(validation, self.machine.cluster(), cx.now, cx.wall);
-                cx.tell(Mail::Frontend(FrontendInput::Reconfigured {
+                cx.send(Mail::Frontend(FrontendInput::Reconfigured {
                     call,
                     outcome,
                 }));
@@ -271,8 +271,8 @@ impl<B: Backend> Applier<B> {
             applied_bytes += bytes;
             if entry.id.term != self.term {
                 self.term = entry.id.term;
-                cx.tell(Mail::Leases(LeasesInput::Term(self.term)));
-                cx.tell(Mail::Maintenance(MaintenanceInput::Term(self.term)));
+                cx.send(Mail::Leases(LeasesInput::Term(self.term)));
+                cx.send(Mail::Maintenance(MaintenanceInput::Term(self.term)));
             }
             if let Some(applied) = delayed.intercept(applied) {
                 self.distribute(applied, &mut revisions, cx);
@@ -282,10 +282,10 @@ impl<B: Backend> Applier<B> {
         let index = self.machine.applied_index();
         self.log_bytes.applied(index, applied_bytes);
         if !revisions.is_empty() {
-            cx.tell(Mail::Watches(WatchesInput::Revisions(revisions)));
+            cx.send(Mail::Watches(WatchesInput::Revisions(revisions)));
         }
-        cx.tell(Mail::Integrity(IntegrityInput::Applied { index, hashes }));
-        cx.tell(Mail::Consensus(ConsensusInput::Applied { index }));
+        cx.send(Mail::Integrity(IntegrityInput::Applied { index, hashes }));
+        cx.send(Mail::Consensus(ConsensusInput::Applied { index }));
         self.run_ready_reads(cx)?;
         self.commit_or_schedule_batch(cx);
         Ok(())
@@ -293,36 +293,36 @@ impl<B: Backend> Applier<B> {
 
     fn distribute(
         &mut self,
-        applied: Applied,
+        applied: AppliedEntry,
         revisions: &mut Vec<(i64, Vec<fated_proto::mvccpb::Event>)>,
         cx: &mut Context<'_, Mail>,
     ) {
         revisions.extend(applied.revisions);
         if let Some(change) = applied.conf_change {
-            cx.tell(Mail::Consensus(ConsensusInput::ConfChange(change)));
+            cx.send(Mail::Consensus(ConsensusInput::ConfChange(change)));
         }
         for notice in applied.notices {
             match notice {
                 Notice::Compacted { .. } => {
                     self.compaction_at = Some(cx.now);
-                    cx.tell(Mail::Watches(WatchesInput::Compacted));
+                    cx.send(Mail::Watches(WatchesInput::Compacted));
                 }
                 Notice::Leases => self.reply_for_revoked_leases(cx),
                 Notice::Members => self.send_member_set(cx),
                 Notice::RemovalsAcknowledged { up_to } => {
                     self.send_member_set(cx);
-                    cx.tell(Mail::Frontend(FrontendInput::RemovalsAcknowledged {
+                    cx.send(Mail::Frontend(FrontendInput::RemovalsAcknowledged {
                         up_to,
                     }));
                 }
                 Notice::Alarms => {}
-                Notice::TokensUsed(tokens) => cx.tell(Mail::Tokens(TokensInput::Used(tokens))),
+                Notice::TokensUsed(tokens) => cx.send(Mail::Tokens(TokensInput::Used(tokens))),
             }
         }
         if let Some(origin) = applied.origin
             && (origin.proposer == self.member || mutant!("request-ids-shared-by-members"))
         {
-            cx.tell(Mail::Frontend(FrontendInput::Applied {
+            cx.send(Mail::Frontend(FrontendInput::Applied {
                 request: origin.request,
                 index: applied.id.index,
                 result: applied.result,
@@ -332,16 +332,16 @@ impl<B: Backend> Applier<B> {
 
     fn send_member_set(&self, cx: &mut Context<'_, Mail>) {
         let cluster = self.machine.cluster();
-        cx.tell(Mail::Peers(PeersInput::Members {
+        cx.send(Mail::Peers(PeersInput::Members {
             members: self.machine.addresses(),
             removed: cluster.acknowledged().collect(),
         }));
         let removal = cluster.unacknowledged();
-        cx.tell(Mail::Consensus(ConsensusInput::UnacknowledgedRemoval {
+        cx.send(Mail::Consensus(ConsensusInput::UnacknowledgedRemoval {
             removal,
         }));
         if cluster.is_removed(self.member) {
-            cx.tell(Mail::Frontend(FrontendInput::Removed { told: false }));
+            cx.send(Mail::Frontend(FrontendInput::Removed { told: false }));
         }
     }
 
@@ -350,7 +350,7 @@ impl<B: Backend> Applier<B> {
     fn on_read(
         &mut self,
         index: LogIndex,
-        calls: Vec<Asked>,
+        calls: Vec<LocalRead>,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let is_behind = index > self.machine.applied_index();
@@ -376,20 +376,20 @@ impl<B: Backend> Applier<B> {
         Ok(())
     }
 
-    fn read(&mut self, read: Asked, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        let Asked {
+    fn read(&mut self, read: LocalRead, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+        let LocalRead {
             call,
             identity,
             request,
         } = read;
         if let Err(error) = self.machine.admits(&identity, &request) {
             let result = Err(error);
-            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             return Ok(());
         }
         let result = match request {
             Request::HashKv(request) => {
-                match settle(
+                match split_error(
                     self.machine
                         .store()
                         .hash_kv(request.revision)
@@ -414,8 +414,8 @@ impl<B: Backend> Applier<B> {
             | Request::MemberRemove(_)
             | Request::MemberUpdate(_)
             | Request::MemberPromote(_) => {
-                let change = Change::from_request(request);
-                cx.tell(Mail::Frontend(FrontendInput::Reconfigure { call, change }));
+                let change = MembershipChange::from_request(request);
+                cx.send(Mail::Frontend(FrontendInput::Reconfigure { call, change }));
                 return Ok(());
             }
             Request::Range(request) if may_be_large_range(&request) => {
@@ -423,12 +423,12 @@ impl<B: Backend> Applier<B> {
             }
             request => {
                 let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));
-                let result = settle(query::serve(&self.machine, request, cx.now))?;
+                let result = split_error(query::serve(&self.machine, request, cx.now))?;
                 self.metrics.on_read(&result, is_range);
                 result
             }
         };
-        cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
         Ok(())
     }
 
@@ -438,11 +438,11 @@ impl<B: Backend> Applier<B> {
             return Ok(());
         };
         let step = hash.step(self.machine.store(), self.machine.view(), HASH_SLICE);
-        match settle(step.map_err(ApplyError::from))? {
+        match split_error(step.map_err(ApplyError::from))? {
             Ok(None) => self.hashes.push_back((call, started_at, hash)),
             Err(error) => {
                 let result = Err(error);
-                cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
             Ok(Some(done)) => {
                 self.metrics.on_hashed(cx.now.since(started_at));
@@ -453,7 +453,7 @@ impl<B: Backend> Applier<B> {
                     hash_revision: done.hash_revision,
                 };
                 let result = Ok(Response::HashKv(response));
-                cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
         }
         Ok(())
@@ -467,7 +467,7 @@ impl<B: Backend> Applier<B> {
             quota_bytes: self.settings.quota_bytes,
         };
         let response = Response::Status(query::status(&self.machine, &inputs));
-        cx.tell(Mail::Frontend(FrontendInput::Answer {
+        cx.send(Mail::Frontend(FrontendInput::Answer {
             call,
             result: Ok(response),
         }));
@@ -493,7 +493,7 @@ impl<B: Backend> Applier<B> {
                 Ok(reply(ttl))
             }
             Ok(Renewal::ResetFirst(reset)) => {
-                cx.tell(Mail::Frontend(FrontendInput::ResetLease { call, reset }));
+                cx.send(Mail::Frontend(FrontendInput::ResetLease { call, reset }));
                 return;
             }
             // The response waits until the lease is revoked and its keys are deleted.
@@ -507,7 +507,7 @@ impl<B: Backend> Applier<B> {
             }
             Err(error) => Err(error),
         };
-        cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
     }
 
     /// Responds to waiting keep-alives whose lease has been revoked.
@@ -529,7 +529,7 @@ impl<B: Backend> Applier<B> {
             let commit_at = cx.now.after(self.settings.batch_interval);
             self.commit_at.get_or_insert(commit_at);
         }
-        self.tell_load(cx);
+        self.report_load(cx);
     }
 
     fn cut(&mut self, cx: &mut Context<'_, Mail>) {
@@ -583,8 +583,8 @@ impl<B: Backend> Applier<B> {
         self.machine.committed()?;
         self.removals
             .on_committed(cx.now.since(commit.started_at), cx.now);
-        self.defragmentation.waste.pay(commit.bytes);
-        self.defragmentation.waste.weigh(self.size, cx.now);
+        self.defragmentation.waste.on_written(commit.bytes);
+        self.defragmentation.waste.update(self.size, cx.now);
         self.after_commit(commit, cx);
         self.maybe_install(cx);
         if self.commit_at.is_some_and(|commit_at| commit_at <= cx.now) {
@@ -597,7 +597,7 @@ impl<B: Backend> Applier<B> {
         let BatchCommit { meta, cut, .. } = commit;
         if let Some((revision, _)) = self.compaction_done.take_if(|(_, needed)| *needed <= cut) {
             let current = self.machine.store().revision();
-            cx.tell(Mail::Frontend(FrontendInput::CompactionDone {
+            cx.send(Mail::Frontend(FrontendInput::CompactionDone {
                 revision,
                 current,
             }));
@@ -605,7 +605,7 @@ impl<B: Backend> Applier<B> {
         if !mutant!("mark-before-commit") {
             self.request_log_compaction(meta, cx);
         }
-        self.tell_load(cx);
+        self.report_load(cx);
     }
 
     /// Lets the log discard entries that the backend holds, every `snapshot_count` entries or
@@ -622,7 +622,7 @@ impl<B: Backend> Applier<B> {
         let by_count = index.back(self.settings.catchup_entries);
         let compact = by_count.max(self.log_bytes.snapshot()).min(index);
         self.log_bytes.compacted(compact);
-        cx.tell(Mail::Consensus(ConsensusInput::Compact {
+        cx.send(Mail::Consensus(ConsensusInput::Compact {
             snapshot: meta,
             compact,
         }));

@@ -9,7 +9,7 @@ use super::{
     consensus::Consensus,
     early_streams::EarlyStreams,
     force_new_cluster,
-    frontend::{Frontend, Holds},
+    frontend::{Frontend, StartupState},
     integrity::Integrity,
     journal::Journal,
     leases::Leases,
@@ -30,7 +30,7 @@ use crate::{
     kernel::{DiskError, Entropy, EntryId, Fault, LogIndex, MemberId, Outbox, RequestId},
     mutant,
     raft::{self, HardState, Raft, SnapshotMeta},
-    wal::{Encoder, LogFiles, Recovered, read_log},
+    wal::{Encoder, LogFiles, RecoveredLog, read_log},
 };
 
 impl<B: Backend> Node<B> {
@@ -38,7 +38,7 @@ impl<B: Backend> Node<B> {
     /// cluster and member in `config` must match those in the log.
     pub fn boot(
         config: &NodeConfig,
-        mut log: Option<Recovered>,
+        mut log: Option<RecoveredLog>,
         backend: B,
         entropy: Entropy,
     ) -> Result<Self, Fault> {
@@ -63,7 +63,7 @@ impl<B: Backend> Node<B> {
                     machine.commit_now()?;
                 }
                 let encoder = Encoder::create(config.cluster, config.member, config.segment_bytes);
-                let empty = raft::Recovered {
+                let empty = raft::RecoveredState {
                     hard_state: HardState::default(),
                     first: EntryId::ZERO,
                     entries: Vec::new(),
@@ -101,7 +101,7 @@ impl<B: Backend> Node<B> {
         if forces_new_cluster && !mutant!("forced-serves-at-once") {
             frontend.hold();
         }
-        frontend.begin_with(startup_state(config.member, &machine));
+        frontend.set_startup_state(startup_state(config.member, &machine));
         Ok(Self {
             member: config.member,
             entropy,
@@ -129,7 +129,7 @@ impl<B: Backend> Node<B> {
 }
 
 /// Returns the index of the last snapshot record in the log, and the size of the applied entries.
-fn log_usage(log: Option<&Recovered>, applied: LogIndex) -> (LogIndex, LogBytes) {
+fn log_usage(log: Option<&RecoveredLog>, applied: LogIndex) -> (LogIndex, LogBytes) {
     let Some(log) = log else {
         return (applied, LogBytes::default());
     };
@@ -140,14 +140,14 @@ fn log_usage(log: Option<&Recovered>, applied: LogIndex) -> (LogIndex, LogBytes)
 
 /// Returns the content of a member's state at startup. A state with the member's own client URLs
 /// includes its publication, and therefore all data committed before that.
-fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Holds {
+fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> StartupState {
     let cluster = machine.cluster();
     match cluster.get(own) {
-        Some(own) if !own.client_urls.is_empty() => Holds::Data,
-        Some(_) => Holds::InitialMembers,
+        Some(own) if !own.client_urls.is_empty() => StartupState::Data,
+        Some(_) => StartupState::InitialMembers,
         // A removed member serves the state that it had at its removal.
-        None if cluster.is_removed(own) => Holds::Data,
-        None => Holds::Nothing,
+        None if cluster.is_removed(own) => StartupState::Data,
+        None => StartupState::Nothing,
     }
 }
 
@@ -182,7 +182,7 @@ fn addresses<B: Backend>(
 pub fn recover<F: LogFiles, B: Backend>(
     files: &mut F,
     backend: &B,
-) -> Result<Option<Recovered>, F::Stop> {
+) -> Result<Option<RecoveredLog>, F::Stop> {
     let recovery = read_log(files)?;
     let applied = settle_snapshot(backend, recovery.snapshot())?;
     Ok(recovery.finish(applied)?)
@@ -237,9 +237,9 @@ fn raft_config(config: &NodeConfig) -> raft::Config {
 /// and there must be no gap between them.
 fn restore<B: Backend>(
     config: &NodeConfig,
-    log: Recovered,
+    log: RecoveredLog,
     machine: &StateMachine<B>,
-) -> Result<(raft::Recovered, Journal), Fault> {
+) -> Result<(raft::RecoveredState, Journal), Fault> {
     assert_eq!(
         log.header,
         (config.cluster, config.member),
@@ -255,7 +255,7 @@ fn restore<B: Backend>(
         ));
     }
     let encoder = Encoder::resume(&log, config.segment_bytes);
-    let recovered = raft::Recovered {
+    let recovered = raft::RecoveredState {
         hard_state: log.hard_state,
         first: log.first,
         entries: log.entries,

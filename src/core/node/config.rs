@@ -7,7 +7,7 @@ use crate::{
     apply::InitialMember,
     kernel::{ClusterId, MemberId, limits},
     lease,
-    mvcc::Part,
+    mvcc::PartLimits,
 };
 
 /// Configuration of one member.
@@ -55,9 +55,9 @@ pub struct NodeConfig {
     /// compacted.
     pub catchup_entries: u64,
     /// Size of the first part of a range, if the range is known to have no more keys than that.
-    pub range_first: Part,
+    pub range_first: PartLimits,
     /// Size of all other parts of a range.
-    pub range_part: Part,
+    pub range_part: PartLimits,
     /// Limits for the calls in flight.
     pub admission: AdmissionLimits,
     /// `--max-request-bytes`.
@@ -181,11 +181,11 @@ impl Default for NodeConfig {
             advance_ticks: true,
             snapshot_count: 10_000,
             catchup_entries: 5_000,
-            range_first: Part {
+            range_first: PartLimits {
                 keys_max: limits::RANGE_FIRST_KEYS,
                 bytes_max: limits::RANGE_FIRST_BYTES,
             },
-            range_part: Part {
+            range_part: PartLimits {
                 keys_max: limits::RANGE_PART_KEYS,
                 bytes_max: limits::RANGE_PART_BYTES,
             },

@@ -153,7 +153,7 @@ impl Consensus {
                         ProposeError::Overloaded => ApiError::TooManyRequests,
                         ProposeError::Changing => ApiError::Unhealthy,
                     };
-                    cx.tell(Mail::Frontend(FrontendInput::Refused {
+                    cx.send(Mail::Frontend(FrontendInput::Refused {
                         request,
                         data,
                         kind,
@@ -169,7 +169,7 @@ impl Consensus {
             }
             ConsensusInput::ReadIndex { id } => {
                 if self.raft.read_index(id).is_err() {
-                    cx.tell(Mail::Frontend(FrontendInput::ReadRefused { id }));
+                    cx.send(Mail::Frontend(FrontendInput::ReadRefused { id }));
                 }
             }
             ConsensusInput::Durable(id) => self.raft.on_durable(id),
@@ -177,10 +177,10 @@ impl Consensus {
             ConsensusInput::ConfChange(change) => {
                 let conf_state = self.raft.apply_conf_change(&change);
                 if change.forces_new_cluster() {
-                    cx.tell(Mail::Frontend(FrontendInput::NewClusterForced));
+                    cx.send(Mail::Frontend(FrontendInput::NewClusterForced));
                 }
                 self.report_learner_role(cx);
-                cx.tell(Mail::Integrity(IntegrityInput::Voters(conf_state)));
+                cx.send(Mail::Integrity(IntegrityInput::Voters(conf_state)));
             }
             ConsensusInput::UnacknowledgedRemoval { removal } => {
                 self.unacknowledged_removal = removal
@@ -196,7 +196,7 @@ impl Consensus {
                 if self.raft.restore(meta, from, term) {
                     self.restored_snapshot = Some(snapshot);
                 } else {
-                    cx.tell(Mail::Snapshots(SnapshotsInput::Stale { snapshot }));
+                    cx.send(Mail::Snapshots(SnapshotsInput::Stale { snapshot }));
                 }
             }
             ConsensusInput::Unreachable { peer } => self.raft.report_unreachable(peer),
@@ -205,7 +205,7 @@ impl Consensus {
             }
             ConsensusInput::Status { call } => {
                 let raft = self.status();
-                cx.tell(Mail::Applier(ApplierInput::Status { call, raft }));
+                cx.send(Mail::Applier(ApplierInput::Status { call, raft }));
             }
             ConsensusInput::MoveLeader { call, to } => self.move_leader(call, to, cx),
             ConsensusInput::Reconfigure(mut pending) => {
@@ -215,7 +215,7 @@ impl Consensus {
                     });
                     pending.matched = Some(progress.collect());
                 }
-                cx.tell(Mail::Applier(ApplierInput::Reconfigure(pending)));
+                cx.send(Mail::Applier(ApplierInput::Reconfigure(pending)));
             }
         }
     }
@@ -223,7 +223,7 @@ impl Consensus {
     fn report_learner_role(&mut self, cx: &mut Context<'_, Mail>) {
         let learner = self.raft.is_learner();
         if self.reported_learner.replace(learner) != Some(learner) {
-            cx.tell(Mail::Frontend(FrontendInput::Learner(learner)));
+            cx.send(Mail::Frontend(FrontendInput::Learner(learner)));
         }
     }
 
@@ -252,7 +252,7 @@ impl Consensus {
             self.raft.compact(compact);
             log_index("compacted Raft logs", "compact-index", compact, cx);
         }
-        cx.tell(Mail::Journal(JournalInput::Snapshot {
+        cx.send(Mail::Journal(JournalInput::Snapshot {
             meta: snapshot,
             keep_after: self.raft.first().index,
             then: Vec::new(),
@@ -271,7 +271,7 @@ impl Consensus {
             .map(|(id, _)| id);
         match transferee {
             Some(transferee) => self.raft.transfer_leadership(transferee),
-            None => cx.tell(Mail::Frontend(FrontendInput::NoTransferee)),
+            None => cx.send(Mail::Frontend(FrontendInput::NoTransferee)),
         }
     }
 
@@ -284,21 +284,21 @@ impl Consensus {
             None
         };
         if let Some(error) = error {
-            cx.tell(Mail::Frontend(FrontendInput::Answer {
+            cx.send(Mail::Frontend(FrontendInput::Answer {
                 call,
                 result: Err(error),
             }));
             return;
         }
         if self.raft.leader() == Some(to) {
-            cx.tell(Mail::Frontend(transfer_response(call)));
+            cx.send(Mail::Frontend(transfer_response(call)));
             return;
         }
         if let Some(earlier) = self.transfer.take()
             && !mutant!("second-move-silences-the-first")
         {
             let result = Err(ApiError::Timeout);
-            cx.tell(Mail::Frontend(FrontendInput::Answer {
+            cx.send(Mail::Frontend(FrontendInput::Answer {
                 call: earlier.call,
                 result,
             }));
@@ -322,15 +322,15 @@ impl Consensus {
         self.next_tick = cx.now.after(self.heartbeat);
         self.raft.tick();
         self.check_disk_stall(disk, cx);
-        cx.tell(Mail::Integrity(IntegrityInput::Tick));
+        cx.send(Mail::Integrity(IntegrityInput::Tick));
         let silent = self.inactive_members();
-        cx.tell(Mail::Maintenance(MaintenanceInput::Tick { silent }));
+        cx.send(Mail::Maintenance(MaintenanceInput::Tick { silent }));
         if let Some(transfer) = self
             .transfer
             .take_if(|transfer| transfer.deadline <= cx.now)
         {
             let result = Err(ApiError::Timeout);
-            cx.tell(Mail::Frontend(FrontendInput::Answer {
+            cx.send(Mail::Frontend(FrontendInput::Answer {
                 call: transfer.call,
                 result,
             }));
@@ -365,7 +365,7 @@ impl Consensus {
             self.on_role(role, cx);
         }
         for message in output.messages {
-            cx.tell(Mail::Peers(PeersInput::Raft(message)));
+            cx.send(Mail::Peers(PeersInput::Raft(message)));
         }
         let mut then: Vec<Mail> = Vec::with_capacity(output.after_append.len() + 1);
         for message in output.after_append {
@@ -384,13 +384,13 @@ impl Consensus {
                 id: snapshot,
                 meta: meta.clone(),
             };
-            cx.tell(Mail::Integrity(IntegrityInput::Voters(
+            cx.send(Mail::Integrity(IntegrityInput::Voters(
                 meta.conf_state.clone(),
             )));
             then.push(Mail::Consensus(ConsensusInput::Durable(meta.id)));
             let mut deferred = vec![Mail::Applier(install)];
             planted::send_early(mutant!("image-installed-before-mark"), &mut deferred, cx);
-            cx.tell(Mail::Journal(JournalInput::Snapshot {
+            cx.send(Mail::Journal(JournalInput::Snapshot {
                 meta,
                 keep_after,
                 then: deferred,
@@ -402,22 +402,22 @@ impl Consensus {
             planted::send_early(mutant!("count-before-sync"), &mut then, cx);
         }
         if !output.append.is_empty() || output.hard_state.is_some() || !then.is_empty() {
-            cx.tell(Mail::Journal(JournalInput::Append(Append {
+            cx.send(Mail::Journal(JournalInput::Append(Append {
                 entries: output.append,
                 hard_state: output.hard_state,
                 then,
             })));
         }
         if !output.apply.is_empty() {
-            cx.tell(Mail::Applier(ApplierInput::Apply(output.apply)));
+            cx.send(Mail::Applier(ApplierInput::Apply(output.apply)));
         }
         for state in output.read_states {
             let (id, index) = (state.id, state.index);
-            cx.tell(Mail::Frontend(FrontendInput::ReadState { id, index }));
+            cx.send(Mail::Frontend(FrontendInput::ReadState { id, index }));
         }
         for peer in output.snapshot_wanted {
             let term = self.raft.term();
-            cx.tell(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
+            cx.send(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
         }
         true
     }
@@ -463,17 +463,17 @@ impl Consensus {
         }
         if let Some(transfer) = self.transfer.take() {
             if role.leader == Some(transfer.to) {
-                cx.tell(Mail::Frontend(transfer_response(transfer.call)));
+                cx.send(Mail::Frontend(transfer_response(transfer.call)));
             } else {
                 self.transfer = Some(transfer);
             }
         }
-        cx.tell(Mail::Frontend(FrontendInput::Role(role)));
-        cx.tell(Mail::Leases(LeasesInput::Role(role)));
-        cx.tell(Mail::Maintenance(MaintenanceInput::Role(role)));
-        cx.tell(Mail::Tokens(TokensInput::Role(role)));
-        cx.tell(Mail::Watches(WatchesInput::Role(role)));
-        cx.tell(Mail::Snapshots(SnapshotsInput::Role(role)));
+        cx.send(Mail::Frontend(FrontendInput::Role(role)));
+        cx.send(Mail::Leases(LeasesInput::Role(role)));
+        cx.send(Mail::Maintenance(MaintenanceInput::Role(role)));
+        cx.send(Mail::Tokens(TokensInput::Role(role)));
+        cx.send(Mail::Watches(WatchesInput::Role(role)));
+        cx.send(Mail::Snapshots(SnapshotsInput::Role(role)));
     }
 
     /// Asserts every invariant.

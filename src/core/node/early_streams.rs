@@ -91,12 +91,12 @@ impl EarlyStreams {
         let any = !streams.is_empty();
         for (stream, early) in streams {
             let credentials = early.credentials;
-            cx.tell(Mail::Watches(WatchesInput::Opened {
+            cx.send(Mail::Watches(WatchesInput::Opened {
                 stream,
                 credentials,
             }));
             for item in early.requests {
-                cx.tell(Mail::Watches(WatchesInput::Item { stream, item }));
+                cx.send(Mail::Watches(WatchesInput::Item { stream, item }));
             }
         }
         any

@@ -23,14 +23,14 @@ use crate::{
     kernel::{Fault, LogIndex, MemberId, RequestId},
     node::{mail::encode_change, planted},
     raft::{Entry, EntryKind},
-    wal::Recovered,
+    wal::RecoveredLog,
 };
 
 /// Returns true if this member has to force a new cluster. Truncates the log before the removal of
 /// this member, unless the removal is known to be committed.
 pub(super) fn prepare<B: Backend>(
     config: &NodeConfig,
-    log: Option<&mut Recovered>,
+    log: Option<&mut RecoveredLog>,
     machine: &StateMachine<B>,
 ) -> Result<bool, Fault> {
     let Some(log) = log.filter(|_| config.force_new_cluster) else {

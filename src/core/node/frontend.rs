@@ -58,8 +58,8 @@ use crate::{
 };
 
 pub use self::{
-    admission::{AdmissionLimits, Crowd},
-    early_calls::Holds,
+    admission::{AdmissionLimits, InflightLoad},
+    early_calls::StartupState,
 };
 
 /// Time after which an unconfirmed read barrier is retried. Also the upper limit for the retry
@@ -92,7 +92,7 @@ impl Frontend {
             member: LocalMember::new(config),
             pending: PendingCalls::new(config.call_time_to_live()),
             admission: Admission::new(config.admission, config.quota_bytes),
-            early_calls: EarlyCalls::new(Holds::Data),
+            early_calls: EarlyCalls::new(StartupState::Data),
             proposer: Proposer::new(config, first_request),
             barrier: ReadBarrier::default(),
             forwarder: Forwarder::new(first_forward, config.election),
@@ -106,7 +106,7 @@ impl Frontend {
     }
 
     /// Sets the content of this member's state. Must be called before the first input.
-    pub fn begin_with(&mut self, startup_state: Holds) {
+    pub fn set_startup_state(&mut self, startup_state: StartupState) {
         self.early_calls = EarlyCalls::new(startup_state);
     }
 
@@ -278,7 +278,7 @@ impl Frontend {
         for call in self.pending.all() {
             self.reply(call, Err(ApiError::Corrupt), cx);
         }
-        cx.tell(Mail::Watches(WatchesInput::End(ApiError::Corrupt)));
+        cx.send(Mail::Watches(WatchesInput::End(ApiError::Corrupt)));
     }
 
     fn on_terminate(&mut self, cx: &mut Context<'_, Mail>) {
@@ -286,9 +286,9 @@ impl Frontend {
             return;
         }
         self.shutdown.on_terminate(cx.now);
-        cx.tell(Mail::Watches(WatchesInput::End(ApiError::Stopped)));
+        cx.send(Mail::Watches(WatchesInput::End(ApiError::Stopped)));
         if self.member.is_leader() {
-            cx.tell(Mail::Consensus(ConsensusInput::HandOver));
+            cx.send(Mail::Consensus(ConsensusInput::HandOver));
         } else {
             self.halt(Fault::Stopped, cx);
         }
@@ -386,8 +386,8 @@ impl Frontend {
     }
 
     /// Returns the number and size of the requests in flight, for observers.
-    pub fn crowd(&self) -> Crowd {
-        self.admission.crowd(&self.pending)
+    pub fn inflight_load(&self) -> InflightLoad {
+        self.admission.inflight_load(&self.pending)
     }
 
     /// Returns the number of barriers retried since boot.

@@ -101,7 +101,7 @@ impl Integrity {
                 .hashes
                 .back()
                 .expect("the hash of the last index is kept");
-            cx.tell(Mail::Peers(PeersInput::StateHash {
+            cx.send(Mail::Peers(PeersInput::StateHash {
                 index: self.last,
                 hash,
             }));
@@ -153,7 +153,7 @@ impl Integrity {
             return;
         }
         if self.disputed.insert(index) {
-            cx.tell(Mail::Peers(PeersInput::StateHash {
+            cx.send(Mail::Peers(PeersInput::StateHash {
                 index,
                 hash: own_hash,
             }));
@@ -197,9 +197,9 @@ impl Integrity {
                 index,
                 own_hash,
             );
-            cx.tell(Mail::Frontend(FrontendInput::Corrupt));
+            cx.send(Mail::Frontend(FrontendInput::Corrupt));
             if majority_hash.is_none() {
-                cx.tell(Mail::Maintenance(MaintenanceInput::Divided));
+                cx.send(Mail::Maintenance(MaintenanceInput::Divided));
             }
         }
     }

@@ -158,7 +158,7 @@ impl Journal {
 
     fn release(&mut self, cx: &mut Context<'_, Mail>) {
         for mail in self.then.drain(..) {
-            cx.tell(mail);
+            cx.send(mail);
         }
     }
 
@@ -175,7 +175,7 @@ impl Journal {
         {
             let bytes = item.bytes();
             // An item without records needs no space, but its mail must stay behind earlier mail.
-            if bytes > 0 && !self.encoder.has_room(bytes) {
+            if bytes > 0 && !self.encoder.has_space(bytes) {
                 self.prepare(bytes, cx);
                 break;
             }

@@ -149,7 +149,7 @@ impl Leases {
             lessor.lengthen(cx.now, horizon, cx.now.since(pause.since));
         }
         if !mutant!("lease-ends-beside-its-renewal") {
-            lessor.put_off(cx.now, horizon, &pending_renewals.leases);
+            lessor.postpone(cx.now, horizon, &pending_renewals.leases);
         }
         let expired = machine
             .lessor_mut()
@@ -204,9 +204,9 @@ impl Leases {
     /// Proposes a change of leases. No call waits for it, so all such proposals use request id 0.
     fn propose(&self, term: Term, body: Body, cx: &mut Context<'_, Mail>) {
         let written_at = self.writers.written_at(cx.wall);
-        let identity = &Identity::Nobody;
+        let identity = &Identity::Anonymous;
         let data = encode_request(RequestId::ZERO, self.member, identity, written_at, body);
         let input = ConsensusInput::ProposeAsLeader { term, data };
-        cx.tell(Mail::Consensus(planted::ignore_term(input)));
+        cx.send(Mail::Consensus(planted::ignore_term(input)));
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     lease::Reset,
     node::{
         planted,
-        reconfigure::{Change, Reconfigure},
+        reconfigure::{MembershipChange, Reconfigure},
     },
     raft::{self, ConfState, Entry, EntryKind, HardState, RoleChange, SnapshotMeta},
 };
@@ -42,7 +42,7 @@ pub enum Mail {
 
 /// A request with its caller, to be served from local state.
 #[derive(Debug)]
-pub struct Asked {
+pub struct LocalRead {
     pub call: CallId,
     /// Identity of the caller. Permissions are checked in the step that reads.
     pub identity: Identity,
@@ -134,7 +134,7 @@ pub enum FrontendInput {
     /// A member change passed the read barrier and can be validated.
     Reconfigure {
         call: CallId,
-        change: Change,
+        change: MembershipChange,
     },
     /// Result of the validation of a member change, with the change to propose.
     Reconfigured {
@@ -279,7 +279,7 @@ pub enum ApplierInput {
     /// Serves these calls once `index` is applied.
     Read {
         index: LogIndex,
-        calls: Vec<Asked>,
+        calls: Vec<LocalRead>,
     },
     Status {
         call: CallId,
@@ -522,7 +522,7 @@ pub fn encode_command(
     proposer: MemberId,
     body: command::command::Body,
 ) -> Bytes {
-    encode_request(request, proposer, &Identity::Nobody, 0, body)
+    encode_request(request, proposer, &Identity::Anonymous, 0, body)
 }
 
 /// Encodes a client's command for the log. The header contains the identity of the client, and the

@@ -123,7 +123,7 @@ impl Maintenance {
             return;
         }
         let alarms = applier.machine().alarms();
-        if alarms.stands(MemberId::ZERO, AlarmType::Corrupt) {
+        if alarms.is_raised(MemberId::ZERO, AlarmType::Corrupt) {
             self.diverged = false;
             return;
         }
@@ -226,7 +226,7 @@ impl Maintenance {
     }
 
     fn propose(&self, body: Body, cx: &mut Context<'_, Mail>) {
-        cx.tell(Mail::Consensus(ConsensusInput::Propose {
+        cx.send(Mail::Consensus(ConsensusInput::Propose {
             request: RequestId::ZERO,
             data: encode_command(RequestId::ZERO, self.member, body),
             kind: EntryKind::Normal,
@@ -235,7 +235,7 @@ impl Maintenance {
 
     fn propose_as_leader(&self, term: Term, body: Body, cx: &mut Context<'_, Mail>) {
         let data = encode_command(RequestId::ZERO, self.member, body);
-        cx.tell(Mail::Consensus(ConsensusInput::ProposeAsLeader {
+        cx.send(Mail::Consensus(ConsensusInput::ProposeAsLeader {
             term,
             data,
         }));

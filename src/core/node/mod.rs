@@ -51,7 +51,7 @@ use self::{
     applier::Applier,
     consensus::{Consensus, DiskStalls},
     early_streams::EarlyStreams,
-    frontend::{Crowd, Frontend},
+    frontend::{Frontend, InflightLoad},
     integrity::Integrity,
     journal::Journal,
     leases::{Leases, PendingRenewals},
@@ -232,23 +232,23 @@ impl<B: Backend> Node<B> {
         self.started = true;
         planted::report_ready_early(cx);
         self.journal.start(cx);
-        self.applier.tell_load(cx);
+        self.applier.report_load(cx);
         let cluster = self.applier.machine().cluster();
         let mut removed: Vec<MemberId> = cluster.acknowledged().collect();
         if self.consensus.raft().is_forced() {
             let others = cluster.members().map(|member| member.id);
             removed.extend(others.filter(|id| *id != self.member));
         }
-        cx.tell(Mail::Peers(PeersInput::Members {
+        cx.send(Mail::Peers(PeersInput::Members {
             members: self.boot_peers.clone(),
             removed,
         }));
         let removal = cluster.unacknowledged();
-        cx.tell(Mail::Consensus(ConsensusInput::UnacknowledgedRemoval {
+        cx.send(Mail::Consensus(ConsensusInput::UnacknowledgedRemoval {
             removal,
         }));
         if cluster.is_removed(self.member) {
-            cx.tell(Mail::Frontend(FrontendInput::Removed { told: false }));
+            cx.send(Mail::Frontend(FrontendInput::Removed { told: false }));
         }
         self.consensus.start(self.advance_ticks, cx);
     }
@@ -389,8 +389,8 @@ impl<B: Backend> Node<B> {
     }
 
     /// Returns the number of requests in flight, for observers.
-    pub fn crowd(&self) -> Crowd {
-        let mut crowd = self.frontend.crowd();
+    pub fn inflight_load(&self) -> InflightLoad {
+        let mut crowd = self.frontend.inflight_load();
         let held = self.refusals.calls();
         crowd.calls += held;
         crowd.of_clients += held;
@@ -399,7 +399,7 @@ impl<B: Backend> Node<B> {
     }
 
     /// Returns the counters of the watch hub, for observers.
-    pub fn watch_counters(&self) -> crate::watch::Counters {
+    pub fn watch_counters(&self) -> crate::watch::HubCounters {
         self.watches.counters()
     }
 
@@ -489,7 +489,7 @@ fn deliver_event(event: Event, cx: &mut Context<'_, Mail>) {
         },
         Event::Signal(Signal::Terminate) => Mail::Frontend(FrontendInput::Terminate),
     };
-    cx.tell(mail);
+    cx.send(mail);
 }
 
 #[cfg(test)]

@@ -154,7 +154,7 @@ impl Peers {
                     peer.vote_request = Some((cx.now, bytes.clone()));
                 }
                 if !self.send(to, bytes, cx) {
-                    cx.tell(Mail::Consensus(ConsensusInput::Unreachable { peer: to }));
+                    cx.send(Mail::Consensus(ConsensusInput::Unreachable { peer: to }));
                 }
             }
             PeersInput::SnapshotChunk { to, chunk } => {
@@ -191,7 +191,7 @@ impl Peers {
                 let peers = self.peers.iter();
                 let connected = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
                 update.connected = connected.collect();
-                cx.tell(Mail::Consensus(ConsensusInput::Reconfigure(update)));
+                cx.send(Mail::Consensus(ConsensusInput::Reconfigure(update)));
             }
         }
     }
@@ -289,7 +289,7 @@ impl Peers {
         if !outgoing {
             self.incoming.insert(link, peer);
             self.close_excess_links(peer, cx);
-            cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
+            cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
             self.on_peer_dial(peer, cx);
             if self.removed.contains(&peer) && !mutant!("removed-member-heard") {
                 send_removal_notice(link, peer, cx);
@@ -323,7 +323,7 @@ impl Peers {
                 if let Some((_, bytes)) = vote_request {
                     self.send(peer, bytes, cx);
                 }
-                cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
+                cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
                 self.send_ping(peer, cx);
             }
             Some(_) | None => cx.emit(Effect::Link(LinkOp::Close { link })),
@@ -350,7 +350,7 @@ impl Peers {
 
     fn on_link_down(&mut self, link: LinkId, reason: &str, cx: &mut Context<'_, Mail>) {
         if let Some(peer) = self.incoming.remove(&link) {
-            cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer }));
+            cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
             return;
         }
         let is_outgoing = |peer: &Peer| {
@@ -374,7 +374,7 @@ impl Peers {
         };
         if peer.up_since.is_some() {
             peer.counters.lost += 1;
-            cx.tell(Mail::Frontend(FrontendInput::LinkChanged { peer: *id }));
+            cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer: *id }));
         }
         if !mutant!("lost-peers-count-as-healthy") {
             peer.up_since = None;
@@ -390,7 +390,7 @@ impl Peers {
                 reason,
             );
         }
-        cx.tell(Mail::Consensus(ConsensusInput::Unreachable { peer: id }));
+        cx.send(Mail::Consensus(ConsensusInput::Unreachable { peer: id }));
     }
 
     fn on_frame(&mut self, link: LinkId, bytes: Bytes, cx: &mut Context<'_, Mail>) {
@@ -408,7 +408,7 @@ impl Peers {
         match wire::decode(bytes) {
             // Only messages from the remote end of the link to this member are accepted.
             Some(Frame::Raft(message)) if message.from == from && message.to == self.member => {
-                cx.tell(Mail::Consensus(ConsensusInput::Step(message)));
+                cx.send(Mail::Consensus(ConsensusInput::Step(message)));
             }
             Some(Frame::Raft(_)) => self.count_invalid_frame(from),
             Some(Frame::Peer(message)) => match message.body {
@@ -597,7 +597,7 @@ fn deliver(member: MemberId, from: MemberId, body: Body, cx: &mut Context<'_, Ma
             Mail::Frontend(FrontendInput::PeerReply { id, result })
         }
     };
-    cx.tell(mail);
+    cx.send(mail);
 }
 
 fn reply_to_wire(id: u64, result: Result<Response, ApiError>) -> PeerReply {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::mail::{Asked, PeerRequest};
+use super::mail::{LocalRead, PeerRequest};
 use crate::kernel::{CallId, Identity, Instant, LeaseId, MemberId, Request, RequestId};
 
 /// Bit that marks calls created by this node, to separate their ids from those of the host.
@@ -119,7 +119,7 @@ impl PendingCalls {
     /// Records the identity of a caller. Must be followed by `insert` or `remove` for the same
     /// call.
     pub fn set_identity(&mut self, call: CallId, identity: &Identity) {
-        if *identity != Identity::Nobody {
+        if *identity != Identity::Anonymous {
             self.identities.insert(call, identity.clone());
         }
     }
@@ -134,8 +134,8 @@ impl PendingCalls {
     }
 
     /// Adds the identity of the caller to a request.
-    pub fn local_read(&self, call: CallId, request: Request) -> Asked {
-        Asked {
+    pub fn local_read(&self, call: CallId, request: Request) -> LocalRead {
+        LocalRead {
             call,
             identity: self.identity(call),
             request,

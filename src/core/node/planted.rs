@@ -145,7 +145,7 @@ pub(super) fn learner_progress(view: &ProgressView) -> Option<LogIndex> {
 #[inline(always)]
 pub(super) fn send_early(enabled: bool, deferred: &mut Vec<Mail>, cx: &mut Context<'_, Mail>) {
     if enabled && let Some(mail) = deferred.pop() {
-        cx.tell(mail);
+        cx.send(mail);
     }
 }
 

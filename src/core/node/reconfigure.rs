@@ -30,14 +30,14 @@ const READY_PERCENT: u64 = 90;
 
 /// Member change requested by a client.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Change {
+pub enum MembershipChange {
     Add(MemberAddRequest),
     Remove(MemberRemoveRequest),
     Update(MemberUpdateRequest),
     Promote(MemberPromoteRequest),
 }
 
-impl Change {
+impl MembershipChange {
     /// Returns the member change in a request.
     pub fn from_request(request: Request) -> Self {
         match request {
@@ -76,7 +76,7 @@ pub struct Reconfigure {
     /// Call that requested the change.
     pub call: CallId,
     /// Requested change.
-    pub change: Change,
+    pub change: MembershipChange,
     /// Members to which this one is connected, with the time of each connection.
     pub connected: BTreeMap<MemberId, Instant>,
     /// On a leader, the last durable log index of each member.
@@ -85,7 +85,7 @@ pub struct Reconfigure {
 
 impl Reconfigure {
     /// Creates the state without collected data.
-    pub fn new(call: CallId, change: Change) -> Self {
+    pub fn new(call: CallId, change: MembershipChange) -> Self {
         Self {
             call,
             change,
@@ -134,10 +134,10 @@ impl ReconfigureRules {
             ..
         } = validation;
         match change {
-            Change::Add(request) => self.add(&request, cluster, &connected, now, wall),
-            Change::Remove(request) => self.remove(&request, cluster, &connected, now),
-            Change::Update(request) => update(&request, cluster),
-            Change::Promote(request) => self.promote(&request, cluster, matched.as_ref()),
+            MembershipChange::Add(request) => self.add(&request, cluster, &connected, now, wall),
+            MembershipChange::Remove(request) => self.remove(&request, cluster, &connected, now),
+            MembershipChange::Update(request) => update(&request, cluster),
+            MembershipChange::Promote(request) => self.promote(&request, cluster, matched.as_ref()),
         }
     }
 

@@ -124,7 +124,7 @@ impl Refusals {
         } else {
             self.barrier_in_flight = true;
             self.current_round.push(deferred);
-            cx.tell(Mail::Frontend(FrontendInput::CatchUp));
+            cx.send(Mail::Frontend(FrontendInput::CatchUp));
         }
         None
     }
@@ -143,7 +143,7 @@ impl Refusals {
         );
         self.barrier_in_flight = !self.current_round.is_empty();
         if self.barrier_in_flight {
-            cx.tell(Mail::Frontend(FrontendInput::CatchUp));
+            cx.send(Mail::Frontend(FrontendInput::CatchUp));
         }
         // A CORRUPT alarm fails the request behind the barrier, but all entries are applied.
         let barrier_error = outcome.err().filter(|error| *error != ApiError::Corrupt);
@@ -251,7 +251,7 @@ fn call_event(
 fn has_unknown_token<B: Backend>(credentials: &Credentials, machine: &StateMachine<B>) -> bool {
     match &credentials.identity {
         Identity::Token(digest) => machine.auth().holder(digest).is_none(),
-        Identity::Nobody
+        Identity::Anonymous
         | Identity::Signed { .. }
         | Identity::Forged
         | Identity::Certificate(_)

@@ -189,7 +189,7 @@ impl Snapshots {
         };
         self.outgoing.insert(peer, outgoing);
         self.metrics.on_send(peer, cx.now);
-        cx.tell(Mail::Applier(ApplierInput::Snapshot { id }));
+        cx.send(Mail::Applier(ApplierInput::Snapshot { id }));
     }
 
     fn on_cut(&mut self, id: SnapshotId, meta: SnapshotMeta, cx: &mut Context<'_, Mail>) {
@@ -212,7 +212,7 @@ impl Snapshots {
             Some(SnapshotConsumer::Client(call)) => {
                 self.pinned.insert(id, cx.now);
                 let result = Ok(Response::SnapshotOpened { id, bytes_estimate });
-                cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
             Some(SnapshotConsumer::Peer(peer)) => {
                 if let Some(outgoing) = self
@@ -278,7 +278,7 @@ impl Snapshots {
         };
         outgoing.next_sequence += 1;
         outgoing.window.push_back(chunk.clone());
-        cx.tell(Mail::Peers(PeersInput::SnapshotChunk { to: peer, chunk }));
+        cx.send(Mail::Peers(PeersInput::SnapshotChunk { to: peer, chunk }));
         self.read_next_chunk(peer, cx);
     }
 
@@ -325,7 +325,7 @@ impl Snapshots {
             log_transfer(cx, "sent database snapshot", peer, &outgoing.meta);
         }
         let index = outgoing.meta.id.index;
-        cx.tell(Mail::Consensus(ConsensusInput::SnapshotDone {
+        cx.send(Mail::Consensus(ConsensusInput::SnapshotDone {
             peer,
             index,
             ok,
@@ -372,7 +372,7 @@ impl Snapshots {
                     failed: true,
                     ..Default::default()
                 };
-                cx.tell(Mail::Peers(PeersInput::SnapshotAck { to: from, ack }));
+                cx.send(Mail::Peers(PeersInput::SnapshotAck { to: from, ack }));
                 return;
             }
             self.start_incoming(from, remote, meta, cx);
@@ -450,7 +450,7 @@ impl Snapshots {
             .filter(|transfer| transfer.local == id)
         {
             self.metrics.on_received(incoming.from, true, cx.now);
-            cx.tell(Mail::Consensus(ConsensusInput::Restore {
+            cx.send(Mail::Consensus(ConsensusInput::Restore {
                 snapshot: id,
                 meta: incoming.meta.clone(),
                 from: incoming.from,
@@ -478,12 +478,12 @@ impl Snapshots {
     fn on_open(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         if self.pinned.len() + self.opening.len() >= bound!(limits::SNAPSHOTS_OPEN_MAX) {
             let result = Err(ApiError::TooManyRequests);
-            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             return;
         }
         let id = self.allocate_id();
         self.opening.insert(id, SnapshotConsumer::Client(call));
-        cx.tell(Mail::Applier(ApplierInput::Snapshot { id }));
+        cx.send(Mail::Applier(ApplierInput::Snapshot { id }));
     }
 
     fn on_read(
@@ -495,7 +495,7 @@ impl Snapshots {
     ) {
         if !self.pinned.contains_key(&id) {
             let result = Err(ApiError::Canceled);
-            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             return;
         }
         let op = DiskOp::SnapshotRead {
@@ -513,7 +513,7 @@ impl Snapshots {
         }
         if let Some(call) = call {
             let result = Ok(Response::SnapshotClosed);
-            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
         }
     }
 
@@ -539,7 +539,7 @@ impl Snapshots {
             }
             (SnapshotJob::ReadForClient(call), DiskOutcome::SnapshotChunk { data, next }) => {
                 let result = Ok(Response::SnapshotChunk { data, next });
-                cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             }
             (SnapshotJob::ReadForPeer(peer, id), DiskOutcome::SnapshotChunk { data, next }) => {
                 self.on_peer_chunk(peer, id, data, next, cx);
@@ -573,7 +573,7 @@ impl Snapshots {
             }
             (SnapshotJob::ReadForClient(call), DiskErrorKind::Missing) => {
                 let result = Err(ApiError::Canceled);
-                cx.tell(Mail::Frontend(FrontendInput::Answer {
+                cx.send(Mail::Frontend(FrontendInput::Answer {
                     call: *call,
                     result,
                 }));
@@ -611,7 +611,7 @@ impl Snapshots {
                 let skipped = usize::from(mutant!("lost-chunk-not-repeated"));
                 for chunk in outgoing.window.iter().skip(skipped) {
                     let chunk = chunk.clone();
-                    cx.tell(Mail::Peers(PeersInput::SnapshotChunk { to: *peer, chunk }));
+                    cx.send(Mail::Peers(PeersInput::SnapshotChunk { to: *peer, chunk }));
                 }
             }
         }
@@ -658,7 +658,7 @@ fn send_ack(incoming: &IncomingTransfer, status: TransferStatus, cx: &mut Contex
         installed: status == TransferStatus::Installed,
         failed: status == TransferStatus::Failed,
     };
-    cx.tell(Mail::Peers(PeersInput::SnapshotAck {
+    cx.send(Mail::Peers(PeersInput::SnapshotAck {
         to: incoming.from,
         ack,
     }));

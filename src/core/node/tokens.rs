@@ -184,7 +184,7 @@ impl Tokens {
         let body = Body::Auth(AuthCommand {
             action: Some(action),
         });
-        cx.tell(Mail::Consensus(ConsensusInput::Propose {
+        cx.send(Mail::Consensus(ConsensusInput::Propose {
             request: RequestId::ZERO,
             data: encode_command(RequestId::ZERO, self.member, body),
             kind: EntryKind::Auth,

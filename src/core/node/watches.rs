@@ -26,7 +26,7 @@ use crate::{
     },
     mutant,
     raft::RoleChange,
-    watch::{Counters, History, Hub, Settings},
+    watch::{History, Hub, HubCounters, HubSettings},
 };
 
 /// Pause between two catch-up slices, in which other work can run.
@@ -53,14 +53,14 @@ pub struct Watches {
 impl Watches {
     /// Creates an actor without streams, at the store's current revision.
     pub fn new(config: &NodeConfig, store: &dyn History) -> Self {
-        let settings = Settings {
+        let settings = HubSettings {
             progress_interval: config.progress_interval,
             fragment_bytes: (config.request_bytes_max + limits::REQUEST_OVERHEAD_BYTES)
                 .min(config.fragment_bytes_max),
             window_bytes: config.stream_window_bytes,
             windows_bytes_max: config.stream_windows_bytes_max,
             catchup_revisions: config.catchup_revisions,
-            ..Settings::default()
+            ..HubSettings::default()
         };
         Self {
             hub: Hub::new(settings, store),
@@ -94,7 +94,7 @@ impl Watches {
                     end_without_leader(stream, cx);
                 } else {
                     self.hub.open(stream, &credentials, cx.now, cx.entropy);
-                    if credentials.identity != Identity::Nobody {
+                    if credentials.identity != Identity::Anonymous {
                         self.identities.insert(stream, credentials.identity);
                     }
                 }
@@ -105,7 +105,7 @@ impl Watches {
             } => {
                 let permitted = match &request.request_union {
                     Some(RequestUnion::CreateRequest(create)) => {
-                        let identity = self.identities.get(&stream).unwrap_or(&Identity::Nobody);
+                        let identity = self.identities.get(&stream).unwrap_or(&Identity::Anonymous);
                         store.admits_watch(identity, create)
                     }
                     Some(_) | None => Ok(()),
@@ -133,7 +133,7 @@ impl Watches {
             WatchesInput::Role(role) => self.on_role(role, cx.now),
             WatchesInput::End(error) => self.hub.cancel_all(error),
         }
-        if self.hub.wants_catch_up() && self.catch_up_at.is_none() {
+        if self.hub.needs_catch_up() && self.catch_up_at.is_none() {
             self.catch_up_at = Some(cx.now);
         }
         self.send(cx);
@@ -237,7 +237,7 @@ impl Watches {
     }
 
     /// Returns the counters of the hub.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> HubCounters {
         self.hub.counters()
     }
 

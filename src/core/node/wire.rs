@@ -66,7 +66,7 @@ pub fn decode(mut frame: Bytes) -> Option<Frame> {
 
 /// Role of the sender, as implied by the tag and the kind of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Voice {
+pub enum SenderRole {
     /// A leader that sends a heartbeat.
     Heartbeat,
     /// A leader that sends entries or transfers its leadership.
@@ -78,12 +78,12 @@ pub enum Voice {
 }
 
 /// Returns the role of the sender of an encoded frame, without decoding it.
-pub fn voice(frame: &[u8]) -> Voice {
+pub fn sender_role(frame: &[u8]) -> SenderRole {
     match frame {
-        [TAG_RAFT, 8, ..] => Voice::Heartbeat,
-        [TAG_RAFT, 5 | 14, ..] => Voice::Leader,
-        [TAG_RAFT, ..] => Voice::Follower,
-        _ => Voice::Other,
+        [TAG_RAFT, 8, ..] => SenderRole::Heartbeat,
+        [TAG_RAFT, 5 | 14, ..] => SenderRole::Leader,
+        [TAG_RAFT, ..] => SenderRole::Follower,
+        _ => SenderRole::Other,
     }
 }
 
@@ -104,7 +104,7 @@ pub fn carries_conf_change(frame: &Bytes) -> bool {
 
 /// Lease request that a member forwards to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LeaseQuestion {
+pub enum ForwardedLeaseCall {
     /// Renews the lease.
     KeepAlive,
     /// Reads the remaining time of the lease.
@@ -112,7 +112,7 @@ pub enum LeaseQuestion {
 }
 
 /// Returns the lease request in a frame, if it contains one.
-pub fn asks_about_lease(frame: &Bytes) -> Option<LeaseQuestion> {
+pub fn forwarded_lease_call(frame: &Bytes) -> Option<ForwardedLeaseCall> {
     let Some(Frame::Peer(message)) = decode(frame.clone()) else {
         return None;
     };
@@ -120,8 +120,8 @@ pub fn asks_about_lease(frame: &Bytes) -> Option<LeaseQuestion> {
         return None;
     };
     match call.request? {
-        peer_call::Request::KeepAlive(_) => Some(LeaseQuestion::KeepAlive),
-        peer_call::Request::TimeToLive(_) => Some(LeaseQuestion::TimeToLive),
+        peer_call::Request::KeepAlive(_) => Some(ForwardedLeaseCall::KeepAlive),
+        peer_call::Request::TimeToLive(_) => Some(ForwardedLeaseCall::TimeToLive),
         peer_call::Request::Promote(_) => None,
     }
 }

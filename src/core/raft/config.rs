@@ -73,7 +73,7 @@ impl Config {
 
 /// State recovered from disk at a restart. All of it is durable.
 #[derive(Clone, Debug)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// Term, vote and last written commit index.
     pub hard_state: HardState,
     /// Id of the entry just before the first retained one.
@@ -87,7 +87,7 @@ pub struct Recovered {
     pub conf_state: ConfState,
 }
 
-impl Recovered {
+impl RecoveredState {
     /// Returns the state of a member with an empty disk. `conf_state` lists the initial members of
     /// a new cluster. It is empty for a member that joins an existing cluster. Such a member
     /// accepts no entries before it has received a snapshot.

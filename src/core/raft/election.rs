@@ -427,11 +427,11 @@ impl Raft {
     fn is_quorum_active(&mut self) -> bool {
         let own = self.config.id;
         let active = |id| {
-            let active_voters = self
+            let is_active = self
                 .progress
                 .get(&id)
                 .is_some_and(|peer| peer.recent_active);
-            Some(id == own || active_voters)
+            Some(id == own || is_active)
         };
         let result = quorum::vote(&self.conf, active);
         for (&id, progress) in &mut self.progress {

@@ -42,7 +42,7 @@ use crate::{
 };
 
 pub use confchange::{ChangeKind, ConfChange, ConfChangeError, LEAVE_JOINT, Transition};
-pub use config::{Config, Recovered};
+pub use config::{Config, RecoveredState};
 pub use entry::{ConfState, Entry, EntryKind, HardState, SnapshotMeta};
 pub use message::{Body, Message};
 pub use output::{Output, ProposeError, ReadState, Role, RoleChange};
@@ -114,7 +114,7 @@ pub struct Raft {
 
 impl Raft {
     /// Creates a member from its recovered durable state. `entropy` must differ between boots.
-    pub fn new(config: Config, recovered: Recovered, mut entropy: Entropy) -> Self {
+    pub fn new(config: Config, recovered: RecoveredState, mut entropy: Entropy) -> Self {
         config.check();
         recovered.conf_state.check();
         let mut log = RaftLog::new(recovered.first, recovered.entries, recovered.applied);

@@ -14,7 +14,8 @@ use std::{collections::BTreeMap, mem};
 use bytes::Bytes;
 
 use super::{
-    FIRST_SEGMENT, Format, Outline, Position, Record, Recovered, SECTOR_BYTES, SEGMENT_BYTES_MIN,
+    FIRST_SEGMENT, Format, Outline, Position, Record, RecoveredLog, SECTOR_BYTES,
+    SEGMENT_BYTES_MIN,
     frame::{self, FramePosition, HEADER_BYTES},
     outline::SnapshotKind,
     planted,
@@ -114,7 +115,7 @@ impl Encoder {
 
     /// Creates an encoder that continues after the recovered log. If a torn tail was dropped, the
     /// first batch begins with the writes that zero it.
-    pub fn resume(recovered: &Recovered, segment_bytes: u64) -> Self {
+    pub fn resume(recovered: &RecoveredLog, segment_bytes: u64) -> Self {
         let resume = &recovered.resume;
         let (cluster, member) = recovered.header;
         let ready = true;
@@ -192,7 +193,7 @@ impl Encoder {
 
     /// Returns true if records of `upcoming` bytes in total (see [`Record::encoded_bytes`]) can be
     /// appended now. If not, a segment must be prepared first.
-    pub fn has_room(&self, upcoming: u64) -> bool {
+    pub fn has_space(&self, upcoming: u64) -> bool {
         self.fits_current(upcoming)
             || self
                 .spares

@@ -93,7 +93,7 @@ pub use fault::{Finding, LogFault};
 pub use files::{LogFiles, read_log, remove_unfinished, unfinished_name};
 pub use outline::{Contradiction, Outline};
 pub use record::{Format, Record};
-pub use recover::{Recovered, Recovery, TornTail};
+pub use recover::{RecoveredLog, Recovery, TornTail};
 pub use segment::{
     FIRST_SEGMENT, Position, SECTOR_BYTES, SEGMENT_BYTES_MIN, parse_segment_name, segment_name,
 };

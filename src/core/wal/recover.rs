@@ -45,7 +45,7 @@ pub struct Recovery {
 
 /// Recovered content of a log.
 #[derive(Clone, Debug)]
-pub struct Recovered {
+pub struct RecoveredLog {
     /// Cluster and member that own the log.
     pub header: (ClusterId, MemberId),
     /// Latest hard state. Its commit index covers the snapshot record and the backend.
@@ -142,7 +142,7 @@ impl Recovery {
 
     /// Ends the recovery and compares the log with the last entry applied to the backend. Returns
     /// `None` if the log was never written, as after a crash during the first start of a member.
-    pub fn finish(mut self, backend: EntryId) -> Result<Option<Recovered>, LogFault> {
+    pub fn finish(mut self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
         let at = FramePosition {
             segment: FIRST_SEGMENT,
             offset: 0,
@@ -183,7 +183,7 @@ impl Recovery {
         Ok(Some(self.recovered(header, cursor)))
     }
 
-    fn recovered(self, header: (ClusterId, MemberId), cursor: FramePosition) -> Recovered {
+    fn recovered(self, header: (ClusterId, MemberId), cursor: FramePosition) -> RecoveredLog {
         let (first, last) = (self.outline.first(), self.outline.last());
         let count = self.entries.len() as u64;
         assert!(
@@ -194,7 +194,7 @@ impl Recovery {
             self.entries.last().is_none_or(|entry| entry.id == last),
             "the log ends with another entry"
         );
-        Recovered {
+        RecoveredLog {
             header,
             hard_state: *self.outline.hard_state(),
             snapshot: self.outline.snapshot().cloned().unwrap_or_default(),

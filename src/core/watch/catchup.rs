@@ -13,7 +13,7 @@ use std::ops::Bound;
 use super::batch::EventBatch;
 use super::hub::Hub;
 use super::stream::ControlResponse;
-use super::watcher::{End, WatchKey, WatchPosition, WatchSpan};
+use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan};
 use super::{History, planted};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
@@ -61,7 +61,7 @@ impl Hub {
             }
         }
         self.advance_catch_up_cursors(&picked, &skipped);
-        Ok(self.wants_catch_up())
+        Ok(self.needs_catch_up())
     }
 
     /// Returns the watches to visit. Begins with the stream at `next_stream`, and in each stream at
@@ -226,8 +226,8 @@ impl HistoryWindow {
         let (start, end) = match span {
             WatchSpan::Key(key) => (key, Bound::Included(key)),
             WatchSpan::Range { start, end } => match end {
-                End::Key(end) => (start, Bound::Excluded(end)),
-                End::Infinite => (start, Bound::Unbounded),
+                RangeEnd::Key(end) => (start, Bound::Excluded(end)),
+                RangeEnd::Infinite => (start, Bound::Unbounded),
             },
         };
         let low = self

@@ -18,7 +18,7 @@ use std::{
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion, mvccpb::Event};
 
 use super::{
-    History, Settings,
+    History, HubSettings,
     batch::{EventBatch, responses},
     group::WatcherGroup,
     planted,
@@ -37,7 +37,7 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Manages all watches of a member.
 #[derive(Debug)]
 pub struct Hub {
-    pub(super) settings: Settings,
+    pub(super) settings: HubSettings,
     /// Last revision that was sent to the synced watches.
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
@@ -56,7 +56,7 @@ pub struct Hub {
 
 /// Counters of the hub for metrics.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Counters {
+pub struct HubCounters {
     /// Number of open streams.
     pub streams: usize,
     /// Number of watches.
@@ -79,7 +79,7 @@ pub struct Counters {
 
 impl Hub {
     /// Creates a hub without streams at the store's revision.
-    pub fn new(settings: Settings, store: &dyn History) -> Self {
+    pub fn new(settings: HubSettings, store: &dyn History) -> Self {
         Self {
             settings,
             revision: store.revision(),
@@ -320,23 +320,23 @@ impl Hub {
 
     /// Returns true if `catch_up` has work to do. Requests, credit and installed snapshots can
     /// create work, so the caller checks this after each of them.
-    pub fn wants_catch_up(&self) -> bool {
+    pub fn needs_catch_up(&self) -> bool {
         !self.ready.is_empty()
     }
 
     /// Returns the counters for metrics.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> HubCounters {
         let streams = self.streams.values();
-        let zero = Counters {
+        let zero = HubCounters {
             streams: self.streams.len(),
             in_flight: self.output.in_flight,
             events_sent: self.events_sent,
             caught_up: self.caught_up,
             fell_behind: self.fell_behind,
             set_back: self.set_back,
-            ..Counters::default()
+            ..HubCounters::default()
         };
-        streams.fold(zero, |sum, stream| Counters {
+        streams.fold(zero, |sum, stream| HubCounters {
             watchers: sum.watchers + stream.watches.len(),
             watchers_behind: sum.watchers_behind + stream.behind.len(),
             answers_waiting: sum.answers_waiting + stream.pending_responses(),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::mutant;
 
-use super::watcher::{End, WatchKey};
+use super::watcher::{RangeEnd, WatchKey};
 
 /// Interval tree of watches.
 #[derive(Debug, Default)]
@@ -25,9 +25,9 @@ type Tree = Option<Box<IntervalNode>>;
 #[derive(Debug)]
 struct IntervalNode {
     start: Bytes,
-    end: End,
+    end: RangeEnd,
     watches: BTreeSet<WatchKey>,
-    end_max: End,
+    end_max: RangeEnd,
     height: u8,
     left: Tree,
     right: Tree,
@@ -35,12 +35,12 @@ struct IntervalNode {
 
 impl IntervalTree {
     /// Adds a watch on `[start, end)`.
-    pub fn insert(&mut self, start: &Bytes, end: &End, watch: WatchKey) {
+    pub fn insert(&mut self, start: &Bytes, end: &RangeEnd, watch: WatchKey) {
         self.root = Some(insert(self.root.take(), start, end, watch));
     }
 
     /// Removes a watch, which must be in the tree.
-    pub fn remove(&mut self, start: &Bytes, end: &End, watch: WatchKey) {
+    pub fn remove(&mut self, start: &Bytes, end: &RangeEnd, watch: WatchKey) {
         self.root = remove(self.root.take(), start, end, watch);
     }
 
@@ -56,7 +56,7 @@ impl IntervalTree {
 }
 
 impl IntervalNode {
-    fn leaf(start: &Bytes, end: &End, watch: WatchKey) -> Box<Self> {
+    fn leaf(start: &Bytes, end: &RangeEnd, watch: WatchKey) -> Box<Self> {
         Box::new(Self {
             start: start.clone(),
             end: end.clone(),
@@ -68,7 +68,7 @@ impl IntervalNode {
         })
     }
 
-    fn order(&self, start: &Bytes, end: &End) -> Ordering {
+    fn order(&self, start: &Bytes, end: &RangeEnd) -> Ordering {
         (start, end).cmp(&(&self.start, &self.end))
     }
 
@@ -84,7 +84,7 @@ fn height(tree: &Tree) -> u8 {
     tree.as_ref().map_or(0, |node| node.height)
 }
 
-fn insert(tree: Tree, start: &Bytes, end: &End, watch: WatchKey) -> Box<IntervalNode> {
+fn insert(tree: Tree, start: &Bytes, end: &RangeEnd, watch: WatchKey) -> Box<IntervalNode> {
     let Some(mut node) = tree else {
         return IntervalNode::leaf(start, end, watch);
     };
@@ -99,7 +99,7 @@ fn insert(tree: Tree, start: &Bytes, end: &End, watch: WatchKey) -> Box<Interval
     balance(node)
 }
 
-fn remove(tree: Tree, start: &Bytes, end: &End, watch: WatchKey) -> Tree {
+fn remove(tree: Tree, start: &Bytes, end: &RangeEnd, watch: WatchKey) -> Tree {
     let mut node = tree.expect("only watches that were added are removed");
     match node.order(start, end) {
         Ordering::Less => node.left = remove(node.left.take(), start, end, watch),
@@ -235,10 +235,10 @@ mod tests {
         }
     }
 
-    fn end(raw: u8) -> End {
+    fn end(raw: u8) -> RangeEnd {
         match raw {
-            0 => End::Infinite,
-            raw => End::Key(Bytes::copy_from_slice(&[raw])),
+            0 => RangeEnd::Infinite,
+            raw => RangeEnd::Key(Bytes::copy_from_slice(&[raw])),
         }
     }
 
@@ -249,7 +249,7 @@ mod tests {
         let mut tree = IntervalTree::default();
         for id in 0..1000_i64 {
             let start = Bytes::copy_from_slice(&id.to_be_bytes());
-            tree.insert(&start, &End::Infinite, watch(id));
+            tree.insert(&start, &RangeEnd::Infinite, watch(id));
         }
         assert_eq!(tree.check(), 1000);
         assert!(height(&tree.root) <= 14, "1.44 * log2(1000) is 14.4");

@@ -7,11 +7,11 @@
 //!
 //! - per watch: one `Watcher`, one entry in the group or in its stream's list, its key and range
 //!   end;
-//! - per stream: `Settings::control_max` small pending responses, `limits::WATCHES_PER_STREAM_MAX`
-//!   watches, `Settings::key_bytes_max` bytes of keys, and less than `Settings::window_bytes` of
-//!   unacknowledged data plus one batch for one watch;
-//! - all streams together: `Settings::windows_bytes_max`, plus `Settings::window_bytes_min` for
-//!   each stream.
+//! - per stream: `HubSettings::control_max` small pending responses,
+//!   `limits::WATCHES_PER_STREAM_MAX` watches, `HubSettings::key_bytes_max` bytes of keys, and less
+//!   than `HubSettings::window_bytes` of unacknowledged data plus one batch for one watch;
+//! - all streams together: `HubSettings::windows_bytes_max`, plus `HubSettings::window_bytes_min`
+//!   for each stream.
 //!
 //! Invariants:
 //! - Every watch has a revision `next`. All its events before `next` were sent, in order and once.
@@ -36,7 +36,7 @@ mod tests;
 
 use std::time::Duration;
 
-pub use hub::{Counters, Hub};
+pub use hub::{Hub, HubCounters};
 
 use fated_proto::mvccpb::{Event, KeyValue};
 
@@ -75,7 +75,7 @@ pub trait History {
 
 /// Limits and intervals of a hub.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct HubSettings {
     /// Interval between progress notifications. At least 100 ms. Up to a tenth is added at random.
     pub progress_interval: Duration,
     /// Size in bytes from which responses are split for watches with `fragment`. Equals the request
@@ -105,7 +105,7 @@ pub struct Settings {
     pub catchup_events: usize,
 }
 
-impl Settings {
+impl HubSettings {
     /// Returns the window of each stream in bytes, given the unacknowledged bytes of all streams.
     fn window(&self, in_flight: u64) -> u64 {
         match in_flight >= self.windows_bytes_max {
@@ -115,7 +115,7 @@ impl Settings {
     }
 }
 
-impl Default for Settings {
+impl Default for HubSettings {
     fn default() -> Self {
         Self {
             progress_interval: Duration::from_secs(600),

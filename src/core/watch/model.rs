@@ -9,7 +9,7 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{History, Replay, Settings};
+use super::{History, HubSettings, Replay};
 use crate::kernel::{ApiError, DiskError, StreamId, StreamItem};
 
 /// Log of all events. Compaction only forbids access to old revisions.
@@ -288,7 +288,7 @@ impl ModelClient {
     }
 
     /// Consumes at most `bytes` and returns the number of bytes consumed.
-    pub fn consume(&mut self, bytes: u64, others: u64, settings: &Settings) -> u64 {
+    pub fn consume(&mut self, bytes: u64, others: u64, settings: &HubSettings) -> u64 {
         let bytes = bytes.min(self.in_flight);
         self.in_flight -= bytes;
         self.blocked &= self.in_flight > settings.window(self.in_flight + others) / 2;
@@ -301,7 +301,7 @@ impl ModelClient {
         bytes: u64,
         others: u64,
         log: &EventLog,
-        settings: &Settings,
+        settings: &HubSettings,
     ) {
         let revision = response.header.expect("every response has one").revision;
         let between = self.seen.values().any(|seen| seen.open);
@@ -398,7 +398,7 @@ pub fn check(
     clients: &mut BTreeMap<StreamId, ModelClient>,
     output: Vec<(StreamId, StreamItem)>,
     log: &EventLog,
-    settings: &Settings,
+    settings: &HubSettings,
 ) {
     let mut ended = BTreeSet::new();
     for (stream, item) in output {

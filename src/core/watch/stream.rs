@@ -11,7 +11,7 @@ use std::{
 use fated_proto::etcdserverpb as rpc;
 
 use super::{
-    Settings,
+    HubSettings,
     batch::{header, overhead_bytes, response_bytes},
     watcher::{WatchPosition, Watcher},
 };
@@ -239,7 +239,7 @@ impl HubStream {
         &mut self,
         response: rpc::WatchResponse,
         bytes: u64,
-        settings: &Settings,
+        settings: &HubSettings,
         output: &mut HubOutput,
     ) {
         let bytes = bytes + overhead_bytes(&response);
@@ -254,7 +254,7 @@ impl HubStream {
         &mut self,
         watch: WatchId,
         (response, bytes): (Arc<rpc::WatchResponse>, u64),
-        settings: &Settings,
+        settings: &HubSettings,
         output: &mut HubOutput,
     ) {
         let bytes = bytes + overhead_bytes(&response);
@@ -267,7 +267,7 @@ impl HubStream {
         output.items.push((self.id, item));
     }
 
-    fn count(&mut self, bytes: u64, settings: &Settings, output: &mut HubOutput) {
+    fn count(&mut self, bytes: u64, settings: &HubSettings, output: &mut HubOutput) {
         self.in_flight += bytes;
         output.in_flight += bytes;
         self.blocked |= self.in_flight >= settings.window(output.in_flight);
@@ -278,7 +278,7 @@ impl HubStream {
     pub fn respond(
         &mut self,
         control: ControlResponse,
-        settings: &Settings,
+        settings: &HubSettings,
         output: &mut HubOutput,
     ) -> Result<(), ApiError> {
         if !self.blocked {
@@ -300,7 +300,7 @@ impl HubStream {
 
     /// Records that the client has consumed `bytes`, and sends pending responses if the window
     /// permits.
-    pub fn credit(&mut self, bytes: u64, settings: &Settings, output: &mut HubOutput) {
+    pub fn credit(&mut self, bytes: u64, settings: &HubSettings, output: &mut HubOutput) {
         let taken = bytes.min(self.in_flight);
         self.in_flight -= taken;
         output.in_flight -= taken;
@@ -368,7 +368,7 @@ impl HubStream {
     fn send_control(
         &mut self,
         control: ControlResponse,
-        settings: &Settings,
+        settings: &HubSettings,
         output: &mut HubOutput,
     ) {
         let response = control.response();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion};
 
 use super::{
-    History, Hub, Settings,
+    History, Hub, HubSettings,
     model::{EventLog, kv},
 };
 use crate::kernel::{ApiError, Credentials, Entropy, Instant, StreamId, StreamItem};
@@ -21,7 +21,7 @@ const B: StreamId = StreamId::new(2);
 struct HubFixture {
     hub: Hub,
     log: EventLog,
-    settings: Settings,
+    settings: HubSettings,
     entropy: Entropy,
     now: Instant,
     /// Last revision passed to the hub.
@@ -29,7 +29,7 @@ struct HubFixture {
 }
 
 impl HubFixture {
-    fn new(settings: Settings) -> Self {
+    fn new(settings: HubSettings) -> Self {
         let log = EventLog::default();
         Self {
             hub: Hub::new(settings.clone(), &log),
@@ -172,16 +172,16 @@ fn pairs(expected: &[(&str, i64)]) -> Vec<(String, i64)> {
 }
 
 fn fixture() -> HubFixture {
-    let mut fixture = HubFixture::new(Settings::default());
+    let mut fixture = HubFixture::new(HubSettings::default());
     fixture.open(A);
     fixture
 }
 
 /// Returns settings with which a single response blocks a stream.
-fn blocking_settings() -> Settings {
-    Settings {
+fn blocking_settings() -> HubSettings {
+    HubSettings {
         window_bytes: 1,
-        ..Settings::default()
+        ..HubSettings::default()
     }
 }
 
@@ -559,9 +559,9 @@ fn periodic_progress_skips_active_watches() {
 
 #[test]
 fn progress_interval_has_a_floor() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         progress_interval: Duration::ZERO,
-        ..Settings::default()
+        ..HubSettings::default()
     });
     fixture.open(A);
     assert!(fixture.hub.deadline().unwrap() >= Instant::ZERO.after(Duration::from_millis(100)));

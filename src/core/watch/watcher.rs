@@ -23,14 +23,14 @@ pub(super) struct WatchKey {
 
 /// End of a range. The order of the variants matters: every key is less than `Infinite`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum End {
+pub(super) enum RangeEnd {
     /// The range ends before this key.
     Key(Bytes),
     /// The range has no end.
     Infinite,
 }
 
-impl End {
+impl RangeEnd {
     /// Returns true if the key is before the end.
     pub fn is_after(&self, key: &[u8]) -> bool {
         match self {
@@ -46,7 +46,7 @@ pub(super) enum WatchSpan {
     /// Single key.
     Key(Bytes),
     /// All keys of `[start, end)`.
-    Range { start: Bytes, end: End },
+    Range { start: Bytes, end: RangeEnd },
 }
 
 impl WatchSpan {
@@ -61,11 +61,11 @@ impl WatchSpan {
             b"" => Some(Self::Key(start)),
             b"\0" => Some(Self::Range {
                 start,
-                end: End::Infinite,
+                end: RangeEnd::Infinite,
             }),
             end if key < end => Some(Self::Range {
                 start,
-                end: End::Key(Bytes::copy_from_slice(end)),
+                end: RangeEnd::Key(Bytes::copy_from_slice(end)),
             }),
             _ => None,
         }
@@ -78,8 +78,8 @@ impl WatchSpan {
             Self::Range { start, end } => {
                 start.len()
                     + match end {
-                        End::Key(end) => end.len(),
-                        End::Infinite => 0,
+                        RangeEnd::Key(end) => end.len(),
+                        RangeEnd::Infinite => 0,
                     }
             }
         }

@@ -66,7 +66,7 @@ fn rfc_7541_request_examples_are_decoded() {
         "828785bf408825a849e95ba97d7f8925a849e95bb8e8b4bf",
     ];
     for blocks in [plain, coded] {
-        let mut decoder = Decoder::new();
+        let mut decoder = HeaderDecoder::new();
         for (block, expected) in blocks.iter().zip([&first[..], &second, &third]) {
             let fields = decoder.read(&hex(block), LIST_MAX).unwrap();
             assert_eq!(shown(&fields.list), pairs(expected));
@@ -77,8 +77,8 @@ fn rfc_7541_request_examples_are_decoded() {
 }
 
 #[test]
-fn the_table_is_as_large_as_the_client_says() {
-    let mut decoder = Decoder::new();
+fn the_client_sets_the_table_size() {
+    let mut decoder = HeaderDecoder::new();
     // Three entries of 34 bytes, of which two fit.
     let block = hex("3f25 40016101 31 40016201 32 40016301 33");
     assert!(decoder.read(&block, LIST_MAX).is_ok());
@@ -109,14 +109,14 @@ fn malformed_header_blocks_are_rejected() {
         "7e",           // missing integer
     ];
     for block in blocks {
-        let read = Decoder::new().read(&hex(block), LIST_MAX);
+        let read = HeaderDecoder::new().read(&hex(block), LIST_MAX);
         assert_eq!(read.err(), Some(DecodeError), "{block}");
     }
 }
 
 #[test]
 fn invalid_fields_enter_the_dynamic_table() {
-    let mut decoder = Decoder::new();
+    let mut decoder = HeaderDecoder::new();
     // An uppercase letter in a name, a line feed in a value, and an unknown pseudo-header.
     let block = hex("40014101 31 40016101 0a 40023a7801 31");
     let fields = decoder.read(&block, LIST_MAX).unwrap();
@@ -129,7 +129,7 @@ fn invalid_fields_enter_the_dynamic_table() {
 
 #[test]
 fn fields_beyond_the_limit_are_left_out() {
-    let mut decoder = Decoder::new();
+    let mut decoder = HeaderDecoder::new();
     let block = hex("40016101 31 40016201 32");
     let fields = decoder.read(&block, 67).unwrap();
     assert!(fields.truncated);
@@ -150,7 +150,7 @@ fn our_own_blocks_are_read_back() {
     headers.insert("connection", HeaderValue::from_static("close"));
     let ok = crate::framing::ok_trailers();
     for small in [None, Some(0), Some(4096), Some(100)] {
-        let (mut encoder, mut decoder) = (Encoder::default(), Decoder::new());
+        let (mut encoder, mut decoder) = (HeaderEncoder::default(), HeaderDecoder::new());
         let mut read = |out: &BytesMut| {
             let fields = decoder.read(out, LIST_MAX).unwrap();
             shown(&fields.list)
@@ -163,9 +163,9 @@ fn our_own_blocks_are_read_back() {
             encoder.put_ok_header(&mut out);
             // The decoder has no name for `:status`, which only responses have.
             assert_eq!(read(&out), pairs(&[("?", "200"), ("content-type", GRPC)]));
-            let trailers: [fn(&mut Encoder, &mut BytesMut, &HeaderMap); 2] = [
+            let trailers: [fn(&mut HeaderEncoder, &mut BytesMut, &HeaderMap); 2] = [
                 |encoder, out, _| encoder.put_ok_trailers(out),
-                Encoder::put_trailers,
+                HeaderEncoder::put_trailers,
             ];
             for put in trailers {
                 let mut out = BytesMut::new();
@@ -247,7 +247,7 @@ proptest! {
     fn decoder_table_matches_the_encoder_model(
         blocks in vec(vec((forms(), 0..6_usize, 0..4_usize, 0..900_usize), 0..8), 1..30)
     ) {
-        let (mut client, mut decoder) = (Client::default(), Decoder::new());
+        let (mut client, mut decoder) = (Client::default(), HeaderDecoder::new());
         for fields in blocks {
             let (mut block, mut expected) = (BytesMut::new(), Vec::new());
             for (form, name, letter, length) in fields {
@@ -263,8 +263,8 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_do_harm(blocks in vec(vec(any::<u8>(), 0..200), 1..10)) {
-        let mut decoder = Decoder::new();
+    fn arbitrary_bytes_cause_no_panic(blocks in vec(vec(any::<u8>(), 0..200), 1..10)) {
+        let mut decoder = HeaderDecoder::new();
         for block in blocks {
             let _ = decoder.read(&block, 1000);
             let counted: usize = decoder.table.iter().map(|field| field.bytes).sum();

@@ -9,7 +9,7 @@ use tokio::{
 use super::{
     super::{
         frame::{FrameHeader, *},
-        hpack::Decoder,
+        hpack::HeaderDecoder,
     },
     *,
 };
@@ -33,7 +33,7 @@ pub struct RawClient {
     pub echo: Echo,
     pub stop: watch::Sender<bool>,
     pub server: JoinHandle<()>,
-    pub decoder: Decoder,
+    pub decoder: HeaderDecoder,
     pub deferred: DeferredBytes,
 }
 
@@ -87,7 +87,7 @@ impl RawClient {
             echo,
             stop,
             server: tokio::spawn(server),
-            decoder: Decoder::new(),
+            decoder: HeaderDecoder::new(),
             deferred,
         }
     }

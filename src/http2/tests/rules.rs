@@ -350,7 +350,7 @@ async fn data_beyond_the_window_is_rejected() {
 /// Goal: a client that pings too often is disconnected with the reason, unless it receives data in
 /// between.
 #[tokio::test]
-async fn who_pings_too_often_is_sent_away() {
+async fn too_many_pings_close_the_connection() {
     let mut raw = RawClient::begin(&[]).await;
     let ping = frame(PING, 0, 0, b"12345678");
     for round in 0..10 {

@@ -88,7 +88,7 @@ impl RawClient {
 
 /// Goal: resets and window updates are processed while nothing can be written.
 #[tokio::test]
-async fn calls_can_be_given_up_without_reading() {
+async fn calls_can_be_cancelled_without_reading() {
     let (mut raw, _) = RawClient::blocked(config()).await;
     let before = raw.deferred.get() / limits::DEFERRED_CALL_BYTES;
     raw.send(&open(100_001, "/wait", false)).await;
@@ -122,7 +122,7 @@ impl RawClient {
 /// Goal: a client that keeps sending calls without reading is disconnected, can read the reason,
 /// and leaves no state behind.
 #[tokio::test]
-async fn who_never_reads_is_sent_away() {
+async fn a_client_that_never_reads_receives_goaway() {
     let (mut raw, _) = RawClient::blocked(config()).await;
     let calls = limits::CLIENT_DEFERRED_BYTES_MAX / limits::DEFERRED_CALL_BYTES;
     for at in 0..calls as u32 + 1000 {

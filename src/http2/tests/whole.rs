@@ -134,7 +134,7 @@ async fn answers_keep_within_the_windows() {
 
 /// Goal: a reset cancels the call.
 #[tokio::test]
-async fn calls_that_are_given_up_end() {
+async fn cancelled_calls_end() {
     let mut raw = RawClient::begin(&[]).await;
     raw.send(&call(1, "/short/wait", b"x")).await;
     raw.send(&open(3, "/wait", false)).await;
@@ -172,7 +172,7 @@ async fn an_early_response_stops_the_request() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_calls_end() {
+async fn shutdown_completes_running_calls() {
     let mut raw = RawClient::begin(&[]).await;
     raw.send(&open(1, "/echo", false)).await;
     assert_eq!(raw.receive().await.kind, HEADERS);

@@ -23,7 +23,7 @@ const SLICE_BYTES: u64 = 2 * 1024 * 1024;
 /// can still be read.
 ///
 /// Has no effect on locked memory, because the system rejects the call.
-pub fn give_back(path: &Path, from: u64) {
+pub fn release_pages(path: &Path, from: u64) {
     let (Ok(maps), Ok(file)) = (fs::read_to_string(MAPS), fs::metadata(path)) else {
         return;
     };
@@ -130,7 +130,7 @@ no line of a kernel
         for _ in 0..2 {
             assert_eq!(read(), 6_000_000);
             assert!(resident_bytes(&path) >= 6_000_000);
-            lmdb.give_back_map();
+            lmdb.release_map_pages();
             assert_eq!(resident_bytes(&path), 0);
         }
     }

@@ -24,7 +24,7 @@ use fated_proto::etcdserverpb::{
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::handle::Answer;
+use super::handle::CallResult;
 
 /// Maximum number of calls in the queue. Further calls are only counted.
 const CALLS_MAX: usize = 100_000;
@@ -38,7 +38,7 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Queue of finished calls for the audit log.
 #[derive(Default, Debug)]
-pub struct Audit {
+pub struct AuditLog {
     queue: Mutex<AuditQueue>,
     not_empty: Condvar,
     watches: Mutex<BTreeMap<StreamId, PendingWatches>>,
@@ -46,10 +46,10 @@ pub struct Audit {
 
 #[derive(Default, Debug)]
 struct AuditQueue {
-    done: Vec<Done>,
+    records: Vec<AuditRecord>,
     bytes: usize,
-    lost: u64,
-    over: bool,
+    dropped: u64,
+    closed: bool,
 }
 
 /// Watches that a client has requested on one stream and that the core has not yet confirmed.
@@ -59,21 +59,21 @@ struct PendingWatches {
     requests: VecDeque<WatchCreateRequest>,
 }
 
-/// Entries taken from the queue by one call of `Audit::collect`.
+/// Entries taken from the queue by one call of `AuditLog::collect`.
 #[derive(Debug)]
 pub struct AuditBatch {
     /// Finished calls, in the order in which they ended.
-    pub done: Vec<Done>,
+    pub records: Vec<AuditRecord>,
     /// Number of calls dropped because the queue was full.
-    pub lost: u64,
+    pub dropped: u64,
     /// Whether the queue is closed. No further calls follow.
-    pub over: bool,
+    pub closed: bool,
 }
 
 /// A running call. It is recorded when it ends, and also when it is dropped without a response.
 #[derive(Debug)]
 pub(super) struct AuditGuard {
-    audit: Arc<Audit>,
+    audit: Arc<AuditLog>,
     credentials: Credentials,
     method: &'static str,
     /// `None` once the call is recorded.
@@ -90,7 +90,7 @@ impl AuditGuard {
     }
 
     /// Records the call with its outcome.
-    pub fn end(mut self, reply: &Answer) {
+    pub fn end(mut self, reply: &CallResult) {
         self.record(match reply {
             Ok(response) => Ok(success(response)),
             Err(error) => Err(error.to_string()),
@@ -106,7 +106,7 @@ impl Drop for AuditGuard {
 
 /// A finished call.
 #[derive(Debug)]
-pub struct Done {
+pub struct AuditRecord {
     /// Time at which the call ended.
     pub at: SystemTime,
     /// User or token that made the call.
@@ -145,7 +145,7 @@ struct Success {
     succeeded: Option<bool>,
 }
 
-impl Audit {
+impl AuditLog {
     /// Starts to record a call. Returns `None` for internal requests, for logins, which `on_login`
     /// records, and for all but the first chunk of a range.
     pub(super) fn begin(
@@ -234,7 +234,7 @@ impl Audit {
         subject: AuditSubject,
         outcome: Result<Success, String>,
     ) {
-        let done = Done {
+        let done = AuditRecord {
             at: SystemTime::now(),
             identity: credentials.identity.clone(),
             origin: credentials.origin.clone(),
@@ -244,36 +244,36 @@ impl Audit {
         };
         let bytes = done.subject.bytes();
         let mut queue = self.queue();
-        if queue.done.len() == CALLS_MAX || queue.bytes + bytes > BYTES_MAX {
-            queue.lost += 1;
+        if queue.records.len() == CALLS_MAX || queue.bytes + bytes > BYTES_MAX {
+            queue.dropped += 1;
             return;
         }
         queue.bytes += bytes;
-        queue.done.push(done);
+        queue.records.push(done);
         // The first call wakes the thread, which then collects all calls that follow.
-        if queue.done.len() == 1 {
+        if queue.records.len() == 1 {
             self.not_empty.notify_one();
         }
     }
 
     /// Waits for at least one call, then for `pause` so that more calls share one batch.
     pub fn collect(&self, pause: Duration) -> AuditBatch {
-        let idle = |queue: &mut AuditQueue| queue.done.is_empty() && !queue.over;
+        let idle = |queue: &mut AuditQueue| queue.records.is_empty() && !queue.closed;
         let queue = self.not_empty.wait_while(self.queue(), idle);
         drop(queue.expect("lock is not poisoned"));
         std::thread::sleep(pause);
         let mut queue = self.queue();
         queue.bytes = 0;
         AuditBatch {
-            done: std::mem::take(&mut queue.done),
-            lost: std::mem::take(&mut queue.lost),
-            over: queue.over,
+            records: std::mem::take(&mut queue.records),
+            dropped: std::mem::take(&mut queue.dropped),
+            closed: queue.closed,
         }
     }
 
     /// Closes the queue. `collect` then returns without waiting.
     pub fn close(&self) {
-        self.queue().over = true;
+        self.queue().closed = true;
         self.not_empty.notify_one();
     }
 
@@ -309,7 +309,7 @@ fn success(response: &Response) -> Success {
     }
 }
 
-impl Done {
+impl AuditRecord {
     /// Appends the call as one JSON line. `ended` is the formatted time, `user` the name of the
     /// user.
     pub fn write(&self, ended: &str, user: &str, out: &mut String) {
@@ -532,9 +532,9 @@ mod tests {
 
     use super::*;
 
-    fn lines(audit: &Audit) -> Vec<Value> {
+    fn lines(audit: &AuditLog) -> Vec<Value> {
         let mut out = String::new();
-        for done in audit.collect(Duration::ZERO).done {
+        for done in audit.collect(Duration::ZERO).records {
             done.write("now", "ann", &mut out);
         }
         out.lines()
@@ -559,7 +559,7 @@ mod tests {
 
     #[test]
     fn a_call_is_one_line_without_its_value() {
-        let audit = Arc::new(Audit::default());
+        let audit = Arc::new(AuditLog::default());
         let put = |key| Request::Put(put(key));
         let started = audit.begin(&client(), &put(b"a")).unwrap();
         let header = Some(rpc::ResponseHeader {
@@ -594,7 +594,7 @@ mod tests {
 
     #[test]
     fn audit_lines_list_all_keys_of_a_txn() {
-        let audit = Arc::new(Audit::default());
+        let audit = Arc::new(AuditLog::default());
         let operation = |request| RequestOp {
             request: Some(request),
         };
@@ -640,7 +640,7 @@ mod tests {
 
     #[test]
     fn watches_and_logins_are_audited() {
-        let audit = Arc::new(Audit::default());
+        let audit = Arc::new(AuditLog::default());
         let stream = StreamId::new(1);
         audit.on_stream(stream, &client());
         let create = WatchCreateRequest {
@@ -671,7 +671,7 @@ mod tests {
 
     #[test]
     fn the_audit_queue_is_limited_by_key_bytes() {
-        let audit = Arc::new(Audit::default());
+        let audit = Arc::new(AuditLog::default());
         let large = Request::Put(PutRequest {
             key: vec![0; BYTES_MAX / 2 + 1].into(),
             value: vec![0; BYTES_MAX].into(),
@@ -682,13 +682,13 @@ mod tests {
             started.end(&Err(fated_core::kernel::ApiError::NoSpace));
         }
         let collected = audit.collect(Duration::ZERO);
-        assert_eq!((collected.done.len(), collected.lost), (1, 2));
+        assert_eq!((collected.records.len(), collected.dropped), (1, 2));
         assert_eq!(audit.queue().bytes, 0);
     }
 
     #[test]
     fn calls_of_disconnected_clients_are_audited() {
-        let audit = Arc::new(Audit::default());
+        let audit = Arc::new(AuditLog::default());
         drop(audit.begin(&client(), &Request::Put(put(b"a"))));
         let reported = lines(&audit);
         assert_eq!(
@@ -699,14 +699,14 @@ mod tests {
 
     #[test]
     fn dropped_audit_entries_are_counted() {
-        let audit = Arc::new(Audit::default());
+        let audit = Arc::new(AuditLog::default());
         for _ in 0..CALLS_MAX + 3 {
             audit.on_login(&client(), String::new(), Some("no"));
         }
         audit.close();
         let collected = audit.collect(Duration::ZERO);
         assert_eq!(
-            (collected.done.len(), collected.lost, collected.over),
+            (collected.records.len(), collected.dropped, collected.closed),
             (CALLS_MAX, 3, true)
         );
     }

@@ -6,14 +6,14 @@ use super::{ClientCertificate, Handle, audit};
 
 /// Properties common to all requests of one connection.
 #[derive(Clone, Default, Debug)]
-pub struct Client {
+pub struct RemoteClient {
     /// Verified client certificate. `None` if the client has presented none.
     pub certificate: Option<Arc<ClientCertificate>>,
     /// Origin of the client as JSON fields of the audit log. `None` without an audit log.
     pub origin: Option<Arc<str>>,
 }
 
-impl Client {
+impl RemoteClient {
     /// Describes the client of a connection. `address` is `None` for a unix socket.
     pub fn new(
         handle: &Handle,

@@ -26,7 +26,7 @@ use fated_http2 as http2;
 use fated_http2::framing;
 use fated_proto::etcdserverpb as rpc;
 
-use super::{ApiLimits, Handle, descriptors, serve::Service};
+use super::{ApiLimits, Handle, descriptors, serve::ClientService};
 
 /// Capacity in bytes of the pipe between client and server, for each direction.
 const PIPE_BYTES: usize = 4 * 1024 * 1024;
@@ -38,7 +38,7 @@ const GRPC: &str = "application/grpc";
 
 struct FuzzServer {
     runtime: Runtime,
-    service: Service,
+    service: ClientService,
     stop: watch::Sender<bool>,
 }
 
@@ -57,7 +57,7 @@ impl FuzzServer {
             ..ApiLimits::default()
         };
         let handle = Handle::new(sender, limits);
-        let service = runtime.block_on(async { Service::new(handle.clone()) });
+        let service = runtime.block_on(async { ClientService::new(handle.clone()) });
         runtime.spawn(async move {
             while let Some(event) = events.recv().await {
                 if let Event::Call { call, request, .. } = event {

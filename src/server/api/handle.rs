@@ -21,20 +21,20 @@ use fated_proto::etcdserverpb::WatchRequest;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    audit::Audit,
-    behind::Behind,
+    audit::AuditLog,
     http::v2,
     large::LargeReadPermits,
     login::{Authenticator, Signer},
-    metrics::Instruments,
+    metrics::ApiMetrics,
     slow::SlowLog,
     status,
     stream_queue::{SharedResponse, StreamQueue},
     trace,
+    upstream::UpstreamMembers,
 };
 
 /// Result of a call to the core.
-pub type Answer = Result<Response, ApiError>;
+pub type CallResult = Result<Response, ApiError>;
 
 /// Limits that the API layer enforces, and its settings for connections.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -120,13 +120,13 @@ pub(super) struct HandleInner {
     next_id: AtomicU64,
     table: Mutex<CallTable>,
     ready: watch::Sender<bool>,
-    instruments: Instruments,
+    instruments: ApiMetrics,
     large_reads: LargeReadPermits,
     slow: OnceLock<SlowLog>,
-    audit: OnceLock<Arc<Audit>>,
+    audit: OnceLock<Arc<AuditLog>>,
     log_level: OnceLock<LogLevelCallback>,
     logins: Authenticator,
-    upstream: OnceLock<Arc<dyn Behind>>,
+    upstream: OnceLock<Arc<dyn UpstreamMembers>>,
     v2: v2::V2State,
 }
 
@@ -159,12 +159,12 @@ impl Drop for LeaderRequirement {
 /// Receiver of the response to one call.
 #[derive(Debug)]
 enum CallWaiter {
-    Future(oneshot::Sender<Answer>),
+    Future(oneshot::Sender<CallResult>),
     Listener(Arc<dyn ResponseSink<Response, ApiError>>),
 }
 
 impl CallWaiter {
-    fn complete(self, result: Answer) {
+    fn complete(self, result: CallResult) {
         match self {
             // The future may have been dropped before its cancellation reaches the core.
             Self::Future(pending) => drop(pending.send(result)),
@@ -189,14 +189,14 @@ struct CallTable {
 impl Handle {
     /// Creates a handle that sends requests to this event queue.
     pub fn new(events: mpsc::UnboundedSender<Event>, limits: ApiLimits) -> Self {
-        Self::measured(events, limits, Instruments::default())
+        Self::with_metrics(events, limits, ApiMetrics::default())
     }
 
     /// Creates a handle that updates these metrics.
-    pub fn measured(
+    pub fn with_metrics(
         events: mpsc::UnboundedSender<Event>,
         limits: ApiLimits,
-        instruments: Instruments,
+        instruments: ApiMetrics,
     ) -> Self {
         let table = CallTable {
             open: true,
@@ -233,7 +233,7 @@ impl Handle {
     }
 
     /// Returns the metrics of the API layer.
-    pub fn instruments(&self) -> &Instruments {
+    pub fn instruments(&self) -> &ApiMetrics {
         &self.shared.instruments
     }
 
@@ -248,7 +248,7 @@ impl Handle {
     }
 
     /// Returns the limiter of concurrent large reads.
-    pub fn turns(&self) -> &LargeReadPermits {
+    pub fn large_reads(&self) -> &LargeReadPermits {
         &self.shared.large_reads
     }
 
@@ -257,7 +257,7 @@ impl Handle {
         &self,
         credentials: Credentials,
         request: Request,
-    ) -> impl Future<Output = Answer> + Send + 'static {
+    ) -> impl Future<Output = CallResult> + Send + 'static {
         let started = self.shared.slow.get().and_then(|log| log.begin(&request));
         let audit = self.shared.audit.get();
         let audited = audit.and_then(|audit| audit.begin(&credentials, &request));
@@ -281,7 +281,7 @@ impl Handle {
 
     /// Sends a request to the core and passes the response to `listener`. Such calls are neither
     /// traced nor reported as slow.
-    pub fn ask(
+    pub fn call_with_sink(
         &self,
         credentials: Credentials,
         request: Request,
@@ -318,23 +318,23 @@ impl Handle {
     }
 
     /// Reports slow requests to `log` from now on. Only the first call has an effect.
-    pub fn tell_slow(&self, log: SlowLog) {
+    pub fn set_slow_log(&self, log: SlowLog) {
         let _ = self.shared.slow.set(log);
     }
 
     /// Records calls in the audit log from now on. Only the first call has an effect. Entries for
     /// connections that are already open lack the address of the client.
-    pub fn tell_audit(&self, audit: Arc<Audit>) {
+    pub fn set_audit_log(&self, audit: Arc<AuditLog>) {
         let _ = self.shared.audit.set(audit);
     }
 
     /// Returns the audit log if it is enabled.
-    pub fn audit(&self) -> Option<&Arc<Audit>> {
+    pub fn audit(&self) -> Option<&Arc<AuditLog>> {
         self.shared.audit.get()
     }
 
     /// Calls `listener` when a client changes the log level. Only the first call has an effect.
-    pub fn tell_log_level(&self, listener: impl Fn(LogLevel) + Send + Sync + 'static) {
+    pub fn on_log_level_change(&self, listener: impl Fn(LogLevel) + Send + Sync + 'static) {
         let _ = self
             .shared
             .log_level
@@ -349,24 +349,24 @@ impl Handle {
     }
 
     /// Makes this process a proxy in front of `members`. Only the first call has an effect.
-    pub fn stand_before(&self, members: Arc<dyn Behind>) {
+    pub fn set_upstream(&self, members: Arc<dyn UpstreamMembers>) {
         let _ = self.shared.upstream.set(members);
     }
 
     /// Returns the members behind this process if it is a proxy.
-    pub fn behind(&self) -> Option<&Arc<dyn Behind>> {
+    pub fn upstream(&self) -> Option<&Arc<dyn UpstreamMembers>> {
         self.shared.upstream.get()
     }
 
     /// Sends a request and discards the response.
-    pub fn tell(&self, credentials: Credentials, request: Request) {
+    pub fn call_detached(&self, credentials: Credentials, request: Request) {
         if let Some(mut call) = self.start_pending_call(credentials, request) {
             call.completed = true; // Prevents the cancellation on drop.
         }
     }
 
     /// Delivers the core's response to a call. Ignores calls that were cancelled.
-    pub fn reply(&self, call: CallId, result: Answer) {
+    pub fn reply(&self, call: CallId, result: CallResult) {
         let pending = self.shared.table().calls.remove(&call);
         if let Some(pending) = pending {
             pending.complete(result);
@@ -426,7 +426,7 @@ impl Handle {
             pending.complete(Err(ApiError::Stopped));
         }
         for queue in streams.into_values() {
-            queue.fail(status::of(ApiError::Stopped));
+            queue.fail(status::from_error(ApiError::Stopped));
         }
         for stream in leader_streams.into_values() {
             stream.end(ApiError::Stopped);
@@ -482,7 +482,7 @@ impl HandleInner {
         let _ = self.events.send(event);
     }
 
-    pub fn instruments(&self) -> &Instruments {
+    pub fn instruments(&self) -> &ApiMetrics {
         &self.instruments
     }
 
@@ -539,12 +539,12 @@ impl HandleInner {
 struct PendingCall {
     shared: Arc<HandleInner>,
     call: CallId,
-    result: oneshot::Receiver<Answer>,
+    result: oneshot::Receiver<CallResult>,
     completed: bool,
 }
 
 impl PendingCall {
-    async fn wait(&mut self) -> Answer {
+    async fn wait(&mut self) -> CallResult {
         let result = (&mut self.result).await;
         self.completed = true;
         result.unwrap_or(Err(ApiError::Stopped))

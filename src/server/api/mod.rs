@@ -6,7 +6,6 @@
 //! credited back to the core when they are sent.
 
 pub(crate) mod audit;
-pub mod behind;
 mod client;
 mod compression;
 pub mod descriptors;
@@ -29,13 +28,14 @@ pub mod status;
 mod stream_queue;
 pub(crate) mod streams;
 pub(crate) mod trace;
+pub mod upstream;
 
 pub use handle::{ApiLimits, Handle};
 
 pub use self::{
     http::{
         paths::path_of as gateway_path,
-        v2::{end_nodes, follow_events},
+        v2::{dispatch_v2_events, expire_v2_nodes},
     },
     login::Signer,
 };

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_read_ahead_comes_in_order() {
+    async fn prefetched_bytes_keep_their_order() {
         let (near, mut far) = duplex(64);
         let (mut attended, disconnect_detector) = split_socket(near);
         let sent: Vec<u8> = (0..50_000_u32).map(|at| at as u8).collect();

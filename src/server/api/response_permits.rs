@@ -25,7 +25,7 @@ use super::{descriptors, http::paths, large::LargeReadPermits};
 /// Permits that a response takes while the unsent responses of all clients exceed
 /// `LARGE_READS_BYTES_MAX`.
 const PERMITS_UNDER_PRESSURE: u32 =
-    (limits::CLIENT_ANSWERS_MAX / limits::CLIENT_ANSWERS_MIN) as u32;
+    (limits::CLIENT_RESPONSES_MAX / limits::CLIENT_RESPONSES_MIN) as u32;
 
 /// Dependency of a call with a potentially large response. Each kind has its own permits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +48,7 @@ pub struct ResponsePermits([Arc<Semaphore>; 3]);
 impl Default for ResponsePermits {
     fn default() -> Self {
         Self(std::array::from_fn(|_| {
-            Arc::new(Semaphore::new(limits::CLIENT_ANSWERS_MAX))
+            Arc::new(Semaphore::new(limits::CLIENT_RESPONSES_MAX))
         }))
     }
 }
@@ -157,10 +157,10 @@ mod tests {
 
     /// Goal: calls wait only for calls of the same kind, and a sent response admits the next call.
     #[tokio::test]
-    async fn each_kind_has_its_places() {
+    async fn each_call_class_has_its_own_permits() {
         let (permits, large_reads) = (ResponsePermits::default(), LargeReadPermits::default());
         let mut held = Vec::new();
-        for _ in 0..limits::CLIENT_ANSWERS_MAX {
+        for _ in 0..limits::CLIENT_RESPONSES_MAX {
             held.push(permits.wait(Some(PermitClass::Quorum), &large_reads).await);
         }
         let mut next = std::pin::pin!(permits.wait(Some(PermitClass::Quorum), &large_reads));

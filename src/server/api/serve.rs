@@ -26,7 +26,7 @@ use tonic::{Status, body::Body};
 
 use super::{
     ClientCertificate, Handle,
-    client::Client,
+    client::RemoteClient,
     compression, grpc,
     http::router,
     lingering::{LingeringSocket, UnreadBodyFlag},
@@ -46,7 +46,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A listening socket for clients.
 #[derive(Debug)]
-pub enum Listener {
+pub enum ClientListener {
     /// TCP.
     Tcp(TcpListener),
     /// A unix socket and its path. The file is removed when the listener stops.
@@ -70,7 +70,7 @@ pub enum Traffic {
 
 /// The service on the client port. Must be created inside the runtime.
 #[derive(Clone)]
-pub struct Service {
+pub struct ClientService {
     services: grpc::GrpcServices,
     traffic: Traffic,
     /// Whether clients use TLS.
@@ -80,7 +80,7 @@ pub struct Service {
     connection_permits: Arc<Semaphore>,
 }
 
-impl Service {
+impl ClientService {
     /// Creates the service for all APIs of the core behind the handle.
     pub fn new(handle: Handle) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl Service {
     }
 
     /// Returns the same service restricted to other protocols.
-    pub fn only(&self, traffic: Traffic) -> Self {
+    pub fn with_traffic(&self, traffic: Traffic) -> Self {
         Self {
             traffic,
             ..self.clone()
@@ -102,10 +102,10 @@ impl Service {
 
     /// Serves connections until `stop` becomes true. Connections then finish their running
     /// requests.
-    pub async fn serve(self, listener: Listener, mut stop: watch::Receiver<bool>) {
+    pub async fn serve(self, listener: ClientListener, mut stop: watch::Receiver<bool>) {
         let listener = match listener {
-            Listener::Tls(listener) => return self.serve_tls(listener, stop).await,
-            plain @ (Listener::Tcp(_) | Listener::Unix(_, _)) => plain,
+            ClientListener::Tls(listener) => return self.serve_tls(listener, stop).await,
+            plain @ (ClientListener::Tcp(_) | ClientListener::Unix(_, _)) => plain,
         };
         loop {
             let stopped = stop.wait_for(|stop| *stop);
@@ -115,16 +115,16 @@ impl Service {
             };
             let stop = stop.clone();
             match accepted {
-                Ok(Socket::Tcp(socket, client)) => {
+                Ok(ClientSocket::Tcp(socket, client)) => {
                     permit.spawn(self.clone().connection(socket, Some(client), None, stop));
                 }
-                Ok(Socket::Unix(socket)) => {
+                Ok(ClientSocket::Unix(socket)) => {
                     permit.spawn(self.clone().connection(socket, None, None, stop));
                 }
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
         }
-        if let Listener::Unix(_, path) = &listener {
+        if let ClientListener::Unix(_, path) = &listener {
             // The file may already have been removed.
             let _ = std::fs::remove_file(path);
         }
@@ -133,7 +133,7 @@ impl Service {
     /// Serves a TLS listener, which performs the handshakes and acquires the connection permits.
     async fn serve_tls(self, mut listener: tls::Listener, mut stop: watch::Receiver<bool>) {
         if self.traffic != Traffic::Metrics {
-            listener = listener.within(Arc::clone(&self.connection_permits));
+            listener = listener.with_connection_limit(Arc::clone(&self.connection_permits));
         }
         loop {
             let accepted = tokio::select! {
@@ -144,7 +144,7 @@ impl Service {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let tls::Accepted {
+            let tls::IncomingConnection {
                 transport,
                 from,
                 certificate,
@@ -172,7 +172,10 @@ impl Service {
     }
 
     /// Accepts a connection once a permit is free. Connections for metrics need no permit.
-    async fn accept(&self, listener: &Listener) -> (ConnectionPermit, io::Result<Socket>) {
+    async fn accept(
+        &self,
+        listener: &ClientListener,
+    ) -> (ConnectionPermit, io::Result<ClientSocket>) {
         let permit = match self.traffic {
             Traffic::Both | Traffic::Grpc | Traffic::Http => {
                 let permit = Arc::clone(&self.connection_permits).acquire_owned().await;
@@ -210,7 +213,11 @@ impl Service {
                 deferred: self.deferred.clone(),
             };
             let connection = Connection(Arc::new(ConnectionContext {
-                client: Arc::new(Client::new(self.services.handle(), client, certificate)),
+                client: Arc::new(RemoteClient::new(
+                    self.services.handle(),
+                    client,
+                    certificate,
+                )),
                 address: client,
                 permits: ResponsePermits::default(),
                 service: self,
@@ -220,13 +227,21 @@ impl Service {
             return;
         }
         let socket = PrefixedSocket::new(socket, initial_bytes);
-        let client = Arc::new(Client::new(self.services.handle(), client, certificate));
+        let client = Arc::new(RemoteClient::new(
+            self.services.handle(),
+            client,
+            certificate,
+        ));
         self.serve_http1(socket, client, stop).await;
     }
 
     /// Serves an HTTP/1 connection until it is closed.
-    async fn serve_http1<S>(self, socket: S, client: Arc<Client>, mut stop: watch::Receiver<bool>)
-    where
+    async fn serve_http1<S>(
+        self,
+        socket: S,
+        client: Arc<RemoteClient>,
+        mut stop: watch::Receiver<bool>,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let mut builder = http1::Builder::new();
@@ -310,10 +325,10 @@ fn connections_max() -> usize {
 struct Connection(Arc<ConnectionContext>);
 
 struct ConnectionContext {
-    service: Service,
+    service: ClientService,
     /// `None` for a unix socket.
     address: Option<SocketAddr>,
-    client: Arc<Client>,
+    client: Arc<RemoteClient>,
     permits: ResponsePermits,
     stop: watch::Receiver<bool>,
 }
@@ -362,7 +377,7 @@ impl http2::CallService for Connection {
                 stop,
                 ..
             } = &*context;
-            let turns = service.services.handle().turns();
+            let turns = service.services.handle().large_reads();
             let permit = permits
                 .wait(response_permits::uri_class(request.uri()), turns)
                 .await;
@@ -394,7 +409,7 @@ async fn read_preface(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
 }
 
 /// Adds the client to the extensions of a request.
-fn with_client_extension(client: &Arc<Client>, mut request: Request<Body>) -> Request<Body> {
+fn with_client_extension(client: &Arc<RemoteClient>, mut request: Request<Body>) -> Request<Body> {
     request.extensions_mut().insert(Arc::clone(client));
     request
 }
@@ -406,18 +421,18 @@ fn unsupported() -> Response<Body> {
     response
 }
 
-enum Socket {
+enum ClientSocket {
     Tcp(tokio::net::TcpStream, SocketAddr),
     Unix(tokio::net::UnixStream),
 }
 
-async fn accept(listener: &Listener) -> io::Result<Socket> {
+async fn accept(listener: &ClientListener) -> io::Result<ClientSocket> {
     match listener {
-        Listener::Tcp(listener) => {
+        ClientListener::Tcp(listener) => {
             let (socket, client) = listener.accept().await?;
-            Ok(Socket::Tcp(socket, client))
+            Ok(ClientSocket::Tcp(socket, client))
         }
-        Listener::Unix(listener, _) => Ok(Socket::Unix(listener.accept().await?.0)),
-        Listener::Tls(_) => unreachable!("TLS listeners are served by serve_tls"),
+        ClientListener::Unix(listener, _) => Ok(ClientSocket::Unix(listener.accept().await?.0)),
+        ClientListener::Tls(_) => unreachable!("TLS listeners are served by serve_tls"),
     }
 }

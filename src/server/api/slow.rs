@@ -32,16 +32,16 @@ pub struct SlowRequest {
 }
 
 /// Receives reports of slow requests.
-pub trait Listener: Send + Sync {
+pub trait SlowRequestSink: Send + Sync {
     /// Returns the duration above which a request is reported.
     fn limit(&self) -> Duration;
 
     /// Reports one slow request.
-    fn tell(&self, slow: SlowRequest);
+    fn report(&self, slow: SlowRequest);
 }
 
 /// Measures requests and reports those that take longer than a limit.
-pub struct SlowLog(Box<dyn Listener>);
+pub struct SlowLog(Box<dyn SlowRequestSink>);
 
 impl fmt::Debug for SlowLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -51,7 +51,7 @@ impl fmt::Debug for SlowLog {
 
 impl SlowLog {
     /// Creates a log that reports to `listener`.
-    pub fn new(listener: impl Listener + 'static) -> Self {
+    pub fn new(listener: impl SlowRequestSink + 'static) -> Self {
         Self(Box::new(listener))
     }
 
@@ -91,7 +91,7 @@ impl SlowLog {
         if let Some(request) = &timer.kv_request {
             describe(&mut slow, request, response.as_ref().ok());
         }
-        self.0.tell(slow);
+        self.0.report(slow);
     }
 }
 
@@ -256,12 +256,12 @@ mod tests {
 
     struct TestSink(Duration, Sender<SlowRequest>);
 
-    impl Listener for TestSink {
+    impl SlowRequestSink for TestSink {
         fn limit(&self) -> Duration {
             self.0
         }
 
-        fn tell(&self, slow: SlowRequest) {
+        fn report(&self, slow: SlowRequest) {
             self.1.send(slow).unwrap();
         }
     }
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_requests_are_told_without_their_values() {
+    fn slow_requests_are_logged_without_their_values() {
         let response = || Response::Put(PutResponse::default());
         let request = Request::Put(put());
         let slow = report(Duration::ZERO, &request, response()).unwrap();

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 const TOO_LARGE: &str = "Error, decoded message length too large: found ";
 
 /// Returns the status for an error.
-pub fn of(error: ApiError) -> Status {
+pub fn from_error(error: ApiError) -> Status {
     Status::new(code(error.code()), error.text())
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn unknown_method() -> Status {
 
 /// Returns the status for an error on a client's request stream.
 pub(crate) fn from_request_error(status: &Status) -> Status {
-    reworded(status.code(), status.message()).unwrap_or_else(|| status.clone())
+    with_etcd_text(status.code(), status.message()).unwrap_or_else(|| status.clone())
 }
 
 /// Replaces tonic's text for an oversized message with that of grpc-go.
@@ -33,7 +33,7 @@ pub(crate) fn reword_headers(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else {
         return;
     };
-    if let Some(status) = reworded(status.code(), status.message()) {
+    if let Some(status) = with_etcd_text(status.code(), status.message()) {
         // Only the two headers of a status are written, and both are plain text, so this cannot
         // fail.
         let _ = status.add_header(headers);
@@ -58,7 +58,7 @@ pub(crate) fn add_unimplemented_text(headers: &mut HeaderMap, path: &str, served
     let _ = Status::unimplemented(text).add_header(headers);
 }
 
-fn reworded(code: Code, message: &str) -> Option<Status> {
+fn with_etcd_text(code: Code, message: &str) -> Option<Status> {
     if code != Code::OutOfRange {
         return None;
     }
@@ -97,11 +97,11 @@ mod tests {
     #[test]
     fn codes_keep_their_numbers_and_texts_are_exact() {
         for error in ApiError::ALL {
-            let status = of(*error);
+            let status = from_error(*error);
             assert_eq!(status.code() as i32, error.code() as i32);
             assert_eq!(status.message(), error.text());
         }
-        let busy = of(ApiError::TooManyRequests);
+        let busy = from_error(ApiError::TooManyRequests);
         assert_eq!(busy.code(), Code::Unknown);
         assert_eq!(busy.message(), "etcdserver: too many requests");
     }
@@ -119,7 +119,9 @@ mod tests {
             "grpc: received message larger than max (12 vs. 4)"
         );
         let mut other = HeaderMap::new();
-        of(ApiError::Compacted).add_header(&mut other).unwrap();
+        from_error(ApiError::Compacted)
+            .add_header(&mut other)
+            .unwrap();
         let before = other.clone();
         reword_headers(&mut other);
         assert_eq!(other, before);

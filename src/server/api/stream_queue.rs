@@ -180,7 +180,7 @@ impl StreamQueue {
                 };
                 QueuedItem::Shared(watch, known, bytes)
             }
-            StreamItem::End(error) => QueuedItem::End(status::of(error)),
+            StreamItem::End(error) => QueuedItem::End(status::from_error(error)),
         };
         self.push(queued);
     }

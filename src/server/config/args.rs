@@ -38,7 +38,7 @@ const FLAGS_WITHOUT_VARIABLE: [&str; 2] = ["version", "config-file"];
 
 /// Reason why the program ends before the server starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Stop {
+pub enum EarlyExit {
     /// Print the text to standard output and exit with status 0.
     Print(String),
     /// Print the text to standard error and exit with status 2.
@@ -52,11 +52,11 @@ impl Args {
     pub fn parse(
         arguments: impl IntoIterator<Item = String>,
         variables: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<Self, Stop> {
+    ) -> Result<Self, EarlyExit> {
         let mut args = Self::default();
         args.read_arguments(arguments.into_iter())?;
         if args.bool("version") {
-            return Err(Stop::Print(version_text()));
+            return Err(EarlyExit::Print(version_text()));
         }
         let variables: Vec<(String, String)> = variables.into_iter().collect();
         match args.config_file(&variables) {
@@ -68,7 +68,7 @@ impl Args {
         }
     }
 
-    fn validate(mut self) -> Result<Self, Stop> {
+    fn validate(mut self) -> Result<Self, EarlyExit> {
         self.translate_deprecated();
         self.reject_unsupported_flags()?;
         Ok(self)
@@ -88,16 +88,17 @@ impl Args {
             .filter(|path| !path.is_empty())
     }
 
-    fn from_file(path: String) -> Result<Self, Stop> {
-        let bytes =
-            std::fs::read(&path).map_err(|error| Stop::Fatal(open_error_text(&path, &error)))?;
+    fn from_file(path: String) -> Result<Self, EarlyExit> {
+        let bytes = std::fs::read(&path)
+            .map_err(|error| EarlyExit::Fatal(open_error_text(&path, &error)))?;
         Self::from_content(path, &bytes)
     }
 
     /// Parses the content of a configuration file.
-    pub(crate) fn from_content(path: String, bytes: &[u8]) -> Result<Self, Stop> {
-        let content = file::parse(bytes)
-            .map_err(|reason| Stop::Fatal(format!("failed to verify flags: {path}: {reason}")))?;
+    pub(crate) fn from_content(path: String, bytes: &[u8]) -> Result<Self, EarlyExit> {
+        let content = file::parse(bytes).map_err(|reason| {
+            EarlyExit::Fatal(format!("failed to verify flags: {path}: {reason}"))
+        })?;
         let args = Self {
             values: content.values,
             file: Some(path),
@@ -171,7 +172,10 @@ impl Args {
         self.values.insert(name, value);
     }
 
-    fn read_arguments(&mut self, mut arguments: impl Iterator<Item = String>) -> Result<(), Stop> {
+    fn read_arguments(
+        &mut self,
+        mut arguments: impl Iterator<Item = String>,
+    ) -> Result<(), EarlyExit> {
         let mut previous_flag: Option<&Flag> = None;
         while let Some(argument) = arguments.next() {
             let (name, inline) = match flag_body(&argument).map(|body| body.split_once('=')) {
@@ -184,7 +188,7 @@ impl Args {
                 None => return Err(positional_error(&argument, previous_flag)),
             };
             if name == "help" || name == "h" {
-                return Err(Stop::Print(help_text()));
+                return Err(EarlyExit::Print(help_text()));
             }
             let flag = flags::find(name).ok_or_else(|| unknown_flag_error(name, previous_flag))?;
             previous_flag = Some(flag);
@@ -214,7 +218,7 @@ impl Args {
     fn read_variables(
         &mut self,
         variables: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), EarlyExit> {
         let mut conflict = None;
         let mut values = Vec::new();
         for (name, value) in variables {
@@ -240,7 +244,7 @@ impl Args {
                 Some(flag) => {
                     check(flag, &value).map_err(|reason| {
                         let value = redact_flag(flag, &value);
-                        Stop::Fatal(format!("invalid value {value:?} for {name}: {reason}"))
+                        EarlyExit::Fatal(format!("invalid value {value:?} for {name}: {reason}"))
                     })?;
                     self.used_variables
                         .push((name, redact_flag(flag, &value).into_owned()));
@@ -250,7 +254,7 @@ impl Args {
             }
         }
         if let Some(name) = conflict {
-            return Err(Stop::Fatal(format!(
+            return Err(EarlyExit::Fatal(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag)): {name}"
             )));
@@ -301,14 +305,14 @@ impl Args {
         }
     }
 
-    fn reject_unsupported_flags(&self) -> Result<(), Stop> {
+    fn reject_unsupported_flags(&self) -> Result<(), EarlyExit> {
         for flag in flags::all().filter(|flag| flag.support == FlagSupport::Unsupported) {
             // `--initial-cluster` names the members, so discovery is not needed.
             let is_overridden = flag.name == "discovery" && self.is_set("initial-cluster");
             if self.text(flag.name) != flag.default && !is_overridden {
                 let name = flag.name;
                 let text = format!("--{name} is not supported by this version; remove it");
-                return Err(Stop::Fatal(text));
+                return Err(EarlyExit::Fatal(text));
             }
         }
         Ok(())
@@ -334,8 +338,8 @@ fn open_error_text(path: &str, error: &std::io::Error) -> String {
 
 /// Rejects an argument that belongs to no flag. If it follows a secret, it is not printed, because
 /// it may be a part of that secret.
-fn positional_error(argument: &str, previous_flag: Option<&Flag>) -> Stop {
-    Stop::Fatal(match previous_flag.filter(|flag| is_secret(flag)) {
+fn positional_error(argument: &str, previous_flag: Option<&Flag>) -> EarlyExit {
+    EarlyExit::Fatal(match previous_flag.filter(|flag| is_secret(flag)) {
         Some(flag) => unexpected_word_text(flag),
         None => format!("{:?} is not a valid flag", redact_url(argument)),
     })
@@ -343,7 +347,7 @@ fn positional_error(argument: &str, previous_flag: Option<&Flag>) -> Stop {
 
 /// Rejects an unknown flag. If it follows a secret, it is not printed, because it may be a part of
 /// that secret.
-fn unknown_flag_error(name: &str, previous_flag: Option<&Flag>) -> Stop {
+fn unknown_flag_error(name: &str, previous_flag: Option<&Flag>) -> EarlyExit {
     let is_name_char =
         |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
     let end = name
@@ -366,8 +370,8 @@ fn unexpected_word_text(flag: &Flag) -> String {
     )
 }
 
-fn usage(problem: &str) -> Stop {
-    Stop::Usage(format!(
+fn usage(problem: &str) -> EarlyExit {
+    EarlyExit::Usage(format!(
         "{problem}\n\
          Usage:\n\n  \
          fated [flags]\n    Start a member.\n\n  \
@@ -417,11 +421,11 @@ mod tests {
 
     use super::{super::gates::FeatureGates, *};
 
-    fn parse(arguments: &[&str]) -> Result<Args, Stop> {
+    fn parse(arguments: &[&str]) -> Result<Args, EarlyExit> {
         Args::parse(arguments.iter().map(|text| (*text).to_owned()), [])
     }
 
-    fn with_variables(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Args, Stop> {
+    fn with_variables(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Args, EarlyExit> {
         let arguments = arguments.iter().map(|text| (*text).to_owned());
         let variables = variables
             .iter()
@@ -522,11 +526,11 @@ mod tests {
         ];
         for (arguments, expected) in cases {
             match parse(arguments) {
-                Err(Stop::Usage(text)) => assert!(text.starts_with(expected), "{text}"),
+                Err(EarlyExit::Usage(text)) => assert!(text.starts_with(expected), "{text}"),
                 other => panic!("{arguments:?} gave {other:?}"),
             }
         }
-        let stray = Stop::Fatal("\"false\" is not a valid flag".to_owned());
+        let stray = EarlyExit::Fatal("\"false\" is not a valid flag".to_owned());
         assert_eq!(parse(&["--pre-vote", "false"]), Err(stray));
         assert!(
             parse(&["--force-new-cluster"])
@@ -539,7 +543,7 @@ mod tests {
     fn version_and_help_print_and_end() {
         for arguments in [["--version"], ["-version"]] {
             match parse(&arguments) {
-                Err(Stop::Print(text)) => {
+                Err(EarlyExit::Print(text)) => {
                     let first = text.lines().next().unwrap();
                     let number = first.strip_prefix("etcd Version: ").unwrap();
                     assert_eq!(number.split('.').count(), 3);
@@ -548,7 +552,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
-        let Err(Stop::Print(help)) = parse(&["-h"]) else {
+        let Err(EarlyExit::Print(help)) = parse(&["-h"]) else {
             panic!("-h prints");
         };
         let inert = "Maximum number of WAL files; fated removes them automatically. Accepted; \
@@ -590,15 +594,17 @@ mod tests {
         assert_eq!(args.text("name"), "v");
         assert_eq!(args.unknown_variables.len(), 3);
         let single = with_variables(&[], &variables);
-        assert!(matches!(single, Err(Stop::Fatal(text)) if text.contains("--discovery is")));
+        assert!(matches!(single, Err(EarlyExit::Fatal(text)) if text.contains("--discovery is")));
         let both = with_variables(&["--name=a"], &[("ETCD_NAME", "a")]);
-        assert!(matches!(both, Err(Stop::Fatal(text)) if text.contains("ETCD_NAME")));
+        assert!(matches!(both, Err(EarlyExit::Fatal(text)) if text.contains("ETCD_NAME")));
         let wrong = with_variables(&[], &[("ETCD_SNAPSHOT_COUNT", "many")]);
-        assert!(matches!(wrong, Err(Stop::Fatal(text)) if text.contains("ETCD_SNAPSHOT_COUNT")));
+        assert!(
+            matches!(wrong, Err(EarlyExit::Fatal(text)) if text.contains("ETCD_SNAPSHOT_COUNT"))
+        );
     }
 
     #[test]
-    fn inert_flags_are_named_only_when_they_ask_for_something() {
+    fn ignored_flags_are_reported_only_if_changed() {
         let args = parse(&["--cors=*", "--corrupt-check-time=1m", "--max-wals=9"]);
         let mut inert = args.unwrap().inert();
         inert.sort_unstable();
@@ -606,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn former_names_set_what_they_are_called_now() {
+    fn deprecated_flags_set_their_replacements() {
         let args = parse(&[
             "--experimental-watch-progress-notify-interval=5s",
             "--experimental-compaction-batch-limit=7",
@@ -663,9 +669,13 @@ mod tests {
             assert!(args.used_variables.is_empty() && args.unknown_variables.is_empty());
         }
         let wrong = parse(&["--config-file=/nowhere", "--name=a"]);
-        assert!(matches!(wrong, Err(Stop::Fatal(text)) if text.starts_with("open /nowhere: ")));
+        assert!(
+            matches!(wrong, Err(EarlyExit::Fatal(text)) if text.starts_with("open /nowhere: "))
+        );
         std::fs::write(&path, "discovery: https://discovery.example/1").unwrap();
-        assert!(matches!(parse(&[&flag]), Err(Stop::Fatal(text)) if text.contains("--discovery")));
+        assert!(
+            matches!(parse(&[&flag]), Err(EarlyExit::Fatal(text)) if text.contains("--discovery"))
+        );
     }
 
     /// The flags that kubeadm passes to every member must be accepted.
@@ -682,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_lose_repetitions() {
+    fn lists_are_deduplicated() {
         let args = parse(&["--log-outputs=a, b,,a"]).unwrap();
         assert_eq!(args.list("log-outputs"), ["a", "b"]);
     }

@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_excludes_what_would_contradict_it() {
+    fn join_rejects_conflicting_flags() {
         let joins = config(&["--join=http://a:1,http://b:2"]).unwrap();
         assert_eq!(joins.join.len(), 2);
         assert!(joins.node.promote_itself);
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_arrives() {
+    fn flags_reach_the_settings() {
         let config = config(&[
             "--name=a",
             "--data-dir=/d",
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_a_reason() {
+    fn invalid_settings_are_rejected_with_a_reason() {
         let cases: [(&[&str], &str); 12] = [
             (
                 &["--heartbeat-interval=0"],

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use fated_core::kernel::{Fault, effect::LogLevel};
 use fated_tls as tls;
 use fated_tls::{
-    OwnMade, Party, Tls, ciphers,
-    settings::{Allowed, KeyPair, Protocol, Settings},
+    SelfSignedCertificate, Tls, TrafficKind, ciphers,
+    settings::{AllowedNames, KeyPair, Protocol, TlsSettings},
 };
 use serde_json::{Value, json};
 
@@ -17,11 +17,11 @@ use crate::host::{log::Log, reverse_dns, wal::create_private};
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Security {
     /// Settings for connections of clients, and for connections of this process to client URLs.
-    pub clients: Option<Settings>,
+    pub clients: Option<TlsSettings>,
     /// Settings for connections between members.
-    pub peers: Option<Settings>,
+    pub peers: Option<TlsSettings>,
     /// Settings for connections to the discovery service.
-    pub discovery: Option<Settings>,
+    pub discovery: Option<TlsSettings>,
     /// Ignored settings: the reason, and the URL or flag.
     ignored: Vec<(&'static str, String)>,
 }
@@ -39,7 +39,7 @@ pub(crate) struct ConfiguredUrls<'a> {
 
 /// TLS for each kind of connection, with loaded files.
 #[derive(Clone, Default, Debug)]
-pub struct Secured {
+pub struct LoadedTls {
     /// TLS for connections of clients, and for connections of this process to client URLs.
     pub clients: Option<Tls>,
     /// TLS for connections between members.
@@ -110,7 +110,7 @@ impl Security {
         urls: &ConfiguredUrls<'_>,
         data_dir: &Path,
         protocol: &Protocol,
-    ) -> Result<Option<Settings>, String> {
+    ) -> Result<Option<TlsSettings>, String> {
         let is_secure = |urls: &[Url]| urls.iter().any(Url::is_secure);
         let is_configured = |names: &TlsFlagNames| {
             let files = [names.certificate, names.key, names.trusted_ca];
@@ -151,11 +151,11 @@ impl Security {
                               ignoring the flag";
                 self.ignored.push((reason, format!("--{name}")));
             }
-            settings = Settings {
+            settings = TlsSettings {
                 own_made: settings.own_made,
                 protocol: settings.protocol,
                 insecure: true,
-                ..Settings::default()
+                ..TlsSettings::default()
             };
         }
         for url in urls.listen_peer {
@@ -185,7 +185,7 @@ impl Security {
         urls: &ConfiguredUrls<'_>,
         data_dir: &Path,
         protocol: &Protocol,
-    ) -> Result<Option<Settings>, String> {
+    ) -> Result<Option<TlsSettings>, String> {
         let clients = || urls.listen_client.iter().chain(urls.listen_http);
         let is_configured = !args.text(CLIENT_FLAG_NAMES.certificate).is_empty();
         for url in clients().filter(|url| !url.is_secure()) {
@@ -241,9 +241,9 @@ impl Security {
         &mut self,
         args: &Args,
         names: &TlsFlagNames,
-        own_made: Result<OwnMade, String>,
+        own_made: Result<SelfSignedCertificate, String>,
         protocol: &Protocol,
-    ) -> Result<Settings, String> {
+    ) -> Result<TlsSettings, String> {
         let path = |name: &str| {
             let path = args.text(name);
             (!path.is_empty()).then(|| PathBuf::from(path))
@@ -277,7 +277,7 @@ impl Security {
             let reason = "ignoring auto TLS since certs given";
             self.ignored.push((reason, format!("--{}", names.auto)));
         }
-        Ok(Settings {
+        Ok(TlsSettings {
             own_made: match auto_tls && server.is_none() {
                 true => Some(own_made?),
                 false => None,
@@ -289,36 +289,36 @@ impl Security {
             revoked: path(names.revoked),
             allowed: allowed(args, names)?,
             protocol: protocol.clone(),
-            ..Settings::default()
+            ..TlsSettings::default()
         })
     }
 
     /// Reads all files, and generates certificates if the flags require it.
-    pub(crate) fn open(&self, log: &Log) -> Result<Secured, Fault> {
+    pub(crate) fn open(&self, log: &Log) -> Result<LoadedTls, Fault> {
         for (reason, subject) in &self.ignored {
             log.warn(reason, &[("ignored-for", json!(subject))]);
         }
-        let open_optional = |party, settings: &Option<Settings>| {
+        let open_optional = |party, settings: &Option<TlsSettings>| {
             let Some(settings) = settings else {
                 return Ok(None);
             };
             let message = match party {
-                Party::Clients => "starting with client TLS",
-                Party::Members => "starting with peer TLS",
+                TrafficKind::Clients => "starting with client TLS",
+                TrafficKind::Members => "starting with peer TLS",
             };
             log.info(message, &summary(settings));
             open(party, settings, log).map(Some)
         };
-        Ok(Secured {
-            clients: open_optional(Party::Clients, &self.clients)?,
-            peers: open_optional(Party::Members, &self.peers)?,
+        Ok(LoadedTls {
+            clients: open_optional(TrafficKind::Clients, &self.clients)?,
+            peers: open_optional(TrafficKind::Members, &self.peers)?,
         })
     }
 }
 
 /// Returns the fields of a log line that helps to diagnose failed connections.
-fn summary(settings: &Settings) -> [(&'static str, Value); 2] {
-    let self_signed = settings.own_made.as_ref().map(OwnMade::files);
+fn summary(settings: &TlsSettings) -> [(&'static str, Value); 2] {
+    let self_signed = settings.own_made.as_ref().map(SelfSignedCertificate::files);
     let server = settings.server.clone().or(self_signed);
     let files = |pair: Option<KeyPair>| {
         let files = pair.map(|pair| (pair.certificate, pair.key));
@@ -340,12 +340,12 @@ fn summary(settings: &Settings) -> [(&'static str, Value); 2] {
 }
 
 /// Reads the files of these settings, and reloads them when they change.
-pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> {
+pub fn open(party: TrafficKind, settings: &TlsSettings, log: &Log) -> Result<Tls, Fault> {
     if let Some(self_signed) = &settings.own_made {
         create_private(&self_signed.directory)?;
     }
     let logger = log.clone();
-    let write: tls::Write = std::sync::Arc::new(move |level, message, fields| match level {
+    let write: tls::LogCallback = std::sync::Arc::new(move |level, message, fields| match level {
         LogLevel::Debug => logger.debug(message, fields),
         LogLevel::Info => logger.info(message, fields),
         LogLevel::Warn => logger.warn(message, fields),
@@ -356,7 +356,7 @@ pub fn open(party: Party, settings: &Settings, log: &Log) -> Result<Tls, Fault> 
                        certificates of all CAs that the system trusts";
         log.warn(message, &[]);
     }
-    Tls::open(party, settings.clone(), reverse_dns::of, write).map_err(Fault::State)
+    Tls::open(party, settings.clone(), reverse_dns::lookup, write).map_err(Fault::State)
 }
 
 /// Returns the settings for generating a certificate, with the hosts of the listen URLs.
@@ -364,7 +364,7 @@ fn self_signed_params(
     args: &Args,
     directory: &Path,
     listen_urls: &[&[Url]],
-) -> Result<OwnMade, String> {
+) -> Result<SelfSignedCertificate, String> {
     let years = match args.unsigned("self-signed-cert-validity") {
         // In a configuration file, zero selects the default, as in etcd.
         0 if args.file.is_some() => 1,
@@ -378,14 +378,14 @@ fn self_signed_params(
     let mut hosts: Vec<String> = hosts.map(|url| url.host().to_owned()).collect();
     hosts.retain(|host| !host.is_empty());
     hosts.dedup();
-    Ok(OwnMade {
+    Ok(SelfSignedCertificate {
         directory: directory.to_owned(),
         hosts,
         years,
     })
 }
 
-fn allowed(args: &Args, names: &TlsFlagNames) -> Result<Allowed, String> {
+fn allowed(args: &Args, names: &TlsFlagNames) -> Result<AllowedNames, String> {
     let list = |name: &str| -> Vec<String> {
         let names = args.list(name).into_iter();
         names.map(str::to_owned).collect()
@@ -393,9 +393,9 @@ fn allowed(args: &Args, names: &TlsFlagNames) -> Result<Allowed, String> {
     let common_names = list(names.allowed_names);
     let hostnames = list(names.allowed_hostnames);
     match (common_names.is_empty(), hostnames.is_empty()) {
-        (true, true) => Ok(Allowed::Anybody),
-        (false, true) => Ok(Allowed::CommonNames(common_names)),
-        (true, false) => Ok(Allowed::Hostnames(hostnames)),
+        (true, true) => Ok(AllowedNames::Anybody),
+        (false, true) => Ok(AllowedNames::CommonNames(common_names)),
+        (true, false) => Ok(AllowedNames::Hostnames(hostnames)),
         (false, false) => Err(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
             quote_list(&common_names),
@@ -412,7 +412,7 @@ fn quote_list(texts: &[String]) -> String {
 
 /// Returns the settings for the discovery service. `None` if no TLS flag for it is set and plain
 /// text is allowed.
-fn discovery(args: &Args, protocol: &Protocol) -> Result<Option<Settings>, String> {
+fn discovery(args: &Args, protocol: &Protocol) -> Result<Option<TlsSettings>, String> {
     let file = |name: &str| Some(args.text(name)).filter(|path| !path.is_empty());
     let (certificate, key) = (file("discovery-cert"), file("discovery-key"));
     let (trusted_ca, name) = (file("discovery-cacert"), file("discovery-server-name"));
@@ -437,25 +437,29 @@ fn discovery(args: &Args, protocol: &Protocol) -> Result<Option<Settings>, Strin
             ));
         }
     };
-    Ok(Some(Settings {
+    Ok(Some(TlsSettings {
         client,
         trusted_ca: trusted_ca.map(PathBuf::from),
         server_name: name.map(str::to_owned),
         insecure,
         protocol: protocol.clone(),
-        ..Settings::default()
+        ..TlsSettings::default()
     }))
 }
 
 /// Returns TLS versions and ciphers. Does not check the names of the ciphers.
 pub(crate) fn protocol(args: &Args) -> Result<Protocol, String> {
     let (min, max) = (args.text("tls-min-version"), args.text("tls-max-version"));
-    protocol_of(min, max, &args.list("cipher-suites"))
+    parse_protocol(min, max, &args.list("cipher-suites"))
 }
 
 /// Returns TLS versions and ciphers from the values of flags. Does not check the names of the
 /// ciphers.
-pub fn protocol_of(min_text: &str, max_text: &str, ciphers: &[&str]) -> Result<Protocol, String> {
+pub fn parse_protocol(
+    min_text: &str,
+    max_text: &str,
+    ciphers: &[&str],
+) -> Result<Protocol, String> {
     let version = |text: &str| match text {
         "" => Ok(0),
         "TLS1.2" => Ok(12),
@@ -504,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_arrives() {
+    fn flags_reach_the_settings() {
         let is_configured = security(&[
             SECURE,
             ADVERTISED_URL_FLAG,
@@ -530,7 +534,7 @@ mod tests {
         assert_eq!(clients.trusted_ca, Some("ca".into()));
         assert_eq!(clients.revoked, Some("crl".into()));
         let names = vec!["a".to_owned(), "b".to_owned()];
-        assert_eq!(clients.allowed, Allowed::CommonNames(names));
+        assert_eq!(clients.allowed, AllowedNames::CommonNames(names));
         assert!(clients.protocol.tls12 && !clients.protocol.tls13);
         let peers = is_configured.peers.expect("others speak TLS");
         assert!(peers.checks_origin && !peers.can_serve());
@@ -542,7 +546,7 @@ mod tests {
 
     /// Goal: the sections of etcd's configuration file have the same effect as the flags.
     #[test]
-    fn a_file_says_the_same() {
+    fn a_file_gives_the_same_settings_as_flags() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etcd.yml");
         let text = "listen-client-urls: https://127.0.0.1:1\n\
@@ -560,9 +564,12 @@ mod tests {
         let is_configured = security(&[&format!("--config-file={}", path.display())]).unwrap();
         let clients = is_configured.clients.unwrap();
         assert_eq!(clients.own_made.unwrap().hosts, ["127.0.0.1"]);
-        assert_eq!(clients.allowed, Allowed::CommonNames(vec!["a".to_owned()]));
+        assert_eq!(
+            clients.allowed,
+            AllowedNames::CommonNames(vec!["a".to_owned()])
+        );
         let peers = is_configured.peers.unwrap();
         assert!(peers.client_cert_auth && !peers.checks_origin);
-        assert_eq!(peers.allowed, Allowed::Hostnames(vec!["h".to_owned()]));
+        assert_eq!(peers.allowed, AllowedNames::Hostnames(vec!["h".to_owned()]));
     }
 }

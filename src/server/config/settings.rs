@@ -87,7 +87,7 @@ pub struct ServerSettings {
     /// Intervals of checks.
     pub checks: CheckIntervals,
     /// Settings of traces. `None` if they are disabled.
-    pub tracing: Option<trace::Settings>,
+    pub tracing: Option<trace::TracingConfig>,
     /// `--audit-log`. `None` if it is disabled.
     pub audit: Option<LogOutput>,
     /// Settings of tokens and passwords.
@@ -249,7 +249,7 @@ fn checks(args: &Args) -> Result<CheckIntervals, String> {
     })
 }
 
-fn tracing(args: &Args) -> Result<Option<trace::Settings>, String> {
+fn tracing(args: &Args) -> Result<Option<trace::TracingConfig>, String> {
     if !args.bool("enable-distributed-tracing") {
         return Ok(None);
     }
@@ -262,7 +262,7 @@ fn tracing(args: &Args) -> Result<Option<trace::Settings>, String> {
     if rate > SAMPLES_PER_MILLION_MAX {
         return Err(invalid("tracing sampling rate must be less than 1000000"));
     }
-    Ok(Some(trace::Settings {
+    Ok(Some(trace::TracingConfig {
         address: args.text("distributed-tracing-address").to_owned(),
         service: args.text("distributed-tracing-service-name").to_owned(),
         instance: args.text("distributed-tracing-instance-id").to_owned(),
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_arrives() {
+    fn flags_reach_the_settings() {
         let value = settings(&[
             "--listen-client-http-urls=http://127.0.0.1:8080",
             "--cors=http://a:1,http://b:2",

@@ -134,7 +134,7 @@ mod tests {
     use super::Url;
 
     #[test]
-    fn urls_are_taken_apart() {
+    fn urls_are_parsed() {
         for (text, host, address) in [
             ("http://localhost:2379", "localhost", "localhost:2379"),
             (" https://10.0.0.1:1 ", "10.0.0.1", "10.0.0.1:1"),

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_sorted_and_each_stands_once() {
+    fn urls_are_sorted_and_deduplicated() {
         let urls = urls("http://b:1, http://a:2,http://b:1").unwrap();
         let texts: Vec<String> = urls.iter().map(ToString::to_string).collect();
         assert_eq!(texts, ["http://a:2", "http://b:1"]);

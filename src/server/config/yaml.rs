@@ -122,7 +122,7 @@ fn likely_syntax_error(text: &str, line: usize) -> Option<String> {
 }
 
 /// Line and reason of an error.
-type ParseError = (usize, String);
+type YamlError = (usize, String);
 
 /// An incomplete list or section.
 struct OpenCollection {
@@ -144,7 +144,7 @@ struct TreeBuilder {
 }
 
 impl TreeBuilder {
-    fn read(mut self, text: &str) -> Result<Option<YamlNode>, ParseError> {
+    fn read(mut self, text: &str) -> Result<Option<YamlNode>, YamlError> {
         let mut parser = Parser::new_from_str(text);
         loop {
             let (event, mark) = parser
@@ -199,7 +199,7 @@ impl TreeBuilder {
         anchor: usize,
         line: usize,
         parts: Children,
-    ) -> Result<(), ParseError> {
+    ) -> Result<(), YamlError> {
         if self.open.len() >= DEPTH_MAX {
             return Err((line, "sections are nested too deeply".to_owned()));
         }
@@ -211,7 +211,7 @@ impl TreeBuilder {
         Ok(())
     }
 
-    fn add(&mut self, anchor: usize, node: YamlNode) -> Result<(), ParseError> {
+    fn add(&mut self, anchor: usize, node: YamlNode) -> Result<(), YamlError> {
         if anchor > 0 {
             self.anchors.insert(anchor, node.clone());
         }
@@ -228,7 +228,7 @@ impl TreeBuilder {
 }
 
 impl YamlKey {
-    fn from_node(node: YamlNode, siblings: &[(Self, YamlNode)]) -> Result<Self, ParseError> {
+    fn from_node(node: YamlNode, siblings: &[(Self, YamlNode)]) -> Result<Self, YamlError> {
         let line = node.line;
         let name = match node.value {
             YamlValue::Text(text) | YamlValue::Plain(text) => text,
@@ -257,7 +257,7 @@ impl YamlKey {
 const MERGE_KEY: &str = "<<";
 
 /// Adds the entries of merged sections whose keys this section does not have.
-fn apply_merges(parts: Vec<(YamlKey, YamlNode)>) -> Result<Vec<(YamlKey, YamlNode)>, ParseError> {
+fn apply_merges(parts: Vec<(YamlKey, YamlNode)>) -> Result<Vec<(YamlKey, YamlNode)>, YamlError> {
     let (merges, mut entries): (Vec<_>, Vec<_>) = parts
         .into_iter()
         .partition(|(key, _)| key.name == MERGE_KEY);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_sections_give_what_is_missing() {
+    fn merged_sections_supply_missing_keys() {
         let text = "x: &a {name: one, b: 2}\ny: &b {c: 3, b: 4}\nz:\n  <<: [*a, *b]\n  name: own\n";
         let Some(YamlValue::Section(parts)) = read(text.as_bytes()).unwrap().map(|node| node.value)
         else {

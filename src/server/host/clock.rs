@@ -30,7 +30,7 @@ impl Clock {
     }
 
     /// Waits until `at`, or forever if it is `None`.
-    pub async fn reached(&self, at: Option<Instant>) {
+    pub async fn sleep_until(&self, at: Option<Instant>) {
         match at {
             Some(at) => tokio::time::sleep_until(self.deadline(at)).await,
             None => std::future::pending().await,

@@ -304,7 +304,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn answers_that_do_not_fit_are_refused() {
+    fn mismatched_responses_are_rejected() {
         let question = encode(7, "_etcd-server._tcp.example.com", TYPE::SRV).unwrap();
         let zone = [("_etcd-server._tcp.example.com", vec![("a.example.com", 1)])];
         let good = reply(&question, &zone);

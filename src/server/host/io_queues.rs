@@ -78,7 +78,7 @@ impl IoQueues {
     pub(super) fn submit(&self, ticket: Ticket, op: DiskOp) {
         let queue = match op.queue() {
             IoQueue::Wal => &self.wal,
-            IoQueue::Keep => &self.segments,
+            IoQueue::Segments => &self.segments,
             IoQueue::Backend => &self.backend,
             IoQueue::Snapshot => &self.snapshot,
         };

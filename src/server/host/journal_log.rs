@@ -22,11 +22,11 @@ pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
 /// A connection to the journal.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct SystemdJournal {
     socket: UnixDatagram,
 }
 
-impl Journal {
+impl SystemdJournal {
     /// Connects to the journal's socket at `path`.
     pub fn connect(path: &str) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
@@ -38,7 +38,7 @@ impl Journal {
     }
 }
 
-impl Write for Journal {
+impl Write for SystemdJournal {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.socket.send(&datagram(line)).is_err() {
             io::stderr().write_all(line)?;
@@ -79,7 +79,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let listener = UnixDatagram::bind(&path).unwrap();
-        let mut journal = Journal::connect(path.to_str().unwrap()).unwrap();
+        let mut journal = SystemdJournal::connect(path.to_str().unwrap()).unwrap();
         journal
             .write_all(b"{\"level\":\"warn\",\"caller\":\"node/x.rs:0\",\"msg\":\"m\"}\n")
             .unwrap();
@@ -88,6 +88,6 @@ mod tests {
         let text = std::str::from_utf8(&buffer[..length]).unwrap();
         assert!(text.starts_with("MESSAGE={\"level\":\"warn\","));
         assert!(text.ends_with("\nPRIORITY=4\nSYSLOG_IDENTIFIER=fated\nPACKAGE=node\n"));
-        assert!(Journal::connect("/nowhere/journal").is_err());
+        assert!(SystemdJournal::connect("/nowhere/journal").is_err());
     }
 }

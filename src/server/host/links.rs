@@ -40,7 +40,7 @@ use super::{
     metrics::{LinkMetrics, Metrics},
     repeat_limiter::RepeatLimiter,
     socket::{LinkTimeouts, PeerAddress, PeerListener, PeerSocket},
-    wire::{self, Handshake, Heard, Verdict},
+    wire::{self, DecodedHandshake, Handshake, HandshakeVerdict},
 };
 
 /// First id of an accepted link.
@@ -62,12 +62,12 @@ const HANDSHAKES_MAX: usize = 128;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Returns the member list as an encoded `MemberListResponse`, for a process that joins the
 /// cluster.
-pub type Directory =
+pub type MemberListSource =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Option<Bytes>> + Send>> + Send + Sync>;
 
 /// Identity and timeouts of this member for its links.
 #[derive(Clone, Copy, Debug)]
-pub struct Identity {
+pub struct LinkIdentity {
     /// Id of the cluster.
     pub cluster: ClusterId,
     /// Id of this member.
@@ -85,11 +85,11 @@ pub struct Links {
 }
 
 struct LinkRegistry {
-    identity: Identity,
+    identity: LinkIdentity,
     /// TLS configuration for members with TLS, or `None` if there is none.
     tls: Option<Tls>,
     events: UnboundedSender<Event>,
-    directory: Directory,
+    directory: MemberListSource,
     log: Log,
     metrics: Metrics,
     rejections: RepeatLimiter,
@@ -127,11 +127,11 @@ struct LinkFlowControl {
 impl Links {
     /// Starts accepting links on all listeners. Must be called within a runtime.
     pub fn open(
-        identity: Identity,
+        identity: LinkIdentity,
         tls: Option<Tls>,
         listeners: Vec<PeerListener>,
         events: UnboundedSender<Event>,
-        directory: Directory,
+        directory: MemberListSource,
         log: Log,
         metrics: Metrics,
     ) -> Self {
@@ -329,8 +329,8 @@ async fn accept_handshake(
 ) -> Result<Option<(PeerSocket, MemberId)>, String> {
     let identity = &registry.identity;
     let received = wire::read_handshake(first, &mut socket.reader).await?;
-    let answer = Handshake::answer(received, identity.cluster, identity.member);
-    if received == Heard::Handshake(Handshake::INQUIRY) {
+    let answer = Handshake::reply(received, identity.cluster, identity.member);
+    if received == DecodedHandshake::Handshake(Handshake::INQUIRY) {
         let members = (registry.directory)().await;
         // The remote process may have closed the connection.
         if let Some(members) = members
@@ -351,11 +351,13 @@ async fn accept_handshake(
     }
     let sender = answer.receiver;
     match answer.verdict {
-        Verdict::Welcome if sender == identity.member => {
+        HandshakeVerdict::Accepted if sender == identity.member => {
             Err("this member dialled itself".to_owned())
         }
-        Verdict::Welcome => Ok(Some((socket, sender))),
-        refusal @ (Verdict::Version | Verdict::Cluster | Verdict::Receiver) => {
+        HandshakeVerdict::Accepted => Ok(Some((socket, sender))),
+        refusal @ (HandshakeVerdict::Version
+        | HandshakeVerdict::Cluster
+        | HandshakeVerdict::Receiver) => {
             Err(Handshake::refusal(received, identity.cluster, refusal))
         }
     }
@@ -433,7 +435,7 @@ async fn dial_handshake(
         PeerSocket::connect(address, limits, identity.source, registry.tls.as_ref()).await;
     let mut socket = connected.map_err(|error| error.to_string())?;
     let handshake = Handshake {
-        verdict: Verdict::Welcome,
+        verdict: HandshakeVerdict::Accepted,
         cluster: identity.cluster,
         sender: identity.member,
         receiver: peer,
@@ -443,8 +445,10 @@ async fn dial_handshake(
     let first = first.ok_or_else(|| "the member ended the connection".to_owned())?;
     let received = wire::read_handshake(first, &mut socket.reader).await?;
     match Handshake::accept(received, identity.cluster, peer) {
-        Verdict::Welcome => Ok(socket),
-        refusal @ (Verdict::Version | Verdict::Cluster | Verdict::Receiver) => {
+        HandshakeVerdict::Accepted => Ok(socket),
+        refusal @ (HandshakeVerdict::Version
+        | HandshakeVerdict::Cluster
+        | HandshakeVerdict::Receiver) => {
             Err(Handshake::refusal(received, identity.cluster, refusal))
         }
     }
@@ -556,7 +560,7 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (events, _keep) = unbounded_channel();
         let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
-        let identity = Identity {
+        let identity = LinkIdentity {
             cluster: ClusterId::new(1),
             member: MemberId::new(1),
             timeout: Duration::from_secs(60),

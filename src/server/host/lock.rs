@@ -17,7 +17,7 @@ pub struct DirLock {
 
 impl DirLock {
     /// Acquires the lock. Fails if another process holds it.
-    pub fn take(directory: &Path) -> Result<Self, Fault> {
+    pub fn acquire(directory: &Path) -> Result<Self, Fault> {
         let path = directory.join("LOCK");
         let file = OpenOptions::new()
             .create(true)
@@ -44,10 +44,10 @@ mod tests {
     #[test]
     fn a_directory_has_one_lock_holder() {
         let home = tempfile::tempdir().unwrap();
-        let first = DirLock::take(home.path()).unwrap();
-        let refused = DirLock::take(home.path()).unwrap_err().to_string();
+        let first = DirLock::acquire(home.path()).unwrap();
+        let refused = DirLock::acquire(home.path()).unwrap_err().to_string();
         assert!(refused.contains("another process"), "{refused}");
         drop(first);
-        DirLock::take(home.path()).unwrap();
+        DirLock::acquire(home.path()).unwrap();
     }
 }

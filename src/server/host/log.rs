@@ -27,7 +27,7 @@ use serde_json::Value;
 
 use super::{
     clock::Clock,
-    journal_log::{self, Journal},
+    journal_log::{self, SystemdJournal},
     rotate::RotatingFile,
 };
 
@@ -35,7 +35,7 @@ pub use super::rotate::Rotation;
 
 /// Lines queued for the writer thread. Further lines are dropped and counted.
 const LINES_QUEUED_MAX: usize = 8192;
-/// Queued writes of [`Records`]. Further writes block the caller.
+/// Queued writes of [`RecordWriter`]. Further writes block the caller.
 const RECORDS_QUEUED_MAX: usize = 16;
 
 /// The format of log lines.
@@ -71,14 +71,14 @@ pub struct Log {
     lines: SyncSender<WriterCommand>,
     dropped: Arc<AtomicU64>,
     /// Another file that [`Log::reopen`] reopens together with the log.
-    records: Arc<OnceLock<Records>>,
+    records: Arc<OnceLock<RecordWriter>>,
 }
 
 /// Writes preformatted lines, such as the audit log, to a file on a separate thread.
 #[derive(Clone, Debug)]
-pub struct Records(SyncSender<WriterCommand>);
+pub struct RecordWriter(SyncSender<WriterCommand>);
 
-impl Records {
+impl RecordWriter {
     /// Opens the file and starts the writer thread.
     pub fn open(output: &LogOutput) -> io::Result<Self> {
         let sinks = vec![LogSink::open(output)?];
@@ -208,7 +208,7 @@ impl Log {
     /// Reopens the files, for example after a log rotation tool has renamed them. Returns the
     /// errors. A file that cannot be reopened remains in use.
     pub fn reopen(&self) -> Vec<String> {
-        let records = self.records.get().map(|Records(lines)| lines);
+        let records = self.records.get().map(|RecordWriter(lines)| lines);
         let mut errors = Vec::new();
         for lines in [Some(&self.lines), records].into_iter().flatten() {
             let (done, receiver) = sync_channel(1);
@@ -220,7 +220,7 @@ impl Log {
     }
 
     /// Registers `records` for [`Log::reopen`]. Only the first call has an effect.
-    pub fn reopen_with(&self, records: Records) {
+    pub fn reopen_with(&self, records: RecordWriter) {
         let _ = self.records.set(records);
     }
 
@@ -280,7 +280,7 @@ fn open_output(output: &LogOutput) -> io::Result<Box<dyn Write + Send>> {
             let opened = RotatingFile::open(path, *rotation);
             Box::new(opened.map_err(|error| open_error(path, &error))?)
         }
-        LogOutput::Journal => Box::new(Journal::connect(journal_log::SOCKET)?),
+        LogOutput::Journal => Box::new(SystemdJournal::connect(journal_log::SOCKET)?),
     })
 }
 

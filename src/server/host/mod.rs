@@ -50,7 +50,7 @@ use self::{
 };
 
 /// Receives the responses to clients. Implemented by the API layer.
-pub trait Answers: Send {
+pub trait ClientResponder: Send {
     /// Replies to a call. An unknown call has been canceled and is ignored.
     fn reply(&self, call: CallId, result: Result<Response, ApiError>);
 
@@ -72,7 +72,7 @@ pub struct TokioHost {
     events: UnboundedReceiver<Event>,
     io_queues: IoQueues,
     links: Links,
-    responder: Box<dyn Answers>,
+    responder: Box<dyn ClientResponder>,
     log: Log,
     /// Duration above which a step is logged.
     slow_step: Option<Duration>,
@@ -90,7 +90,7 @@ impl TokioHost {
         queue: (UnboundedSender<Event>, UnboundedReceiver<Event>),
         io_queues: IoWorkers,
         links: Links,
-        responder: Box<dyn Answers>,
+        responder: Box<dyn ClientResponder>,
         log: Log,
         metrics: &Metrics,
     ) -> io::Result<Self> {
@@ -112,13 +112,13 @@ impl TokioHost {
     }
 
     /// Logs steps that take longer than `limit`. A step can apply many entries.
-    pub fn tell_slow_steps(mut self, limit: Duration) -> Self {
+    pub fn with_slow_step_log(mut self, limit: Duration) -> Self {
         self.slow_step = Some(limit);
         self
     }
 
     /// Sends watchdog notifications to the supervisor, if it requires them.
-    pub fn watched_by(mut self, supervisor: Supervisor) -> Self {
+    pub fn with_watchdog(mut self, supervisor: Supervisor) -> Self {
         self.watchdog = Watchdog::new(supervisor);
         self
     }

@@ -9,7 +9,7 @@ use super::dns::{DnsClient, name_to_string};
 const HOSTS_PATH: &str = "/etc/hosts";
 
 /// Returns all names of an address. May block on name servers.
-pub fn of(address: IpAddr) -> Result<Vec<String>, String> {
+pub fn lookup(address: IpAddr) -> Result<Vec<String>, String> {
     let hosts_file_names =
         hosts_file_names(&fs::read_to_string(HOSTS_PATH).unwrap_or_default(), address);
     if !hosts_file_names.is_empty() {

@@ -57,7 +57,7 @@ pub fn ignore_unused() -> io::Result<()> {
         SignalKind::alarm(),
         SignalKind::io(),
     ];
-    let numbers = IGNORED_SIGNAL_NUMBERS.chain(platform::own_signals());
+    let numbers = IGNORED_SIGNAL_NUMBERS.chain(platform::platform_signals());
     // Installing a handler requires a runtime. The handler remains after the runtime has been
     // dropped.
     let runtime = Builder::new_current_thread().enable_io().build()?;

@@ -9,7 +9,7 @@
 use std::{io, net::IpAddr, time::Duration};
 
 use fated_net::{Dialer, TcpListener};
-use fated_platform::end_if_silent;
+use fated_platform::set_tcp_timeout;
 use fated_tls as tls;
 use fated_tls::{Protocol, Tls, Transport};
 use tokio::{
@@ -204,13 +204,13 @@ impl PeerSocket {
 
 fn prepare(socket: &TcpStream, timeouts: LinkTimeouts) {
     // Fails only for a broken connection, which the handshake then reports.
-    let _ = end_if_silent(socket, timeouts.silence);
+    let _ = set_tcp_timeout(socket, timeouts.silence);
 }
 
 /// Returns the dialer for connections to other members, with an optional source address.
 pub(crate) fn dialer(timeouts: LinkTimeouts, source: Option<IpAddr>) -> Dialer {
-    Dialer::within(timeouts.connect)
-        .resending(timeouts.retry)
+    Dialer::with_timeout(timeouts.connect)
+        .with_retry_interval(timeouts.retry)
         .from(source)
 }
 

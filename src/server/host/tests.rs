@@ -18,7 +18,7 @@ use fated_net::{ListenOptions, TcpListener};
 
 use super::{
     io_queues::IoWorker,
-    links::{ACCEPTED_FIRST, Identity},
+    links::{ACCEPTED_FIRST, LinkIdentity},
     log::{LogFormat, LogOutput},
     socket::PeerListener,
     wal::{SegmentWorker, WalDir, WalWriter},
@@ -29,7 +29,7 @@ type Replies = Arc<Mutex<BTreeMap<CallId, Result<Response, ApiError>>>>;
 
 struct Responder(Replies);
 
-impl Answers for Responder {
+impl ClientResponder for Responder {
     fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
         self.0.lock().unwrap().insert(call, result);
     }
@@ -78,7 +78,7 @@ async fn member_with(
     let url = format!("http://{}", listener.local_addr().unwrap());
     let file = home.path().join("log").to_str().unwrap().to_owned();
     let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::File(file)]).unwrap();
-    let identity = Identity {
+    let identity = LinkIdentity {
         cluster: ClusterId::new(cluster),
         member: MemberId::new(id),
         timeout: Duration::from_secs(5),

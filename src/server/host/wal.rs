@@ -253,7 +253,7 @@ impl IoWorker for WalWriter {
     }
 }
 
-/// The worker of `IoQueue::Keep`, which creates segments and removes old ones.
+/// The worker of `IoQueue::Segments`, which creates segments and removes old ones.
 #[derive(Debug)]
 pub struct SegmentWorker {
     dir: WalDir,

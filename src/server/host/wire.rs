@@ -2,8 +2,8 @@
 //! in steps as its bytes arrive, so that a wrong length does not cause a large allocation.
 
 use bytes::{Bytes, BytesMut};
-use fated_core::host::wire::{HANDSHAKE_BYTES, HEADER_BYTES, Header};
-pub(super) use fated_core::host::wire::{Handshake, Heard, Verdict, header};
+pub(super) use fated_core::host::wire::{DecodedHandshake, Handshake, HandshakeVerdict, header};
+use fated_core::host::wire::{FrameHeader, HANDSHAKE_BYTES, HEADER_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Bytes allocated at a time for a payload.
@@ -22,7 +22,7 @@ pub(super) async fn read_first<R: AsyncRead + Unpin>(reader: &mut R) -> Option<u
 pub(super) async fn read_handshake<R: AsyncRead + Unpin>(
     first: u8,
     reader: &mut R,
-) -> Result<Heard, String> {
+) -> Result<DecodedHandshake, String> {
     let mut bytes = [0; HANDSHAKE_BYTES];
     bytes[0] = first;
     reader.read_exact(&mut bytes[1..]).await.map_err(text)?;
@@ -57,7 +57,7 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
         return Ok(None);
     }
     reader.read_exact(&mut header[1..]).await.map_err(text)?;
-    let header = Header::decode(&header)?;
+    let header = FrameHeader::decode(&header)?;
     let length = header.length();
     let mut payload = BytesMut::new();
     while payload.len() < length {

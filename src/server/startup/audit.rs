@@ -21,12 +21,12 @@ use serde_json::json;
 use crate::{
     api::{
         Handle,
-        audit::{Audit, Done},
-        handle::Answer,
+        audit::{AuditLog, AuditRecord},
+        handle::CallResult,
     },
     host::{
         clock::Clock,
-        log::{Log, LogOutput, Records, timestamp},
+        log::{Log, LogOutput, RecordWriter, timestamp},
     },
 };
 
@@ -41,17 +41,17 @@ const WRITE_BYTES: usize = 64 * 1024;
 
 /// Thread that formats the lines.
 pub(crate) struct AuditWriter {
-    audit: Arc<Audit>,
+    audit: Arc<AuditLog>,
     thread: JoinHandle<()>,
 }
 
 impl AuditWriter {
     /// Starts the thread. From now on, all connections record their calls.
     pub fn start(handle: &Handle, output: &LogOutput, log: &Log) -> io::Result<Self> {
-        let records = Records::open(output)?;
+        let records = RecordWriter::open(output)?;
         log.reopen_with(records.clone());
-        let audit = Arc::new(Audit::default());
-        handle.tell_audit(Arc::clone(&audit));
+        let audit = Arc::new(AuditLog::default());
+        handle.set_audit_log(Arc::clone(&audit));
         let users = UserCache {
             handle: handle.clone(),
             by_token: BTreeMap::new(),
@@ -71,29 +71,29 @@ impl AuditWriter {
     }
 }
 
-fn write(audit: &Audit, mut users: UserCache, records: &Records, log: &Log) {
+fn write(audit: &AuditLog, mut users: UserCache, records: &RecordWriter, log: &Log) {
     loop {
         let collected = audit.collect(BATCH_INTERVAL);
         let mut formatter = TimestampFormatter::default();
         let mut lines = String::with_capacity(WRITE_BYTES);
-        for call in &collected.done {
+        for call in &collected.records {
             let user = users.user_name(call);
             call.write(formatter.text(call.at), &user, &mut lines);
             if lines.len() > WRITE_BYTES {
                 records.write(std::mem::take(&mut lines));
             }
         }
-        if collected.lost > 0 {
-            let line = json!({ "ts": timestamp(Clock::wall()), "lost": collected.lost });
+        if collected.dropped > 0 {
+            let line = json!({ "ts": timestamp(Clock::wall()), "lost": collected.dropped });
             lines.push_str(&format!("{line}\n"));
-            let fields = [("calls", json!(collected.lost))];
+            let fields = [("calls", json!(collected.dropped))];
             log.warn(
                 "audit log output is too slow; records were dropped",
                 &fields,
             );
         }
         records.write(lines);
-        if collected.over {
+        if collected.closed {
             return records.flush();
         }
     }
@@ -142,9 +142,9 @@ struct UserCache {
 }
 
 impl UserCache {
-    fn user_name(&mut self, call: &Done) -> String {
+    fn user_name(&mut self, call: &AuditRecord) -> String {
         match &call.identity {
-            Identity::Nobody | Identity::Forged | Identity::Member => String::new(),
+            Identity::Anonymous | Identity::Forged | Identity::Member => String::new(),
             Identity::Certificate(user) | Identity::Signed { user, .. } => user.to_string(),
             Identity::Token(token) => {
                 if let Some(user) = self.by_token.get(token) {
@@ -170,9 +170,9 @@ impl UserCache {
     fn fetch_user(&self, token: TokenDigest) -> Option<String> {
         let (sender, response) = sync_channel(1);
         let request = Request::Auth(AuthRequest::Holder(token));
-        let result = self
-            .handle
-            .ask(Credentials::MEMBER, request, Arc::new(ChannelSink(sender)));
+        let result =
+            self.handle
+                .call_with_sink(Credentials::MEMBER, request, Arc::new(ChannelSink(sender)));
         result.ok()?;
         match response.recv_timeout(USER_LOOKUP_TIMEOUT) {
             Ok(Ok(Response::Auth(AuthResponse::Holder { user, .. }))) => user,
@@ -182,10 +182,10 @@ impl UserCache {
 }
 
 #[derive(Debug)]
-struct ChannelSink(SyncSender<Answer>);
+struct ChannelSink(SyncSender<CallResult>);
 
 impl ResponseSink<Response, ApiError> for ChannelSink {
-    fn on_response(&self, response: Answer) {
+    fn on_response(&self, response: CallResult) {
         // The receiver may have timed out.
         let _ = self.0.try_send(response);
     }

@@ -24,7 +24,7 @@ use super::{
     storage::{self, Store},
 };
 use crate::{
-    config::{ClusterState, ServerConfig, bootstrap::Bootstrap, security::Secured},
+    config::{ClusterState, ServerConfig, bootstrap::Bootstrap, security::LoadedTls},
     host::{
         io_queues::IoWorkers,
         lock::DirLock,
@@ -44,7 +44,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 const INITIAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A node with the resources that it needs.
-pub struct Booted {
+pub struct NodeResources {
     /// The node.
     pub node: Node<Store>,
     /// Settings of the node, including its ids.
@@ -58,18 +58,18 @@ pub struct Booted {
 /// Creates a node from the data directory, or founds a new member there.
 pub fn boot(
     config: &ServerConfig,
-    tls: &Secured,
+    tls: &LoadedTls,
     source: Option<IpAddr>,
     log: &Log,
     metrics: &Metrics,
-) -> Result<Booted, Fault> {
+) -> Result<NodeResources, Fault> {
     let access = PeerAccess {
         tls: tls.peers.as_ref(),
         source,
     };
     let member_dir = config.data_dir.join("member");
     create_private(&member_dir)?;
-    let lock = DirLock::take(&config.data_dir)?;
+    let lock = DirLock::acquire(&config.data_dir)?;
     let wal = WalDir::open(&config.wal_dir, config.fsync)?;
     if config.fsync {
         for directory in [config.data_dir.as_path(), &member_dir] {
@@ -130,8 +130,8 @@ pub fn boot(
     let entropy = Entropy::from_seed(random_seed());
     let node = Node::boot(&node_config, recovered, store.clone(), entropy)?;
     // Each record has been read once, and most of them will not be needed soon.
-    store.give_back_map();
-    Ok(Booted {
+    store.release_map_pages();
+    Ok(NodeResources {
         node,
         config: node_config,
         io_queues,
@@ -277,8 +277,8 @@ fn has_join_urls(config: &ServerConfig) -> bool {
 }
 
 /// Returns access to the members that `--join` names.
-fn members<'a>(config: &'a ServerConfig, tls: &'a Secured) -> join::Members<'a> {
-    join::Members {
+fn members<'a>(config: &'a ServerConfig, tls: &'a LoadedTls) -> join::JoinEndpoints<'a> {
+    join::JoinEndpoints {
         urls: &config.join,
         tls: tls.clients.as_ref(),
     }
@@ -287,18 +287,18 @@ fn members<'a>(config: &'a ServerConfig, tls: &'a Secured) -> join::Members<'a> 
 /// Has this member added to a running cluster, and takes its id and its peers from the response.
 fn add_self_to_cluster(
     config: &ServerConfig,
-    tls: &Secured,
+    tls: &LoadedTls,
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<(), Fault> {
     let advertised = config.advertise_peer.iter().map(ToString::to_string);
     let advertised: Vec<String> = advertised.collect();
     let peer_urls = parse_urls(&advertised).map_err(|error| Fault::State(error.to_string()))?;
-    let applicant = join::Applicant {
+    let applicant = join::JoiningMember {
         name: &node.name,
         peer_urls: &peer_urls,
     };
-    let slot = join::take_slot(members(config, tls), &applicant, log)?;
+    let slot = join::join_cluster(members(config, tls), &applicant, log)?;
     node.member = slot.member;
     node.cluster = slot.running.cluster;
     node.joining = true;
@@ -341,13 +341,13 @@ fn reject_running_peers(
 /// Requests the addresses of the other members, for a member that has an id but no state yet.
 fn refresh_peer_addresses(
     config: &ServerConfig,
-    tls: &Secured,
+    tls: &LoadedTls,
     access: PeerAccess<'_>,
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<(), Fault> {
     let running = if has_join_urls(config) {
-        join::look(members(config, tls), log)?
+        join::list_members(members(config, tls), log)?
     } else {
         let initial = parse_initial_cluster(&config.initial_cluster);
         let initial = initial.map_err(|error| Fault::State(error.to_string()))?;
@@ -369,7 +369,7 @@ fn fetch_running_cluster(
     initial: &InitialCluster,
     access: PeerAccess<'_>,
     local: &str,
-) -> Result<cluster_info::Running, Fault> {
+) -> Result<cluster_info::RunningCluster, Fault> {
     let others = initial.iter().filter(|(name, _)| *name != local);
     let urls: Vec<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
     cluster_info::fetch(&urls, access, JOIN_TIMEOUT).map_err(|reasons| {
@@ -381,7 +381,7 @@ fn fetch_running_cluster(
     })
 }
 
-fn to_initial_members(running: &cluster_info::Running) -> Vec<InitialMember> {
+fn to_initial_members(running: &cluster_info::RunningCluster) -> Vec<InitialMember> {
     let members = running.members.iter();
     let initial = members.map(|member| InitialMember {
         id: member.id,
@@ -410,11 +410,11 @@ fn configured_members(
             same.map_err(|reason| format!("{error} ({reason})"))?;
         }
     }
-    members_of(&initial, &config.token).map_err(text)
+    derive_ids(&initial, &config.token).map_err(text)
 }
 
 /// Derives the ids of a new cluster and its members from their URLs and the token.
-pub fn members_of(
+pub fn derive_ids(
     initial: &InitialCluster,
     token: &str,
 ) -> Result<(ClusterId, Vec<InitialMember>), BootstrapError> {
@@ -438,7 +438,7 @@ mod tests {
         host::log::{LogFormat, LogOutput},
     };
 
-    fn founded(arguments: &[&str]) -> Result<NodeConfig, String> {
+    fn bootstrap_config(arguments: &[&str]) -> Result<NodeConfig, String> {
         let arguments = arguments.iter().map(|text| (*text).to_owned());
         let config = ServerConfig::from_args(&Args::parse(arguments, []).unwrap()).unwrap();
         let mut node = config.node.clone();
@@ -459,14 +459,14 @@ mod tests {
         let member = |name: &str, port: u16| {
             let name = format!("--name={name}");
             let url = format!("--initial-advertise-peer-urls=http://h:{port}");
-            founded(&[&name, &url, cluster]).unwrap()
+            bootstrap_config(&[&name, &url, cluster]).unwrap()
         };
         let (a, b) = (member("a", 1), member("b", 2));
         assert_eq!(a.cluster, b.cluster);
         assert_eq!(a.initial_members, b.initial_members);
         assert_ne!(a.member, b.member);
-        let other = founded(&["--initial-cluster-token=t"]).unwrap();
-        assert_ne!(other.cluster, founded(&[]).unwrap().cluster);
+        let other = bootstrap_config(&["--initial-cluster-token=t"]).unwrap();
+        assert_ne!(other.cluster, bootstrap_config(&[]).unwrap().cluster);
     }
 
     #[test]
@@ -501,7 +501,7 @@ mod tests {
                 "cannot fetch cluster info from peer urls",
             ),
         ] {
-            let refused = founded(arguments).unwrap_err();
+            let refused = bootstrap_config(arguments).unwrap_err();
             assert!(refused.contains(reason), "{arguments:?}: {refused}");
         }
     }

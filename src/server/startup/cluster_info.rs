@@ -15,7 +15,9 @@ use std::{
 };
 
 use fated_core::{
-    host::wire::{HANDSHAKE_BYTES, HEADER_BYTES, Handshake, Header, Heard, Verdict},
+    host::wire::{
+        DecodedHandshake, FrameHeader, HANDSHAKE_BYTES, HEADER_BYTES, Handshake, HandshakeVerdict,
+    },
     kernel::{ClusterId, MemberId},
     membership::Member,
 };
@@ -32,7 +34,7 @@ const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Cluster id and members that a running member reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningCluster {
     pub cluster: ClusterId,
     pub members: Vec<Member>,
 }
@@ -52,8 +54,8 @@ pub(crate) fn fetch(
     urls: &[String],
     access: PeerAccess<'_>,
     timeout: Duration,
-) -> Result<Running, String> {
-    let responses: Vec<Result<Running, String>> = thread::scope(|scope| {
+) -> Result<RunningCluster, String> {
+    let responses: Vec<Result<RunningCluster, String>> = thread::scope(|scope| {
         let threads = urls.iter();
         let threads =
             threads.map(|url| scope.spawn(move || fetch_cluster_info(url, access, timeout)));
@@ -79,7 +81,7 @@ fn fetch_cluster_info(
     url: &str,
     access: PeerAccess<'_>,
     timeout: Duration,
-) -> Result<Running, String> {
+) -> Result<RunningCluster, String> {
     let address = PeerAddress::parse(url);
     let address = address.ok_or("only http(s)://host:port and unix(s)://path are supported")?;
     let (tls, timeout) = match address.is_secure {
@@ -93,8 +95,8 @@ fn fetch_cluster_info(
     let text = |error: std::io::Error| error.to_string();
     match address.target {
         SocketTarget::Tcp(target) => {
-            let dialer = Dialer::within(timeout)
-                .resending(timeout / 4)
+            let dialer = Dialer::with_timeout(timeout)
+                .with_retry_interval(timeout / 4)
                 .from(access.source);
             let stream = dialer.connect_blocking(target).map_err(text)?;
             stream.set_read_timeout(Some(timeout)).map_err(text)?;
@@ -114,26 +116,36 @@ fn exchange_with_optional_tls<S: Read + Write>(
     stream: S,
     host: &str,
     tls: Option<&Tls>,
-) -> Result<Result<Running, String>, std::io::Error> {
+) -> Result<Result<RunningCluster, String>, std::io::Error> {
     match tls {
         Some(tls) => exchange(tls.connect_blocking(stream, host)?),
         None => exchange(stream),
     }
 }
 
-fn exchange<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, std::io::Error> {
+fn exchange<S: Read + Write>(
+    mut stream: S,
+) -> Result<Result<RunningCluster, String>, std::io::Error> {
     stream.write_all(&Handshake::INQUIRY.encode())?;
     let mut handshake = [0; HANDSHAKE_BYTES];
     stream.read_exact(&mut handshake)?;
     let response = match Handshake::decode(&handshake) {
-        Ok(Heard::Handshake(response)) if response.verdict == Verdict::Welcome => response,
-        Ok(Heard::Handshake(response)) => return Ok(Err(response.verdict.reason().to_owned())),
-        Ok(Heard::OtherVersion) => return Ok(Err(Verdict::Version.reason().to_owned())),
+        Ok(DecodedHandshake::Handshake(response))
+            if response.verdict == HandshakeVerdict::Accepted =>
+        {
+            response
+        }
+        Ok(DecodedHandshake::Handshake(response)) => {
+            return Ok(Err(response.verdict.reason().to_owned()));
+        }
+        Ok(DecodedHandshake::OtherVersion) => {
+            return Ok(Err(HandshakeVerdict::Version.reason().to_owned()));
+        }
         Err(reason) => return Ok(Err(reason)),
     };
     let mut header = [0; HEADER_BYTES];
     stream.read_exact(&mut header)?;
-    let header = match Header::decode(&header) {
+    let header = match FrameHeader::decode(&header) {
         Ok(header) => header,
         Err(reason) => return Ok(Err(reason)),
     };
@@ -148,7 +160,7 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, s
         if members.is_empty() {
             return Err("the member is still joining and has no member list".to_owned());
         }
-        Ok(Running {
+        Ok(RunningCluster {
             cluster: response.cluster,
             members,
         })
@@ -158,7 +170,7 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<Result<Running, String>, s
 /// Returns the reason why an initial member must not start beside the running members: their
 /// cluster has used its id before, or their cluster was restored and this member was not.
 pub(crate) fn initial_member_conflict(
-    running: &Running,
+    running: &RunningCluster,
     cluster: ClusterId,
     local: MemberId,
 ) -> Option<String> {

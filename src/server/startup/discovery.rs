@@ -23,7 +23,7 @@ use fated_net::ProxyRules;
 use fated_proto::etcdserverpb::{
     AuthenticateRequest, PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
 };
-use fated_tls::{Party, Tls, settings::Settings};
+use fated_tls::{Tls, TrafficKind, settings::TlsSettings};
 use serde_json::json;
 use tonic::{
     Request, Status,
@@ -32,7 +32,10 @@ use tonic::{
 };
 
 use super::join::run;
-use crate::{config::{bootstrap::Discovery, security}, host::log::Log};
+use crate::{
+    config::{bootstrap::Discovery, security},
+    host::log::Log,
+};
 
 const PREFIX: &str = "/_etcd/registry";
 /// Interval between requests for the registered members.
@@ -55,7 +58,7 @@ enum DiscoveryError {
 /// `name=url,name=url`.
 pub(crate) fn join(
     discovery: &Discovery,
-    tls: Option<&Settings>,
+    tls: Option<&TlsSettings>,
     member: MemberId,
     own_urls: &str,
     log: &Log,
@@ -90,7 +93,7 @@ pub(crate) fn join(
 /// use TLS if there are settings for it.
 fn channels(
     discovery: &Discovery,
-    tls: Option<&Settings>,
+    tls: Option<&TlsSettings>,
     log: &Log,
 ) -> Result<Vec<Channel>, Fault> {
     let mut channels = Vec::new();
@@ -120,7 +123,7 @@ fn channels(
             .keep_alive_timeout(discovery.keepalive_timeout);
         if is_secure && shared_tls.is_none() {
             let settings = tls.cloned().unwrap_or_default();
-            shared_tls = Some(security::open(Party::Clients, &settings, log)?);
+            shared_tls = Some(security::open(TrafficKind::Clients, &settings, log)?);
         }
         let tls = shared_tls.clone().filter(|_| is_secure);
         let connector = Connector::new(discovery.dial_timeout, tls)

@@ -21,7 +21,7 @@ use fated_core::{
         Bucket, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Effect, Event, Instant, LinkOp,
         Request, StreamRequest, WallTime, WriteBatch,
     },
-    node::wire::{self, LeaseQuestion, Voice},
+    node::wire::{self, ForwardedLeaseCall, SenderRole},
 };
 use fated_platform::failpoint::{NAMES, disable, enable, enable_all, hit, mark_in_use, status};
 use fated_proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
@@ -306,11 +306,11 @@ impl<'a, H: Host> FailpointHost<'a, H> {
             }
             Event::Frame { bytes, .. } => {
                 self.conf_change_pending |= wire::carries_conf_change(bytes);
-                match wire::asks_about_lease(bytes) {
-                    Some(LeaseQuestion::KeepAlive) => {
+                match wire::forwarded_lease_call(bytes) {
+                    Some(ForwardedLeaseCall::KeepAlive) => {
                         hit("beforeServeHTTPLeaseRenew");
                     }
-                    Some(LeaseQuestion::TimeToLive) => {
+                    Some(ForwardedLeaseCall::TimeToLive) => {
                         hit("beforeLookupWhenForwardLeaseTimeToLive");
                     }
                     None => {}
@@ -359,20 +359,20 @@ impl<H: Host> Host for FailpointHost<'_, H> {
 
     fn execute(&mut self, effect: Effect) {
         match &effect {
-            Effect::Link(LinkOp::Send { bytes, .. }) => match wire::voice(bytes) {
-                Voice::Heartbeat => {
+            Effect::Link(LinkOp::Send { bytes, .. }) => match wire::sender_role(bytes) {
+                SenderRole::Heartbeat => {
                     hit("raftBeforeLeaderSend");
                     if hit("raftDropHeartbeat").is_some() {
                         return;
                     }
                 }
-                Voice::Leader => {
+                SenderRole::Leader => {
                     hit("raftBeforeLeaderSend");
                 }
-                Voice::Follower => {
+                SenderRole::Follower => {
                     hit("raftBeforeFollowerSend");
                 }
-                Voice::Other => {}
+                SenderRole::Other => {}
             },
             Effect::Stream { .. } => {
                 hit("beforeSendWatchResponse");
@@ -411,7 +411,7 @@ mod tests {
 
     /// Covers the requests of etcd's own tests: list, set, read, count and delete.
     #[test]
-    fn the_endpoint_speaks_as_gofail_does() {
+    fn the_endpoint_implements_the_gofail_protocol() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         thread::spawn(move || serve(&listener));

@@ -24,7 +24,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::cluster_info::Running;
+use super::cluster_info::RunningCluster;
 use crate::{config::urls::Url, host::log::Log};
 
 /// Time without any response after which joining fails. The cluster may be starting, too.
@@ -38,15 +38,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Membership that was assigned to this process.
-pub(crate) struct Slot {
+pub(crate) struct AssignedMembership {
     /// Id of this member.
     pub member: MemberId,
     /// Id and members of the cluster.
-    pub running: Running,
+    pub running: RunningCluster,
 }
 
 /// Name and URLs of the joining member.
-pub(crate) struct Applicant<'a> {
+pub(crate) struct JoiningMember<'a> {
     pub name: &'a str,
     /// Peer URLs, in the form in which members store them.
     pub peer_urls: &'a [String],
@@ -54,7 +54,7 @@ pub(crate) struct Applicant<'a> {
 
 /// Running members that can add this one.
 #[derive(Clone, Copy)]
-pub(crate) struct Members<'a> {
+pub(crate) struct JoinEndpoints<'a> {
     pub urls: &'a [Url],
     /// TLS settings for members that use it.
     pub tls: Option<&'a Tls>,
@@ -62,7 +62,7 @@ pub(crate) struct Members<'a> {
 
 /// Result of an attempt to join.
 enum JoinOutcome {
-    Joined(Slot),
+    Joined(AssignedMembership),
     /// Repeating the attempt would not help.
     Rejected(String),
     /// The cluster cannot add a member now.
@@ -72,11 +72,11 @@ enum JoinOutcome {
 }
 
 /// Has this process added to the cluster. Repeats the attempt until it succeeds or cannot succeed.
-pub(crate) fn take_slot(
-    members: Members<'_>,
-    applicant: &Applicant<'_>,
+pub(crate) fn join_cluster(
+    members: JoinEndpoints<'_>,
+    applicant: &JoiningMember<'_>,
     log: &Log,
-) -> Result<Slot, Fault> {
+) -> Result<AssignedMembership, Fault> {
     run(async {
         let mut retry_log = JoinRetryLog::new(log);
         loop {
@@ -96,7 +96,7 @@ pub(crate) fn take_slot(
 }
 
 /// Returns all members of the cluster.
-pub(crate) fn look(members: Members<'_>, log: &Log) -> Result<Running, Fault> {
+pub(crate) fn list_members(members: JoinEndpoints<'_>, log: &Log) -> Result<RunningCluster, Fault> {
     run(async {
         let mut retry_log = JoinRetryLog::new(log);
         loop {
@@ -165,14 +165,14 @@ impl<'a> JoinRetryLog<'a> {
     }
 }
 
-async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &Applicant<'_>) -> JoinOutcome {
+async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &JoiningMember<'_>) -> JoinOutcome {
     let (mut client, running) = match member_list(url, tls).await {
         Ok(response) => response,
         Err(reason) => return JoinOutcome::Unreachable(reason),
     };
     match find_slot(&running.members, applicant) {
         Err(reason) => return JoinOutcome::Rejected(reason),
-        Ok(Some(member)) => return JoinOutcome::Joined(Slot { member, running }),
+        Ok(Some(member)) => return JoinOutcome::Joined(AssignedMembership { member, running }),
         Ok(None) => {}
     }
     let request = MemberAddRequest {
@@ -184,7 +184,7 @@ async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &Applicant<'_>) -> Jo
         Err(status) => return classify_rejection(&status),
     };
     match (added.member, cluster_from_wire(added.header, added.members)) {
-        (Some(member), Some(running)) => JoinOutcome::Joined(Slot {
+        (Some(member), Some(running)) => JoinOutcome::Joined(AssignedMembership {
             member: MemberId::new(member.id),
             running,
         }),
@@ -195,7 +195,7 @@ async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &Applicant<'_>) -> Jo
 async fn member_list(
     url: &Url,
     tls: Option<&Tls>,
-) -> Result<(ClusterClient<Channel>, Running), String> {
+) -> Result<(ClusterClient<Channel>, RunningCluster), String> {
     let endpoint = Endpoint::from_shared(url.to_string()).map_err(|error| error.to_string())?;
     let tls = tls.filter(|_| url.is_secure()).cloned();
     let channel = Connector::new(CONNECT_TIMEOUT, tls)
@@ -225,8 +225,11 @@ async fn with_call_timeout<T>(
     }
 }
 
-fn cluster_from_wire(header: Option<ResponseHeader>, members: Vec<WireMember>) -> Option<Running> {
-    let running = Running {
+fn cluster_from_wire(
+    header: Option<ResponseHeader>,
+    members: Vec<WireMember>,
+) -> Option<RunningCluster> {
+    let running = RunningCluster {
         cluster: ClusterId::new(header?.cluster_id),
         members: members.into_iter().map(Member::from_wire).collect(),
     };
@@ -235,8 +238,11 @@ fn cluster_from_wire(header: Option<ResponseHeader>, members: Vec<WireMember>) -
 
 /// Returns the id that an earlier attempt was assigned, if any. Returns an error if the name or a
 /// URL belongs to another member.
-fn find_slot(members: &[Member], applicant: &Applicant<'_>) -> Result<Option<MemberId>, String> {
-    let Applicant { name, peer_urls } = applicant;
+fn find_slot(
+    members: &[Member],
+    applicant: &JoiningMember<'_>,
+) -> Result<Option<MemberId>, String> {
+    let JoiningMember { name, peer_urls } = applicant;
     let has_name = |member: &&Member| member.name == *name;
     if let Some(other) = members.iter().find(has_name) {
         return Err(format!(
@@ -304,7 +310,7 @@ mod tests {
 
     fn slot(members: &[Member], name: &str, url: &str) -> Result<Option<u64>, String> {
         let urls = [url.to_owned()];
-        let applicant = Applicant {
+        let applicant = JoiningMember {
             name,
             peer_urls: &urls,
         };
@@ -331,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_to_do_or_are_waited_for() {
+    fn rejections_name_a_remedy_or_are_retried() {
         let outcome = |code, text: &str| match classify_rejection(&Status::new(code, text)) {
             JoinOutcome::Rejected(reason) => (true, reason),
             JoinOutcome::Busy(reason) => (false, reason),

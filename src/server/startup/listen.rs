@@ -3,7 +3,7 @@
 use std::{io, net::IpAddr, path::PathBuf};
 
 use fated_net::{ListenOptions, TcpListener, listen_unix};
-use fated_tls::Bound;
+use fated_tls::BoundSocket;
 use serde_json::json;
 
 use crate::{
@@ -47,14 +47,14 @@ pub(crate) fn endpoints(urls: &[Url]) -> Vec<ListenEndpoint<'_>> {
 }
 
 /// Opens the socket of a URL.
-pub(crate) async fn bind(url: &Url, options: ListenOptions) -> io::Result<Bound> {
+pub(crate) async fn bind(url: &Url, options: ListenOptions) -> io::Result<BoundSocket> {
     match url.scheme {
         Scheme::Http | Scheme::Https => TcpListener::bind(&url.address, options)
             .await
-            .map(Bound::Tcp),
+            .map(BoundSocket::Tcp),
         Scheme::Unix | Scheme::Unixs => {
             let path = PathBuf::from(&url.address);
-            listen_unix(&path).map(|listener| Bound::Unix(listener, path))
+            listen_unix(&path).map(|listener| BoundSocket::Unix(listener, path))
         }
     }
 }

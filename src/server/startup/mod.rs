@@ -18,5 +18,3 @@ pub mod start;
 mod storage;
 
 pub use process::main;
-
-pub use crate::host::reverse_dns as names;

@@ -9,7 +9,7 @@ use super::start;
 use crate::{
     config::{
         self,
-        args::{Args, Stop},
+        args::{Args, EarlyExit},
         logging::open_log,
     },
     embedded::Lifecycle,
@@ -25,16 +25,16 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
         .map(|argument| argument.to_string_lossy().into_owned());
     let args = match Args::parse(arguments, variables) {
         Ok(args) => args,
-        Err(Stop::Print(text)) => {
+        Err(EarlyExit::Print(text)) => {
             // The reader may have closed the pipe.
             let _ = std::io::stdout().write_all(text.as_bytes());
             return ExitCode::SUCCESS;
         }
-        Err(Stop::Usage(text)) => {
+        Err(EarlyExit::Usage(text)) => {
             eprint!("{}", redact(&text));
             return ExitCode::from(2);
         }
-        Err(Stop::Fatal(text)) => return report_early_error(&text),
+        Err(EarlyExit::Fatal(text)) => return report_early_error(&text),
     };
     if failpoint::ENABLED
         && let Err(text) = super::failpoints::start()

@@ -9,7 +9,7 @@ use super::audit::AuditWriter;
 use crate::{
     api::{
         Handle,
-        slow::{Listener, SlowLog, SlowRequest},
+        slow::{SlowLog, SlowRequest, SlowRequestSink},
         trace::{self, Tracer},
     },
     config::settings::ServerSettings,
@@ -26,7 +26,7 @@ pub(crate) fn start(
     settings: &ServerSettings,
     log: &Log,
 ) -> Result<Option<AuditWriter>, Fault> {
-    handle.tell_slow(SlowLog::new(SlowRequestLogger {
+    handle.set_slow_log(SlowLog::new(SlowRequestLogger {
         limit: settings.slow_request,
         log: log.clone(),
     }));
@@ -35,9 +35,11 @@ pub(crate) fn start(
         let fields = [("remote-addr", json!(client)), ("reason", json!(reason))];
         disconnect_log.warn("closed the connection of a client", &fields);
     };
-    handle.instruments().tell_sent_away(Box::new(on_disconnect));
+    handle
+        .instruments()
+        .set_disconnect_callback(Box::new(on_disconnect));
     let level_log = log.clone();
-    handle.tell_log_level(move |level| set_level(&level_log, level));
+    handle.on_log_level_change(move |level| set_level(&level_log, level));
     if let Some(tracing) = &settings.tracing {
         trace(handle, tracing, log)?;
     }
@@ -68,7 +70,7 @@ struct SlowRequestLogger {
     log: Log,
 }
 
-impl Listener for SlowRequestLogger {
+impl SlowRequestSink for SlowRequestLogger {
     fn limit(&self) -> Duration {
         match self.log.writes(LogLevel::Debug) {
             true => Duration::ZERO,
@@ -76,7 +78,7 @@ impl Listener for SlowRequestLogger {
         }
     }
 
-    fn tell(&self, request: SlowRequest) {
+    fn report(&self, request: SlowRequest) {
         let took = u64::try_from(request.took.as_nanos()).unwrap_or(u64::MAX);
         let start_time = WallTime::from_nanos(Clock::wall().as_nanos().saturating_sub(took));
         let fields = [
@@ -110,7 +112,7 @@ fn set_level(log: &Log, level: LogLevel) {
     }
 }
 
-fn trace(handle: &Handle, settings: &trace::Settings, log: &Log) -> Result<(), Fault> {
+fn trace(handle: &Handle, settings: &trace::TracingConfig, log: &Log) -> Result<(), Fault> {
     let tracer = Tracer::start(settings).map_err(|reason| {
         let address = &settings.address;
         Fault::State(format!("--distributed-tracing-address {address}: {reason}"))

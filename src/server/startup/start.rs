@@ -10,29 +10,29 @@ use fated_net::ListenOptions;
 use fated_platform as platform;
 use fated_platform::failpoint;
 use fated_proto::etcdserverpb::MemberListRequest;
-use fated_tls::{Bound, Tls};
+use fated_tls::{BoundSocket, Tls};
 use prometheus::Registry;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 use super::{
-    boot::{self, Booted},
+    boot::{self, NodeResources},
     data_dir,
     failpoints::FailpointHost,
     hash_check, listen, reporting,
 };
 use crate::{
     api::{
-        Handle, end_nodes, follow_events,
-        metrics::{Detail, FEATURES, Feature, Instruments},
-        serve::{Listener, Service, Traffic},
+        Handle, dispatch_v2_events, expire_v2_nodes,
+        metrics::{ApiMetrics, FEATURES, FeatureGate, MetricsLevel},
+        serve::{ClientListener, ClientService, Traffic},
     },
-    config::{self, ServerConfig, redaction::redact_token, security::Secured, urls::Url},
+    config::{self, ServerConfig, redaction::redact_token, security::LoadedTls, urls::Url},
     embedded::Lifecycle,
     host::{
-        Answers, TokioHost, events,
-        links::{Directory, Identity, Links},
+        ClientResponder, TokioHost, events,
+        links::{LinkIdentity, Links, MemberListSource},
         log::Log,
         metrics::Metrics,
         socket::PeerListener,
@@ -91,7 +91,7 @@ fn lock_memory() -> Result<(), String> {
 /// Sockets for members and for clients.
 struct Listeners {
     peers: Vec<PeerListener>,
-    clients: Vec<(Listener, Traffic)>,
+    clients: Vec<(ClientListener, Traffic)>,
 }
 
 /// Runs the server until the member halts. Returns the reason.
@@ -122,7 +122,7 @@ fn serve(
     ))
 }
 
-async fn bind(config: &ServerConfig, tls: &Secured) -> Result<Listeners, Fault> {
+async fn bind(config: &ServerConfig, tls: &LoadedTls) -> Result<Listeners, Fault> {
     Ok(Listeners {
         peers: bind_peers(config, tls.peers.as_ref()).await?,
         clients: bind_all_clients(config, tls.clients.as_ref()).await?,
@@ -134,10 +134,10 @@ async fn run_member(
     log: &Log,
     lifecycle: Lifecycle,
     (listeners, peer_tls, source): (Listeners, Option<Tls>, Option<IpAddr>),
-    booted: Booted,
+    booted: NodeResources,
     (registry, metrics): (Registry, Metrics),
 ) -> Result<Fault, Fault> {
-    let Booted {
+    let NodeResources {
         mut node,
         config: node_config,
         io_queues,
@@ -148,19 +148,19 @@ async fn run_member(
     lifecycle
         .on_started(&queue.0, log)
         .map_err(signal_handler_error)?;
-    let identity = Identity {
+    let identity = LinkIdentity {
         cluster: node_config.cluster,
         member: node_config.member,
         timeout: node_config.election,
         source,
     };
     let instruments = instruments(config, registry, &metrics);
-    let handle = Handle::measured(queue.0.clone(), config.api.clone(), instruments);
+    let handle = Handle::with_metrics(queue.0.clone(), config.api.clone(), instruments);
     let audit = reporting::start(&handle, &config.settings, log)?;
     hash_check::start(&handle, &config.settings, node_config.member, log);
     if config.api.v2 {
-        tokio::spawn(end_nodes(handle.clone()));
-        tokio::spawn(follow_events(handle.clone()));
+        tokio::spawn(expire_v2_nodes(handle.clone()));
+        tokio::spawn(dispatch_v2_events(handle.clone()));
     }
     let directory = directory(handle.clone());
     let links = Links::open(
@@ -179,10 +179,14 @@ async fn run_member(
         addresses: client_endpoints(config),
     };
     let (stop, stopped) = watch::channel(false);
-    let service = Service::new(handle.clone());
+    let service = ClientService::new(handle.clone());
     let mut servers = JoinSet::new();
     for (listener, traffic) in listeners.clients {
-        servers.spawn(service.only(traffic).serve(listener, stopped.clone()));
+        servers.spawn(
+            service
+                .with_traffic(traffic)
+                .serve(listener, stopped.clone()),
+        );
     }
     let host = TokioHost::new(
         queue,
@@ -194,8 +198,8 @@ async fn run_member(
     )
     .map_err(disk_thread_error)?;
     let mut host = host
-        .tell_slow_steps(config.settings.slow_apply)
-        .watched_by(supervisor.clone());
+        .with_slow_step_log(config.settings.slow_apply)
+        .with_watchdog(supervisor.clone());
     let fault = match failpoint::ENABLED {
         true => reactor::run(&mut node, &mut FailpointHost::new(&mut host)).await,
         false => reactor::run(&mut node, &mut host).await,
@@ -237,19 +241,19 @@ fn disk_thread_error(error: std::io::Error) -> Fault {
 }
 
 /// Creates the metrics of the API layer.
-fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> Instruments {
+fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> ApiMetrics {
     let metrics = metrics.clone();
     let stalled = Arc::new(move || metrics.stalled());
     let detail = match config.settings.http.extensive_metrics {
-        true => Detail::Extensive,
-        false => Detail::Basic,
+        true => MetricsLevel::Extensive,
+        false => MetricsLevel::Basic,
     };
     let process = registry.register(platform::process_metrics());
     process.expect("process metrics are registered once");
-    let instruments = Instruments::new(registry, detail, stalled);
+    let instruments = ApiMetrics::new(registry, detail, stalled);
     let gates = &config.settings.gates;
-    let features = FEATURES.map(|gate| Feature {
-        open: gates.enabled(gate.name),
+    let features = FEATURES.map(|gate| FeatureGate {
+        enabled: gates.enabled(gate.name),
         ..gate
     });
     instruments.set_build(&config.api.version, &features);
@@ -257,7 +261,7 @@ fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> 
 }
 
 /// Returns the function that provides joining members with the list of members.
-fn directory(handle: Handle) -> Directory {
+fn directory(handle: Handle) -> MemberListSource {
     Arc::new(move || {
         let request = MemberListRequest::default();
         let response = handle.call(Credentials::MEMBER, Request::MemberList(request));
@@ -304,14 +308,14 @@ async fn bind_peers(config: &ServerConfig, tls: Option<&Tls>) -> Result<Vec<Peer
         let bound = bind_url(url, config).await?;
         listeners.push(match (tls.filter(|_| url.is_secure()), bound) {
             (Some(tls), bound) => PeerListener::Tls(tls.listen(bound)),
-            (None, Bound::Tcp(listener)) => PeerListener::Tcp(listener),
-            (None, Bound::Unix(listener, _)) => PeerListener::Unix(listener),
+            (None, BoundSocket::Tcp(listener)) => PeerListener::Tcp(listener),
+            (None, BoundSocket::Unix(listener, _)) => PeerListener::Unix(listener),
         });
     }
     Ok(listeners)
 }
 
-async fn bind_url(url: &Url, config: &ServerConfig) -> Result<Bound, Fault> {
+async fn bind_url(url: &Url, config: &ServerConfig) -> Result<BoundSocket, Fault> {
     let options = ListenOptions {
         reuse_port: config.settings.shared_ports,
     };
@@ -351,7 +355,7 @@ fn client_endpoints(config: &ServerConfig) -> Vec<ClientEndpoint> {
 async fn bind_all_clients(
     config: &ServerConfig,
     tls: Option<&Tls>,
-) -> Result<Vec<(Listener, Traffic)>, Fault> {
+) -> Result<Vec<(ClientListener, Traffic)>, Fault> {
     let http = &config.settings.http;
     let kinds = [
         (&config.listen_client, traffic(config)),
@@ -364,11 +368,11 @@ async fn bind_all_clients(
             let bound = bind_url(endpoint.url, config).await?;
             let listener = match (tls.filter(|_| endpoint.is_secure), bound) {
                 (Some(tls), bound) if endpoint.is_plain => {
-                    Listener::Tls(tls.listen(bound).and_plain())
+                    ClientListener::Tls(tls.listen(bound).allow_plaintext())
                 }
-                (Some(tls), bound) => Listener::Tls(tls.listen(bound)),
-                (None, Bound::Tcp(listener)) => Listener::Tcp(listener),
-                (None, Bound::Unix(listener, path)) => Listener::Unix(listener, path),
+                (Some(tls), bound) => ClientListener::Tls(tls.listen(bound)),
+                (None, BoundSocket::Tcp(listener)) => ClientListener::Tcp(listener),
+                (None, BoundSocket::Unix(listener, path)) => ClientListener::Unix(listener, path),
             };
             listeners.push((listener, traffic));
         }
@@ -384,7 +388,7 @@ struct ApiResponder {
     addresses: Vec<ClientEndpoint>,
 }
 
-impl Answers for ApiResponder {
+impl ClientResponder for ApiResponder {
     fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
         self.handle.reply(call, result);
     }

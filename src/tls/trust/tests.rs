@@ -103,7 +103,7 @@ fn a_trusted_ca_has_signed_each_certificate() {
 
 /// Goal: chains with intermediate CAs are accepted in any order, up to the allowed path lengths.
 #[test]
-fn chains_lead_over_cas_that_came_along() {
+fn chains_use_presented_intermediates() {
     let trusted = ca("trusted");
     let first = below(&trusted, params("first", true));
     let second = below(&first, params("second", true));

@@ -12,7 +12,7 @@ use fated::pb::etcdserverpb::{
 use fated_core::kernel::{
     ApiError, CallId, Credentials, Event, Request, Response, Signal, StreamId, StreamItem,
 };
-use fated_server::host::Answers;
+use fated_server::host::ClientResponder;
 use hdrhistogram::Histogram;
 use prometheus::Registry;
 use tokio::sync::mpsc::UnboundedSender;
@@ -99,7 +99,7 @@ impl Responder {
     }
 }
 
-impl Answers for Responder {
+impl ClientResponder for Responder {
     fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
         self.state().on_response(call, result);
     }

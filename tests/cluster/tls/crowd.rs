@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Goal: a thousand connections with incomplete handshakes do not delay other clients, and the
 /// server closes them.
 #[test]
-fn those_who_stop_half_way_hold_up_nobody() {
+fn stalled_handshakes_block_no_other_client() {
     let tls_member = TlsMember::start(&[], |_, _| {});
     let tls_client = TlsClient::new(tls_member.port(), &tls_member.authority.pem());
     let open = || TcpStream::connect(("127.0.0.1", tls_member.port())).expect("the port is open");

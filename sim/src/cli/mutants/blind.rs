@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use fated_sim::{mutants::Planted, observe::trace::Keep, plan::Plan, run};
+use fated_sim::{mutants::PlantedBug, observe::trace::TraceMode, plan::Plan, run};
 use serde_json::json;
 
 use super::{CommandResult, PoolArgs, parallel_map};
@@ -18,7 +18,12 @@ struct BlindResult {
     reached: u64,
 }
 
-pub fn blind(bugs: &[&'static Planted], seeds: u64, pool: &PoolArgs, json: bool) -> CommandResult {
+pub fn blind(
+    bugs: &[&'static PlantedBug],
+    seeds: u64,
+    pool: &PoolArgs,
+    json: bool,
+) -> CommandResult {
     let started = Instant::now();
     let found = parallel_map(pool.threads(), bugs, |bug| {
         let found = find(bug, seeds, pool.from);
@@ -47,7 +52,7 @@ pub fn blind(bugs: &[&'static Planted], seeds: u64, pool: &PoolArgs, json: bool)
     Ok(caught == found.len())
 }
 
-fn find(bug: &'static Planted, seeds: u64, from: u64) -> BlindResult {
+fn find(bug: &'static PlantedBug, seeds: u64, from: u64) -> BlindResult {
     let mut found = BlindResult {
         name: bug.name,
         caught: None,
@@ -59,12 +64,15 @@ fn find(bug: &'static Planted, seeds: u64, from: u64) -> BlindResult {
             planted: Some(bug.name.to_owned()),
             ..Plan::draw(seed)
         };
-        let report = run::run(plan, Keep::Hash);
+        let report = run::run(plan, TraceMode::Hash);
         found.reached += u64::from(report.planted_reached > 0);
         let Some(violation) = report.violation else {
             continue;
         };
-        if run::run(Plan::draw(seed), Keep::Hash).violation.is_none() {
+        if run::run(Plan::draw(seed), TraceMode::Hash)
+            .violation
+            .is_none()
+        {
             found.caught = Some((seed, number + 1, violation.guarantee));
             break;
         }

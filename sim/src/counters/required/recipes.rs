@@ -1,6 +1,6 @@
 //! Required counters of a thousand seeds with recipes. Plain seeds do not count them.
 
-use super::{CounterSpec, Required};
+use super::{CounterSpec, RequiredCounter};
 
 const LINES: &[CounterSpec] = &[
     ("recipe: held a lock", "a process held a lock", 1000),
@@ -76,6 +76,6 @@ const LINES: &[CounterSpec] = &[
 ];
 
 /// Returns all required counters of recipes.
-pub fn all() -> Vec<Required> {
+pub fn all() -> Vec<RequiredCounter> {
     super::from_specs(LINES)
 }

@@ -9,16 +9,16 @@ use fated_core::kernel::Entropy;
 use super::super::{CutDirection, inject_frequent_faults};
 use crate::plan::{
     Plan, draw,
-    faults::{Fault, FaultKind, Point, Target},
+    faults::{CrashPoint, Fault, FaultKind, Target},
     membership::{ForceNewCluster, MemberChange, MemberStep, MembershipPlan, SLOTS_MAX},
     overload::OverloadPlan,
     proxy::ProxyPlan,
     restoring::RestoreMajority,
-    script::What,
+    script::ClientAction,
 };
 
 /// Sets at least three members, and limits the fault phase to the time that these bugs need.
-pub fn begin(plan: &mut Plan) {
+pub fn base_cluster(plan: &mut Plan) {
     plan.faults_ms = plan.faults_ms.min(15_000);
     plan.operations_min = 0;
     if plan.cluster.members == 1 {
@@ -43,7 +43,7 @@ fn any(members: usize, entropy: &mut Entropy) -> Target {
 
 /// Adds crashes of all kinds, and slows down the disks so that crashes often interrupt writes.
 pub fn crashes(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.disks.sync_us = plan.disks.sync_us.max(2_000);
     plan.cluster.segment_bytes = 4096;
     inject_frequent_faults(plan, 500, 1_000, |members, entropy| {
@@ -61,14 +61,14 @@ pub fn crashes(plan: &mut Plan) {
     });
 }
 
-fn draw_point(entropy: &mut Entropy) -> Point {
+fn draw_point(entropy: &mut Entropy) -> CrashPoint {
     let points = [
-        Point::LogWritten,
-        Point::LogWritten,
-        Point::LogSynced,
-        Point::SegmentRenamed,
-        Point::SegmentDurable,
-        Point::Committed,
+        CrashPoint::LogWritten,
+        CrashPoint::LogWritten,
+        CrashPoint::LogSynced,
+        CrashPoint::SegmentRenamed,
+        CrashPoint::SegmentDurable,
+        CrashPoint::Committed,
     ];
     points[draw::index(points.len(), entropy)]
 }
@@ -81,7 +81,7 @@ pub fn torn_writes(plan: &mut Plan) {
         if number % 4 > 0 {
             fault.kind = FaultKind::CrashAt {
                 target: Target::Member(number % plan.cluster.members),
-                point: Point::LogWritten,
+                point: CrashPoint::LogWritten,
                 power: true,
             };
         }
@@ -90,7 +90,7 @@ pub fn torn_writes(plan: &mut Plan) {
         // A short write after a torn long one leaves the rest of the long one in place.
         let bytes = [3_000, 3_000, 10][number % 3];
         let key = number as u64 % 20;
-        step.what = What::Put { key, bytes };
+        step.what = ClientAction::Put { key, bytes };
     }
 }
 
@@ -109,22 +109,22 @@ pub fn lazy_backend_of_large_entries(plan: &mut Plan) {
     lazy_backend(plan);
     plan.cluster.batch_operations = 1_000;
     plan.cluster.batch_ms = 300;
-    let points = [Point::SegmentUnlinked, Point::SegmentsRemoved];
+    let points = [CrashPoint::SegmentUnlinked, CrashPoint::SegmentsRemoved];
     for (number, fault) in plan.faults.iter_mut().enumerate() {
         if let FaultKind::CrashAt { point, .. } = &mut fault.kind {
             *point = points[number % 2];
         }
     }
     for step in plan.clients.iter_mut().flatten() {
-        if let What::Put { bytes, .. } = &mut step.what {
+        if let ClientAction::Put { bytes, .. } = &mut step.what {
             *bytes = 1_500;
         }
     }
 }
 
 /// Damages the log of some members, early enough that they restart during the run.
-pub fn rot(plan: &mut Plan) {
-    begin(plan);
+pub fn bit_rot(plan: &mut Plan) {
+    base_cluster(plan);
     let mut entropy = Entropy::from_seed(plan.seed).fork("guide");
     // With long segments, the damage is in the last one, where no later segment reveals it.
     plan.cluster.segment_bytes = 65_536;
@@ -196,7 +196,7 @@ pub fn isolated_leaders(plan: &mut Plan) {
 /// clients read and write few keys.
 pub fn deposed_leaders(plan: &mut Plan) {
     isolated_leaders(plan);
-    busy(plan);
+    busy_clients(plan);
     plan.cluster.heartbeat_ms = 40;
     plan.cluster.election_ms = 400;
     for fault in &mut plan.faults {
@@ -205,7 +205,7 @@ pub fn deposed_leaders(plan: &mut Plan) {
 }
 
 /// Makes clients read and write three keys quickly until their scripts end.
-pub fn busy(plan: &mut Plan) {
+pub fn busy_clients(plan: &mut Plan) {
     plan.faults_ms = 6_000;
     plan.timeout_ms = 300;
     while plan.clients.len() < 6 {
@@ -225,8 +225,8 @@ pub fn busy(plan: &mut Plan) {
             let key = (number / 2 + client) as u64 % 3;
             step.wait_us %= 2 * 6_000_000 / each as u64;
             step.what = match (client + number) % 2 {
-                0 => What::Put { key, bytes: 8 },
-                _ => What::Get {
+                0 => ClientAction::Put { key, bytes: 8 },
+                _ => ClientAction::Get {
                     key,
                     serializable: false,
                 },
@@ -238,13 +238,13 @@ pub fn busy(plan: &mut Plan) {
 /// Blocks outgoing messages of leaders, so that no other member learns what they commit.
 pub fn leaders_that_cannot_send(plan: &mut Plan) {
     isolate(plan, CutDirection::Outbound);
-    busy(plan);
+    busy_clients(plan);
     plan.disks.sync_us = 5_000;
     plan.network.delay_us = plan.network.delay_us.max(1_000);
 }
 
 fn isolate(plan: &mut Plan, direction: CutDirection) {
-    begin(plan);
+    base_cluster(plan);
     plan.cluster.heartbeat_ms = 20;
     plan.cluster.election_ms = 160;
     let longest_ms = 4 * plan.cluster.election_ms;
@@ -265,7 +265,7 @@ pub fn small_appends(plan: &mut Plan) {
 
 /// Makes the network duplicate and reorder many frames.
 pub fn repeated_frames(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.network.duplicate_ppm = 200_000;
     plan.network.reorder_ppm = 200_000;
     plan.network.jitter_us = 10_000;
@@ -273,16 +273,16 @@ pub fn repeated_frames(plan: &mut Plan) {
 
 /// Makes the network damage many frames.
 pub fn damaged_frames(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.network.corrupt_ppm = 5_000;
 }
 
 /// Holds the responses to a leader until the others have elected a new leader and committed
 /// entries.
 pub fn delayed_responses_to_leaders(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     set_members(plan, 3);
-    busy(plan);
+    busy_clients(plan);
     let mut entropy = Entropy::from_seed(plan.seed).fork("guide");
     plan.cluster.heartbeat_ms = 20;
     plan.cluster.election_ms = 300;
@@ -323,7 +323,7 @@ pub fn delayed_responses_to_leaders(plan: &mut Plan) {
 
 /// Transfers leadership to a member that cannot receive, but can send, during the liveness phase.
 pub fn transfer_to_member_without_inbound(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.faults_ms = 3_000;
     plan.deaf = true;
     let outside = (0..plan.cluster.members).find(|at| !plan.core.contains(at));
@@ -361,16 +361,16 @@ pub fn transfer_to_unreachable_member(plan: &mut Plan) {
 /// Makes members miss more entries than the log keeps, and crashes them while they receive
 /// snapshots.
 pub fn snapshots(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.cluster.snapshot_count = 1;
     plan.cluster.catchup_entries = 0;
     plan.cluster.batch_ms = plan.cluster.batch_ms.min(20);
     plan.network.duplicate_ppm = 100_000;
     let points = [
-        Point::StageSealed,
-        Point::StageInstalled,
-        Point::StageInstalled,
-        Point::LogWritten,
+        CrashPoint::StageSealed,
+        CrashPoint::StageInstalled,
+        CrashPoint::StageInstalled,
+        CrashPoint::LogWritten,
     ];
     inject_frequent_faults(plan, 400, 1_000, |members, entropy| {
         let target = any(members, entropy);
@@ -402,8 +402,8 @@ pub fn crashes_before_snapshot_install(plan: &mut Plan) {
     for round in 0..4 {
         let target = Target::Member(draw::index(members, &mut entropy));
         let point = match entropy.one_in(2) {
-            true => Point::StageSealed,
-            false => Point::InstallBegins,
+            true => CrashPoint::StageSealed,
+            false => CrashPoint::InstallBegins,
         };
         let cut = FaultKind::Isolate {
             target,
@@ -431,7 +431,7 @@ fn continuous_changes(
     mean_ms: u64,
     change: impl Fn(&mut Entropy) -> MemberChange,
 ) {
-    begin(plan);
+    base_cluster(plan);
     let clock = plan.clocks[0].clone();
     let membership = &mut plan.membership;
     membership
@@ -540,7 +540,7 @@ pub fn lost_majorities(plan: &mut Plan) {
 
 /// Ends the run with a majority that is restored from a backup, while the others continue.
 pub fn restored_majorities(plan: &mut Plan) {
-    begin(plan);
+    base_cluster(plan);
     plan.membership = MembershipPlan::default();
     plan.proxy = ProxyPlan::default();
     plan.overload = OverloadPlan::default();
@@ -567,3 +567,7 @@ pub fn members_that_join(plan: &mut Plan) {
         hold: false,
     });
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{base_cluster as begin, bit_rot as rot, busy_clients as busy};

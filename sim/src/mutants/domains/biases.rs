@@ -8,10 +8,13 @@ use crate::{
     },
     plan::{
         ClockPlan, HostilePlan, MaintenancePlan, Plan, draw,
-        faults::{Fault, FaultKind, Point, Shape, Target},
-        membership::{MemberChange, MemberStep, WrongChange},
+        faults::{CrashPoint, Fault, FaultKind, PartitionShape, Target},
+        membership::{InvalidChange, MemberChange, MemberStep},
         overload::{self, OverloadPlan},
-        script::{LeaseStep, LookStep, MaintenanceStep, Naming, Part, Step, What, WideStep},
+        script::{
+            ClientAction, ClientStep, FilteredReadStep, LargeTxnStep, LeaseIdSource, LeaseStep,
+            MaintenanceStep, TxnStepOp,
+        },
     },
 };
 
@@ -28,7 +31,7 @@ fn bound(plan: &mut Plan, name: &str, value: u64) {
 }
 
 /// Replaces every step of the clients.
-fn steps(plan: &mut Plan, draw: impl Fn(&mut Entropy) -> What) {
+fn steps(plan: &mut Plan, draw: impl Fn(&mut Entropy) -> ClientAction) {
     let mut entropy = bias_entropy(plan);
     for step in plan.clients.iter_mut().flatten() {
         step.what = draw(&mut entropy);
@@ -77,7 +80,7 @@ fn leadership_transfers(plan: &mut Plan, movers: u64) {
     raft::set_members(plan, 3);
     plan.overload = OverloadPlan::default();
     plan.clients.truncate(3);
-    steps(plan, |entropy| What::Put {
+    steps(plan, |entropy| ClientAction::Put {
         key: entropy.below(20),
         bytes: 1 + entropy.below(1000),
     });
@@ -92,7 +95,7 @@ fn leadership_transfers(plan: &mut Plan, movers: u64) {
     }
     for (number, step) in plan.clients.iter_mut().skip(writers).flatten().enumerate() {
         step.wait_us = 300_000;
-        step.what = What::Maintenance(MaintenanceStep::MoveLeader { to: number % 3 });
+        step.what = ClientAction::Maintenance(MaintenanceStep::MoveLeader { to: number % 3 });
     }
 }
 
@@ -101,16 +104,16 @@ pub fn counts_at_old_revisions(plan: &mut Plan) {
     steps(plan, |entropy| {
         let key = entropy.below(300);
         match entropy.below(4) {
-            0 => What::Look(LookStep {
+            0 => ClientAction::Look(FilteredReadStep {
                 from: 0,
                 to: 280 + entropy.below(20),
                 back: 1 + entropy.below(4).cast_signed(),
                 serializable: entropy.one_in(2),
                 count_only: true,
-                ..LookStep::default()
+                ..FilteredReadStep::default()
             }),
-            1 => What::Delete { key },
-            _ => What::Put { key, bytes: 8 },
+            1 => ClientAction::Delete { key },
+            _ => ClientAction::Put { key, bytes: 8 },
         }
     });
     plan.cluster.maintenance = MaintenancePlan::default();
@@ -120,13 +123,13 @@ pub fn counts_at_old_revisions(plan: &mut Plan) {
 pub fn streamed_ranges_during_writes(plan: &mut Plan) {
     plan.cluster.maintenance = MaintenancePlan::default();
     steps(plan, |entropy| match entropy.below(4) {
-        0 => What::Look(LookStep {
+        0 => ClientAction::Look(FilteredReadStep {
             from: 0,
             to: 40,
             streamed: true,
-            ..LookStep::default()
+            ..FilteredReadStep::default()
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(40),
             bytes: 20,
         },
@@ -219,7 +222,7 @@ pub fn transfers_with_lost_replies(plan: &mut Plan) {
 
 /// Sets three members with a constant message delay that is much longer than all other delays.
 fn constant_long_delays(plan: &mut Plan) {
-    raft::begin(plan);
+    raft::base_cluster(plan);
     raft::set_members(plan, 3);
     plan.overload = OverloadPlan::default();
     plan.cluster.heartbeat_ms = 50;
@@ -244,7 +247,7 @@ pub fn overwritten_terms(plan: &mut Plan) {
     let first = Target::Member(0);
     for at_ms in (1_500..plan.faults_ms).step_by(6_000) {
         let others = FaultKind::Block {
-            shape: Shape::Pair,
+            shape: PartitionShape::Pair,
             pairs: vec![(1, 2), (2, 1)],
             hold: false,
         };
@@ -278,7 +281,7 @@ pub fn crashes_after_snapshot_reference(plan: &mut Plan) {
     for (number, fault) in plan.faults.iter_mut().enumerate() {
         if number % 2 == 0 {
             fault.kind = FaultKind::CrashFirst {
-                point: Point::InstallBegins,
+                point: CrashPoint::InstallBegins,
                 power: true,
             };
         }
@@ -323,20 +326,20 @@ pub fn lease_ids_reused_at_expiry(plan: &mut Plan) {
         let pick = entropy.below(8);
         let ttl = 1 + entropy.below(2).cast_signed();
         match entropy.below(6) {
-            0 => What::Lease(LeaseStep::Grant {
+            0 => ClientAction::Lease(LeaseStep::Grant {
                 ttl,
-                naming: Naming::Fresh,
+                naming: LeaseIdSource::Fresh,
             }),
-            1 | 2 => What::Lease(LeaseStep::Grant {
+            1 | 2 => ClientAction::Lease(LeaseStep::Grant {
                 ttl: 5 + ttl,
-                naming: Naming::Ending { pick },
+                naming: LeaseIdSource::Ending { pick },
             }),
-            3 => What::Lease(LeaseStep::Put {
+            3 => ClientAction::Lease(LeaseStep::Put {
                 key: pick,
                 pick,
                 bytes: 10,
             }),
-            _ => What::Put {
+            _ => ClientAction::Put {
                 key: pick,
                 bytes: 10,
             },
@@ -351,9 +354,9 @@ pub fn invalid_changes(plan: &mut Plan) {
     let mut steps = std::mem::take(&mut plan.membership.steps);
     for step in steps.iter_mut().skip(1).step_by(2) {
         let what = match entropy.below(4) {
-            0 | 1 => WrongChange::TakenUrl,
-            2 => WrongChange::LastVoter,
-            _ => WrongChange::Voter,
+            0 | 1 => InvalidChange::TakenUrl,
+            2 => InvalidChange::LastVoter,
+            _ => InvalidChange::Voter,
         };
         let nth = draw::usize(entropy.below(64));
         step.what = MemberChange::Wrong { what, nth };
@@ -371,7 +374,7 @@ pub fn last_voters(plan: &mut Plan) {
         what: match number % 3 {
             0 => MemberChange::Add { learner: true },
             _ => MemberChange::Wrong {
-                what: WrongChange::LastVoter,
+                what: InvalidChange::LastVoter,
                 nth: 0,
             },
         },
@@ -417,10 +420,10 @@ pub fn backups_with_short_timeout(plan: &mut Plan) {
         times: 200,
     });
     steps(plan, |entropy| match entropy.below(3) {
-        0 => What::Maintenance(MaintenanceStep::Snapshot {
+        0 => ClientAction::Maintenance(MaintenanceStep::Snapshot {
             member: draw::index(members, entropy),
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(20),
             bytes: 100,
         },
@@ -435,21 +438,21 @@ pub fn small_quota(plan: &mut Plan) {
         quota_bytes: 30_000,
         ..MaintenancePlan::default()
     };
-    let put = |key| Part::Put {
+    let put = |key| TxnStepOp::Put {
         key,
         prev_kv: false,
         lease: None,
     };
     steps(plan, |entropy| match entropy.below(10) {
-        0 => What::DeleteRange { from: 0, to: 20 },
-        1 => What::Compact { back: 1 },
+        0 => ClientAction::DeleteRange { from: 0, to: 20 },
+        1 => ClientAction::Compact { back: 1 },
         // This transaction has no comparisons, so the branch with its puts is never executed.
-        2 | 3 => What::Wide(WideStep {
+        2 | 3 => ClientAction::Wide(LargeTxnStep {
             compare: Vec::new(),
             success: Vec::new(),
             failure: (0..16).map(put).collect(),
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(20),
             bytes: 500 + entropy.below(1000),
         },
@@ -462,12 +465,12 @@ pub fn defragmentation_after_deletions(plan: &mut Plan) {
     plan.faults.clear();
     plan.cluster.maintenance = MaintenancePlan::default();
     steps(plan, |entropy| match entropy.below(12) {
-        0 => What::DeleteRange { from: 0, to: 40 },
-        1 => What::Compact { back: 0 },
-        2 => What::Maintenance(MaintenanceStep::Defragment {
+        0 => ClientAction::DeleteRange { from: 0, to: 40 },
+        1 => ClientAction::Compact { back: 0 },
+        2 => ClientAction::Maintenance(MaintenanceStep::Defragment {
             member: draw::index(3, entropy),
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(40),
             bytes: 500 + entropy.below(1000),
         },
@@ -490,13 +493,13 @@ pub fn reads_over_compactions(plan: &mut Plan) {
     bound(plan, "RANGE_PARTS_MAX", 1);
     plan.cluster.compaction_slice = 50;
     steps(plan, |entropy| match entropy.below(8) {
-        0..=2 => What::Range {
+        0..=2 => ClientAction::Range {
             from: 0,
             to: 40,
             back: 1 + entropy.below(5).cast_signed(),
         },
-        3 => What::Compact { back: 0 },
-        _ => What::Put {
+        3 => ClientAction::Compact { back: 0 },
+        _ => ClientAction::Put {
             key: entropy.below(40),
             bytes: 8,
         },
@@ -505,7 +508,7 @@ pub fn reads_over_compactions(plan: &mut Plan) {
 
 /// Creates and cancels watches on the streams of slow clients.
 pub fn blocked_streams(plan: &mut Plan) {
-    state::watched(plan);
+    state::many_watchers(plan);
     plan.cluster.watch.window_bytes = 256;
     for watcher in &mut plan.watchers {
         watcher.slow_us = 400_000;
@@ -554,11 +557,11 @@ pub fn reads_over_restarts(plan: &mut Plan) {
     }
     let mut entropy = bias_entropy(plan);
     plan.clients.resize(8, plan.clients[0].clone());
-    for Step { what, wait_us } in plan.clients.iter_mut().flatten() {
+    for ClientStep { what, wait_us } in plan.clients.iter_mut().flatten() {
         *wait_us %= 100_000;
         *what = match entropy.one_in(2) {
-            true => What::Put { key: 0, bytes: 1 },
-            false => What::Get {
+            true => ClientAction::Put { key: 0, bytes: 1 },
+            false => ClientAction::Get {
                 key: 0,
                 serializable: false,
             },

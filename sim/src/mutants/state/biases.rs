@@ -8,8 +8,11 @@ use crate::{
         ClockPlan, Plan, WatchLimits, draw,
         faults::{Fault, FaultKind, Target},
         membership::MembershipPlan,
-        script::{LeaseStep, MaintenanceStep, Naming, Part, Step, What, WideStep},
-        watching::{Scope, WatchPlan, WatcherPlan},
+        script::{
+            ClientAction, ClientStep, LargeTxnStep, LeaseIdSource, LeaseStep, MaintenanceStep,
+            TxnStepOp,
+        },
+        watching::{WatchPlan, WatchScope, WatcherPlan},
     },
 };
 
@@ -27,11 +30,11 @@ fn three_members_without_faults(plan: &mut Plan) {
 }
 
 /// Makes every client repeat the steps that `step` draws, with short pauses.
-fn busy(plan: &mut Plan, clients: usize, steps: u64, step: impl Fn(&mut Entropy) -> What) {
+fn busy(plan: &mut Plan, clients: usize, steps: u64, step: impl Fn(&mut Entropy) -> ClientAction) {
     let mut entropy = bias_entropy(plan);
     let pause_us = (plan.faults_ms * 1000 / steps).max(2);
     let script = |_| {
-        let step = |_| Step {
+        let step = |_| ClientStep {
             wait_us: entropy.below(pause_us),
             what: step(&mut entropy),
         };
@@ -56,7 +59,7 @@ fn watcher() -> WatcherPlan {
         fragment: false,
         cancels: false,
         requires_leader: false,
-        scope: Scope::Keys,
+        scope: WatchScope::Keys,
         more: Vec::new(),
         swaps_ms: 0,
     }
@@ -64,7 +67,7 @@ fn watcher() -> WatcherPlan {
 
 /// Adds a second watch of the same keys to each stream. Only one of the two requests `prev_kv`.
 pub fn duplicate_watches_per_stream(plan: &mut Plan) {
-    watched(plan);
+    many_watchers(plan);
     for watcher in &mut plan.watchers {
         watcher.fragment = false;
         let [first] = &watcher.watches()[..] else {
@@ -78,7 +81,7 @@ pub fn duplicate_watches_per_stream(plan: &mut Plan) {
 }
 
 /// Adds watchers of all kinds, including slow ones, on streams with small windows.
-pub fn watched(plan: &mut Plan) {
+pub fn many_watchers(plan: &mut Plan) {
     let mut entropy = bias_entropy(plan);
     plan.cluster.watch = WatchLimits {
         window_bytes: draw::log_uniform(256, 4096, &mut entropy),
@@ -103,15 +106,15 @@ pub fn watched(plan: &mut Plan) {
     busy(plan, 4, 300, |entropy| {
         let key = entropy.below(12);
         match entropy.below(8) {
-            0 => What::Delete { key },
-            1 => What::DeleteRange {
+            0 => ClientAction::Delete { key },
+            1 => ClientAction::DeleteRange {
                 from: key,
                 to: key + 4,
             },
-            2 => What::Txn {
+            2 => ClientAction::Txn {
                 keys: vec![key, key + 1, key + 2],
             },
-            _ => What::Put {
+            _ => ClientAction::Put {
                 key,
                 bytes: 1 + entropy.below(200),
             },
@@ -121,7 +124,7 @@ pub fn watched(plan: &mut Plan) {
 
 /// Makes members miss so many entries that they need a snapshot, while clients watch through them.
 pub fn snapshots(plan: &mut Plan) {
-    watched(plan);
+    many_watchers(plan);
     three_members_without_faults(plan);
     plan.cluster.snapshot_count = 5;
     plan.cluster.catchup_entries = 0;
@@ -153,15 +156,15 @@ pub fn isolated_single_members(plan: &mut Plan) {
 }
 
 /// Makes members miss many entries, and defragments their stores often.
-pub fn rewritten_snapshots(plan: &mut Plan) {
+pub fn snapshots_during_defragmentation(plan: &mut Plan) {
     snapshots(plan);
     plan.timeout_ms = 300;
     plan.disks.sync_us = 5000;
     busy(plan, 5, 300, |entropy| match entropy.below(3) {
-        0 => What::Maintenance(MaintenanceStep::Defragment {
+        0 => ClientAction::Maintenance(MaintenanceStep::Defragment {
             member: draw::index(3, entropy),
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(10),
             bytes: 10,
         },
@@ -173,7 +176,7 @@ pub fn downgrades(plan: &mut Plan) {
     plan.timeout_ms = 300;
     let members = plan.cluster.members;
     busy(plan, 2, 60, |entropy| {
-        What::Maintenance(MaintenanceStep::Downgrade {
+        ClientAction::Maintenance(MaintenanceStep::Downgrade {
             member: draw::index(members, entropy),
             begins: entropy.below(3) < 2,
         })
@@ -181,14 +184,14 @@ pub fn downgrades(plan: &mut Plan) {
 }
 
 /// Defragments stores on LMDB repeatedly, while a few records change often.
-pub fn rewritten(plan: &mut Plan) {
+pub fn frequent_defragmentation(plan: &mut Plan) {
     three_members_without_faults(plan);
     plan.disks.lmdb = true;
     busy(plan, 4, 400, |entropy| match entropy.below(20) {
-        0 => What::Maintenance(MaintenanceStep::Defragment {
+        0 => ClientAction::Maintenance(MaintenanceStep::Defragment {
             member: draw::index(3, entropy),
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(30),
             bytes: 1 + entropy.below(300),
         },
@@ -197,7 +200,7 @@ pub fn rewritten(plan: &mut Plan) {
 
 /// Deletes keys and compacts up to the last deletions, with slow watchers that start there.
 pub fn tombstones(plan: &mut Plan) {
-    watched(plan);
+    many_watchers(plan);
     for watcher in &mut plan.watchers {
         watcher.resumes = true;
         watcher.no_delete = false;
@@ -207,9 +210,9 @@ pub fn tombstones(plan: &mut Plan) {
     busy(plan, 2, 500, |entropy| {
         let key = entropy.below(4);
         match entropy.below(10) {
-            0..4 => What::Put { key, bytes: 40 },
-            4..9 => What::Delete { key },
-            _ => What::Compact { back },
+            0..4 => ClientAction::Put { key, bytes: 40 },
+            4..9 => ClientAction::Delete { key },
+            _ => ClientAction::Compact { back },
         }
     });
 }
@@ -221,12 +224,12 @@ pub fn compacted_deletions_and_crashes(plan: &mut Plan) {
     let mut steps = Vec::new();
     for _ in 0..250 {
         for what in [
-            What::Put { key: 1, bytes: 10 },
-            What::Delete { key: 1 },
-            What::Compact { back: 0 },
+            ClientAction::Put { key: 1, bytes: 10 },
+            ClientAction::Delete { key: 1 },
+            ClientAction::Compact { back: 0 },
         ] {
             let wait_us = plan.faults_ms * 1000 / 750;
-            steps.push(Step { wait_us, what });
+            steps.push(ClientStep { wait_us, what });
         }
     }
     plan.clients = vec![steps];
@@ -240,16 +243,16 @@ pub fn slow_compactions(plan: &mut Plan) {
     busy(plan, 4, 300, |entropy| {
         let key = entropy.below(40);
         match entropy.below(20) {
-            0 => What::Compact {
+            0 => ClientAction::Compact {
                 back: entropy.below(10).cast_signed(),
             },
-            1..3 => What::Delete { key },
-            3..6 => What::Range {
+            1..3 => ClientAction::Delete { key },
+            3..6 => ClientAction::Range {
                 from: 0,
                 to: 40,
                 back: entropy.below(60).cast_signed(),
             },
-            _ => What::Put { key, bytes: 10 },
+            _ => ClientAction::Put { key, bytes: 10 },
         }
     });
     frequent_crashes(plan, 1000);
@@ -269,8 +272,8 @@ fn reads_and_writes(plan: &mut Plan) {
     busy(plan, 8, 300, |entropy| {
         let key = entropy.below(3);
         match entropy.one_in(2) {
-            true => What::Put { key, bytes: 10 },
-            false => What::Get {
+            true => ClientAction::Put { key, bytes: 10 },
+            false => ClientAction::Get {
                 key,
                 serializable: false,
             },
@@ -313,12 +316,12 @@ pub fn replays(plan: &mut Plan) {
 /// Reads at future revisions.
 pub fn future_reads(plan: &mut Plan) {
     busy(plan, 4, 300, |entropy| match entropy.below(4) {
-        0 => What::Range {
+        0 => ClientAction::Range {
             from: 0,
             to: 10,
             back: -entropy.between(1, 100).cast_signed(),
         },
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: entropy.below(10),
             bytes: 5,
         },
@@ -332,8 +335,8 @@ fn lease_step(entropy: &mut Entropy) -> LeaseStep {
         0..4 => LeaseStep::Grant {
             ttl: 1 + entropy.below(3).cast_signed(),
             naming: match entropy.one_in(4) {
-                true => Naming::Again { pick },
-                false => Naming::Fresh,
+                true => LeaseIdSource::Again { pick },
+                false => LeaseIdSource::Fresh,
             },
         },
         4..12 => LeaseStep::KeepAlive { pick },
@@ -355,7 +358,9 @@ pub fn short_leases(plan: &mut Plan) {
     plan.network.jitter_us = 40_000;
     plan.network.client_loss_ppm = 0;
     plan.timeout_ms = 4000;
-    busy(plan, 8, 200, |entropy| What::Lease(lease_step(entropy)));
+    busy(plan, 8, 200, |entropy| {
+        ClientAction::Lease(lease_step(entropy))
+    });
 }
 
 /// Uses short leases through members that restart before a leader with a slow disk has responded.
@@ -385,10 +390,10 @@ pub fn clocks_set_back(plan: &mut Plan) {
     plan.network.client_loss_ppm = 0;
     plan.timeout_ms = 4000;
     busy(plan, 8, 300, |entropy| match entropy.one_in(8) {
-        true => What::Lease(lease_step(entropy)),
-        false => What::Lease(LeaseStep::Grant {
+        true => ClientAction::Lease(lease_step(entropy)),
+        false => ClientAction::Lease(LeaseStep::Grant {
             ttl: 20,
-            naming: Naming::Cluster,
+            naming: LeaseIdSource::Cluster,
         }),
     });
     let mut entropy = bias_entropy(plan).fork("clocks");
@@ -433,16 +438,16 @@ pub fn unrenewed_leases_during_transfers(plan: &mut Plan) {
     plan.faults_ms = 50_000;
     plan.lease_late_ms = Some(16_000);
     busy(plan, 3, 300, |entropy| match entropy.below(30) {
-        0 => What::Lease(LeaseStep::Grant {
+        0 => ClientAction::Lease(LeaseStep::Grant {
             ttl: TTL,
-            naming: Naming::Fresh,
+            naming: LeaseIdSource::Fresh,
         }),
-        1..5 => What::Lease(LeaseStep::Put {
+        1..5 => ClientAction::Lease(LeaseStep::Put {
             key: entropy.below(10),
             pick: entropy.below(8),
             bytes: 5,
         }),
-        _ => What::Put {
+        _ => ClientAction::Put {
             key: 10 + entropy.below(10),
             bytes: 5,
         },
@@ -463,21 +468,28 @@ pub fn unchanged_rewrites_of_leased_keys(plan: &mut Plan) {
     busy(plan, 4, 300, |entropy| {
         let key = entropy.below(4);
         match entropy.below(4) {
-            0 => What::Lease(lease_step(entropy)),
-            1 => What::Lease(LeaseStep::Put {
+            0 => ClientAction::Lease(lease_step(entropy)),
+            1 => ClientAction::Lease(LeaseStep::Put {
                 key,
                 pick: entropy.below(8),
                 bytes: 5,
             }),
-            2 => What::Get {
+            2 => ClientAction::Get {
                 key,
                 serializable: false,
             },
-            _ => What::Wide(WideStep {
+            _ => ClientAction::Wide(LargeTxnStep {
                 compare: Vec::new(),
-                success: vec![Part::Touch { key }],
+                success: vec![TxnStepOp::Touch { key }],
                 failure: Vec::new(),
             }),
         }
     });
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{
+    frequent_defragmentation as rewritten, many_watchers as watched,
+    snapshots_during_defragmentation as rewritten_snapshots,
+};

@@ -4,7 +4,7 @@
 
 use fated_core::kernel::Entropy;
 
-use super::{DiskFault, Fault, FaultKind, Part, Point, Shape, Target};
+use super::{CrashPoint, DataDirPart, DiskFault, Fault, FaultKind, PartitionShape, Target};
 use crate::plan::{ClusterPlan, draw};
 
 const CLASSES: usize = 10;
@@ -82,12 +82,12 @@ fn draw_class(
         // Tears a log write that is in progress.
         6 => FaultKind::CrashAt {
             target,
-            point: Point::LogWritten,
+            point: CrashPoint::LogWritten,
             power: true,
         },
         // Points that follow the common ones.
         7 | 8 => {
-            let rare = &Point::ALL[10..];
+            let rare = &CrashPoint::ALL[10..];
             FaultKind::CrashAt {
                 target,
                 point: rare[draw::index(rare.len(), entropy)],
@@ -97,8 +97,10 @@ fn draw_class(
         9 => FaultKind::CrashFirst {
             // Snapshots are rarely dropped, so this point gets a larger share.
             point: match entropy.one_in(3) {
-                true => Point::StageDropped,
-                false => Point::OF_SNAPSHOTS[draw::index(Point::OF_SNAPSHOTS.len(), entropy)],
+                true => CrashPoint::StageDropped,
+                false => {
+                    CrashPoint::OF_SNAPSHOTS[draw::index(CrashPoint::OF_SNAPSHOTS.len(), entropy)]
+                }
             },
             power: entropy.one_in(2),
         },
@@ -112,7 +114,7 @@ fn draw_class(
 }
 
 fn draw_damage(member: usize, entropy: &mut Entropy) -> FaultKind {
-    let part = [Part::Log, Part::Store, Part::All][draw::index(3, entropy)];
+    let part = [DataDirPart::Log, DataDirPart::Store, DataDirPart::All][draw::index(3, entropy)];
     match entropy.below(3) {
         0 => FaultKind::Miswrite { member },
         1 => FaultKind::Misread { member },
@@ -136,7 +138,7 @@ fn swizzle(at_ms: u64, members: usize, faults: &mut Vec<Fault>, entropy: &mut En
             at_ms: from_ms,
             for_ms: to_ms - from_ms,
             kind: FaultKind::Block {
-                shape: Shape::Swizzle,
+                shape: PartitionShape::Swizzle,
                 pairs: pairs.collect(),
                 hold,
             },

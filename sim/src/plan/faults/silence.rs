@@ -3,7 +3,7 @@
 
 use fated_core::kernel::Entropy;
 
-use super::{Fault, FaultKind, Shape, Target};
+use super::{Fault, FaultKind, PartitionShape, Target};
 use crate::plan::{ClusterPlan, draw};
 
 /// Draws the schedule of these faults, in one of three seeds.
@@ -44,7 +44,7 @@ fn outage(
         |from, to| lost_member.is_none_or(|lost_member| from == lost_member || to == lost_member);
     let pairs = all.filter(|(from, to)| from != to && is_affected(*from, *to));
     let silence = FaultKind::Block {
-        shape: Shape::Silence,
+        shape: PartitionShape::Silence,
         pairs: pairs.collect(),
         hold: false,
     };

@@ -3,8 +3,8 @@
 use fated_core::kernel::Entropy;
 
 use super::{
-    Condition, KubeStep, LeaseStep, LockStep, LookStep, MaintenanceStep, Naming, Of, Part,
-    QueueStep, What, WideStep,
+    ClientAction, Condition, ConditionTarget, FilteredReadStep, KubeStep, LargeTxnStep,
+    LeaseIdSource, LeaseStep, LockStep, MaintenanceStep, QueueStep, TxnStepOp,
 };
 use crate::plan::draw;
 
@@ -108,42 +108,42 @@ impl WorkloadMix {
     }
 
     /// Draws one step.
-    pub(super) fn draw_step(&mut self, entropy: &mut Entropy) -> What {
+    pub(super) fn draw_step(&mut self, entropy: &mut Entropy) -> ClientAction {
         match CLASSES[pick(&self.weights, entropy)] {
             StepClass::Plain => self.plain(entropy),
-            StepClass::Wide if entropy.one_in(2) => What::Look(self.filtered_read(entropy)),
-            StepClass::Wide => What::Wide(self.wide(2, entropy)),
-            StepClass::Leases => What::Lease(self.lease(entropy)),
-            StepClass::Locks => What::Lock(self.lock(entropy)),
+            StepClass::Wide if entropy.one_in(2) => ClientAction::Look(self.filtered_read(entropy)),
+            StepClass::Wide => ClientAction::Wide(self.wide(2, entropy)),
+            StepClass::Leases => ClientAction::Lease(self.lease(entropy)),
+            StepClass::Locks => ClientAction::Lock(self.lock(entropy)),
             StepClass::Queues => {
                 let queue = entropy.below(self.lock_count);
-                What::Queue(match entropy.one_in(2) {
+                ClientAction::Queue(match entropy.one_in(2) {
                     true => QueueStep::Enqueue { queue },
                     false => QueueStep::Dequeue { queue },
                 })
             }
-            StepClass::Kube => What::Kube(self.kube(entropy)),
-            StepClass::Maintenance => What::Maintenance(self.maintenance(entropy)),
+            StepClass::Kube => ClientAction::Kube(self.kube(entropy)),
+            StepClass::Maintenance => ClientAction::Maintenance(self.maintenance(entropy)),
         }
     }
 
-    fn plain(&self, entropy: &mut Entropy) -> What {
+    fn plain(&self, entropy: &mut Entropy) -> ClientAction {
         let key = entropy.below(self.keys);
         let to = key + 1 + entropy.below(self.keys);
         let bounded_end = to.min(key + KEYS_DELETED_MAX);
         match pick(&self.plain, entropy) {
             0 => self.put(key, entropy),
-            1 => What::Get {
+            1 => ClientAction::Get {
                 key,
                 serializable: entropy.one_in(8),
             },
-            2 => What::Range {
+            2 => ClientAction::Range {
                 from: key,
                 to,
                 back: revision_lag(2, 50, entropy),
             },
-            3 => What::Delete { key },
-            4 => What::DeleteRange {
+            3 => ClientAction::Delete { key },
+            4 => ClientAction::DeleteRange {
                 from: key,
                 to: bounded_end,
             },
@@ -151,34 +151,34 @@ impl WorkloadMix {
                 let count = draw::usize(self.keys.min(4));
                 let size = 1 + draw::index(count, entropy);
                 let keys = draw::subset(draw::usize(self.keys), size, entropy);
-                What::Txn {
+                ClientAction::Txn {
                     keys: keys.into_iter().map(|key| key as u64).collect(),
                 }
             }
-            5 | 6 => What::Swap { key },
+            5 | 6 => ClientAction::Swap { key },
             // Compactions are rare, so that old revisions remain readable.
-            _ if entropy.one_in(5) => What::Compact {
+            _ if entropy.one_in(5) => ClientAction::Compact {
                 back: entropy.below(30).cast_signed(),
             },
             _ => self.put(key, entropy),
         }
     }
 
-    fn put(&self, key: u64, entropy: &mut Entropy) -> What {
-        What::Put {
+    fn put(&self, key: u64, entropy: &mut Entropy) -> ClientAction {
+        ClientAction::Put {
             key,
             bytes: 1 + entropy.below(self.bytes_max),
         }
     }
 
-    fn filtered_read(&self, entropy: &mut Entropy) -> LookStep {
+    fn filtered_read(&self, entropy: &mut Entropy) -> FilteredReadStep {
         let from = entropy.below(self.keys);
         let sorts = !entropy.one_in(3);
         let mut number =
             |of: u64| i32::try_from(entropy.below(of)).expect("the number is in range");
         let (order, target) = (number(3), number(5));
         let limits = entropy.one_in(2);
-        LookStep {
+        FilteredReadStep {
             from,
             to: from + entropy.below(self.keys),
             back: revision_lag(2, 40, entropy),
@@ -202,9 +202,9 @@ impl WorkloadMix {
 
     /// Draws a transaction. The keys of a branch are mostly distinct, because a transaction that
     /// writes a key twice is rejected.
-    fn wide(&self, depth: u64, entropy: &mut Entropy) -> WideStep {
+    fn wide(&self, depth: u64, entropy: &mut Entropy) -> LargeTxnStep {
         let conditions = entropy.below(3);
-        WideStep {
+        LargeTxnStep {
             compare: (0..conditions).map(|_| self.condition(entropy)).collect(),
             success: self.parts(depth, entropy),
             failure: self.parts(depth, entropy),
@@ -220,40 +220,40 @@ impl WorkloadMix {
                 .then(|| key + 1 + entropy.below(self.keys)),
             result: i32::try_from(entropy.below(4)).expect("the number is in range"),
             of: match entropy.below(6) {
-                0 => Of::Version(entropy.below(4).cast_signed()),
-                1 => Of::Create(entropy.below(40).cast_signed()),
-                2 => Of::Lease(entropy.below(8)),
-                3 => Of::Value,
-                _ => Of::Seen,
+                0 => ConditionTarget::Version(entropy.below(4).cast_signed()),
+                1 => ConditionTarget::Create(entropy.below(40).cast_signed()),
+                2 => ConditionTarget::Lease(entropy.below(8)),
+                3 => ConditionTarget::Value,
+                _ => ConditionTarget::Seen,
             },
         }
     }
 
-    fn parts(&self, depth: u64, entropy: &mut Entropy) -> Vec<Part> {
+    fn parts(&self, depth: u64, entropy: &mut Entropy) -> Vec<TxnStepOp> {
         let most = self.width.min(self.keys);
         let size = draw::usize(entropy.below(most + 1));
         let keys = draw::subset(draw::usize(self.keys), size, entropy);
-        let mut parts: Vec<Part> = keys
+        let mut parts: Vec<TxnStepOp> = keys
             .into_iter()
             .map(|key| self.part(key as u64, entropy))
             .collect();
         if depth > 0 && entropy.one_in(3) {
-            let inner = Part::Txn(self.wide(depth - 1, entropy));
+            let inner = TxnStepOp::Txn(self.wide(depth - 1, entropy));
             parts.insert(draw::index(parts.len() + 1, entropy), inner);
         }
         parts
     }
 
-    fn part(&self, key: u64, entropy: &mut Entropy) -> Part {
+    fn part(&self, key: u64, entropy: &mut Entropy) -> TxnStepOp {
         match entropy.below(8) {
-            0..=2 => Part::Put {
+            0..=2 => TxnStepOp::Put {
                 key,
                 prev_kv: entropy.one_in(2),
                 lease: entropy.one_in(8).then(|| entropy.below(8)),
             },
-            3 => Part::Delete { key },
-            4 if entropy.one_in(3) => Part::Touch { key },
-            _ => Part::Read {
+            3 => TxnStepOp::Delete { key },
+            4 if entropy.one_in(3) => TxnStepOp::Touch { key },
+            _ => TxnStepOp::Read {
                 from: key,
                 to: key + entropy.below(self.keys),
                 back: revision_lag(2, 40, entropy),
@@ -268,10 +268,10 @@ impl WorkloadMix {
             0..=2 => LeaseStep::Grant {
                 ttl: self.ttl(entropy),
                 naming: match entropy.below(6) {
-                    0 | 1 => Naming::Cluster,
-                    2 => Naming::Again { pick },
-                    3 => Naming::Ending { pick },
-                    _ => Naming::Fresh,
+                    0 | 1 => LeaseIdSource::Cluster,
+                    2 => LeaseIdSource::Again { pick },
+                    3 => LeaseIdSource::Ending { pick },
+                    _ => LeaseIdSource::Fresh,
                 },
             },
             3..=5 => LeaseStep::KeepAlive { pick },

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LeaseStep {
     /// Grants a lease with a TTL of `ttl` seconds.
-    Grant { ttl: i64, naming: Naming },
+    Grant { ttl: i64, naming: LeaseIdSource },
     /// Renews a lease, whether it exists or not.
     KeepAlive { pick: u64 },
     /// Revokes a lease.
@@ -21,7 +21,7 @@ pub enum LeaseStep {
 
 /// Source of a lease id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Naming {
+pub enum LeaseIdSource {
     /// The cluster generates the id.
     Cluster,
     /// The client chooses an id that was never used.
@@ -182,7 +182,7 @@ pub enum MaintenanceStep {
 
 /// Read with filters, sort order and limit.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LookStep {
+pub struct FilteredReadStep {
     /// First key and exclusive end of the range. If they are equal, all keys.
     pub from: u64,
     pub to: u64,
@@ -207,13 +207,13 @@ pub struct LookStep {
 
 /// Transaction with many operations.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WideStep {
+pub struct LargeTxnStep {
     /// Comparisons.
     pub compare: Vec<Condition>,
     /// Operations if all comparisons hold.
-    pub success: Vec<Part>,
+    pub success: Vec<TxnStepOp>,
     /// Operations if a comparison fails.
-    pub failure: Vec<Part>,
+    pub failure: Vec<TxnStepOp>,
 }
 
 /// Comparison of a transaction.
@@ -224,12 +224,12 @@ pub struct Condition {
     pub to: Option<u64>,
     /// Numeric value of the API's enum: equal, greater, less, not equal.
     pub result: i32,
-    pub of: Of,
+    pub of: ConditionTarget,
 }
 
 /// Field that a comparison reads, with its operand.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Of {
+pub enum ConditionTarget {
     /// Version of the key.
     Version(i64),
     /// Create revision, compared with the revision this many revisions back.
@@ -244,7 +244,7 @@ pub enum Of {
 
 /// Operation of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Part {
+pub enum TxnStepOp {
     Put {
         key: u64,
         prev_kv: bool,
@@ -263,5 +263,12 @@ pub enum Part {
         back: i64,
         limit: i64,
     },
-    Txn(WideStep),
+    Txn(LargeTxnStep),
 }
+
+// Earlier names, for programs that use them.
+#[doc(hidden)]
+pub use self::{
+    ConditionTarget as Of, FilteredReadStep as LookStep, LargeTxnStep as WideStep,
+    LeaseIdSource as Naming, TxnStepOp as Part,
+};

@@ -9,15 +9,15 @@ use std::{
     mem::{Discriminant, discriminant},
 };
 
-use super::{CONCURRENT_CANDIDATES, Shrink};
+use super::{CONCURRENT_CANDIDATES, Shrinker};
 use crate::plan::{
     Plan,
     faults::FaultKind,
     membership::MembershipPlan,
-    script::{Step, What},
+    script::{ClientAction, ClientStep},
 };
 
-impl Shrink<'_> {
+impl Shrinker<'_> {
     /// Makes clients pause before their first step too, so that any step can become the first and
     /// keep its time. The run does not change, because the pause of the current first step is set
     /// to 0.
@@ -125,7 +125,7 @@ impl Shrink<'_> {
                 faults.push(kind);
             }
         }
-        let mut steps: Vec<Discriminant<What>> = Vec::new();
+        let mut steps: Vec<Discriminant<ClientAction>> = Vec::new();
         for kind in self.plan.clients.iter().flatten() {
             let kind = discriminant(&kind.what);
             if !steps.contains(&kind) {
@@ -212,7 +212,7 @@ impl Shrink<'_> {
 
 /// Returns the steps of all clients as client and index, in the order of their times if requests
 /// took no time.
-fn by_time(clients: &[Vec<Step>]) -> Vec<(usize, usize)> {
+fn by_time(clients: &[Vec<ClientStep>]) -> Vec<(usize, usize)> {
     let mut order = Vec::new();
     for (client, steps) in clients.iter().enumerate() {
         let mut time = 0;
@@ -230,13 +230,16 @@ fn by_time(clients: &[Vec<Step>]) -> Vec<(usize, usize)> {
 
 /// Returns the steps without those that `is_removed` selects. Their pauses are added to the next
 /// remaining step.
-fn remove_steps(steps: &[Step], is_removed: impl Fn(usize, &Step) -> bool) -> Vec<Step> {
+fn remove_steps(
+    steps: &[ClientStep],
+    is_removed: impl Fn(usize, &ClientStep) -> bool,
+) -> Vec<ClientStep> {
     let mut left = Vec::new();
     let mut wait_us = 0;
     for (at, step) in steps.iter().enumerate() {
         wait_us += step.wait_us;
         if !is_removed(at, step) {
-            left.push(Step {
+            left.push(ClientStep {
                 wait_us: std::mem::take(&mut wait_us),
                 what: step.what.clone(),
             });
@@ -257,7 +260,7 @@ fn skip_until(plan: &Plan, from_ms: u64) -> Plan {
     changes.iter_mut().for_each(|item| item.at_ms -= from_ms);
     for steps in &mut plan.clients {
         let mut time_us = 0;
-        let is_before = |step: &&Step| {
+        let is_before = |step: &&ClientStep| {
             time_us += step.wait_us;
             time_us < from_ms * 1000
         };

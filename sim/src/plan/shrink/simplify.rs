@@ -3,10 +3,10 @@
 
 use fated_core::kernel::limits;
 
-use super::{Shrink, Size};
+use super::{PlanSize, Shrinker};
 use crate::plan::{
     HostilePlan, MaintenancePlan, NetworkPlan, Plan, WatchLimits,
-    faults::{Fault, FaultKind, Point, Target},
+    faults::{CrashPoint, Fault, FaultKind, Target},
 };
 
 /// Number of steps up to which it is not worth searching for exact crash points.
@@ -14,7 +14,7 @@ const EXACT_CRASH_OPERATIONS_ABOVE: usize = 4;
 /// Number of faults above which it is too early to search for exact crash points.
 const EXACT_CRASH_FAULTS_MAX: usize = 5;
 
-impl Shrink<'_> {
+impl Shrinker<'_> {
     /// Tries smaller clusters, the smallest first.
     pub(super) fn cut_members(&mut self) {
         let sizes = [1, 2, 3, 5];
@@ -62,11 +62,11 @@ impl Shrink<'_> {
     /// steps.
     pub(super) fn use_exact_crash_points(&mut self) {
         let is_candidate = |plan: &Plan| {
-            let size = Size::of(plan);
+            let size = PlanSize::of(plan);
             size.operations > EXACT_CRASH_OPERATIONS_ABOVE && size.faults <= EXACT_CRASH_FAULTS_MAX
         };
         for at in 0..self.plan.faults.len() {
-            for point in Point::ALL {
+            for point in CrashPoint::ALL {
                 let Some(kind) = self
                     .plan
                     .faults
@@ -85,7 +85,7 @@ impl Shrink<'_> {
                     continue;
                 }
                 self.cut_steps();
-                if Size::of(&self.plan).operations < Size::of(&before.0).operations {
+                if PlanSize::of(&self.plan).operations < PlanSize::of(&before.0).operations {
                     break;
                 }
                 (self.plan, self.broken) = before;
@@ -96,7 +96,7 @@ impl Shrink<'_> {
 
 /// Returns the same crash at an exact point, or `None` if the fault is not a crash of a single
 /// member.
-fn crash_at_point(fault: &Fault, point: Point) -> Option<FaultKind> {
+fn crash_at_point(fault: &Fault, point: CrashPoint) -> Option<FaultKind> {
     let (target, power) = match fault.kind {
         FaultKind::Kill { target } => (target, false),
         FaultKind::PowerCut { target } => (target, true),

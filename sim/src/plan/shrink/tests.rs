@@ -1,10 +1,10 @@
 //! Tests that shrinking keeps exactly what an artificial bug needs.
 
-use super::{Broken, Shrink, Size, Trial};
+use super::{PlanFailure, PlanSize, Shrinker, Trial};
 use crate::plan::{
     Plan,
     faults::{Fault, FaultKind, Target},
-    script::{Step, What},
+    script::{ClientAction, ClientStep},
 };
 
 /// Artificial bug that needs two kills, one of them of the leader, a put of key 3 and a compaction.
@@ -27,13 +27,13 @@ impl FakeRunner {
         let steps = || plan.clients.iter().flatten();
         plan.faults.iter().filter(kill).count() >= 2
             && plan.faults.iter().any(leader)
-            && steps().any(|step| matches!(step.what, What::Put { key: 3, .. }))
-            && steps().any(|step| matches!(step.what, What::Compact { .. }))
+            && steps().any(|step| matches!(step.what, ClientAction::Put { key: 3, .. }))
+            && steps().any(|step| matches!(step.what, ClientAction::Compact { .. }))
     }
 }
 
 impl Trial for FakeRunner {
-    fn first(&mut self, plans: Vec<Plan>, _: &str) -> Option<(usize, Broken)> {
+    fn first(&mut self, plans: Vec<Plan>, _: &str) -> Option<(usize, PlanFailure)> {
         self.runs += plans.len();
         let first = plans.iter().position(Self::breaks)?;
         Some((first, broken()))
@@ -48,8 +48,8 @@ impl Trial for FakeRunner {
     }
 }
 
-fn broken() -> Broken {
-    Broken {
+fn broken() -> PlanFailure {
+    PlanFailure {
         what: "made up".into(),
         at_ms: None,
         sent: Vec::new(),
@@ -67,7 +67,7 @@ fn shrinking_keeps_only_what_the_bug_needs() {
             .expect("many plans have all of it");
         let shrink = || cut(&plan, usize::MAX);
         let (small, runs) = shrink();
-        let size = Size::of(&small);
+        let size = PlanSize::of(&small);
         let left = (size.faults, size.operations, size.watchers);
         assert_eq!(left, (2, 2, 0), "{size:?}");
         assert_eq!((size.members, small.network.loss_ppm), (1, 0));
@@ -88,14 +88,14 @@ fn an_interrupted_shrink_returns_a_breaking_plan() {
         .find(FakeRunner::breaks)
         .expect("many plans have all of it");
     let (_, runs) = cut(&plan, usize::MAX);
-    let mut least = Size::of(&plan);
+    let mut least = PlanSize::of(&plan);
     for runs_max in (0..runs).step_by(7) {
         let (small, used) = cut(&plan, runs_max);
         assert!(
             FakeRunner::breaks(&small) && used <= runs_max + 1,
             "{used} of {runs_max}"
         );
-        let size = Size::of(&small);
+        let size = PlanSize::of(&small);
         assert!(size.faults <= least.faults && size.operations <= least.operations);
         least = size;
     }
@@ -107,26 +107,26 @@ fn an_interrupted_shrink_returns_a_breaking_plan() {
 fn pauses_of_removed_steps_are_kept() {
     let mut plan = Plan::draw(1);
     plan.clients = vec![(1..=4).map(|key| step(key, 10 * key)).collect()];
-    let broken = Broken {
+    let broken = PlanFailure {
         sent: vec![4],
         ..broken()
     };
     let mut only = Only;
-    let small = Shrink::new(plan, broken, &mut only).run();
+    let small = Shrinker::new(plan, broken, &mut only).run();
     // The first step has no pause. The second, third and last have 20, 30 and 40.
     assert_eq!(small.clients, [vec![step(4, 90)]]);
 }
 
-fn step(key: u64, wait_us: u64) -> Step {
-    let what = What::Put { key, bytes: 1 };
-    Step { wait_us, what }
+fn step(key: u64, wait_us: u64) -> ClientStep {
+    let what = ClientAction::Put { key, bytes: 1 };
+    ClientStep { wait_us, what }
 }
 
 /// Artificial bug that needs the put of key 4 after all pauses of the plan.
 struct Only;
 
 impl Trial for Only {
-    fn first(&mut self, plans: Vec<Plan>, _: &str) -> Option<(usize, Broken)> {
+    fn first(&mut self, plans: Vec<Plan>, _: &str) -> Option<(usize, PlanFailure)> {
         let breaks = |plan: &Plan| {
             let mut time = 0;
             let mut steps = plan.clients.iter().flatten().enumerate();
@@ -136,7 +136,7 @@ impl Trial for Only {
                 } else {
                     step.wait_us
                 };
-                time == 90 && matches!(step.what, What::Put { key: 4, .. })
+                time == 90 && matches!(step.what, ClientAction::Put { key: 4, .. })
             })
         };
         let first = plans.iter().position(breaks)?;
@@ -152,6 +152,6 @@ impl Trial for Only {
 
 fn cut(plan: &Plan, runs_max: usize) -> (Plan, usize) {
     let mut runner = FakeRunner { runs: 0, runs_max };
-    let small = Shrink::new(plan.clone(), broken(), &mut runner).run();
+    let small = Shrinker::new(plan.clone(), broken(), &mut runner).run();
     (small, runner.runs)
 }

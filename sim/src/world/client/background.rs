@@ -12,7 +12,7 @@ use crate::{
     observe::Violation,
     world::{
         env::Environment,
-        hosts::{Hosts, member::Member},
+        hosts::{Hosts, member::SimMember},
     },
 };
 
@@ -119,7 +119,7 @@ fn holds_old_segments(env: &Environment, hosts: &Hosts, at: usize, node: &Node<S
     files > FILES_MIN + 4 * bytes.sum::<u64>().div_ceil(segment)
 }
 
-fn is_unimpaired(member: &Member, now: u64) -> bool {
+fn is_unimpaired(member: &SimMember, now: u64) -> bool {
     let mut io_queues = member.io_queues.values();
     member.disk_slowdown == 1
         && member.paused == 0

@@ -9,9 +9,9 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb as rpc;
 
-use super::{Client, Script};
+use super::{Script, SimClient};
 use crate::{
-    plan::script::What,
+    plan::script::ClientAction,
     world::work::requests::{
         WriteId, compare, delete, key_number, name, read, revision_of, txn, unique_range_end, write,
     },
@@ -40,7 +40,7 @@ pub(super) fn branch_counter(request: &Request, response: &Response) -> Option<&
     })
 }
 
-impl Client {
+impl SimClient {
     pub(super) fn new(script: Script, member: usize) -> Self {
         Self {
             script,
@@ -64,20 +64,20 @@ impl Client {
         }
     }
 
-    pub(super) fn request(&self, number: usize, what: &What) -> Request {
+    pub(super) fn request(&self, number: usize, what: &ClientAction) -> Request {
         let write_id = WriteId {
             client: number,
             serial: self.serial,
         };
         let range_end = |key: u64| unique_range_end(&name(key), write_id);
         match what {
-            What::Put { key, bytes } => write(name(*key), write_id, *bytes),
-            What::Get { key, serializable } => Request::Range(rpc::RangeRequest {
+            ClientAction::Put { key, bytes } => write(name(*key), write_id, *bytes),
+            ClientAction::Get { key, serializable } => Request::Range(rpc::RangeRequest {
                 key: name(*key).into(),
                 serializable: *serializable,
                 ..Default::default()
             }),
-            What::Range { from, to, back } => Request::Range(rpc::RangeRequest {
+            ClientAction::Range { from, to, back } => Request::Range(rpc::RangeRequest {
                 key: name(*from).into(),
                 range_end: name(*to).into(),
                 revision: match back {
@@ -86,18 +86,18 @@ impl Client {
                 },
                 ..Default::default()
             }),
-            What::Delete { key } => delete(name(*key), range_end(*key)),
-            What::DeleteRange { from, to } => {
+            ClientAction::Delete { key } => delete(name(*key), range_end(*key)),
+            ClientAction::DeleteRange { from, to } => {
                 delete(name(*from), range_end(to.saturating_sub(1).max(*from)))
             }
-            What::Swap { key } => {
+            ClientAction::Swap { key } => {
                 let known = self.seen.get(key).copied().unwrap_or_default();
                 let compare = compare(name(*key), rpc::compare::TargetUnion::ModRevision(known));
                 let success = vec![write(name(*key), write_id, 1)];
                 let failure = vec![read(name(*key), Vec::new())];
                 txn(compare, success, failure)
             }
-            What::Txn { keys } => {
+            ClientAction::Txn { keys } => {
                 let compare = compare(name(keys[0]), rpc::compare::TargetUnion::Version(0));
                 let put = |key: &u64| write(name(*key), write_id, 1 + *key);
                 let success = keys.iter().map(put).collect();
@@ -106,21 +106,21 @@ impl Client {
                 failure.extend(rest.map(|key| read(name(*key), Vec::new())));
                 txn(compare, success, failure)
             }
-            What::Compact { back } => Request::Compact(rpc::CompactionRequest {
+            ClientAction::Compact { back } => Request::Compact(rpc::CompactionRequest {
                 revision: (self.revision - back).max(1),
                 // Some clients wait until the compaction has removed all old revisions.
                 physical: self.serial.is_multiple_of(3),
             }),
-            What::Look(_)
-            | What::Wide(_)
-            | What::Lease(_)
-            | What::Lock(_)
-            | What::Queue(_)
-            | What::Kube(_)
-            | What::Maintenance(_)
-            | What::User(_)
-            | What::Recipe(_)
-            | What::V2(_) => unreachable!("this step is executed by a job"),
+            ClientAction::Look(_)
+            | ClientAction::Wide(_)
+            | ClientAction::Lease(_)
+            | ClientAction::Lock(_)
+            | ClientAction::Queue(_)
+            | ClientAction::Kube(_)
+            | ClientAction::Maintenance(_)
+            | ClientAction::User(_)
+            | ClientAction::Recipe(_)
+            | ClientAction::V2(_) => unreachable!("this step is executed by a job"),
         }
     }
 

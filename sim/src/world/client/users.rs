@@ -11,7 +11,7 @@ use super::Clients;
 use crate::{
     check::users::key_accesses,
     observe::Violation,
-    plan::{Plan, script::What},
+    plan::{Plan, script::ClientAction},
     world::{env::Environment, hosts::Hosts, operation::is_authorization_error},
 };
 
@@ -21,7 +21,7 @@ const PERMITTED: &str = "who may do something can, and nobody else";
 /// Identities of pending requests, and responses to check after the turn. Entries committed in the
 /// turn may explain them.
 #[derive(Default, Debug)]
-pub(super) struct AuthTracker(BTreeMap<CallId, Caller>, Vec<AuthDecision>);
+pub(super) struct AuthTracker(BTreeMap<CallId, CallerIdentity>, Vec<AuthDecision>);
 
 #[derive(Debug)]
 struct AuthDecision {
@@ -33,7 +33,7 @@ struct AuthDecision {
 }
 
 #[derive(Clone, Debug)]
-struct Caller {
+struct CallerIdentity {
     identity: Identity,
     /// Index of the oldest auth state that may decide the request.
     since: Option<LogIndex>,
@@ -42,14 +42,14 @@ struct Caller {
 /// Returns true if the plan uses authentication.
 pub(super) fn uses_authentication(plan: &Plan) -> bool {
     let mut steps = plan.clients.iter().flatten();
-    steps.any(|step| matches!(step.what, What::User(_)))
+    steps.any(|step| matches!(step.what, ClientAction::User(_)))
 }
 
 /// Returns true if the identity has all permissions: an anonymous caller without authentication, or
 /// `root`.
 pub(super) fn has_all_permissions(identity: &Identity) -> bool {
     match identity {
-        Identity::Nobody => true,
+        Identity::Anonymous => true,
         Identity::Certificate(name) => &**name == ROOT,
         Identity::Token(_) | Identity::Signed { .. } | Identity::Forged | Identity::Member => false,
     }
@@ -61,7 +61,7 @@ impl AuthTracker {
         let identity = next_identity.unwrap_or_else(|| Identity::Certificate(ROOT.into()));
         self.0.insert(
             call,
-            Caller {
+            CallerIdentity {
                 identity,
                 since: None,
             },
@@ -96,7 +96,7 @@ impl Clients {
             _ => false,
         };
         let Some(caller) = self.identities.0.get_mut(&call) else {
-            return Identity::Nobody;
+            return Identity::Anonymous;
         };
         caller.since = Some(match is_local {
             true => applied.min(committed),
@@ -112,7 +112,7 @@ impl Clients {
         call: CallId,
         result: &Result<Response, ApiError>,
     ) {
-        let Some(Caller {
+        let Some(CallerIdentity {
             identity,
             since: Some(since),
         }) = self.identities.0.remove(&call)

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use fated_core::{
     kernel::{CallId, Event, Request},
-    node::{Node, frontend::Crowd},
+    node::{Node, frontend::InflightLoad},
 };
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 use prost::Message as _;
@@ -48,7 +48,7 @@ pub struct CallTracker {
     /// Calls that arrived in the current turn, in order.
     arrived: Vec<(CallId, CallClass)>,
     /// Load after the previous turn. `None` during the first one.
-    before: Option<Crowd>,
+    before: Option<InflightLoad>,
 }
 
 impl CallTracker {
@@ -146,7 +146,7 @@ impl Hosts {
     /// Compares the member's own count of calls with the actual one after a turn.
     pub fn check_call_counts(&mut self, env: &mut Environment, at: usize, node: &Node<Store>) {
         let limits = env.plan.overload.admission();
-        let crowd = node.crowd();
+        let crowd = node.inflight_load();
         let calls = &mut self.members[at].calls;
         let open = calls.open.len();
         let others = calls.open.values();
@@ -175,7 +175,7 @@ impl Hosts {
     }
 
     /// Returns the load that each member reported after its last turn.
-    pub fn loads(&self) -> impl Iterator<Item = (usize, Crowd)> {
+    pub fn loads(&self) -> impl Iterator<Item = (usize, InflightLoad)> {
         let members = self.members.iter().enumerate();
         members.filter_map(|(at, member)| Some((at, member.calls.before?)))
     }

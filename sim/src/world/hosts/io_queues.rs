@@ -16,9 +16,9 @@ use fated_core::{
     wal::{parse_segment_name, segment_name, unfinished_name},
 };
 
-use super::{Hosts, member::Member};
+use super::{Hosts, member::SimMember};
 use crate::{
-    plan::faults::{DiskFault, Point},
+    plan::faults::{CrashPoint, DiskFault},
     world::{env::Environment, event::WorldEvent},
 };
 
@@ -68,7 +68,7 @@ pub struct IoStep {
 
 impl IoStep {
     /// Returns the crash points after this step.
-    pub fn crash_points(&self) -> Vec<Point> {
+    pub fn crash_points(&self) -> Vec<CrashPoint> {
         points_after(&self.work, &self.progress)
     }
 }
@@ -79,7 +79,7 @@ const STALL_POLL_NANOS: u64 = 100_000_000;
 /// I/O queues, in the order in which a crash interrupts them.
 pub const IO_QUEUES: [IoQueue; 4] = [
     IoQueue::Wal,
-    IoQueue::Keep,
+    IoQueue::Segments,
     IoQueue::Backend,
     IoQueue::Snapshot,
 ];
@@ -160,7 +160,7 @@ impl Hosts {
     }
 
     /// Returns the crash point before the next step of an I/O queue.
-    pub fn crash_point_before_io(&self, at: usize, queue: IoQueue) -> Option<Point> {
+    pub fn crash_point_before_io(&self, at: usize, queue: IoQueue) -> Option<CrashPoint> {
         point_before(self.members[at].io_queues[&queue].work.as_ref()?)
     }
 
@@ -312,7 +312,7 @@ impl Hosts {
             {
                 env.counters.hit(match queue {
                     IoQueue::Wal => "crash: inside a log write",
-                    IoQueue::Keep => "crash: inside segment keeping",
+                    IoQueue::Segments => "crash: inside segment keeping",
                     IoQueue::Backend => "crash: inside a backend operation",
                     IoQueue::Snapshot => "crash: inside a snapshot operation",
                 });
@@ -363,7 +363,7 @@ impl Hosts {
     }
 }
 
-impl Member {
+impl SimMember {
     /// Executes the first step of a log write, which puts the data into the page cache.
     fn write_log(
         &mut self,
@@ -385,7 +385,7 @@ impl Member {
                 self.io_misdirected = true;
                 self.disk_damaged = true;
                 // Crash before the write is reported, so that no acknowledged data is lost.
-                self.crash_at = Some((Point::LogSynced, false));
+                self.crash_at = Some((CrashPoint::LogSynced, false));
                 return Ok(());
             }
         }
@@ -463,61 +463,61 @@ fn applicable_faults(op: &DiskOp) -> &'static [DiskFault] {
 }
 
 /// Returns the crash point before an operation that has not taken effect yet.
-fn point_before(work: &ActiveIo) -> Option<Point> {
+fn point_before(work: &ActiveIo) -> Option<CrashPoint> {
     if work.early.is_some() || work.step > 0 {
         return None;
     }
     match &work.op {
-        DiskOp::Commit { .. } => Some(Point::CommitBegins),
-        DiskOp::StageSeal { .. } => Some(Point::SealBegins),
-        DiskOp::StageInstall { .. } => Some(Point::InstallBegins),
+        DiskOp::Commit { .. } => Some(CrashPoint::CommitBegins),
+        DiskOp::StageSeal { .. } => Some(CrashPoint::SealBegins),
+        DiskOp::StageInstall { .. } => Some(CrashPoint::InstallBegins),
         _ => None,
     }
 }
 
 /// Returns the crash points after a successful step.
-fn points_after(work: &ActiveIo, progress: &IoProgress) -> Vec<Point> {
+fn points_after(work: &ActiveIo, progress: &IoProgress) -> Vec<CrashPoint> {
     if matches!(progress, IoProgress::Done(Err(_))) {
         return Vec::new();
     }
-    let mut points: Vec<Point> = step_point(work, progress).into_iter().collect();
+    let mut points: Vec<CrashPoint> = step_point(work, progress).into_iter().collect();
     if let DiskOp::Commit { batch } = &work.op {
         let writes = |bucket| batch.writes.get(&bucket).into_iter().flatten();
         let marks = |name: &[u8]| writes(Bucket::Meta).any(|(key, _)| key[..] == *name);
-        points.extend(marks(b"scheduledCompactRev").then_some(Point::CompactionAccepted));
-        points.extend(marks(b"finishedCompactRev").then_some(Point::CompactionFinished));
+        points.extend(marks(b"scheduledCompactRev").then_some(CrashPoint::CompactionAccepted));
+        points.extend(marks(b"finishedCompactRev").then_some(CrashPoint::CompactionFinished));
         let removes = writes(Bucket::Key).any(|(_, value)| value.is_none());
-        points.extend(removes.then_some(Point::CompactionSlice));
+        points.extend(removes.then_some(CrashPoint::CompactionSlice));
     }
     points
 }
 
-fn step_point(work: &ActiveIo, progress: &IoProgress) -> Option<Point> {
+fn step_point(work: &ActiveIo, progress: &IoProgress) -> Option<CrashPoint> {
     Some(match &work.op {
-        DiskOp::WalWrite { .. } if work.step == 0 => Point::LogWritten,
-        DiskOp::WalWrite { .. } => Point::LogSynced,
+        DiskOp::WalWrite { .. } if work.step == 0 => CrashPoint::LogWritten,
+        DiskOp::WalWrite { .. } => CrashPoint::LogSynced,
         DiskOp::WalPrepare { .. } => match work.step {
-            0 => Point::SegmentCreated,
-            1 => Point::SegmentZeroed,
-            2 => Point::SegmentSynced,
-            3 => Point::SegmentRenamed,
-            _ => Point::SegmentDurable,
+            0 => CrashPoint::SegmentCreated,
+            1 => CrashPoint::SegmentZeroed,
+            2 => CrashPoint::SegmentSynced,
+            3 => CrashPoint::SegmentRenamed,
+            _ => CrashPoint::SegmentDurable,
         },
         DiskOp::WalRemove { .. } => match progress {
-            IoProgress::More => Point::SegmentUnlinked,
-            IoProgress::Done(_) => Point::SegmentsRemoved,
+            IoProgress::More => CrashPoint::SegmentUnlinked,
+            IoProgress::Done(_) => CrashPoint::SegmentsRemoved,
         },
-        DiskOp::Commit { .. } => Point::Committed,
-        DiskOp::SnapshotOpen { .. } => Point::SnapshotPinned,
-        DiskOp::SnapshotRead { .. } => Point::SnapshotRead,
-        DiskOp::StageOpen { .. } => Point::StageOpened,
-        DiskOp::StageWrite { .. } => Point::StageWritten,
-        DiskOp::StageSeal { .. } => Point::StageSealed,
-        DiskOp::StageInstall { .. } => Point::StageInstalled,
-        DiskOp::StageDrop { .. } => Point::StageDropped,
+        DiskOp::Commit { .. } => CrashPoint::Committed,
+        DiskOp::SnapshotOpen { .. } => CrashPoint::SnapshotPinned,
+        DiskOp::SnapshotRead { .. } => CrashPoint::SnapshotRead,
+        DiskOp::StageOpen { .. } => CrashPoint::StageOpened,
+        DiskOp::StageWrite { .. } => CrashPoint::StageWritten,
+        DiskOp::StageSeal { .. } => CrashPoint::StageSealed,
+        DiskOp::StageInstall { .. } => CrashPoint::StageInstalled,
+        DiskOp::StageDrop { .. } => CrashPoint::StageDropped,
         DiskOp::Defragment { .. } => match progress {
-            IoProgress::Done(Ok(DiskOutcome::Defragmentation)) => Point::RewritePart,
-            IoProgress::Done(_) | IoProgress::More => Point::Rewritten,
+            IoProgress::Done(Ok(DiskOutcome::Defragmentation)) => CrashPoint::RewritePart,
+            IoProgress::Done(_) | IoProgress::More => CrashPoint::Rewritten,
         },
         DiskOp::SnapshotClose { .. } | DiskOp::RemoveReplaced => return None,
     })

@@ -17,12 +17,12 @@ use crate::{
     device::{
         clock::Clock,
         disk::Disk,
-        store::{Home, Store},
+        store::{RunDirectory, Store},
     },
-    observe::{DiskImage, trace::View},
+    observe::{DiskImage, trace::MemberView},
     plan::{
         Plan,
-        faults::{DiskFault, Point},
+        faults::{CrashPoint, DiskFault},
     },
 };
 
@@ -60,7 +60,7 @@ pub fn peer_url(slot: usize, serial: u64) -> String {
 }
 
 /// Member and the machine it runs on.
-pub struct Member {
+pub struct SimMember {
     pub id: MemberId,
     /// Role of the slot in the cluster.
     pub slot_state: SlotState,
@@ -120,10 +120,10 @@ pub struct Member {
     /// Kind of disk operation that fails next.
     pub next_disk_fault: Option<DiskFault>,
     /// Point at which the member crashes, and whether by a power cut.
-    pub crash_at: Option<(Point, bool)>,
+    pub crash_at: Option<(CrashPoint, bool)>,
     pub disk_slowdown: u64,
     pub entropy: Entropy,
-    pub view: View,
+    pub view: MemberView,
     pub is_leader: bool,
     pub state_hash: u64,
     /// Number of leases in its state.
@@ -143,7 +143,7 @@ pub struct Member {
     pub(super) waker: Option<Waker>,
 }
 
-impl Member {
+impl SimMember {
     /// Tracks snapshot transfers by their log messages.
     pub fn on_log(&mut self, message: &str) {
         match message {
@@ -184,7 +184,7 @@ impl Member {
 }
 
 /// Returns the contents of a disk that would survive the worst power cut.
-pub fn disk_image(member: &Member) -> DiskImage<'_> {
+pub fn disk_image(member: &SimMember) -> DiskImage<'_> {
     let live = member.store.contents().consistent();
     let sealed = member.store.sealed().expect("the store is readable");
     DiskImage {
@@ -200,11 +200,16 @@ pub(super) fn initial_id(at: usize) -> MemberId {
     MemberId::new(at as u64 + 1)
 }
 
-pub(super) fn new_member(plan: &Plan, at: usize, root: &Entropy, home: Option<&Home>) -> Member {
+pub(super) fn new_member(
+    plan: &Plan,
+    at: usize,
+    root: &Entropy,
+    home: Option<&RunDirectory>,
+) -> SimMember {
     let clock = plan.clocks.iter().chain(&plan.membership.clocks).nth(at);
     let clock = clock.expect("every machine has a clock");
     let initial = at < plan.cluster.members;
-    Member {
+    SimMember {
         id: match initial {
             true => initial_id(at),
             false => MemberId::ZERO,
@@ -247,7 +252,7 @@ pub(super) fn new_member(plan: &Plan, at: usize, root: &Entropy, home: Option<&H
         crash_at: None,
         disk_slowdown: 1,
         entropy: root.fork(&format!("member {at}")),
-        view: View::default(),
+        view: MemberView::default(),
         is_leader: false,
         state_hash: 0,
         leases: 0,

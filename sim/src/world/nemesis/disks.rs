@@ -5,7 +5,7 @@ use fated_core::{backend::ReadSnapshot, kernel::EntryId};
 use super::{Undo, block_start, kill_temporarily, resolve_target};
 use crate::{
     device::disk::Disk,
-    plan::faults::{DiskFault, Fault, FaultKind, Part},
+    plan::faults::{DataDirPart, DiskFault, Fault, FaultKind},
     world::{
         crash,
         env::Environment,
@@ -94,7 +94,7 @@ fn lose_disk(
     network: &mut Network,
     workload: &mut Workload,
     at: usize,
-    part: Part,
+    part: DataDirPart,
 ) -> Undo {
     let undo = kill_temporarily(env, hosts, network, workload, at);
     let member = &mut hosts[at];
@@ -102,16 +102,16 @@ fn lose_disk(
     let applied = member.store.contents().consistent();
     let applied = applied.expect("a snapshot does not fail") != EntryId::ZERO;
     let logged = !member.disk.names().is_empty();
-    if part != Part::Store {
+    if part != DataDirPart::Store {
         member.disk = Disk::default();
     }
-    if part != Part::Log {
+    if part != DataDirPart::Log {
         member.store = member.store.after_loss();
     }
     let left = match part {
-        Part::Log => applied,
-        Part::Store => logged,
-        Part::All => false,
+        DataDirPart::Log => applied,
+        DataDirPart::Store => logged,
+        DataDirPart::All => false,
     };
     member.must_reject_log = left;
     member.partial_data_loss = left;
@@ -120,8 +120,8 @@ fn lose_disk(
     }
     env.counters.hit(match part {
         _ if !left => "fault: whole data directory lost",
-        Part::Log => "fault: log lost",
-        Part::Store | Part::All => "fault: store lost",
+        DataDirPart::Log => "fault: log lost",
+        DataDirPart::Store | DataDirPart::All => "fault: store lost",
     });
     env.note(&format!("member {at} loses {part:?} of its disk"));
     undo

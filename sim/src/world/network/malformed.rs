@@ -4,7 +4,7 @@
 //! which must tolerate them.
 
 use fated_core::{
-    host::wire::{self, HEADER_BYTES, Handshake, Header, Heard, Verdict},
+    host::wire::{self, DecodedHandshake, FrameHeader, HEADER_BYTES, Handshake, HandshakeVerdict},
     kernel::{ClusterId, Event, LinkId, MemberId, limits},
 };
 
@@ -137,17 +137,17 @@ impl Network {
             true => (ours, MemberId::new(peer.get() + 100)),
         };
         let request = Handshake {
-            verdict: Verdict::Welcome,
+            verdict: HandshakeVerdict::Accepted,
             cluster,
             sender: own,
             receiver: peer,
         };
-        let answer = Handshake::answer(round_trip(&request), theirs, responder);
+        let answer = Handshake::reply(round_trip(&request), theirs, responder);
         let verdict = Handshake::accept(round_trip(&answer), cluster, peer);
         let expected = match foreign {
-            _ if !is_one_cluster || cluster != ours => Verdict::Cluster,
-            true => Verdict::Receiver,
-            false => Verdict::Welcome,
+            _ if !is_one_cluster || cluster != ours => HandshakeVerdict::Cluster,
+            true => HandshakeVerdict::Receiver,
+            false => HandshakeVerdict::Accepted,
         };
         if verdict != expected {
             let message = format!("{own:x?} dials {peer:x?}: {verdict:?} instead of {expected:?}");
@@ -156,7 +156,7 @@ impl Network {
                 message,
             ));
         }
-        if verdict == Verdict::Welcome {
+        if verdict == HandshakeVerdict::Accepted {
             return None;
         }
         env.counters.hit(match cluster == ours {
@@ -168,7 +168,7 @@ impl Network {
     }
 }
 
-fn round_trip(handshake: &Handshake) -> Heard {
+fn round_trip(handshake: &Handshake) -> DecodedHandshake {
     Handshake::decode(&handshake.encode()).expect("encoded data decodes")
 }
 
@@ -176,7 +176,7 @@ fn round_trip(handshake: &Handshake) -> Heard {
 fn receive(bytes: &[u8]) -> Result<(), String> {
     let header = bytes.first_chunk::<HEADER_BYTES>();
     let header = header.ok_or_else(|| "the link ended within a frame".to_owned())?;
-    let header = Header::decode(header)?;
+    let header = FrameHeader::decode(header)?;
     let payload = &bytes[HEADER_BYTES..];
     header.check(&payload[..payload.len().min(header.length())])
 }

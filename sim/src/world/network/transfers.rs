@@ -29,7 +29,7 @@ use crate::{
     observe::Violation,
     world::{
         env::Environment,
-        hosts::{Hosts, member::Member},
+        hosts::{Hosts, member::SimMember},
     },
 };
 
@@ -172,7 +172,7 @@ impl Network {
     }
 }
 
-fn has_working_disk(member: &Member, now: u64) -> bool {
+fn has_working_disk(member: &SimMember, now: u64) -> bool {
     let mut io_queues = member.io_queues.values();
     member.disk_slowdown == 1
         && member.next_disk_fault.is_none()

@@ -10,7 +10,7 @@ use fated_proto::etcdserverpb as rpc;
 use super::{Goal, Operator};
 use crate::{
     observe::Violation,
-    plan::membership::WrongChange,
+    plan::membership::InvalidChange,
     world::{
         env::Environment,
         hosts::{Hosts, member::peer_url},
@@ -27,7 +27,7 @@ impl Operator {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        what: WrongChange,
+        what: InvalidChange,
         nth: usize,
     ) {
         if self.voters_may_change(hosts) {
@@ -40,26 +40,28 @@ impl Operator {
         let voters = cluster.members().filter(has_role(false)).count();
         let taken = learner.as_ref().or(voter.as_ref()).cloned();
         let request = match (what, learner, voter) {
-            (WrongChange::TakenUrl, Some(listed), _)
-            | (WrongChange::TakenUrl, None, Some(listed)) => {
+            (InvalidChange::TakenUrl, Some(listed), _)
+            | (InvalidChange::TakenUrl, None, Some(listed)) => {
                 Request::MemberAdd(rpc::MemberAddRequest {
                     peer_ur_ls: vec![peer_url(90, 0), listed.peer_urls[0].clone()],
                     is_learner: nth.is_multiple_of(2),
                 })
             }
-            (WrongChange::LastVoter, Some(_), Some(listed)) if voters == 1 => {
+            (InvalidChange::LastVoter, Some(_), Some(listed)) if voters == 1 => {
                 let id = listed.id.get();
                 Request::MemberRemove(rpc::MemberRemoveRequest { id })
             }
-            (WrongChange::Voter, _, Some(listed)) => {
+            (InvalidChange::Voter, _, Some(listed)) => {
                 let id = listed.id.get();
                 Request::MemberPromote(rpc::MemberPromoteRequest { id })
             }
-            (WrongChange::Nobody, _, _) => {
+            (InvalidChange::Nobody, _, _) => {
                 let id = 4711;
                 Request::MemberRemove(rpc::MemberRemoveRequest { id })
             }
-            (WrongChange::TakenUrl | WrongChange::LastVoter | WrongChange::Voter, _, _) => return,
+            (InvalidChange::TakenUrl | InvalidChange::LastVoter | InvalidChange::Voter, _, _) => {
+                return;
+            }
         };
         let serving: Vec<usize> = (0..hosts.len())
             .filter(|at| hosts[*at].serving && hosts[*at].paused == 0)
@@ -150,15 +152,15 @@ impl Operator {
 
 /// Returns true if the change has become valid since it was sent. A lagging member processes a
 /// request only after it has caught up, and another change may have been applied meanwhile.
-fn has_become_valid(hosts: &Hosts, what: WrongChange, taken: Option<&Member>) -> bool {
+fn has_become_valid(hosts: &Hosts, what: InvalidChange, taken: Option<&Member>) -> bool {
     let cluster = hosts.membership();
     match what {
-        WrongChange::TakenUrl => taken.is_some_and(|taken| {
+        InvalidChange::TakenUrl => taken.is_some_and(|taken| {
             let now = cluster.get(taken.id);
             !now.is_some_and(|now| now.peer_urls.contains(&taken.peer_urls[0]))
         }),
-        WrongChange::LastVoter => cluster.members().any(|listed| !listed.learner),
-        WrongChange::Voter | WrongChange::Nobody => false,
+        InvalidChange::LastVoter => cluster.members().any(|listed| !listed.learner),
+        InvalidChange::Voter | InvalidChange::Nobody => false,
     }
 }
 

@@ -5,7 +5,7 @@
 //! hashed revision, and tombstones there do not count. If no key exists at that revision, the
 //! records that a compaction keeps count nevertheless.
 
-use super::replica::Change;
+use super::replica::ReplicaChange;
 
 /// Returns the key under which a record is stored.
 pub(super) fn key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
@@ -18,14 +18,14 @@ pub(super) fn key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
 
 /// Returns the hash of all changes up to `revision` in a store compacted at `compacted`.
 pub(super) fn hash_kv<'a>(
-    changes: impl Iterator<Item = (i64, usize, &'a Change)>,
+    changes: impl Iterator<Item = (i64, usize, &'a ReplicaChange)>,
     revision: i64,
     compacted: i64,
 ) -> u32 {
     let changes: Vec<_> = changes.collect();
-    let is_live = |change: &Change| !change.is_tombstone && change.next > revision;
+    let is_live = |change: &ReplicaChange| !change.is_tombstone && change.next > revision;
     let has_live_keys = changes.iter().any(|(_, _, change)| is_live(change));
-    let counts = |main: i64, change: &Change| match main <= compacted {
+    let counts = |main: i64, change: &ReplicaChange| match main <= compacted {
         false => true,
         true if change.is_tombstone => false,
         true if has_live_keys => is_live(change),

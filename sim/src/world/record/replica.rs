@@ -28,18 +28,18 @@ use fated_proto::{
 };
 use prost::Message as _;
 
-use super::{ActiveLeases, Alarms, hash, written};
+use super::{ActiveLeases, AlarmModel, hash, written};
 use crate::{
     check::{history as h, model::Model, users::Users},
     device::store::Store,
     observe::Violation,
     world::{
-        operation::Backup,
+        operation::BackupResult,
         work::{self, requests},
     },
 };
 
-type Verdict = Result<(), Violation>;
+type ReplicaVerdict = Result<(), Violation>;
 
 const GUARANTEE: &str = "what is stored is what the log says";
 
@@ -48,7 +48,7 @@ const ENTRIES_PER_COMPARISON: u64 = 100;
 
 /// Change of a key, as stored.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct ReplicaChange {
     pub is_tombstone: bool,
     pub key: Vec<u8>,
     pub record: Vec<u8>,
@@ -58,7 +58,7 @@ pub(super) struct Change {
     pub next: i64,
 }
 
-impl Change {
+impl ReplicaChange {
     /// Returns true if a compaction keeps this change: as the state of its key at the compacted
     /// revision, or as a change made in that revision.
     pub fn is_retained(&self, revision: i64, compacted: i64) -> bool {
@@ -108,7 +108,7 @@ impl RecordTally {
 #[derive(Debug)]
 pub struct ExpectedState {
     model: Model,
-    alarms: Alarms,
+    alarms: AlarmModel,
     users: Users,
     /// Encoded writer of the current entry.
     writer_prefix: Vec<u8>,
@@ -118,7 +118,7 @@ pub struct ExpectedState {
     /// Remaining TTL of leases at their last checkpoint, in milliseconds.
     remaining: BTreeMap<i64, u64>,
     /// Changes by revision. The first revision has none.
-    changes: Vec<Vec<Change>>,
+    changes: Vec<Vec<ReplicaChange>>,
     /// Tags of transactions, by revision.
     tags: BTreeMap<usize, Vec<u8>>,
     /// Position in `changes` of the last change of each key.
@@ -146,7 +146,7 @@ impl Default for ExpectedState {
         };
         Self {
             model: Model::new(&meta),
-            alarms: Alarms::default(),
+            alarms: AlarmModel::default(),
             users: Users::default(),
             writer_prefix: Vec::new(),
             users_at: vec![(LogIndex::ZERO, Users::default())],
@@ -291,10 +291,10 @@ impl ExpectedState {
                     true => &mut changes[sub],
                     false => &mut self.changes[main][sub],
                 };
-                let before: &mut Change = before;
+                let before: &mut ReplicaChange = before;
                 before.next = revision;
             }
-            changes.push(Change {
+            changes.push(ReplicaChange {
                 is_tombstone: event.kind == h::EventKind::Delete,
                 key,
                 writer_prefix: self.writer_prefix.clone(),
@@ -306,7 +306,7 @@ impl ExpectedState {
     }
 
     /// Compares the complete store of a member with the state expected at its applied index.
-    pub fn compare(&self, node: &Node<Store>) -> Verdict {
+    pub fn compare(&self, node: &Node<Store>) -> ReplicaVerdict {
         let machine = node.machine();
         let applied = machine.applied_index();
         let Some((revision, compacted)) = self.at.get(&applied).copied() else {
@@ -340,7 +340,7 @@ impl ExpectedState {
         Ok(())
     }
 
-    fn compare_records(&self, node: &Node<Store>, bounds: RevisionBounds) -> Verdict {
+    fn compare_records(&self, node: &Node<Store>, bounds: RevisionBounds) -> ReplicaVerdict {
         let mut tally = RecordTally::default();
         let view = node.machine().view();
         let read = view.range(Bucket::Key, &[], None, &mut |key, value| match tally
@@ -360,7 +360,7 @@ impl ExpectedState {
 
     /// Compares a backup with the expected state. Returns `false` if the log is not available up to
     /// its index.
-    pub fn check_backup(&self, backup: &Backup) -> Result<bool, String> {
+    pub fn check_backup(&self, backup: &BackupResult) -> Result<bool, String> {
         let index = LogIndex::new(backup.index);
         let Some((revision, compacted)) = self.at.get(&index).copied() else {
             return Ok(false);
@@ -434,7 +434,7 @@ impl ExpectedState {
         changes.and_then(|changes| written::revision_mismatch(response, changes, is_complete))
     }
 
-    fn compare_leases(&self, node: &Node<Store>) -> Verdict {
+    fn compare_leases(&self, node: &Node<Store>) -> ReplicaVerdict {
         let lessor = node.machine().lessor();
         let actual: Vec<i64> = lessor.list().into_iter().map(LeaseId::get).collect();
         let mut sorted = actual.clone();
@@ -465,7 +465,7 @@ impl ExpectedState {
         Ok(())
     }
 
-    fn compare_alarms(&self, node: &Node<Store>) -> Verdict {
+    fn compare_alarms(&self, node: &Node<Store>) -> ReplicaVerdict {
         let actual = node.machine().alarms().list(AlarmType::Nospace as i32);
         let actual: Vec<u64> = actual.iter().map(|alarm| alarm.member_id).collect();
         let all = self.alarms.members();
@@ -513,7 +513,7 @@ impl ExpectedState {
     }
 
     /// Returns all changes up to a revision, in order.
-    fn until(&self, revision: i64) -> impl Iterator<Item = (i64, usize, &Change)> {
+    fn until(&self, revision: i64) -> impl Iterator<Item = (i64, usize, &ReplicaChange)> {
         let mains = (0_i64..).zip(&self.changes);
         let mains = mains.take_while(move |(main, _)| *main <= revision);
         mains.flat_map(|(main, changes)| {
@@ -538,7 +538,7 @@ impl ExpectedState {
 }
 
 /// Checks that the size reported by a store matches its contents.
-fn compare_extent(node: &Node<Store>) -> Verdict {
+fn compare_extent(node: &Node<Store>) -> ReplicaVerdict {
     let snapshot = node.machine().view().base();
     let mut counted = Extent::default();
     for bucket in Bucket::ALL {
@@ -560,7 +560,7 @@ fn compare_extent(node: &Node<Store>) -> Verdict {
     }
 }
 
-fn violation(node: &Node<Store>, message: String) -> Verdict {
+fn violation(node: &Node<Store>, message: String) -> ReplicaVerdict {
     let (member, applied) = (node.member(), node.machine().applied_index());
     let message = format!("{member:x?} at {applied}: {message}");
     Err(Violation::new(GUARANTEE, message))

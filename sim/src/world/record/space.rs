@@ -12,9 +12,9 @@ use crate::world::quota::needs_space;
 
 /// Active NOSPACE alarms by member ID, and whether a member raised the alarm automatically.
 #[derive(Debug, Default)]
-pub(super) struct Alarms(BTreeMap<u64, bool>);
+pub(super) struct AlarmModel(BTreeMap<u64, bool>);
 
-impl Alarms {
+impl AlarmModel {
     /// Applies an alarm request. Automatic requests of members have request ID zero and clear only
     /// alarms that were raised automatically.
     pub fn on_entry(&mut self, request_id: u64, body: &Body) {

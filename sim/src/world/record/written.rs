@@ -12,7 +12,7 @@ use fated_proto::{
 use prost::{Message as _, encoding::encode_varint};
 use prost_types::Timestamp;
 
-use super::replica::Change;
+use super::replica::ReplicaChange;
 use crate::check::users::Users;
 
 /// Returns the writer of a command, or `None` if it is not recorded.
@@ -43,14 +43,15 @@ pub(super) fn writer_prefix(writer: Option<&Writer>) -> Vec<u8> {
 /// `is_complete` requires that no change is missing because of a compaction.
 pub(super) fn revision_mismatch(
     response: &RevisionResponse,
-    changes: &[Change],
+    changes: &[ReplicaChange],
     is_complete: bool,
 ) -> Option<String> {
     let mut left = changes.iter();
     for change in &response.changes {
         let is_tombstone = change.r#type() == EventType::Delete;
-        let same =
-            |message: &Change| message.is_tombstone == is_tombstone && message.key == change.key;
+        let same = |message: &ReplicaChange| {
+            message.is_tombstone == is_tombstone && message.key == change.key
+        };
         let Some(known) = left.find(|message| same(message)) else {
             return Some(format!(
                 "{change:?} is not in its revision, or out of order"

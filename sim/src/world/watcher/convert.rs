@@ -2,10 +2,10 @@
 
 use fated_proto::{etcdserverpb as rpc, mvccpb};
 
-use super::Watch;
+use super::SimWatch;
 use crate::{
     check::history as h,
-    plan::watching::{Scope, WatchPlan},
+    plan::watching::{WatchPlan, WatchScope},
     world::{
         record,
         work::requests::{OBJECTS, name, prefix_range_end},
@@ -15,13 +15,13 @@ use crate::{
 /// Builds a watch request that resumes at `next`, or else starts where the plan specifies.
 pub(super) fn request(plan: &WatchPlan, next: i64, revision: i64, listed: i64) -> h::WatchRequest {
     let (key, range_end) = match plan.scope {
-        Scope::Keys => (name(plan.from).into_bytes(), name(plan.to).into_bytes()),
-        Scope::Everything => (b"\0".to_vec(), b"\0".to_vec()),
-        Scope::Objects => (OBJECTS.as_bytes().to_vec(), prefix_range_end(OBJECTS)),
+        WatchScope::Keys => (name(plan.from).into_bytes(), name(plan.to).into_bytes()),
+        WatchScope::Everything => (b"\0".to_vec(), b"\0".to_vec()),
+        WatchScope::Objects => (OBJECTS.as_bytes().to_vec(), prefix_range_end(OBJECTS)),
     };
     let start_revision = match (plan.scope, plan.start) {
         _ if next > 0 => next,
-        (Scope::Objects, _) if listed > 0 => listed + 1,
+        (WatchScope::Objects, _) if listed > 0 => listed + 1,
         (_, None) => 0,
         (_, Some(distance)) => (revision + distance).max(1),
     };
@@ -57,7 +57,7 @@ pub(super) fn create_request(request: &h::WatchRequest) -> rpc::WatchCreateReque
 pub(super) fn history_item(
     response: &rpc::WatchResponse,
     revision: i64,
-    watch: Option<&Watch>,
+    watch: Option<&SimWatch>,
 ) -> h::WatchItem {
     if response.created {
         return h::WatchItem::Created(h::WatchCreated {

@@ -7,7 +7,7 @@ use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
 use super::{Job, JobAction, JobContext, ok_response};
-use crate::world::operation::Outcome;
+use crate::world::operation::CallOutcome;
 
 /// Returns the permitted cluster versions for a server version: its own and the one below. Does not
 /// use the members' own rules, which are under test.
@@ -21,14 +21,14 @@ pub fn cluster_versions(server: &str) -> Option<[String; 2]> {
 
 /// Requests the version of a member, and then starts or cancels a downgrade to the version below.
 #[derive(Debug)]
-pub(super) struct Downgrade {
+pub(super) struct DowngradeTask {
     member: usize,
     begins: bool,
     cluster_versions: Option<[String; 2]>,
     requests_sent: u32,
 }
 
-impl Downgrade {
+impl DowngradeTask {
     pub(super) fn new(member: usize, begins: bool) -> Self {
         Self {
             member,
@@ -39,7 +39,7 @@ impl Downgrade {
     }
 }
 
-impl Job for Downgrade {
+impl Job for DowngradeTask {
     fn next(&mut self, _: &mut JobContext<'_>) -> JobAction {
         self.requests_sent += 1;
         let request = match (self.requests_sent, &self.cluster_versions) {
@@ -56,7 +56,7 @@ impl Job for Downgrade {
         JobAction::SendTo(self.member, request)
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         match ok_response(outcome) {
             Some(Response::Status(status)) => {
                 self.cluster_versions = cluster_versions(&status.version);
@@ -80,7 +80,7 @@ impl Job for Downgrade {
                 }
             }
             Some(_) => {}
-            None if matches!(outcome, Outcome::Failed(_)) && self.requests_sent == 2 => {
+            None if matches!(outcome, CallOutcome::Failed(_)) && self.requests_sent == 2 => {
                 context.counters.hit("work: downgrade refused");
             }
             None => {}

@@ -11,7 +11,7 @@ use super::{
     Job, JobAction, JobContext, leases, ok_response,
     requests::{self, OBJECTS, compare, prefix_range_end, range_in, revision_of},
 };
-use crate::{plan::script::KubeStep, world::operation::Outcome};
+use crate::{plan::script::KubeStep, world::operation::CallOutcome};
 
 const COMPACT_KEY: &str = "compact_rev_key";
 /// TTL of events in seconds.
@@ -58,26 +58,26 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
         KubeStep::Compact => Box::new(Compact {
             stage: CompactStage::Swap,
         }),
-        KubeStep::Create { object, event } => Box::new(Write {
+        KubeStep::Create { object, event } => Box::new(KubeWrite {
             key: object_key(*object),
             verb: WriteVerb::Create,
             leased: *event,
             lease: None,
-            stage: WriteStage::Write,
+            stage: KubeWriteStage::KubeWrite,
         }),
-        KubeStep::Update { object } => Box::new(Write {
+        KubeStep::Update { object } => Box::new(KubeWrite {
             key: object_key(*object),
             verb: WriteVerb::Update,
             leased: false,
             lease: None,
-            stage: WriteStage::Write,
+            stage: KubeWriteStage::KubeWrite,
         }),
-        KubeStep::Delete { object } => Box::new(Write {
+        KubeStep::Delete { object } => Box::new(KubeWrite {
             key: object_key(*object),
             verb: WriteVerb::Delete,
             leased: false,
             lease: None,
-            stage: WriteStage::Write,
+            stage: KubeWriteStage::KubeWrite,
         }),
     }
 }
@@ -88,13 +88,13 @@ fn object_key(object: u64) -> String {
 
 /// Creates, updates or deletes an object.
 #[derive(Debug)]
-struct Write {
+struct KubeWrite {
     key: String,
     verb: WriteVerb,
     /// Whether the object is an event, which expires with a lease.
     leased: bool,
     lease: Option<i64>,
-    stage: WriteStage,
+    stage: KubeWriteStage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,15 +105,15 @@ enum WriteVerb {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum WriteStage {
-    Write,
+enum KubeWriteStage {
+    KubeWrite,
     Grant,
     /// Retry with the current revision after a conflict.
     Retry,
     Done,
 }
 
-impl Write {
+impl KubeWrite {
     fn request(&self, context: &JobContext<'_>) -> Request {
         let known = context.shared.objects.seen.get(&self.key).copied();
         let known = match self.verb {
@@ -154,7 +154,7 @@ impl Write {
                 WriteVerb::Update => "work: object updated",
                 WriteVerb::Delete => "work: object deleted",
             });
-            self.stage = WriteStage::Done;
+            self.stage = KubeWriteStage::Done;
             return;
         }
         context.counters.hit("work: object conflict");
@@ -164,22 +164,24 @@ impl Write {
                 if self.verb != WriteVerb::Create {
                     objects.seen.remove(&self.key);
                 }
-                self.stage = WriteStage::Done;
+                self.stage = KubeWriteStage::Done;
             }
             pairs => {
                 objects.record_revisions(pairs);
                 self.stage = match self.stage {
-                    WriteStage::Write => WriteStage::Retry,
-                    WriteStage::Grant | WriteStage::Retry | WriteStage::Done => WriteStage::Done,
+                    KubeWriteStage::KubeWrite => KubeWriteStage::Retry,
+                    KubeWriteStage::Grant | KubeWriteStage::Retry | KubeWriteStage::Done => {
+                        KubeWriteStage::Done
+                    }
                 };
             }
         }
     }
 }
 
-impl Job for Write {
+impl Job for KubeWrite {
     fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
-        if self.stage == WriteStage::Done {
+        if self.stage == KubeWriteStage::Done {
             return JobAction::Done;
         }
         if self.leased && self.lease.is_none() {
@@ -190,7 +192,7 @@ impl Job for Write {
                     self.lease = Some(*id);
                 }
                 Some(_) | None => {
-                    self.stage = WriteStage::Grant;
+                    self.stage = KubeWriteStage::Grant;
                     leases::mark_leases_used(context);
                     return JobAction::Send(leases::grant(0, EVENT_TTL));
                 }
@@ -199,12 +201,12 @@ impl Job for Write {
         JobAction::Send(self.request(context))
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         match (self.stage, ok_response(outcome)) {
-            (WriteStage::Grant, Some(Response::LeaseGrant(lease))) => {
+            (KubeWriteStage::Grant, Some(Response::LeaseGrant(lease))) => {
                 context.shared.objects.event_lease = Some((lease.id, EVENTS_PER_LEASE));
                 leases::share(context, lease.id);
-                self.stage = WriteStage::Write;
+                self.stage = KubeWriteStage::KubeWrite;
             }
             (_, Some(Response::Txn(response))) => self.on_txn(response, context),
             (_, _) => {
@@ -212,7 +214,7 @@ impl Job for Write {
                 if self.leased {
                     context.shared.objects.event_lease = None;
                 }
-                self.stage = WriteStage::Done;
+                self.stage = KubeWriteStage::Done;
             }
         }
     }
@@ -246,11 +248,11 @@ impl Job for List {
         }))
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let Some(Response::Range(response)) = ok_response(outcome) else {
             // The revision was compacted or the request failed. A real server would restart the
             // list later.
-            if matches!(outcome, Outcome::Failed(_)) {
+            if matches!(outcome, CallOutcome::Failed(_)) {
                 context.counters.hit("work: list overtaken by a compaction");
             }
             self.done = true;
@@ -314,7 +316,7 @@ impl Job for Compact {
         }
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let (CompactStage::Swap, Some(Response::Txn(response))) =
             (self.stage, ok_response(outcome))
         else {

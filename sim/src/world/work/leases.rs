@@ -11,8 +11,8 @@ use super::{
     requests::{self, WriteId},
 };
 use crate::{
-    plan::script::{LeaseStep, Naming},
-    world::operation::Outcome,
+    plan::script::{LeaseIdSource, LeaseStep},
+    world::operation::CallOutcome,
 };
 
 const LEASE_ALREADY_EXPIRED: &str = "work: lease was over when it was to be changed";
@@ -62,8 +62,8 @@ impl LeaseRegistry {
     }
 
     /// Records the outcome of a grant or revocation.
-    fn end(&mut self, id: i64, outcome: &Outcome) {
-        if matches!(outcome, Outcome::Unknown | Outcome::Open) {
+    fn end(&mut self, id: i64, outcome: &CallOutcome) {
+        if matches!(outcome, CallOutcome::Unknown | CallOutcome::Open) {
             self.known.retain(|known| *known != id);
             // The ID stays busy permanently, because the pending request may still take effect.
             return;
@@ -148,12 +148,12 @@ pub(super) fn keep_alive(id: i64) -> Request {
 }
 
 impl LeaseJob {
-    fn grant(&mut self, ttl: i64, naming: Naming, context: &mut JobContext<'_>) -> Request {
+    fn grant(&mut self, ttl: i64, naming: LeaseIdSource, context: &mut JobContext<'_>) -> Request {
         let fresh = fresh_id(context.write_id);
         let id = match naming {
-            Naming::Cluster => 0,
-            Naming::Fresh | Naming::Ending { .. } => fresh,
-            Naming::Again { pick } => {
+            LeaseIdSource::Cluster => 0,
+            LeaseIdSource::Fresh | LeaseIdSource::Ending { .. } => fresh,
+            LeaseIdSource::Again { pick } => {
                 let known = context.shared.leases.pick(pick);
                 known
                     .filter(|id| !context.shared.leases.is_busy(*id))
@@ -178,7 +178,7 @@ impl LeaseJob {
                     self.success_counter = Some("work: lease renewed");
                     keep_alive(id)
                 }
-                None => self.grant(3, Naming::Fresh, context),
+                None => self.grant(3, LeaseIdSource::Fresh, context),
             },
             LeaseStep::Revoke { pick } => {
                 let id = known(context, pick).filter(|id| !context.shared.leases.is_busy(*id));
@@ -189,7 +189,7 @@ impl LeaseJob {
                         self.success_counter = Some("work: lease revoked");
                         revoke(id)
                     }
-                    None => self.grant(3, Naming::Fresh, context),
+                    None => self.grant(3, LeaseIdSource::Fresh, context),
                 }
             }
             LeaseStep::TimeToLive { pick, keys } => {
@@ -225,7 +225,7 @@ impl Job for LeaseJob {
         match self.step.take() {
             Some(LeaseStep::Grant {
                 ttl,
-                naming: Naming::Ending { pick },
+                naming: LeaseIdSource::Ending { pick },
             }) if let Some((id, end)) = context.shared.leases.expiring(pick, context.now) => {
                 self.expiring = Some((id, end + REUSE_WINDOW_NANOS, ttl));
                 JobAction::Pause(end.saturating_sub(context.now + REUSE_LEAD_NANOS))
@@ -235,16 +235,16 @@ impl Job for LeaseJob {
         }
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         if let Some(id) = self.pending_lease {
             context.shared.leases.end(id, outcome);
         }
         if let Some((_, until, _)) = &mut self.expiring
-            && *outcome != Outcome::Failed(ApiError::LeaseExist)
+            && *outcome != CallOutcome::Failed(ApiError::LeaseExist)
         {
             // The grant succeeded or its outcome is unknown.
             *until = 0;
-            let granted = matches!(outcome, Outcome::Ok(_));
+            let granted = matches!(outcome, CallOutcome::Ok(_));
             let name = "work: lease granted when the one before had just ended";
             context.counters.add(name, u64::from(granted));
         }
@@ -277,7 +277,7 @@ impl Job for LeaseJob {
                 }
             }
             None => {
-                if matches!(outcome, Outcome::Failed(_)) && self.success_counter.is_some() {
+                if matches!(outcome, CallOutcome::Failed(_)) && self.success_counter.is_some() {
                     context.counters.hit(LEASE_ALREADY_EXPIRED);
                 }
             }

@@ -16,7 +16,7 @@ use super::{
     ok_response,
     requests::{self, compare, prefix_range_end, range_in, revision_of},
 };
-use crate::{plan::script::LockStep, world::operation::Outcome};
+use crate::{plan::script::LockStep, world::operation::CallOutcome};
 
 /// Interval at which a waiting client checks the lock, in nanoseconds. [`POLLS_MAX`] is the maximum
 /// number of checks.
@@ -277,10 +277,10 @@ impl Job for LockJob {
         })
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let Some(response) = ok_response(outcome) else {
             self.polls += 1;
-            let is_definite = matches!(outcome, Outcome::Failed(_));
+            let is_definite = matches!(outcome, CallOutcome::Failed(_));
             self.stage = match self.stage {
                 _ if is_definite || self.polls >= POLLS_MAX => LockStage::Done,
                 // The outcome is unknown. The next attempt finds the key if it exists.

@@ -14,10 +14,10 @@ use fated_core::{
 };
 use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionRequest};
 
-use super::{Job, JobAction, JobContext, downgrades::Downgrade, ok_response, restoring};
+use super::{Job, JobAction, JobContext, downgrades::DowngradeTask, ok_response, restoring};
 use crate::{
     plan::script::MaintenanceStep,
-    world::operation::{self, Outcome},
+    world::operation::{self, CallOutcome},
 };
 
 /// Hashes by revision and compacted revision, each with the first member that returned it.
@@ -29,7 +29,7 @@ pub(super) struct Hashes {
 /// Creates the job of a step.
 pub(super) fn job(step: &MaintenanceStep) -> Box<dyn Job> {
     match step {
-        MaintenanceStep::Snapshot { member } => Box::new(Backup {
+        MaintenanceStep::Snapshot { member } => Box::new(BackupTask {
             member: *member,
             stage: BackupStage::Open,
             decoder: Decoder::new(),
@@ -55,7 +55,9 @@ pub(super) fn job(step: &MaintenanceStep) -> Box<dyn Job> {
             leader: None,
             stage: 0,
         }),
-        MaintenanceStep::Downgrade { member, begins } => Box::new(Downgrade::new(*member, *begins)),
+        MaintenanceStep::Downgrade { member, begins } => {
+            Box::new(DowngradeTask::new(*member, *begins))
+        }
         MaintenanceStep::Alarms => Box::new(MemberRequestJob {
             member: 0,
             request: Some(Request::Alarm(rpc::AlarmRequest::default())),
@@ -78,7 +80,7 @@ impl Job for MemberRequestJob {
         }
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         match ok_response(outcome) {
             Some(Response::Defragment(_)) => context.counters.hit("work: defragmented"),
             Some(Response::Status(status)) => {
@@ -129,7 +131,7 @@ impl Job for MoveLeaderJob {
         }
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         match (ok_response(outcome), outcome) {
             (Some(Response::Status(status)), _) => {
                 let leader = usize::try_from(status.leader).ok();
@@ -138,7 +140,7 @@ impl Job for MoveLeaderJob {
             (Some(Response::MoveLeader(_)), _) => context.counters.hit("work: leadership moved"),
             // A later transfer replaces an earlier one, so this is an error only without other
             // movers.
-            (None, Outcome::Unknown) if self.stage == 2 && context.shared.movers == 1 => {
+            (None, CallOutcome::Unknown) if self.stage == 2 && context.shared.movers == 1 => {
                 let message = format!("m{:?} did not hand over to m{}", self.leader, self.to);
                 let guarantee = "a healthy leader hands over to whom it is asked to";
                 context.shared.fail(guarantee, message);
@@ -180,7 +182,7 @@ impl Job for CompareHashesJob {
         )
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let Some(Response::HashKv(response)) = ok_response(outcome) else {
             return;
         };
@@ -216,7 +218,7 @@ enum BackupStage {
 
 /// Reads a complete snapshot. The production API layer adds a checksum, which is absent here.
 #[derive(Debug)]
-struct Backup {
+struct BackupTask {
     member: usize,
     stage: BackupStage,
     decoder: Decoder,
@@ -226,7 +228,7 @@ struct Backup {
     chunks: Vec<Bytes>,
 }
 
-impl Job for Backup {
+impl Job for BackupTask {
     fn next(&mut self, _: &mut JobContext<'_>) -> JobAction {
         let request = match &self.stage {
             BackupStage::Open => Request::SnapshotOpen,
@@ -240,7 +242,7 @@ impl Job for Backup {
         JobAction::SendTo(self.member, request)
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let stage = std::mem::replace(&mut self.stage, BackupStage::Done);
         match (stage, ok_response(outcome)) {
             (BackupStage::Open, Some(Response::SnapshotOpened { id, .. })) => {
@@ -262,7 +264,7 @@ impl Job for Backup {
     }
 }
 
-impl Backup {
+impl BackupTask {
     fn on_chunk(
         &mut self,
         id: SnapshotId,
@@ -298,7 +300,7 @@ impl Backup {
                 context
                     .shared
                     .backups
-                    .push(operation::Backup { index, records });
+                    .push(operation::BackupResult { index, records });
             }
             Err(error) => context.shared.fail(GUARANTEE, error.to_string()),
         }

@@ -10,7 +10,7 @@ use super::{
     Job, JobAction, JobContext, ok_response,
     requests::{self, compare, prefix_range_end},
 };
-use crate::{plan::script::QueueStep, world::operation::Outcome};
+use crate::{plan::script::QueueStep, world::operation::CallOutcome};
 
 /// Common key prefix of all queues.
 pub(super) const PREFIX: &str = "queue/";
@@ -103,7 +103,7 @@ impl Job for Enqueue {
         JobAction::Send(requests::txn(absent, vec![put], Vec::new()))
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         if let (Some(Response::Txn(response)), Some(key)) = (ok_response(outcome), &self.key) {
             if response.succeeded {
                 context.counters.hit("work: queue item added");
@@ -146,7 +146,7 @@ impl Job for Dequeue {
         JobAction::Send(requests::txn(same, vec![delete], vec![get]))
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         match (self.first.take(), ok_response(outcome)) {
             (None, Some(Response::Range(response))) => match response.kvs.first() {
                 Some(pair) => self.first = Some((pair.key.to_vec(), pair.mod_revision)),
@@ -171,7 +171,7 @@ impl Job for Dequeue {
             }
             (first, _) => {
                 self.done = true;
-                if let (Some((key, _)), Outcome::Unknown) = (first, outcome) {
+                if let (Some((key, _)), CallOutcome::Unknown) = (first, outcome) {
                     context.shared.items.possibly_removed.insert(key);
                 }
             }

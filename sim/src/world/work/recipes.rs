@@ -17,7 +17,7 @@ use super::{
     leases::{fresh_id, mark_leases_used},
     requests::{NEVER_PREFIX, WriteId, compare},
 };
-use crate::{plan::recipes::RecipeStep, world::operation::Outcome};
+use crate::{plan::recipes::RecipeStep, world::operation::CallOutcome};
 
 mod etcd;
 mod facts;
@@ -144,11 +144,11 @@ impl Job for Recipe {
         }
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         // Check the write even if the recipe no longer waits for it, because its lease may have
         // ended.
         if let Some((resource, token, before)) = self.guarded.take()
-            && let Outcome::Ok(Response::Txn(response)) = outcome
+            && let CallOutcome::Ok(Response::Txn(response)) = outcome
         {
             let reported = match response.succeeded {
                 true => Fact::FencedWrite(resource, token, before),

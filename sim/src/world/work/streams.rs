@@ -2,13 +2,13 @@
 //! single read at the start of the stream, and is recorded as such in the history.
 
 use fated_core::{
-    check::chunks::{Chunks, Sent},
+    check::chunks::{RangeStreamCursor, StreamChunk},
     kernel::{Request, Response},
 };
 use fated_proto::etcdserverpb as rpc;
 
 use super::{Job, JobAction, JobContext, ok_response};
-use crate::world::operation::Outcome;
+use crate::world::operation::CallOutcome;
 
 /// Target size of a chunk in bytes. Small, so that a few keys already need several chunks.
 const CHUNK_BYTES: usize = 64;
@@ -27,7 +27,7 @@ pub struct StreamedRange {
 /// Creates a job that reads a range in chunks.
 pub(super) fn job(request: rpc::RangeRequest) -> Box<dyn Job> {
     Box::new(ChunkReader {
-        chunks: Some(Chunks::new(request.clone(), CHUNK_BYTES)),
+        chunks: Some(RangeStreamCursor::new(request.clone(), CHUNK_BYTES)),
         request,
         sent_at: None,
         kvs: Vec::new(),
@@ -39,7 +39,7 @@ pub(super) fn job(request: rpc::RangeRequest) -> Box<dyn Job> {
 struct ChunkReader {
     request: rpc::RangeRequest,
     /// State of the production code that requests the chunks. `None` after the end of the stream.
-    chunks: Option<Chunks>,
+    chunks: Option<RangeStreamCursor>,
     sent_at: Option<u64>,
     kvs: Vec<fated_proto::mvccpb::KeyValue>,
     waits: bool,
@@ -54,10 +54,10 @@ impl Job for ChunkReader {
             return JobAction::Pause(CHUNK_PAUSE_NANOS);
         }
         self.sent_at.get_or_insert(context.now);
-        JobAction::Send(Request::RangeChunk(chunks.question()))
+        JobAction::Send(Request::RangeChunk(chunks.next_request()))
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let mut chunks = self.chunks.take();
         let Some(Response::RangeChunk(chunk)) = ok_response(outcome) else {
             return;
@@ -66,7 +66,7 @@ impl Job for ChunkReader {
             .as_mut()
             .and_then(|chunks| chunks.take(chunk.clone()));
         match sent {
-            Some(Sent::More(response)) => {
+            Some(StreamChunk::More(response)) => {
                 if response.header.is_some() || response.more || response.count != 0 {
                     let message = format!("{response:?} is not the last");
                     let guarantee = "the chunks of a list say no more than its last one";
@@ -76,7 +76,7 @@ impl Job for ChunkReader {
                 self.chunks = chunks;
                 self.waits = true;
             }
-            Some(Sent::Last(mut response)) => {
+            Some(StreamChunk::Last(mut response)) => {
                 context.counters.hit("work: list read in chunks");
                 self.kvs.append(&mut response.kvs);
                 response.kvs = std::mem::take(&mut self.kvs);

@@ -6,8 +6,9 @@
 use fated_core::kernel::{ApiError, Request, Response};
 use fated_proto::etcdserverpb::{compare::TargetUnion, request_op};
 use fated_v2::{
-    Condition, Error, Exchange, Expiring, Failure, Found, Kind, Path, Reading, Turn as Next,
-    Waited, Waiting, Write, Writing, Written,
+    Condition, Error, Exchange, ExchangeError, ExchangeStep as Next, ExpiryExchange, Path,
+    ReadExchange, ReadResult, WaitExchange, WaitResult, Write, WriteExchange, WriteKind,
+    WriteResult,
 };
 
 use super::{
@@ -19,13 +20,13 @@ use crate::{
         draw,
         script::{V2Step, V2WriteKind},
     },
-    world::operation::Outcome,
+    world::operation::CallOutcome,
 };
 
 mod check;
 mod model;
 
-pub use check::{Change, GUARANTEE, TreeHistory};
+pub use check::{GUARANTEE, TreeChange, TreeHistory};
 use check::{TreeRequest, TreeResponse};
 
 /// Common key prefix of all records of the tree.
@@ -54,34 +55,34 @@ pub(super) fn job(step: &V2Step) -> Box<dyn Job> {
 /// Running exchange of requests and responses.
 #[derive(Debug)]
 enum TreeExchange {
-    Writing(Writing),
-    Reading(Reading),
-    Expiring(Expiring),
-    Waiting(Waiting),
+    Writing(WriteExchange),
+    Reading(ReadExchange),
+    Expiring(ExpiryExchange),
+    Waiting(WaitExchange),
 }
 
 /// Result of an exchange.
 #[derive(Debug)]
-enum End {
-    Written(Vec<Result<Written, Error>>),
-    Found(Found),
+enum TreeOutcome {
+    Written(Vec<Result<WriteResult, Error>>),
+    Found(ReadResult),
     Expired(Option<u64>),
-    Waited(Waited),
+    Waited(WaitResult),
 }
 
 impl TreeExchange {
-    fn turn(&mut self, received: Option<Result<Response, ApiError>>) -> Next<End> {
-        fn mapped<T>(turn: Next<T>, map: fn(T) -> End) -> Next<End> {
+    fn turn(&mut self, received: Option<Result<Response, ApiError>>) -> Next<TreeOutcome> {
+        fn mapped<T>(turn: Next<T>, map: fn(T) -> TreeOutcome) -> Next<TreeOutcome> {
             match turn {
                 Next::Ask(request) => Next::Ask(request),
                 Next::End(end) => Next::End(end.map(map)),
             }
         }
         match self {
-            Self::Writing(writing) => mapped(writing.turn(received), End::Written),
-            Self::Reading(reading) => mapped(reading.turn(received), End::Found),
-            Self::Expiring(expiring) => mapped(expiring.turn(received), End::Expired),
-            Self::Waiting(waiting) => mapped(waiting.turn(received), End::Waited),
+            Self::Writing(writing) => mapped(writing.turn(received), TreeOutcome::Written),
+            Self::Reading(reading) => mapped(reading.turn(received), TreeOutcome::Found),
+            Self::Expiring(expiring) => mapped(expiring.turn(received), TreeOutcome::Expired),
+            Self::Waiting(waiting) => mapped(waiting.turn(received), TreeOutcome::Waited),
         }
     }
 }
@@ -111,7 +112,7 @@ impl TreeJob {
                 quorum,
             } => {
                 let path = path_of(*node);
-                let reading = Reading::new(path.clone(), *recursive, *quorum, now);
+                let reading = ReadExchange::new(path.clone(), *recursive, *quorum, now);
                 let operation = TreeRequest::Read {
                     path,
                     recursive: *recursive,
@@ -132,14 +133,14 @@ impl TreeJob {
                 let how = (now, *ttl_ms, *refresh);
                 let writes = writes.map(|(node, way)| self.write(context, node, *way, how));
                 let writes: Vec<Write> = writes.collect();
-                let writing = Writing::new(writes.clone(), now).keeping(HISTORY);
+                let writing = WriteExchange::new(writes.clone(), now).with_history(HISTORY);
                 (
                     TreeExchange::Writing(writing),
                     TreeRequest::Write { writes, now },
                 )
             }
             V2Step::Expire => {
-                let expiring = Expiring::new(now, now).keeping(HISTORY);
+                let expiring = ExpiryExchange::new(now, now).with_history(HISTORY);
                 (
                     TreeExchange::Expiring(expiring),
                     TreeRequest::Expire { until: now },
@@ -154,7 +155,8 @@ impl TreeJob {
                 let since = (context.shared.trees.highest_index() + 1)
                     .saturating_sub(*back)
                     .max(1);
-                let waiting = Waiting::new(path.clone(), *recursive, since).keeping(HISTORY);
+                let waiting =
+                    WaitExchange::new(path.clone(), *recursive, since).with_history(HISTORY);
                 let operation = TreeRequest::Wait {
                     path,
                     recursive: *recursive,
@@ -180,16 +182,16 @@ impl TreeJob {
         };
         let is_update = way == V2WriteKind::Update;
         let kind = match way {
-            V2WriteKind::Set { dir } => Kind::Set { dir },
-            V2WriteKind::Create { dir } => Kind::Create { dir },
-            V2WriteKind::InOrder => Kind::CreateInOrder { dir: false },
-            V2WriteKind::Update => Kind::Update,
-            V2WriteKind::Swap => Kind::CompareAndSwap(known),
-            V2WriteKind::Delete { recursive } => Kind::Delete {
+            V2WriteKind::Set { dir } => WriteKind::Set { dir },
+            V2WriteKind::Create { dir } => WriteKind::Create { dir },
+            V2WriteKind::InOrder => WriteKind::CreateInOrder { dir: false },
+            V2WriteKind::Update => WriteKind::Update,
+            V2WriteKind::Swap => WriteKind::CompareAndSwap(known),
+            V2WriteKind::Delete { recursive } => WriteKind::Delete {
                 dir: true,
                 recursive,
             },
-            V2WriteKind::DeleteIf => Kind::CompareAndDelete(known),
+            V2WriteKind::DeleteIf => WriteKind::CompareAndDelete(known),
         };
         let value = match refresh || (is_update && serial.is_multiple_of(2)) {
             true => String::new(),
@@ -225,16 +227,16 @@ impl TreeJob {
             Next::End(end) => end,
         };
         let (answer, index) = match end {
-            Ok(End::Written(results)) => {
+            Ok(TreeOutcome::Written(results)) => {
                 let operation = operation.clone();
                 return self.on_results(context, operation, results);
             }
-            Ok(End::Found(found)) => {
+            Ok(TreeOutcome::Found(found)) => {
                 context.counters.hit("work: v2 read");
                 let index = found.index;
                 (TreeResponse::Found(found), index)
             }
-            Ok(End::Waited(waited)) => {
+            Ok(TreeOutcome::Waited(waited)) => {
                 context.counters.hit(match waited.event {
                     Some(_) => "work: v2 wait found an event",
                     None => "work: v2 wait found nothing yet",
@@ -242,17 +244,17 @@ impl TreeJob {
                 let index = waited.index;
                 (TreeResponse::Waited(waited), index)
             }
-            Ok(End::Expired(ended)) => {
+            Ok(TreeOutcome::Expired(ended)) => {
                 let ended = ended.unwrap_or(0);
                 return context.counters.add("work: v2 node ended", ended);
             }
-            Err(Failure::Tree(error)) => {
+            Err(ExchangeError::Tree(error)) => {
                 context.counters.hit("work: v2 refusal");
                 let index = error.index;
                 (TreeResponse::Refused(error), index)
             }
-            Err(Failure::Store(_)) => return,
-            Err(Failure::Damaged(key)) => {
+            Err(ExchangeError::Store(_)) => return,
+            Err(ExchangeError::Damaged(key)) => {
                 let message = format!("{} cannot be read", key.escape_ascii());
                 return context.shared.fail(GUARANTEE, message);
             }
@@ -265,7 +267,7 @@ impl TreeJob {
         &self,
         context: &mut JobContext<'_>,
         operation: TreeRequest,
-        results: Vec<Result<Written, Error>>,
+        results: Vec<Result<WriteResult, Error>>,
     ) {
         let TreeRequest::Write { writes, now } = operation else {
             unreachable!("only writes have such results");
@@ -343,12 +345,12 @@ impl Job for TreeJob {
         self.request.take().map_or(JobAction::Done, JobAction::Send)
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         match outcome {
-            Outcome::Ok(response) => self.advance(context, Some(Ok(response.clone()))),
-            Outcome::Failed(error) => self.advance(context, Some(Err(*error))),
+            CallOutcome::Ok(response) => self.advance(context, Some(Ok(response.clone()))),
+            CallOutcome::Failed(error) => self.advance(context, Some(Err(*error))),
             // The request may still take effect. The log shows whether it did.
-            Outcome::Open | Outcome::Refused | Outcome::Unknown => {}
+            CallOutcome::Open | CallOutcome::Refused | CallOutcome::Unknown => {}
         }
     }
 }

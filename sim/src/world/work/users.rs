@@ -13,7 +13,7 @@ use super::{
     Job, JobAction, JobContext, ok_response,
     requests::{self, WriteId, name},
 };
-use crate::{plan::script::UserStep, world::operation::Outcome};
+use crate::{plan::script::UserStep, world::operation::CallOutcome};
 
 const ROOT: &str = "root";
 
@@ -218,7 +218,7 @@ impl Job for UserJob {
         JobAction::Send(Request::Auth(request))
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         let Some(Response::Auth(response)) = ok_response(outcome) else {
             return;
         };

@@ -11,12 +11,12 @@ use super::{
     streams,
 };
 use crate::{
-    plan::script::{Condition, LookStep, Of, Part, WideStep},
-    world::operation::Outcome,
+    plan::script::{Condition, ConditionTarget, FilteredReadStep, LargeTxnStep, TxnStepOp},
+    world::operation::CallOutcome,
 };
 
 /// Creates the job of a filtered read.
-pub(super) fn range_job(step: &LookStep) -> Box<dyn Job> {
+pub(super) fn range_job(step: &FilteredReadStep) -> Box<dyn Job> {
     let step = step.clone();
     if step.streamed {
         return Box::new(StreamedReadJob { step, job: None });
@@ -31,14 +31,14 @@ pub(super) fn range_job(step: &LookStep) -> Box<dyn Job> {
 /// Reads the same range in chunks, which are in key order and do not support filters.
 #[derive(Debug)]
 struct StreamedReadJob {
-    step: LookStep,
+    step: FilteredReadStep,
     job: Option<Box<dyn Job>>,
 }
 
 impl Job for StreamedReadJob {
     fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
         let job = self.job.get_or_insert_with(|| {
-            let step = LookStep {
+            let step = FilteredReadStep {
                 sort_order: 0,
                 sort_target: 0,
                 mod_from: 0,
@@ -52,7 +52,7 @@ impl Job for StreamedReadJob {
         job.next(context)
     }
 
-    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &Outcome) {
+    fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
         if let Some(job) = &mut self.job {
             job.on_outcome(context, outcome);
         }
@@ -60,7 +60,7 @@ impl Job for StreamedReadJob {
 }
 
 /// Creates the job of a large transaction.
-pub(super) fn txn_job(step: &WideStep) -> Box<dyn Job> {
+pub(super) fn txn_job(step: &LargeTxnStep) -> Box<dyn Job> {
     let step = step.clone();
     let build_request = move |context: &mut JobContext<'_>| {
         context.counters.hit("work: wide txn");
@@ -83,11 +83,11 @@ fn relative_revision(revision: i64, back: i64) -> i64 {
     }
 }
 
-fn range_request(step: &LookStep, revision: i64) -> Request {
+fn range_request(step: &FilteredReadStep, revision: i64) -> Request {
     Request::Range(range_of(step, revision))
 }
 
-fn range_of(step: &LookStep, revision: i64) -> rpc::RangeRequest {
+fn range_of(step: &FilteredReadStep, revision: i64) -> rpc::RangeRequest {
     let (key, end) = match step.from == step.to {
         true => (b"\0".to_vec(), b"\0".to_vec()),
         false => (name(step.from).into_bytes(), name(step.to).into_bytes()),
@@ -123,21 +123,21 @@ impl TxnBuilder<'_, '_> {
         requests::compare(key, TargetUnion::Version(0))
     }
 
-    fn txn(&mut self, step: &WideStep) -> Request {
+    fn txn(&mut self, step: &LargeTxnStep) -> Request {
         let compare = step.compare.iter().map(|one| self.condition(one)).collect();
         let success = self.parts(&step.success);
         let failure = self.parts(&step.failure);
         requests::txn_of(compare, success, failure)
     }
 
-    fn parts(&mut self, parts: &[Part]) -> Vec<Request> {
+    fn parts(&mut self, parts: &[TxnStepOp]) -> Vec<Request> {
         parts.iter().map(|part| self.part(part)).collect()
     }
 
-    fn part(&mut self, part: &Part) -> Request {
+    fn part(&mut self, part: &TxnStepOp) -> Request {
         let write_id: WriteId = self.context.write_id;
         match part {
-            Part::Put {
+            TxnStepOp::Put {
                 key,
                 prev_kv,
                 lease,
@@ -150,14 +150,14 @@ impl TxnBuilder<'_, '_> {
                     .unwrap_or(0);
                 Request::Put(put)
             }
-            Part::Touch { key } => Request::Put(rpc::PutRequest {
+            TxnStepOp::Touch { key } => Request::Put(rpc::PutRequest {
                 key: name(*key).into(),
                 ignore_value: true,
                 ignore_lease: true,
                 ..Default::default()
             }),
-            Part::Delete { key } => requests::unique_delete(&name(*key), write_id),
-            Part::Read {
+            TxnStepOp::Delete { key } => requests::unique_delete(&name(*key), write_id),
+            TxnStepOp::Read {
                 from,
                 to,
                 back,
@@ -173,23 +173,25 @@ impl TxnBuilder<'_, '_> {
                     ..requests::range(name(*from), end)
                 })
             }
-            Part::Txn(step) => self.txn(step),
+            TxnStepOp::Txn(step) => self.txn(step),
         }
     }
 
     fn condition(&self, condition: &Condition) -> rpc::Compare {
         let context = self.context;
         let union = match condition.of {
-            Of::Version(version) => TargetUnion::Version(version),
-            Of::Create(back) => {
+            ConditionTarget::Version(version) => TargetUnion::Version(version),
+            ConditionTarget::Create(back) => {
                 TargetUnion::CreateRevision(relative_revision(context.revision, back))
             }
-            Of::Seen => {
+            ConditionTarget::Seen => {
                 let seen = context.seen.get(&condition.key).copied();
                 TargetUnion::ModRevision(seen.unwrap_or(0))
             }
-            Of::Lease(pick) => TargetUnion::Lease(context.shared.leases.pick(pick).unwrap_or(0)),
-            Of::Value => TargetUnion::Value("never".into()),
+            ConditionTarget::Lease(pick) => {
+                TargetUnion::Lease(context.shared.leases.pick(pick).unwrap_or(0))
+            }
+            ConditionTarget::Value => TargetUnion::Value("never".into()),
         };
         let result = rpc::compare::CompareResult::try_from(condition.result);
         let result = result.unwrap_or(rpc::compare::CompareResult::Equal);

@@ -13,8 +13,8 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use fated_net::Dialer;
-use fated_server::startup::names;
-use fated_tls::{Party, Tls, settings::Settings};
+use fated_server::host::reverse_dns;
+use fated_tls::{Tls, TrafficKind, settings::TlsSettings};
 use serde_json::{Value, json};
 
 /// Directory in each pod with the credentials of its service account.
@@ -176,17 +176,22 @@ impl SecretsClient {
     }
 
     fn exchange(&self, request: &[u8]) -> io::Result<String> {
-        let settings = Settings {
+        let settings = TlsSettings {
             trusted_ca: Some(self.account.join("ca.crt")),
-            ..Settings::default()
+            ..TlsSettings::default()
         };
-        let tls = Tls::open(Party::Clients, settings, names::of, Arc::new(|_, _, _| {}));
+        let tls = Tls::open(
+            TrafficKind::Clients,
+            settings,
+            reverse_dns::lookup,
+            Arc::new(|_, _, _| {}),
+        );
         let tls = tls.map_err(io::Error::other)?;
         let host = match self.host.contains(':') {
             true => format!("[{}]", self.host),
             false => self.host.clone(),
         };
-        let dialer = Dialer::within(TIMEOUT);
+        let dialer = Dialer::with_timeout(TIMEOUT);
         let socket = dialer.connect_blocking(&format!("{host}:{}", self.port))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_write_timeout(Some(TIMEOUT))?;

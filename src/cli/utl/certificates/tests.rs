@@ -137,7 +137,7 @@ fn a_ca_of_others_is_used_as_it_is() {
 
 /// Goal: files from other sources are not overwritten, and each error names a remedy.
 #[test]
-fn what_is_there_is_not_overwritten() {
+fn existing_files_are_not_overwritten() {
     let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (one, other) = (one.path(), other.path());
     make(one, &[], None).unwrap();

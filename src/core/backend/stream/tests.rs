@@ -137,7 +137,7 @@ fn every_truncation_is_detected() {
     for end in 0..whole.len() {
         assert_eq!(
             decode([&whole[..end]]).unwrap_err().flaw,
-            StreamFlaw::Truncated
+            StreamErrorKind::Truncated
         );
     }
 }
@@ -175,7 +175,7 @@ fn repeated_record() {
     let mut trailer = BytesMut::new();
     put_block(&mut trailer, KIND_TRAILER, &payload);
     let error = decode([&whole[..trailer_at], record, &trailer[..]]).unwrap_err();
-    assert_eq!(error.flaw, StreamFlaw::Order);
+    assert_eq!(error.flaw, StreamErrorKind::Order);
 }
 
 /// Goal: after an error, every further call returns the same error.
@@ -184,7 +184,7 @@ fn later_calls_return_the_first_error() {
     let whole = stream(&sample());
     let mut decoder = Decoder::new();
     let error = decoder.push(&whole[1..]).unwrap_err();
-    assert_eq!(error.flaw, StreamFlaw::Magic);
+    assert_eq!(error.flaw, StreamErrorKind::Magic);
     assert_eq!(decoder.push(&whole), Err(error));
     assert_eq!(decoder.finish(), Err(error));
 }
@@ -214,7 +214,7 @@ fn later_version() {
     let crc = crc32fast::hash(&whole[..12]);
     whole[12..16].copy_from_slice(&crc.to_be_bytes());
     let error = decode([&whole[..]]).unwrap_err();
-    assert_eq!(error.flaw, StreamFlaw::Version(4));
+    assert_eq!(error.flaw, StreamErrorKind::Version(4));
 }
 
 /// Goal: a stream of any length can be padded to the alignment, and the decoder skips the padding.
@@ -253,5 +253,8 @@ fn impossible_length() {
     let mut decoder = Decoder::new();
     decoder.push(&stream(&sample())[..HEADER_BYTES]).unwrap();
     let header = [KIND_RECORDS, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0];
-    assert_eq!(decoder.push(&header).unwrap_err().flaw, StreamFlaw::Block);
+    assert_eq!(
+        decoder.push(&header).unwrap_err().flaw,
+        StreamErrorKind::Block
+    );
 }

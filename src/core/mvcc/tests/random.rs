@@ -10,7 +10,7 @@ use proptest::{prelude::*, sample::Index};
 use super::{
     super::{
         CompactError, HashResult, HistoryQuery, KeyRange, QUARTERS_PER_PAGE, RangeQuery, ReadError,
-        SliceMax, Sliced, Store,
+        SliceLimits, SliceResult, Store,
         revision::{RecordKey, Revision},
     },
     hash::{hash, naive_hash},
@@ -150,11 +150,11 @@ impl StoreFixture {
     pub fn slice(&mut self, records_max: usize) -> bool {
         let before = self.view.open_size().0;
         let running = self.store.compaction_running();
-        let max = SliceMax {
+        let max = SliceLimits {
             records: records_max,
             quarters: records_max * QUARTERS_PER_PAGE,
         };
-        let Sliced { more, quarters } = self.store.compact_slice(&mut self.view, max);
+        let SliceResult { more, quarters } = self.store.compact_slice(&mut self.view, max);
         assert!(
             quarters <= max.quarters,
             "a slice changes no more than it may"

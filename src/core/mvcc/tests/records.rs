@@ -8,7 +8,7 @@ use super::{
         RangeQuery,
         key_index::KeyMeta,
         read_many::{self, RecordLookup},
-        walk::Walked,
+        walk::WalkResult,
     },
     model::Op,
     random::StoreFixture,
@@ -35,7 +35,7 @@ fn scattered(number: usize) -> usize {
     usize::try_from(mixed >> 40).expect("24 bits")
 }
 
-fn decoded(walked: Walked) -> Vec<KeyValue> {
+fn decoded(walked: WalkResult) -> Vec<KeyValue> {
     EncodedRange::records(walked.parts)
 }
 
@@ -94,7 +94,7 @@ fn batch_reads_equal_single_reads() {
             let each: Vec<KeyValue> = (0..KEYS).filter_map(one).collect();
             let whole = world.store.range(&world.view, &query).unwrap();
             assert_eq!(whole.kvs, each);
-            let walked = world.store.walked(&world.view, &query).unwrap();
+            let walked = world.store.range_encoded(&world.view, &query).unwrap();
             assert_eq!(decoded(walked), each);
         }
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use fated_proto::etcdserverpb::RangeResponse;
 
 use super::{
-    super::{Part, RangeQuery, RangeResult},
+    super::{PartLimits, RangeQuery, RangeResult},
     model::Op,
     random::StoreFixture,
 };
@@ -43,7 +43,7 @@ fn all_parts_of_a_walk_have_one_revision() {
         let whole = world.store.range(&world.view, &query).unwrap();
         let mut walk = world.store.walk(&query).unwrap();
         assert_eq!(walk.revision(), world.store.revision());
-        let part = Part {
+        let part = PartLimits {
             keys_max,
             bytes_max,
         };

@@ -19,7 +19,7 @@ use crate::{
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
-    mvcc::{QUARTERS_PER_PAGE, SliceMax},
+    mvcc::{QUARTERS_PER_PAGE, SliceLimits},
     node::mail::Mail,
 };
 
@@ -86,7 +86,7 @@ impl<B: Backend> Applier<B> {
             self.cut(cx);
         }
         let removed = self.machine.store().records_removed();
-        let slice = self.machine.compact_slice(SliceMax {
+        let slice = self.machine.compact_slice(SliceLimits {
             records: self.settings.compaction_slice,
             quarters: quarters_max - self.removals.quarters,
         });

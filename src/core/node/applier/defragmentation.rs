@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use fated_proto::etcdserverpb::DefragmentResponse;
 
-use super::{Applier, waste::Waste};
+use super::{Applier, waste::DefragmentSchedule};
 use crate::{
     backend::Backend,
     kernel::{
@@ -37,7 +37,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// State of the current defragmentation, and of the check for free space.
 #[derive(Debug)]
 pub(super) struct Defragmentation {
-    pub(super) waste: Waste,
+    pub(super) waste: DefragmentSchedule,
     run: Option<DefragmentationRun>,
     /// Pending removals of replaced files.
     removals: Vec<Ticket>,
@@ -60,7 +60,7 @@ impl Defragmentation {
     /// Creates the state without a defragmentation in progress.
     pub(super) fn new(rules: DefragmentRules) -> Self {
         Self {
-            waste: Waste::new(rules),
+            waste: DefragmentSchedule::new(rules),
             run: None,
             removals: Vec::new(),
         }
@@ -91,7 +91,7 @@ impl<B: Backend> Applier<B> {
         let has_call = |run: &DefragmentationRun| run.call.is_some();
         if self.defragmentation.run.as_ref().is_some_and(has_call) || self.install.is_some() {
             let result = Err(ApiError::TooManyRequests);
-            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             return;
         }
         self.cut(cx);
@@ -109,7 +109,7 @@ impl<B: Backend> Applier<B> {
             part_started_at: cx.now,
             next: cx.now,
         });
-        self.defragmentation.waste.on_begun();
+        self.defragmentation.waste.clear();
         self.log_with_db_size("defragmenting", Vec::new(), cx);
         self.continue_defragmentation(cx);
     }
@@ -170,9 +170,9 @@ impl<B: Backend> Applier<B> {
                     vec![("error", error.to_string())],
                     cx,
                 );
-                self.defragmentation.waste.on_no_room(cx.now);
+                self.defragmentation.waste.on_disk_full(cx.now);
                 self.end_defragmentation(Err(ApiError::NoSpace), cx);
-                self.defragmentation.waste.weigh(self.size, cx.now);
+                self.defragmentation.waste.update(self.size, cx.now);
             }
             Err(error) => return Err(error.clone().into()),
         }
@@ -206,7 +206,7 @@ impl<B: Backend> Applier<B> {
         }
         self.machine.refresh()?;
         self.remove_replaced(cx);
-        self.tell_load(cx);
+        self.report_load(cx);
         let started_at = self.defragmentation.run.as_ref().map(|run| run.started_at);
         let duration = started_at.map_or(Duration::ZERO, |started_at| cx.now.since(started_at));
         let fields = vec![
@@ -228,9 +228,9 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) {
         let run = self.defragmentation.run.take();
-        self.defragmentation.waste.on_begun();
+        self.defragmentation.waste.clear();
         if let Some(call) = run.and_then(|run| run.call) {
-            cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
         }
     }
 

@@ -27,8 +27,8 @@ impl<B: Backend> Applier<B> {
     }
 
     /// Sends the backlog and the space usage of this member to admission.
-    pub fn tell_load(&self, cx: &mut Context<'_, Mail>) {
-        cx.tell(Mail::Frontend(FrontendInput::Load {
+    pub fn report_load(&self, cx: &mut Context<'_, Mail>) {
+        cx.send(Mail::Frontend(FrontendInput::Load {
             applied: self.machine.applied_index(),
             committed: self.committed,
             overlay_bytes: self.machine.view().overlay_bytes(),
@@ -69,6 +69,6 @@ impl<B: Backend> Applier<B> {
                 reply(done)
             }
         };
-        cx.tell(Mail::Frontend(input));
+        cx.send(Mail::Frontend(input));
     }
 }

@@ -14,7 +14,7 @@ use fated_proto::{
 
 use super::Applier;
 use crate::{
-    apply::{Applied, StateMachine},
+    apply::{AppliedEntry, StateMachine},
     backend::Backend,
     kernel::{
         ApiError, EncodedTxn, Instant, Response, WallTime,
@@ -100,7 +100,12 @@ impl ApplierMetrics {
     }
 
     /// Counts an applied entry, with the number of leases before and after it.
-    pub(super) fn on_applied(&mut self, applied: &Applied, leases_before: usize, leases: usize) {
+    pub(super) fn on_applied(
+        &mut self,
+        applied: &AppliedEntry,
+        leases_before: usize,
+        leases: usize,
+    ) {
         let success = matches!(&applied.result, Ok(_) | Err(ApiError::Compacted));
         if let Some(op) = applied.op {
             let same = |(known, ok, _): &&mut (&str, bool, u64)| *known == op && *ok == success;

@@ -5,7 +5,7 @@ use fated_proto::mvccpb::Event;
 
 use super::Applier;
 use crate::{
-    apply::{Applied, kv::header},
+    apply::{AppliedEntry, kv::header},
     backend::Backend,
     kernel::{Context, Response},
     mutant,
@@ -15,12 +15,12 @@ use crate::{
 
 /// Delays results to the end of their batch, and gives puts the last revision of that batch.
 #[derive(Default)]
-pub(super) struct DelayedResults(Vec<Applied>);
+pub(super) struct DelayedResults(Vec<AppliedEntry>);
 
 impl DelayedResults {
     /// Returns the result, unless the bug delays it.
     #[inline(always)]
-    pub fn intercept(&mut self, applied: Applied) -> Option<Applied> {
+    pub fn intercept(&mut self, applied: AppliedEntry) -> Option<AppliedEntry> {
         if mutant!("header-of-the-whole-batch") {
             self.0.push(applied);
             return None;

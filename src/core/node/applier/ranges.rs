@@ -14,11 +14,11 @@ use fated_proto::etcdserverpb::RangeRequest;
 
 use super::{Applier, Mail};
 use crate::{
-    apply::settle,
+    apply::split_error,
     backend::Backend,
     bound,
     kernel::{CallId, Context, Fault, Identity},
-    mvcc::{Part, RangeWalk},
+    mvcc::{PartLimits, RangeWalk},
     node::mail::FrontendInput,
 };
 
@@ -26,9 +26,9 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct RangeScheduler {
     /// Size of the first part, if the range is known to have no more keys than that.
-    first: Part,
+    first: PartLimits,
     /// Size of all other parts.
-    part: Part,
+    part: PartLimits,
     tasks: VecDeque<RangeTask>,
     /// Number of calls and entries handled since the last part was read.
     other_work: usize,
@@ -43,7 +43,7 @@ struct RangeTask {
 }
 
 impl RangeScheduler {
-    pub fn new(first: Part, part: Part) -> Self {
+    pub fn new(first: PartLimits, part: PartLimits) -> Self {
         let tasks = VecDeque::new();
         Self {
             first,
@@ -83,7 +83,7 @@ impl<B: Backend> Applier<B> {
         request: RangeRequest,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        match settle(self.machine.range_walk(&request))? {
+        match split_error(self.machine.range_walk(&request))? {
             Ok(walk) => {
                 let first = self.ranges.first;
                 let part = match self.machine.walk_is_within(&walk, first.keys_max) {
@@ -101,7 +101,7 @@ impl<B: Backend> Applier<B> {
             Err(error) => {
                 let result = Err(error);
                 self.metrics.on_read(&result, true);
-                cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
                 Ok(())
             }
         }
@@ -127,11 +127,11 @@ impl<B: Backend> Applier<B> {
     fn range_part(
         &mut self,
         mut task: RangeTask,
-        part: Part,
+        part: PartLimits,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        let step = self.machine.walk_on(&mut task.walk, part);
-        let result = match settle(step)? {
+        let step = self.machine.continue_walk(&mut task.walk, part);
+        let result = match split_error(step)? {
             Ok(true) => {
                 // If too much is collected, only the oldest range continues until it is complete.
                 let is_over_budget =
@@ -151,7 +151,7 @@ impl<B: Backend> Applier<B> {
         };
         let call = task.call;
         self.metrics.on_read(&result, true);
-        cx.tell(Mail::Frontend(FrontendInput::Answer { call, result }));
+        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
         Ok(())
     }
 

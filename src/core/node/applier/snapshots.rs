@@ -32,7 +32,7 @@ impl<B: Backend> Applier<B> {
         self.cut(cx);
         let mut meta = self.machine.snapshot_meta();
         super::planted::shift_snapshot_index(&mut meta);
-        cx.tell(Mail::Snapshots(SnapshotsInput::Cut { id, meta }));
+        cx.send(Mail::Snapshots(SnapshotsInput::Cut { id, meta }));
         Ok(())
     }
 
@@ -57,7 +57,7 @@ impl<B: Backend> Applier<B> {
         let install = self.install.take().expect("checked by the caller");
         self.machine.reload()?;
         self.remove_replaced(cx);
-        self.defragmentation.waste.weigh(self.size, cx.now);
+        self.defragmentation.waste.update(self.size, cx.now);
         let applied = self.machine.applied();
         assert_eq!(
             applied, install.meta.id,
@@ -80,16 +80,16 @@ impl<B: Backend> Applier<B> {
             }));
         }
         let hash = self.machine.state_hash();
-        cx.tell(Mail::Integrity(IntegrityInput::Installed { index, hash }));
-        cx.tell(Mail::Consensus(ConsensusInput::Applied { index }));
-        cx.tell(Mail::Snapshots(SnapshotsInput::Installed {
+        cx.send(Mail::Integrity(IntegrityInput::Installed { index, hash }));
+        cx.send(Mail::Consensus(ConsensusInput::Applied { index }));
+        cx.send(Mail::Snapshots(SnapshotsInput::Installed {
             snapshot: install.id,
         }));
         self.restart_ranges(cx)?;
         let revision = self.machine.store().revision();
-        cx.tell(Mail::Watches(WatchesInput::Installed { revision }));
-        cx.tell(Mail::Leases(LeasesInput::Installed));
-        cx.tell(Mail::Tokens(TokensInput::Installed));
+        cx.send(Mail::Watches(WatchesInput::Installed { revision }));
+        cx.send(Mail::Leases(LeasesInput::Installed));
+        cx.send(Mail::Tokens(TokensInput::Installed));
         self.send_member_set(cx);
         let deferred_entries: Vec<Entry> = self
             .deferred_entries

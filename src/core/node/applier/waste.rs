@@ -24,7 +24,7 @@ const FULL_DISK_PAUSE_FACTOR: u32 = 10;
 
 /// Wasted space of the file, and the schedule of automatic defragmentations.
 #[derive(Debug)]
-pub struct Waste {
+pub struct DefragmentSchedule {
     rules: DefragmentRules,
     /// Time of the next automatic defragmentation.
     due: Option<Instant>,
@@ -36,7 +36,7 @@ pub struct Waste {
     debt_expires_at: Instant,
 }
 
-impl Waste {
+impl DefragmentSchedule {
     /// Creates a schedule without a planned defragmentation.
     pub fn new(rules: DefragmentRules) -> Self {
         Self {
@@ -54,12 +54,12 @@ impl Waste {
     }
 
     /// Counts bytes that clients have written.
-    pub fn pay(&mut self, put_bytes: usize) {
+    pub fn on_written(&mut self, put_bytes: usize) {
         self.write_debt_bytes = self.write_debt_bytes.saturating_sub(put_bytes as u64);
     }
 
     /// Updates the schedule for the current size of the file.
-    pub fn weigh(&mut self, size: BackendSize, now: Instant) {
+    pub fn update(&mut self, size: BackendSize, now: Instant) {
         let wasted = size.file_bytes.saturating_sub(size.packed_bytes);
         let exceeds_limit = self.rules.free_bytes_min.is_some_and(|min| wasted >= min)
             && wasted > size.packed_bytes / WASTE_SHARE;
@@ -83,7 +83,7 @@ impl Waste {
     }
 
     /// Clears the schedule, because a requested or automatic defragmentation starts or ends.
-    pub fn on_begun(&mut self) {
+    pub fn clear(&mut self) {
         self.due = None;
     }
 
@@ -94,11 +94,11 @@ impl Waste {
         self.write_debt_bytes = size.packed_bytes;
         self.debt_expires_at = now.after(self.rules.rest_unpaid);
         self.due = None;
-        self.weigh(size, now);
+        self.update(size, now);
     }
 
     /// Delays the next defragmentation, because there was not enough space for the copy.
-    pub fn on_no_room(&mut self, now: Instant) {
+    pub fn on_disk_full(&mut self, now: Instant) {
         self.not_before = now.after(self.rules.rest.saturating_mul(FULL_DISK_PAUSE_FACTOR));
         self.due = None;
     }
@@ -126,17 +126,17 @@ mod tests {
     /// time.
     #[test]
     fn defragmentation_waits_for_lasting_waste() {
-        let mut waste = Waste::new(DefragmentRules::default());
+        let mut waste = DefragmentSchedule::new(DefragmentRules::default());
         let settle = DefragmentRules::default().settle;
-        waste.weigh(size(125, 100), at(1));
+        waste.update(size(125, 100), at(1));
         assert_eq!(waste.due(), None);
-        waste.weigh(size(127, 100), at(2));
+        waste.update(size(127, 100), at(2));
         assert_eq!(waste.due(), Some(at(2).after(settle)));
-        waste.weigh(size(127, 100), at(3));
+        waste.update(size(127, 100), at(3));
         assert_eq!(waste.due(), Some(at(2).after(settle)), "it went on");
-        waste.weigh(size(124, 100), at(4));
+        waste.update(size(124, 100), at(4));
         assert_eq!(waste.due(), None);
-        waste.weigh(size(5, 2), at(5));
+        waste.update(size(5, 2), at(5));
         assert_eq!(waste.due(), None, "a small file");
     }
 
@@ -144,19 +144,19 @@ mod tests {
     /// one did, unless half of the file is waste or an hour has passed.
     #[test]
     fn defragmentation_waits_for_new_writes() {
-        let mut waste = Waste::new(DefragmentRules::default());
+        let mut waste = DefragmentSchedule::new(DefragmentRules::default());
         let duration = Duration::from_secs(1);
         waste.on_defragmented(duration, size(100, 100), at(0));
-        waste.weigh(size(140, 100), at(100));
+        waste.update(size(140, 100), at(100));
         assert_eq!(waste.due(), Some(at(3600)));
-        waste.pay((99 * MIB) as usize);
-        waste.weigh(size(140, 100), at(110));
+        waste.on_written((99 * MIB) as usize);
+        waste.update(size(140, 100), at(110));
         assert_eq!(waste.due(), Some(at(3600)));
-        waste.pay(MIB as usize);
-        waste.weigh(size(140, 100), at(120));
+        waste.on_written(MIB as usize);
+        waste.update(size(140, 100), at(120));
         assert_eq!(waste.due(), Some(at(123)));
         waste.on_defragmented(duration, size(100, 100), at(130));
-        waste.weigh(size(200, 100), at(131));
+        waste.update(size(200, 100), at(131));
         assert_eq!(waste.due(), Some(at(190)), "it rests all the same");
     }
 }

@@ -66,7 +66,7 @@ pub(super) struct Admission {
 
 /// Number and size of the requests in flight at one member, for observers.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Crowd {
+pub struct InflightLoad {
     /// Calls of all kinds.
     pub calls: usize,
     /// Calls received by this member's API layer.
@@ -127,7 +127,7 @@ impl Admission {
         if fits {
             return Ok(());
         }
-        cx.tell(Mail::Maintenance(MaintenanceInput::Refused { cost }));
+        cx.send(Mail::Maintenance(MaintenanceInput::Refused { cost }));
         Err(ApiError::NoSpace)
     }
 
@@ -166,8 +166,8 @@ impl Admission {
     }
 
     /// Returns the number and size of the requests in flight, for observers.
-    pub fn crowd(&self, pending: &PendingCalls) -> Crowd {
-        Crowd {
+    pub fn inflight_load(&self, pending: &PendingCalls) -> InflightLoad {
+        InflightLoad {
             calls: pending.len(),
             of_clients: pending.count(ResponseRecipient::Client),
             refused: 0,

@@ -88,7 +88,7 @@ impl ReadBarrier {
             calls,
             retry: cx.now.after(RETRY_INTERVAL),
         });
-        cx.tell(Mail::Consensus(ConsensusInput::ReadIndex { id }));
+        cx.send(Mail::Consensus(ConsensusInput::ReadIndex { id }));
     }
 
     /// Retries the barrier under the same id. If a confirmation takes longer than the retry
@@ -128,11 +128,11 @@ impl ReadBarrier {
         for (call, action) in round.calls {
             match action {
                 BarrierAction::Read(request) => reads.push(pending.local_read(call, request)),
-                BarrierAction::Publish => cx.tell(Mail::Frontend(FrontendInput::Published)),
+                BarrierAction::Publish => cx.send(Mail::Frontend(FrontendInput::Published)),
             }
         }
         if !reads.is_empty() {
-            cx.tell(Mail::Applier(ApplierInput::Read {
+            cx.send(Mail::Applier(ApplierInput::Read {
                 index,
                 calls: reads,
             }));

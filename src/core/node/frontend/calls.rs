@@ -20,7 +20,7 @@ use crate::{
     node::{
         mail::{ApplierInput, ConsensusInput, Mail, PeersInput, RefusalsInput, SnapshotsInput},
         pending::{AutoIdGrant, CallWait, PendingCall, ResponseRecipient},
-        reconfigure::{Change, Reconfigure},
+        reconfigure::{MembershipChange, Reconfigure},
     },
     raft::EntryKind,
 };
@@ -115,23 +115,23 @@ impl Frontend {
 
     pub(super) fn run_local(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
         match request {
-            Request::Status(_) => cx.tell(Mail::Consensus(ConsensusInput::Status { call })),
-            Request::Defragment(_) => cx.tell(Mail::Applier(ApplierInput::Defragment { call })),
+            Request::Status(_) => cx.send(Mail::Consensus(ConsensusInput::Status { call })),
+            Request::Defragment(_) => cx.send(Mail::Applier(ApplierInput::Defragment { call })),
             Request::MoveLeader(request) => {
                 let to = MemberId::new(request.target_id);
-                cx.tell(Mail::Consensus(ConsensusInput::MoveLeader { call, to }));
+                cx.send(Mail::Consensus(ConsensusInput::MoveLeader { call, to }));
             }
-            Request::SnapshotOpen => cx.tell(Mail::Snapshots(SnapshotsInput::Open { call })),
+            Request::SnapshotOpen => cx.send(Mail::Snapshots(SnapshotsInput::Open { call })),
             Request::SnapshotRead { id, cursor } => {
-                cx.tell(Mail::Snapshots(SnapshotsInput::Read { call, id, cursor }));
+                cx.send(Mail::Snapshots(SnapshotsInput::Read { call, id, cursor }));
             }
             Request::SnapshotClose { id } => {
-                cx.tell(Mail::Snapshots(SnapshotsInput::Close {
+                cx.send(Mail::Snapshots(SnapshotsInput::Close {
                     call: Some(call),
                     id,
                 }));
             }
-            request => cx.tell(Mail::Applier(ApplierInput::Read {
+            request => cx.send(Mail::Applier(ApplierInput::Read {
                 index: LogIndex::ZERO,
                 calls: vec![self.pending.local_read(call, request)],
             })),
@@ -295,7 +295,7 @@ impl Frontend {
     fn validate_change(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
         match self.member.leader().is_some() && !mutant!("change-decided-on-an-old-member-set") {
             true => self.barrier.push(call, BarrierAction::Read(request)),
-            false => reconfigure(call, Change::from_request(request), cx),
+            false => reconfigure(call, MembershipChange::from_request(request), cx),
         }
     }
 
@@ -324,7 +324,7 @@ impl Frontend {
         data: &Bytes,
         cx: &mut Context<'_, Mail>,
     ) -> bool {
-        let Some(member_change) = Change::decode_request(data) else {
+        let Some(member_change) = MembershipChange::decode_request(data) else {
             return false;
         };
         if let Some(call) = self.pending.release(request) {
@@ -363,7 +363,7 @@ impl Frontend {
             if let Ok(Response::SnapshotOpened { id, .. }) = result
                 && !mutant!("abandoned-backup-stays-pinned")
             {
-                cx.tell(Mail::Snapshots(SnapshotsInput::Close { call: None, id }));
+                cx.send(Mail::Snapshots(SnapshotsInput::Close { call: None, id }));
             }
             return;
         };
@@ -378,12 +378,12 @@ impl Frontend {
                 cx.emit(Effect::Reply { call, result });
             }
             ResponseRecipient::Peer(to, id) => {
-                cx.tell(Mail::Peers(PeersInput::Reply { to, id, result }))
+                cx.send(Mail::Peers(PeersInput::Reply { to, id, result }))
             }
             ResponseRecipient::Promotion => self.promotion.on_response(result, cx),
             ResponseRecipient::Refusals => {
                 let outcome = result.map(|_| ());
-                cx.tell(Mail::Refusals(RefusalsInput::CaughtUp(outcome)));
+                cx.send(Mail::Refusals(RefusalsInput::CaughtUp(outcome)));
             }
         }
     }
@@ -400,9 +400,9 @@ impl Frontend {
 }
 
 /// Sends a change to the other actors for validation.
-pub(super) fn reconfigure(call: CallId, change: Change, cx: &mut Context<'_, Mail>) {
+pub(super) fn reconfigure(call: CallId, change: MembershipChange, cx: &mut Context<'_, Mail>) {
     let member_change = Reconfigure::new(call, change);
-    cx.tell(Mail::Peers(PeersInput::Reconfigure(member_change)));
+    cx.send(Mail::Peers(PeersInput::Reconfigure(member_change)));
 }
 
 /// Returns true if a member checks its own health. The response shows that the process is alive, so

@@ -17,7 +17,7 @@ use crate::{
 
 /// Content of a member's own state at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Holds {
+pub enum StartupState {
     /// Not even the member list: the member joins a cluster.
     Nothing,
     /// The initial members of the cluster, and no data.
@@ -29,12 +29,12 @@ pub enum Holds {
 /// Calls that wait until the member serves, in the order of their deadlines.
 #[derive(Debug)]
 pub(super) struct EarlyCalls {
-    startup_state: Holds,
+    startup_state: StartupState,
     calls: VecDeque<(Instant, CallId, Request)>,
 }
 
 impl EarlyCalls {
-    pub fn new(startup_state: Holds) -> Self {
+    pub fn new(startup_state: StartupState) -> Self {
         Self {
             startup_state,
             calls: VecDeque::new(),
@@ -43,14 +43,14 @@ impl EarlyCalls {
 
     /// Returns true if the state of this member may be shown to clients.
     pub fn has_data(&self) -> bool {
-        self.startup_state == Holds::Data || mutant!("newcomer-shows-its-empty-store")
+        self.startup_state == StartupState::Data || mutant!("newcomer-shows-its-empty-store")
     }
 
     /// Returns true if a call that reads local state must wait until there is some.
     pub fn must_wait(&self, request: &Request) -> bool {
         // Joining members need the member list to start, and initial members already have it.
         let shows_state = match matches!(request, Request::MemberList(_)) {
-            true => self.startup_state == Holds::Nothing,
+            true => self.startup_state == StartupState::Nothing,
             false => request.kind().shows_state,
         };
         shows_state && !self.has_data()
@@ -63,7 +63,7 @@ impl EarlyCalls {
 
     /// Returns all held calls, and holds no further ones. Called when the member starts to serve.
     pub fn release(&mut self) -> impl Iterator<Item = (CallId, Request)> + use<> {
-        self.startup_state = Holds::Data;
+        self.startup_state = StartupState::Data;
         let calls = std::mem::take(&mut self.calls).into_iter();
         calls.map(|(_, call, request)| (call, request))
     }

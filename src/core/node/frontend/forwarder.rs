@@ -62,7 +62,7 @@ impl Forwarder {
         self.next_id += 1;
         self.calls.insert(id, ForwardedCall { call, request, to });
         self.schedule_retry(id, cx.now);
-        cx.tell(Mail::Peers(PeersInput::Call { to, id, request }));
+        cx.send(Mail::Peers(PeersInput::Call { to, id, request }));
     }
 
     /// Holds a call until there is a leader.

@@ -79,7 +79,7 @@ impl Frontend {
             None
         };
         if let Some(error) = rejection {
-            cx.tell(Mail::Peers(PeersInput::Reply {
+            cx.send(Mail::Peers(PeersInput::Reply {
                 to: from,
                 id,
                 result: Err(error),
@@ -194,7 +194,7 @@ impl Frontend {
             return true;
         }
         if self.member.leader() == Some(to) {
-            cx.tell(Mail::Peers(PeersInput::Call { to, id, request }));
+            cx.send(Mail::Peers(PeersInput::Call { to, id, request }));
             return true;
         }
         self.forwarder.remove(id);

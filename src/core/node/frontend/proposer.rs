@@ -161,7 +161,7 @@ impl Proposal {
 
     /// Passes the proposal to raft.
     pub fn send(self, cx: &mut Context<'_, Mail>) {
-        cx.tell(Mail::Consensus(ConsensusInput::Propose {
+        cx.send(Mail::Consensus(ConsensusInput::Propose {
             request: self.request,
             data: self.data,
             kind: self.kind,

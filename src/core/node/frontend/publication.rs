@@ -83,7 +83,7 @@ impl Publication {
     /// Proposes this member's name and client URLs.
     pub fn propose(&mut self, proposer: &mut Proposer, cx: &mut Context<'_, Mail>) {
         let body = Body::MemberPublish(self.attributes.clone());
-        let receipt = proposer.propose_command(&Identity::Nobody, body, cx);
+        let receipt = proposer.propose_command(&Identity::Anonymous, body, cx);
         let attempts = self.in_flight.get_or_insert_default();
         // The interval grows so that members of a slow cluster do not fill its log.
         let factor = 1 << attempts.count.min(TIMEOUT_DOUBLINGS);

@@ -43,7 +43,7 @@ impl LeaseResets {
             grant_index: lease.grant_index.get(),
         }];
         let body = Body::LeaseCheckpoint(LeaseCheckpoint { leases });
-        let receipt = proposer.propose_command(&Identity::Nobody, body, cx);
+        let receipt = proposer.propose_command(&Identity::Anonymous, body, cx);
         self.resets.insert(receipt.request, (call, reset));
     }
 
@@ -52,7 +52,7 @@ impl LeaseResets {
         let Some((call, reset)) = self.resets.remove(&request) else {
             return false;
         };
-        cx.tell(Mail::Applier(ApplierInput::FinishReset { call, reset }));
+        cx.send(Mail::Applier(ApplierInput::FinishReset { call, reset }));
         true
     }
 

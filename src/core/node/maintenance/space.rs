@@ -120,7 +120,7 @@ impl SpaceMonitor {
     pub fn poll(&mut self, status: SpaceStatus<'_>) -> Option<AlarmRequest> {
         let quota = u64::try_from(self.quota_bytes).unwrap_or(0);
         let live = status.live_bytes;
-        let is_active = status.alarms.stands(self.member, AlarmType::Nospace);
+        let is_active = status.alarms.is_raised(self.member, AlarmType::Nospace);
         let is_low = quota == 0 || live.saturating_add(self.margin(quota)) < quota;
         let was_active = mem::replace(&mut self.was_active, is_active);
         self.is_tolerated = !is_low && !is_active && (was_active || self.is_tolerated);

@@ -88,18 +88,20 @@ mod tests {
     /// others never exceeds the real one.
     #[test]
     fn network_delay_is_no_clock_drift() {
-        const ASKED: u64 = 1_000_000;
+        const PING_SENT_AT: u64 = 1_000_000;
         for (there, back) in [(0, 0), (1, 9_000), (9_000, 1), (50_000, 50_000)] {
-            let (received_at, round_trip) =
-                (ASKED + there + back, Duration::from_nanos(there + back));
+            let (received_at, round_trip) = (
+                PING_SENT_AT + there + back,
+                Duration::from_nanos(there + back),
+            );
             let of = |peer| difference(peer, received_at, round_trip);
-            assert_eq!(of(ASKED + there).0, Duration::ZERO);
-            let (offset, is_ahead) = of(ASKED + there + 500_000);
+            assert_eq!(of(PING_SENT_AT + there).0, Duration::ZERO);
+            let (offset, is_ahead) = of(PING_SENT_AT + there + 500_000);
             assert_eq!(
                 (offset, is_ahead),
                 (Duration::from_nanos(500_000 - back), true)
             );
-            let (offset, is_ahead) = of(ASKED + there - 500_000);
+            let (offset, is_ahead) = of(PING_SENT_AT + there - 500_000);
             assert_eq!(
                 (offset, is_ahead),
                 (Duration::from_nanos(500_000 - there), false)

@@ -125,7 +125,7 @@ fn pending_proposal_bytes_are_limited() {
 
 #[test]
 fn a_range_read_in_parts_is_complete() {
-    let range_part = crate::mvcc::Part {
+    let range_part = crate::mvcc::PartLimits {
         keys_max: 3,
         bytes_max: usize::MAX,
     };

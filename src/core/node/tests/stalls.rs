@@ -80,7 +80,7 @@ fn a_leader_with_a_stalled_log_steps_down() {
     let other = (old + 1) % 3;
     world.stall(
         old,
-        &[IoQueue::Wal, IoQueue::Keep, IoQueue::Backend],
+        &[IoQueue::Wal, IoQueue::Segments, IoQueue::Backend],
         30 * SECOND,
     );
     let started = world.now;
@@ -144,7 +144,7 @@ fn a_member_awaiting_a_snapshot_can_vote() {
     world.run_for(SECOND);
     world.stall(
         old,
-        &[IoQueue::Wal, IoQueue::Keep, IoQueue::Backend],
+        &[IoQueue::Wal, IoQueue::Segments, IoQueue::Backend],
         60 * SECOND,
     );
     world.boot(late);
@@ -188,7 +188,7 @@ fn a_missing_segment_counts_as_a_log_stall() {
     world.run_until("ready", TestCluster::all_ready);
     let old = world.leader().expect("a leader");
     let other = (old + 1) % 3;
-    world.stall(old, &[IoQueue::Keep], 60 * SECOND);
+    world.stall(old, &[IoQueue::Segments], 60 * SECOND);
     let value = "x".repeat(4000);
     let limit = world.now + 20 * SECOND;
     while world.leader() == Some(old) {

@@ -11,7 +11,9 @@ use super::disk::{MEMBER, TestDisk, TestLog, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{ClusterId, EntryId, MemberId, SegmentId},
     raft::{Entry, HardState},
-    wal::{Encoder, FIRST_SEGMENT, Finding, Record, Recovered, SECTOR_BYTES, SegmentWrite, frame},
+    wal::{
+        Encoder, FIRST_SEGMENT, Finding, Record, RecoveredLog, SECTOR_BYTES, SegmentWrite, frame,
+    },
 };
 
 const SECTOR: usize = SECTOR_BYTES as usize;
@@ -46,7 +48,7 @@ fn sample() -> TestLog {
 }
 
 /// Returns the state with which a member would continue.
-fn content(recovered: &Recovered) -> (HardState, Vec<Entry>, EntryId, EntryId) {
+fn content(recovered: &RecoveredLog) -> (HardState, Vec<Entry>, EntryId, EntryId) {
     let snapshot = recovered.snapshot.id;
     (
         recovered.hard_state,
@@ -237,7 +239,7 @@ fn a_partial_last_write_is_a_torn_tail() {
     }
 }
 
-fn repair_and_append(disk: &TestDisk, recovered: &Recovered) {
+fn repair_and_append(disk: &TestDisk, recovered: &RecoveredLog) {
     let mut encoder = Encoder::resume(recovered, 4096);
     let last = recovered
         .entries

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     kernel::{ClusterId, EntryId, LogIndex, MemberId, SegmentId, Term},
     raft::{ConfState, Entry, EntryKind, HardState, SnapshotMeta},
-    wal::{Encoder, LogFault, Record, Recovered, Recovery, SegmentWrite},
+    wal::{Encoder, LogFault, Record, RecoveredLog, Recovery, SegmentWrite},
 };
 
 pub const CLUSTER: ClusterId = ClusterId::new(0xc1);
@@ -27,7 +27,7 @@ impl TestDisk {
         file[offset..offset + write.bytes.len()].copy_from_slice(&write.bytes);
     }
 
-    pub fn recover(&self, backend: EntryId) -> Result<Option<Recovered>, LogFault> {
+    pub fn recover(&self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
         let mut recovery = Recovery::new();
         for (segment, bytes) in &self.0 {
             recovery.feed(*segment, bytes)?;
@@ -35,7 +35,7 @@ impl TestDisk {
         recovery.finish(backend)
     }
 
-    pub fn recovered(&self) -> Recovered {
+    pub fn recovered(&self) -> RecoveredLog {
         let recovered = self.recover(EntryId::ZERO).expect("a sound log");
         recovered.expect("a log that was written to")
     }
@@ -61,7 +61,7 @@ impl TestLog {
     pub fn batch(&mut self, records: &[Record<'_>]) {
         let upcoming = records.iter().map(Record::encoded_bytes).sum();
         self.prepare(upcoming);
-        assert!(self.encoder.has_room(upcoming));
+        assert!(self.encoder.has_space(upcoming));
         records
             .iter()
             .for_each(|record| self.encoder.append(*record));

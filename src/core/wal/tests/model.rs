@@ -11,7 +11,7 @@ use super::disk::{CLUSTER, MEMBER, TestDisk, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{EntryId, LogIndex},
     raft::{Entry, EntryKind, HardState, SnapshotMeta},
-    wal::{Encoder, Format, Record, Recovered, Recovery, SECTOR_BYTES, SegmentWrite, frame},
+    wal::{Encoder, Format, Record, RecoveredLog, Recovery, SECTOR_BYTES, SegmentWrite, frame},
 };
 
 const SEGMENT_BYTES: u64 = 4096;
@@ -97,7 +97,7 @@ impl WalModel {
 
     /// Returns true if recovery returned this log. Older entries may have been removed with their
     /// segments.
-    fn matches(&self, recovered: &Recovered) -> bool {
+    fn matches(&self, recovered: &RecoveredLog) -> bool {
         let expected = self.restarted();
         let kept = self.entries.len().saturating_sub(recovered.entries.len());
         let first = self.entries[..kept]
@@ -204,7 +204,7 @@ impl WalFixture {
             }
             self.encoder.on_prepared(prepare.segment);
         }
-        assert!(self.encoder.has_room(bytes));
+        assert!(self.encoder.has_space(bytes));
         self.encoder.append(record);
         match record {
             Record::Entry(entry) => {

@@ -76,7 +76,7 @@ fn steps() -> impl Strategy<Value = WatchStep> {
     ]
 }
 
-fn settings() -> impl Strategy<Value = Settings> {
+fn settings() -> impl Strategy<Value = HubSettings> {
     (
         700..6000_u64,
         1000..20_000_u64,
@@ -95,7 +95,7 @@ fn settings() -> impl Strategy<Value = Settings> {
                 bytes,
                 events,
                 fragment_bytes,
-            )| Settings {
+            )| HubSettings {
                 window_bytes,
                 windows_bytes_max,
                 window_bytes_min: window_bytes / 3,
@@ -105,7 +105,7 @@ fn settings() -> impl Strategy<Value = Settings> {
                 catchup_bytes: bytes,
                 catchup_watches: watches,
                 catchup_events: events,
-                ..Settings::default()
+                ..HubSettings::default()
             },
         )
 }

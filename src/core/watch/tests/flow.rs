@@ -12,9 +12,9 @@ use crate::{
 
 #[test]
 fn large_responses_are_fragmented_on_request() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         fragment_bytes: 120,
-        ..Settings::default()
+        ..HubSettings::default()
     });
     fixture.open(A);
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -115,7 +115,7 @@ fn blocked_streams_keep_only_the_last_progress() {
 
 #[test]
 fn too_many_waiting_answers_end_the_stream() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         control_max: 3,
         ..blocking_settings()
     });
@@ -135,9 +135,9 @@ fn too_many_waiting_answers_end_the_stream() {
 
 #[test]
 fn too_many_key_bytes_are_refused() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         key_bytes_max: 5,
-        ..Settings::default()
+        ..HubSettings::default()
     });
     fixture.open(A);
     fixture.create(A, on("abc", ""));
@@ -206,10 +206,10 @@ fn an_installed_snapshot_may_be_older_than_the_store() {
 
 #[test]
 fn watches_share_history_reads_of_limited_size() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         catchup_revisions: 10,
         catchup_watches: 8,
-        ..Settings::default()
+        ..HubSettings::default()
     });
     fixture.open(A);
     fixture.open(B);
@@ -232,10 +232,10 @@ fn watches_share_history_reads_of_limited_size() {
 /// Goal: a watch that is far behind does not delay one that has almost caught up.
 #[test]
 fn catch_up_alternates_between_watches() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         catchup_revisions: 1,
         catchup_watches: 2,
-        ..Settings::default()
+        ..HubSettings::default()
     });
     fixture.open(A);
     fixture.open(B);
@@ -269,9 +269,9 @@ fn catch_up_alternates_between_watches() {
 
 #[test]
 fn a_slice_stops_after_its_budget_of_events() {
-    let mut fixture = HubFixture::new(Settings {
+    let mut fixture = HubFixture::new(HubSettings {
         catchup_events: 5,
-        ..Settings::default()
+        ..HubSettings::default()
     });
     fixture.open(A);
     for _ in 0..4 {
@@ -322,9 +322,9 @@ fn no_leader_ends_only_streams_requiring_one() {
 /// delays other clients.
 #[test]
 fn ten_thousand_watches_without_credit_hold_no_events() {
-    let settings = Settings {
+    let settings = HubSettings {
         window_bytes: 64 * 1024,
-        ..Settings::default()
+        ..HubSettings::default()
     };
     let window = settings.window_bytes;
     let mut fixture = HubFixture::new(settings);
@@ -417,10 +417,10 @@ fn disk_errors_are_returned() {
 /// receives everything.
 #[test]
 fn unread_streams_share_a_memory_limit() {
-    let settings = Settings {
+    let settings = HubSettings {
         windows_bytes_max: 64 * 1024,
         window_bytes_min: 2048,
-        ..Settings::default()
+        ..HubSettings::default()
     };
     let bound = settings.windows_bytes_max + 100 * (settings.window_bytes_min + 1024);
     let mut fixture = HubFixture::new(settings);

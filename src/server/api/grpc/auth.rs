@@ -188,7 +188,7 @@ impl CoreService {
                 .verify(password.clone(), stored.hash.as_deref())
                 .await?
             {
-                return Err(status::of(ApiError::AuthFailed));
+                return Err(status::from_error(ApiError::AuthFailed));
             }
             if let Some(signer) = logins.signer() {
                 let token = signer.sign(&name, stored.revision);
@@ -223,10 +223,10 @@ impl CoreService {
                 }
                 Ok(_) => return Err(status::unexpected_response()),
                 Err(ApiError::AuthOldRevision) => {}
-                Err(error) => return Err(status::of(error)),
+                Err(error) => return Err(status::from_error(error)),
             }
         }
-        Err(status::of(ApiError::AuthOldRevision))
+        Err(status::from_error(ApiError::AuthOldRevision))
     }
 }
 

@@ -9,7 +9,7 @@ use tonic::body::Body;
 use tower::ServiceExt;
 
 use super::{GrpcServices, SERVICE_NAMES, unary::BodyOverride};
-use crate::api::{behind, status};
+use crate::api::{status, upstream};
 
 impl GrpcServices {
     /// Serves one call and updates its metrics.
@@ -21,14 +21,14 @@ impl GrpcServices {
     async fn respond(self, request: Request<Body>) -> Response<Body> {
         let timeout = grpc_timeout(request.headers());
         let uri = request.uri().clone();
-        if let Some(members) = self.api.handle.behind()
-            && behind::is_forwarded_path(uri.path())
+        if let Some(members) = self.api.handle.upstream()
+            && upstream::is_forwarded_path(uri.path())
         {
-            return members.pass(request).await;
+            return members.forward(request).await;
         }
         let future = self.routes.oneshot(request);
         let Some(response) = with_timeout(timeout, future).await else {
-            return status::of(ApiError::DeadlineExceeded).into_http();
+            return status::from_error(ApiError::DeadlineExceeded).into_http();
         };
         let Ok(mut response) = response;
         status::reword_headers(response.headers_mut());

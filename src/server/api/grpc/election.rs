@@ -68,7 +68,7 @@ impl Election for CoreService {
         let name = incoming.into_inner().name;
         Ok(stream(move |leaders| async move {
             let observed = tokio::select! {
-                error = leader_loss.error() => Err(status::of(error)),
+                error = leader_loss.error() => Err(status::from_error(error)),
                 observed = observe(&client, &name, leaders) => observed,
             };
             match observed {

@@ -21,7 +21,7 @@ use super::{
     CoreService, GrpcServices, keep_alive::KeepAliveHandler, kv::ReadResponse, message, unary,
 };
 use crate::api::{
-    client::Client,
+    client::RemoteClient,
     large::EncodedMessage,
     metrics::{CallMetrics, FastPathMetrics},
     response_permits::{self, PermitClass, ResponsePermit, ResponsePermits},
@@ -55,7 +55,7 @@ enum FastPathMethod {
 
 impl GrpcServices {
     /// Returns a plan if a call with these headers may take the fast path.
-    pub fn plan(&self, header: &RequestHeader, client: &Client) -> Option<FastPathPlan> {
+    pub fn plan(&self, header: &RequestHeader, client: &RemoteClient) -> Option<FastPathPlan> {
         let path = header.uri.path();
         let action = match path {
             "/etcdserverpb.KV/Range" => FastPathMethod::Range,
@@ -135,14 +135,18 @@ impl GrpcServices {
         let permits = permits.clone();
         Ok(async move {
             let future = async {
-                let permit = permits.wait(call.permit_class(), api.handle.turns()).await;
+                let permit = permits
+                    .wait(call.permit_class(), api.handle.large_reads())
+                    .await;
                 (api.respond(credentials, call).await, permit)
             };
             let (response, permit) = match timeout {
                 None => future.await,
                 Some(timeout) => tokio::time::timeout(timeout, future)
                     .await
-                    .unwrap_or_else(|_| (Err(status::of(ApiError::DeadlineExceeded)), None)),
+                    .unwrap_or_else(|_| {
+                        (Err(status::from_error(ApiError::DeadlineExceeded)), None)
+                    }),
             };
             (reply(call_metrics, response), permit)
         })

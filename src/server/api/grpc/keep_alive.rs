@@ -19,7 +19,7 @@ use tonic_prost::ProstCodec;
 
 use crate::api::{
     Handle,
-    handle::{Answer, LeaderRequirement},
+    handle::{CallResult, LeaderRequirement},
     metrics::CallMetrics,
     status,
 };
@@ -39,7 +39,7 @@ pub(super) struct KeepAliveHandler {
 }
 
 /// Converts the core's response. An expired lease gives a response with a TTL of 0, not an error.
-pub(super) fn to_response(response: Answer, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+pub(super) fn to_response(response: CallResult, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     match response {
         Ok(Response::LeaseKeepAlive(response)) => Ok(response),
         Ok(_) => Err(status::unexpected_response()),
@@ -47,7 +47,7 @@ pub(super) fn to_response(response: Answer, id: i64) -> Result<LeaseKeepAliveRes
             id,
             ..Default::default()
         }),
-        Err(error) => Err(status::of(error)),
+        Err(error) => Err(status::from_error(error)),
     }
 }
 
@@ -117,7 +117,7 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
     }
 
     fn fail(&mut self, error: ApiError) -> HeaderMap {
-        self.end_with(&status::of(error))
+        self.end_with(&status::from_error(error))
     }
 
     fn on_message(
@@ -135,12 +135,18 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
         self.lease = request.id;
         let request = Request::LeaseKeepAlive(request);
         let listener = Arc::clone(listener);
-        let result = self.handle.ask(self.credentials.clone(), request, listener);
-        self.call = Some(result.map_err(|error| self.end_with(&status::of(error)))?);
+        let result = self
+            .handle
+            .call_with_sink(self.credentials.clone(), request, listener);
+        self.call = Some(result.map_err(|error| self.end_with(&status::from_error(error)))?);
         Ok(())
     }
 
-    fn encode_response(&mut self, response: Answer, out: &mut BytesMut) -> Result<(), HeaderMap> {
+    fn encode_response(
+        &mut self,
+        response: CallResult,
+        out: &mut BytesMut,
+    ) -> Result<(), HeaderMap> {
         self.call = None;
         let response =
             to_response(response, self.lease).map_err(|status| self.end_with(&status))?;

@@ -3,7 +3,7 @@
 use fated_core::{
     check::{
         self,
-        chunks::{self, Chunks, Cut},
+        chunks::{self, RangeStreamCursor, ResponseChunks},
     },
     kernel::{Credentials, Request, Response, limits},
 };
@@ -114,8 +114,8 @@ impl CoreService {
         credentials: Credentials,
         request: RangeRequest,
     ) -> Result<ReadResponse<RangeResponse>, Status> {
-        let permit = self.handle.turns().wait(&request).await;
-        let permit = permit.map_err(status::of)?;
+        let permit = self.handle.large_reads().wait(&request).await;
+        let permit = permit.map_err(status::from_error)?;
         let checked = check::range(&request);
         let response = self.execute(
             credentials,
@@ -130,7 +130,7 @@ impl CoreService {
             _ => return Err(status::unexpected_response()),
         };
         self.handle
-            .turns()
+            .large_reads()
             .range(response, permit)
             .map(ReadResponse::Encoded)
     }
@@ -167,9 +167,11 @@ impl CoreService {
         let response = self.execute(credentials, wrap_if_invalid(checked, Request::Txn(request)));
         match response.await? {
             Response::Txn(whole) => Ok(ReadResponse::Message(whole)),
-            Response::EncodedTxn(encoded) => {
-                self.handle.turns().txn(encoded).map(ReadResponse::Encoded)
-            }
+            Response::EncodedTxn(encoded) => self
+                .handle
+                .large_reads()
+                .txn(encoded)
+                .map(ReadResponse::Encoded),
             _ => Err(status::unexpected_response()),
         }
     }
@@ -189,9 +191,9 @@ impl CoreService {
                 .send_sorted(credentials, request, target_bytes, sender)
                 .await;
         }
-        let mut chunks = Chunks::new(request, target_bytes);
+        let mut chunks = RangeStreamCursor::new(request, target_bytes);
         loop {
-            let chunk_request = Request::RangeChunk(chunks.question());
+            let chunk_request = Request::RangeChunk(chunks.next_request());
             let response = message!(
                 self.execute(credentials.clone(), chunk_request).await,
                 RangeChunk
@@ -200,8 +202,8 @@ impl CoreService {
                 .take(response)
                 .ok_or_else(status::unexpected_response)?
             {
-                chunks::Sent::More(chunk) => (chunk, false),
-                chunks::Sent::Last(chunk) => (chunk, true),
+                chunks::StreamChunk::More(chunk) => (chunk, false),
+                chunks::StreamChunk::Last(chunk) => (chunk, true),
             };
             if sender.send(Ok(stream_message(chunk))).await.is_err() || last {
                 return Ok(());
@@ -218,13 +220,13 @@ impl CoreService {
         target_bytes: usize,
         sender: ChunkSender,
     ) -> Result<(), Status> {
-        let permit = self.handle.turns().wait(&request).await;
-        let _permit = permit.map_err(status::of)?;
+        let permit = self.handle.large_reads().wait(&request).await;
+        let _permit = permit.map_err(status::from_error)?;
         let response = self.execute(credentials, Request::Range(request)).await?;
         let Response::Range(whole) = response.joined() else {
             return Err(status::unexpected_response());
         };
-        for chunk in Cut::new(whole, target_bytes) {
+        for chunk in ResponseChunks::new(whole, target_bytes) {
             if sender.send(Ok(stream_message(chunk))).await.is_err() {
                 break;
             }

@@ -91,7 +91,7 @@ impl KeepAliveStream {
         let next = renew_next(&self.api, &self.credentials, &mut self.inbound);
         let response = tokio::select! {
             biased;
-            error = self.leader_loss.error() => Err(status::of(error)),
+            error = self.leader_loss.error() => Err(status::from_error(error)),
             response = next => response,
         };
         let frame = match response {

@@ -92,7 +92,7 @@ struct PinnedSnapshot {
 impl Drop for PinnedSnapshot {
     fn drop(&mut self) {
         let close = Request::SnapshotClose { id: self.id };
-        self.handle.tell(self.credentials.clone(), close);
+        self.handle.call_detached(self.credentials.clone(), close);
     }
 }
 
@@ -166,12 +166,13 @@ impl CoreService {
             let send = download.send(batch, messages);
             let (exported, prefetch, sent) = tokio::join!(work, prefetch, send);
             // Fails only if the runtime shuts down.
-            let (back, digest, ready) = exported.map_err(|_| status::of(ApiError::Stopped))?;
+            let (back, digest, ready) =
+                exported.map_err(|_| status::from_error(ApiError::Stopped))?;
             (export, download.digest) = (back, digest);
             let ready = ready.map_err(|error| Status::data_loss(error.to_string()))?;
             batch = download.split(ready, false);
             if !sent {
-                return Err(status::of(ApiError::Stopped));
+                return Err(status::from_error(ApiError::Stopped));
             }
             match prefetch? {
                 Some(chunk) => read = chunk,

@@ -37,7 +37,7 @@ use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use super::{Handle, client::Client, metrics::RpcMetrics, status};
+use super::{Handle, client::RemoteClient, metrics::RpcMetrics, status};
 
 /// Names of all services, used to distinguish an unknown method from an unknown service.
 const SERVICE_NAMES: &[&str] = &[
@@ -180,9 +180,9 @@ impl CoreService {
     fn credentials<T>(&self, incoming: &Incoming<T>) -> Result<Credentials, Status> {
         let headers = incoming.metadata().as_ref();
         let logins = self.handle.logins();
-        match incoming.extensions().get::<Arc<Client>>() {
+        match incoming.extensions().get::<Arc<RemoteClient>>() {
             Some(client) => logins.credentials(headers, client),
-            None => logins.credentials(headers, &Client::default()),
+            None => logins.credentials(headers, &RemoteClient::default()),
         }
     }
 
@@ -193,12 +193,12 @@ impl CoreService {
     ) -> Result<Response, Status> {
         // Defragmentation without enough disk space for the new copy raises no alarm.
         let may_raise_alarm =
-            !matches!(request, Request::Defragment(_)) && self.handle.behind().is_none();
+            !matches!(request, Request::Defragment(_)) && self.handle.upstream().is_none();
         let response = self.handle.call(credentials, request).await;
         if may_raise_alarm && matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }
-        response.map_err(status::of)
+        response.map_err(status::from_error)
     }
 }
 

@@ -224,7 +224,7 @@ impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if let Some(request) = self.request.take() {
             let credentials = self.client.credentials.clone();
-            self.client.handle.tell(credentials, request);
+            self.client.handle.call_detached(credentials, request);
         }
     }
 }
@@ -237,7 +237,7 @@ pub(super) fn to_status(error: ApiError) -> Status {
         ApiError::NoLeader
         | ApiError::NotSupportedForLearner
         | ApiError::Stopped
-        | ApiError::InvalidClientApiVersion => status::of(error),
+        | ApiError::InvalidClientApiVersion => status::from_error(error),
         other => Status::unknown(other.text()),
     }
 }
@@ -391,7 +391,7 @@ mod tests {
         }
     }
 
-    async fn look(events: &mut UnboundedReceiver<Event>) -> (CallId, RangeRequest) {
+    async fn next_range_call(events: &mut UnboundedReceiver<Event>) -> (CallId, RangeRequest) {
         loop {
             match events.recv().await {
                 Some(Event::Call {
@@ -439,7 +439,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        let (call, range) = look(&mut events).await;
+        let (call, range) = next_range_call(&mut events).await;
         assert_eq!((range.max_create_revision, range.limit), (5, 1));
         handle.reply(call, Ok(reply(&["m/1"])));
         let Some(Event::StreamOpened {
@@ -473,7 +473,7 @@ mod tests {
             let response = Box::new(response);
             handle.stream_item(stream, StreamItem::Watch { response, bytes: 1 });
         }
-        let (call, _) = look(&mut events).await;
+        let (call, _) = next_range_call(&mut events).await;
         handle.reply(call, Ok(reply(&[])));
         waiting.await.unwrap().unwrap();
     }

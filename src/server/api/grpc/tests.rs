@@ -29,7 +29,7 @@ use tonic::{Code, transport::Channel};
 
 use crate::api::{
     ApiLimits, Handle,
-    serve::{Listener, Service},
+    serve::{ClientListener, ClientService},
 };
 
 mod keep_alive;
@@ -51,8 +51,8 @@ async fn fixture(limits: ApiLimits) -> Fixture {
         .unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (stop, stopped) = watch::channel(false);
-    let service = Service::new(handle.clone());
-    tokio::spawn(service.serve(Listener::Tcp(listener), stopped));
+    let service = ClientService::new(handle.clone());
+    tokio::spawn(service.serve(ClientListener::Tcp(listener), stopped));
     Fixture {
         address,
         handle,

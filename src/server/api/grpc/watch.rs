@@ -26,7 +26,7 @@ impl Watch for CoreService {
     ) -> GrpcResult<Self::WatchStream> {
         let credentials = self.credentials(&incoming)?;
         let opened = self.handle.open_stream(credentials);
-        let (requests, items) = opened.map_err(status::of)?;
+        let (requests, items) = opened.map_err(status::from_error)?;
         let rpcs = self.handle.instruments().rpcs().clone();
         let trace_context = Context::current();
         tokio::spawn(forward(
@@ -58,7 +58,7 @@ async fn forward(
             }
             Ok(None) => return,
             Err(error) if error.code() == Code::Cancelled => {
-                return requests.fail(status::of(ApiError::WatchCanceled));
+                return requests.fail(status::from_error(ApiError::WatchCanceled));
             }
             Err(error) => {
                 rpcs.on_stream_failure("watch");

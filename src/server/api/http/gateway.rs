@@ -37,7 +37,7 @@ use super::{
     json::{self, DynamicCodec, MessageReader},
     paths,
 };
-use crate::api::{client::Client, grpc::GrpcServices, status};
+use crate::api::{client::RemoteClient, grpc::GrpcServices, status};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Prefix of headers that carry gRPC metadata, in requests and in responses.
@@ -63,7 +63,7 @@ pub async fn call(
         return Err(Status::unimplemented("Method Not Allowed"));
     }
     let timeout = parse_timeout(request.headers())?;
-    let client = request.extensions().get::<Arc<Client>>();
+    let client = request.extensions().get::<Arc<RemoteClient>>();
     let client = client.map(|client| client.without_certificate());
     let call = GatewayCall::new(services, method, timeout, (client, request.headers()));
     let limits = call.services.handle().limits();
@@ -85,7 +85,7 @@ struct GatewayCall {
     method: MethodDescriptor,
     timeout: Option<Duration>,
     metadata: MetadataMap,
-    client: Arc<Client>,
+    client: Arc<RemoteClient>,
 }
 
 impl GatewayCall {
@@ -93,7 +93,7 @@ impl GatewayCall {
         services: GrpcServices,
         method: MethodDescriptor,
         timeout: Option<Duration>,
-        (client, headers): (Option<Client>, &HeaderMap),
+        (client, headers): (Option<RemoteClient>, &HeaderMap),
     ) -> Self {
         Self {
             services,
@@ -283,7 +283,7 @@ async fn wait_for_deadline(deadline: &mut Deadline) {
 }
 
 fn deadline_exceeded() -> Status {
-    status::of(ApiError::DeadlineExceeded)
+    status::from_error(ApiError::DeadlineExceeded)
 }
 
 /// Returns the timeout set by the client.

@@ -18,7 +18,7 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use self::{charset::Transcoder, parser::ParseError};
+use self::{charset::Transcoder, parser::JsonError};
 
 /// Error text for an incomplete message.
 const UNEXPECTED_EOF: &str = "unexpected EOF";
@@ -40,7 +40,7 @@ fn decode(
 ) -> Result<DynamicMessage, Status> {
     let read = match std::str::from_utf8(text) {
         Ok(text) => message::read(text, descriptor),
-        Err(error) => Err(ParseError {
+        Err(error) => Err(JsonError {
             offset: error.valid_up_to(),
             cause: "invalid UTF-8".to_owned(),
             is_syntax: true,
@@ -50,7 +50,7 @@ fn decode(
 }
 
 /// Returns the status for a parse error, with its line and column.
-fn to_status(error: &ParseError, TextPosition { line, column }: TextPosition) -> Status {
+fn to_status(error: &JsonError, TextPosition { line, column }: TextPosition) -> Status {
     let cause = &error.cause;
     Status::invalid_argument(match error.is_syntax {
         _ if cause == UNEXPECTED_EOF => UNEXPECTED_EOF.to_owned(),

@@ -5,12 +5,12 @@ use http::{Request, StatusCode};
 use serde_json::json;
 
 use super::{Page, TEXT, endpoints, page};
-use crate::api::{Handle, behind::Behind, metrics};
+use crate::api::{Handle, metrics, upstream::UpstreamMembers};
 
 /// Serves a request to a proxy. Returns `None` for paths that members and proxies serve alike.
 pub(super) async fn respond(
     handle: &Handle,
-    behind: &dyn Behind,
+    behind: &dyn UpstreamMembers,
     request: Request<()>,
 ) -> Option<Page> {
     match request.uri().path() {

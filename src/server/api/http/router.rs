@@ -42,7 +42,7 @@ async fn route(
     request: Request<Body>,
     stop: watch::Receiver<bool>,
 ) -> Response<Body> {
-    if let Some(members) = services.handle().behind()
+    if let Some(members) = services.handle().upstream()
         && let Some(page) =
             proxy::respond(services.handle(), &**members, clone_head(&request)).await
     {
@@ -96,7 +96,7 @@ fn clone_head<B>(request: &Request<B>) -> Request<()> {
 /// Serves the paths that are also available on the metrics URLs.
 pub async fn metrics(handle: &Handle, request: Request<Body>) -> Response<Body> {
     let request = without_body(request);
-    if let Some(members) = handle.behind()
+    if let Some(members) = handle.upstream()
         && let Some(page) = proxy::respond(handle, &**members, clone_head(&request)).await
     {
         return into_response(page);

@@ -32,7 +32,7 @@ const VERSION: &str = "13";
 /// Maximum size of a JSON message relative to its protobuf form.
 const JSON_FACTOR: usize = 2;
 
-type Socket = WebSocketStream<TokioIo<Upgraded>>;
+type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// Returns true if the client requests an upgrade to WebSocket.
 pub fn is_upgrade(headers: &HeaderMap) -> bool {
@@ -123,7 +123,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 /// Serves one call of the gateway over a WebSocket connection.
 async fn serve_socket(
     services: GrpcServices,
-    mut socket: Socket,
+    mut socket: WebSocket,
     uri: Uri,
     token: Option<HeaderValue>,
     mut stop: watch::Receiver<bool>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 
 use super::{Authenticator, Signer};
-use crate::api::client::Client;
+use crate::api::client::RemoteClient;
 
 /// Verifies a signed token whose header and claims are the two lines of the input, and uses the
 /// whole input as an `Authorization` header.
@@ -26,7 +26,7 @@ pub fn token(bytes: &[u8]) {
     }
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         let headers = HeaderMap::from_iter([(http::header::AUTHORIZATION, value)]);
-        let _ = LOGINS.with(|logins| logins.credentials(&headers, &Client::default()));
+        let _ = LOGINS.with(|logins| logins.credentials(&headers, &RemoteClient::default()));
     }
 }
 

@@ -20,10 +20,10 @@ use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use self::passwords::PasswordHasher;
-pub use self::{jwt::Signer, token_store::Shown};
+pub use self::{jwt::Signer, token_store::TokenStore};
 use fated_core::kernel::{ApiError, Credentials, Identity, TokenDigest};
 
-use super::{client::Client, status};
+use super::{client::RemoteClient, status};
 
 /// Number of letters in a simple token. Gives at least 128 bits of entropy.
 const TOKEN_LETTERS: usize = 24;
@@ -46,7 +46,7 @@ pub struct Authenticator {
     /// Whether client certificates authenticate users.
     by_certificate: bool,
     /// Store for the tokens of clients, used by a proxy.
-    token_store: OnceLock<Arc<Shown>>,
+    token_store: OnceLock<Arc<TokenStore>>,
 }
 
 /// Last token issued to a user.
@@ -114,7 +114,7 @@ impl Authenticator {
     }
 
     /// Stores the tokens of clients from now on, so that a proxy can forward them.
-    pub fn keep(&self, store: Arc<Shown>) {
+    pub fn set_token_store(&self, store: Arc<TokenStore>) {
         let _ = self.token_store.set(store);
     }
 
@@ -185,12 +185,12 @@ impl Authenticator {
     pub(crate) fn credentials(
         &self,
         headers: &HeaderMap,
-        client: &Client,
+        client: &RemoteClient,
     ) -> Result<Credentials, Status> {
         if let Some(version) = headers.get("client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
-            return Err(status::of(ApiError::InvalidClientApiVersion));
+            return Err(status::from_error(ApiError::InvalidClientApiVersion));
         }
         let token = headers
             .get("token")
@@ -224,12 +224,12 @@ impl Authenticator {
         }
     }
 
-    fn certificate_identity(&self, client: &Client) -> Identity {
+    fn certificate_identity(&self, client: &RemoteClient) -> Identity {
         match &client.certificate {
             Some(certificate) if self.by_certificate && !certificate.common_name.is_empty() => {
                 Identity::Certificate(certificate.common_name.as_str().into())
             }
-            Some(_) | None => Identity::Nobody,
+            Some(_) | None => Identity::Anonymous,
         }
     }
 }
@@ -279,7 +279,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
             logins
-                .credentials(&headers, &Client::default())
+                .credentials(&headers, &RemoteClient::default())
                 .unwrap()
                 .identity
         };
@@ -292,9 +292,9 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_names_a_user_who_shows_no_token() {
+    fn a_certificate_authenticates_without_a_token() {
         let logins = Authenticator::new(4, Duration::from_secs(300));
-        let certificate_identity = |name: &str| Client {
+        let certificate_identity = |name: &str| RemoteClient {
             certificate: Some(Arc::new(ClientCertificate {
                 common_name: name.to_owned(),
                 ..ClientCertificate::default()
@@ -306,13 +306,13 @@ mod tests {
             let credentials = logins.credentials(headers, &certificate_identity(name));
             credentials.unwrap().identity
         };
-        assert_eq!(identity(&logins, &headers, "ann"), Identity::Nobody);
+        assert_eq!(identity(&logins, &headers, "ann"), Identity::Anonymous);
         let logins = logins.by_certificate(true);
         assert_eq!(
             identity(&logins, &headers, "ann"),
             Identity::Certificate("ann".into())
         );
-        assert_eq!(identity(&logins, &headers, ""), Identity::Nobody);
+        assert_eq!(identity(&logins, &headers, ""), Identity::Anonymous);
         headers.insert("token", "abc".parse().unwrap());
         assert_eq!(
             identity(&logins, &headers, "ann"),

@@ -126,8 +126,9 @@ impl PasswordHasher {
             }
         });
         let waits = self.work.get_or_init(spawn_worker).try_send(work);
-        waits.map_err(|_| status::of(ApiError::TooManyRequests))?;
-        done.await.map_err(|_| status::of(ApiError::Stopped))
+        waits.map_err(|_| status::from_error(ApiError::TooManyRequests))?;
+        done.await
+            .map_err(|_| status::from_error(ApiError::Stopped))
     }
 }
 

@@ -18,15 +18,15 @@ type Tokens = BTreeMap<TokenDigest, Arc<str>>;
 
 /// Tokens of the clients of a proxy, by digest.
 #[derive(Default)]
-pub struct Shown(Mutex<(Tokens, Tokens)>);
+pub struct TokenStore(Mutex<(Tokens, Tokens)>);
 
-impl fmt::Debug for Shown {
+impl fmt::Debug for TokenStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Shown")
     }
 }
 
-impl Shown {
+impl TokenStore {
     /// Stores the token of a client.
     pub(crate) fn add(&self, digest: TokenDigest, token: &str) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn recent_tokens_are_cached() {
-        let store = Shown::default();
+        let store = TokenStore::default();
         let digest = |number: usize| {
             let mut bytes = [0; TokenDigest::BYTES];
             bytes[..8].copy_from_slice(&number.to_le_bytes());

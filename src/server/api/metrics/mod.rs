@@ -29,7 +29,7 @@ pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8"
 
 /// Level of detail of the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Detail {
+pub enum MetricsLevel {
     /// Metrics that cost almost nothing.
     #[default]
     Basic,
@@ -46,7 +46,7 @@ pub(crate) type DisconnectCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
 /// Metrics of the API layer, and the registry that it shares with the host. Clones share the
 /// metrics.
 #[derive(Clone)]
-pub struct Instruments {
+pub struct ApiMetrics {
     shared: Arc<MetricsInner>,
 }
 
@@ -71,22 +71,26 @@ pub(crate) struct HealthMetrics {
     checks: IntCounterVec,
 }
 
-impl fmt::Debug for Instruments {
+impl fmt::Debug for ApiMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Instruments").finish_non_exhaustive()
     }
 }
 
-impl Default for Instruments {
+impl Default for ApiMetrics {
     /// Creates metrics for an API layer without a host.
     fn default() -> Self {
-        Self::new(Registry::new(), Detail::Basic, Arc::new(|| Duration::ZERO))
+        Self::new(
+            Registry::new(),
+            MetricsLevel::Basic,
+            Arc::new(|| Duration::ZERO),
+        )
     }
 }
 
-impl Instruments {
+impl ApiMetrics {
     /// Creates metrics in a registry. A registry accepts only one instance.
-    pub fn new(registry: Registry, detail: Detail, stalled: WriteStallProbe) -> Self {
+    pub fn new(registry: Registry, detail: MetricsLevel, stalled: WriteStallProbe) -> Self {
         let build = IntGaugeVec::new(
             Opts::new("etcd_server_version", "1 for the version of this server."),
             &["server_version"],
@@ -126,7 +130,7 @@ impl Instruments {
     }
 
     /// Sets the callback for disconnected clients. Only the first call has an effect.
-    pub(crate) fn tell_sent_away(&self, listener: DisconnectCallback) {
+    pub(crate) fn set_disconnect_callback(&self, listener: DisconnectCallback) {
         let _ = self.shared.disconnect_callback.set(listener);
     }
 
@@ -138,7 +142,7 @@ impl Instruments {
     }
 
     /// Sets the metrics for the version and the feature gates.
-    pub(crate) fn set_build(&self, version: &str, features: &[Feature]) {
+    pub(crate) fn set_build(&self, version: &str, features: &[FeatureGate]) {
         self.shared.build.with_label_values(&[version]).set(1);
         let options = Opts::new(
             "etcd_server_feature_enabled",
@@ -146,7 +150,12 @@ impl Instruments {
         );
         let gates =
             IntGaugeVec::new(options, &["name", "stage"]).expect("valid metric and label names");
-        for Feature { name, stage, open } in features {
+        for FeatureGate {
+            name,
+            stage,
+            enabled: open,
+        } in features
+        {
             let gate = gates.with_label_values(&[*name, *stage]);
             gate.set(i64::from(*open));
         }
@@ -169,19 +178,23 @@ impl Instruments {
 
 /// A feature gate of etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Feature {
+pub(crate) struct FeatureGate {
     /// Name of the gate.
     pub name: &'static str,
     /// Stage: `ALPHA` or `BETA`.
     pub stage: &'static str,
     /// Whether the gate is enabled.
-    pub open: bool,
+    pub enabled: bool,
 }
 
 /// Feature gates of etcd 3.7 with their default values.
-pub(crate) const FEATURES: [Feature; 9] = {
-    const fn gate(name: &'static str, stage: &'static str, open: bool) -> Feature {
-        Feature { name, stage, open }
+pub(crate) const FEATURES: [FeatureGate; 9] = {
+    const fn gate(name: &'static str, stage: &'static str, open: bool) -> FeatureGate {
+        FeatureGate {
+            name,
+            stage,
+            enabled: open,
+        }
     }
     [
         gate("StopGRPCServiceOnDefrag", "ALPHA", false),

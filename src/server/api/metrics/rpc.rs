@@ -26,7 +26,7 @@ use self::{
     body::CountingBody,
     methods::{CODES, UNARY},
 };
-use super::{Detail, register};
+use super::{MetricsLevel, register};
 use crate::api::trace::{Span, Tracer};
 
 /// Maximum number of client versions that are counted by name. Further ones count as `other`.
@@ -76,7 +76,7 @@ struct ActiveCall {
 }
 
 impl RpcMetrics {
-    pub(super) fn new(registry: &Registry, detail: Detail) -> Self {
+    pub(super) fn new(registry: &Registry, detail: MetricsLevel) -> Self {
         let labels = ["grpc_type", "grpc_service", "grpc_method"];
         let vector = |name: &str, help: &str, labels: &[&str]| {
             let metric = IntCounterVec::new(Opts::new(name, help), labels);
@@ -94,7 +94,7 @@ impl RpcMetrics {
         let with_code = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let help = "RPCs completed, by status code.";
         let handled = vector("grpc_server_handled_total", help, &with_code);
-        let handling = (detail == Detail::Extensive).then(|| {
+        let handling = (detail == MetricsLevel::Extensive).then(|| {
             let help = "Duration of RPCs.";
             let options = HistogramOpts::new("grpc_server_handling_seconds", help);
             let metric = HistogramVec::new(options, &labels).expect("valid metric and label names");

@@ -156,7 +156,7 @@ async fn waiting_responses_are_taken_together() {
 /// Goal: distinct responses are not confused by the cache for shared ones, and pieces stay small
 /// regardless of the queue length.
 #[tokio::test]
-async fn much_is_taken_in_several_pieces() {
+async fn a_long_queue_is_drained_in_parts() {
     let (handle, mut events) = handle();
     let (stream, mut items) = opened(&handle, &mut events);
     let mut expected = Vec::new();

@@ -55,7 +55,7 @@ const SERVER_ERROR_CODES: [usize; 6] = [2, 4, 12, 13, 14, 15];
 
 /// Configuration of tracing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Settings {
+pub struct TracingConfig {
     /// `--distributed-tracing-address`: `host:port` of the collector.
     pub address: String,
     /// `--distributed-tracing-service-name`.
@@ -87,7 +87,7 @@ pub struct Span(Context);
 
 impl Tracer {
     /// Starts the exporter. The collector need not be reachable yet.
-    pub fn start(settings: &Settings) -> Result<Self, String> {
+    pub fn start(settings: &TracingConfig) -> Result<Self, String> {
         let (exporter, running) = exporter(settings)?;
         let environment =
             Resource::builder_empty().with_detector(Box::new(EnvResourceDetector::new()));
@@ -145,7 +145,7 @@ impl Tracer {
 
 /// Returns the exporter and a handle that keeps its runtime alive. The exporter has a separate
 /// runtime, so that it does not use that of the client connections.
-fn exporter(settings: &Settings) -> Result<(SpanExporter, oneshot::Sender<()>), String> {
+fn exporter(settings: &TracingConfig) -> Result<(SpanExporter, oneshot::Sender<()>), String> {
     let endpoint = format!("http://{}", settings.address);
     let (running, ended) = oneshot::channel::<()>();
     let (sender, built) = mpsc::channel();

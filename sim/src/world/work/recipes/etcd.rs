@@ -20,7 +20,7 @@ use super::{
     runtime::{send, try_with, with},
     streams::StreamOp,
 };
-use crate::world::operation::Outcome;
+use crate::world::operation::CallOutcome;
 
 pub use mvccpb::event::EventType;
 pub use rpc::range_request::{SortOrder, SortTarget};
@@ -103,10 +103,12 @@ const BARRIER: &[u8] = b"/barrier";
 
 async fn call(request: Request) -> Result<(u64, Response), Error> {
     match send(request).await {
-        (sent_at, Outcome::Ok(response)) => Ok((sent_at, response)),
-        (_, Outcome::Failed(ApiError::LeaseNotFound)) => Err(Error::LeaseIsGone),
-        (_, Outcome::Failed(error)) => Err(Error::Refused(error)),
-        (_, Outcome::Refused | Outcome::Unknown | Outcome::Open) => Err(Error::Unanswered),
+        (sent_at, CallOutcome::Ok(response)) => Ok((sent_at, response)),
+        (_, CallOutcome::Failed(ApiError::LeaseNotFound)) => Err(Error::LeaseIsGone),
+        (_, CallOutcome::Failed(error)) => Err(Error::Refused(error)),
+        (_, CallOutcome::Refused | CallOutcome::Unknown | CallOutcome::Open) => {
+            Err(Error::Unanswered)
+        }
     }
 }
 

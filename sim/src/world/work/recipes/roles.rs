@@ -15,7 +15,7 @@ use super::{
     swap,
     table::Table,
 };
-use crate::plan::recipes::{RecipeStep, Role};
+use crate::plan::recipes::{RecipeRole, RecipeStep};
 
 const NO_VERSION_IS_MISSED: &str = "who follows a configuration misses no version of it";
 const LEADERS_DO_NOT_OVERLAP: &str = "leaders come one after the other";
@@ -27,20 +27,20 @@ const PROGRESS: &str = "a worker's reports go forward";
 pub async fn run_role(step: RecipeStep, process: String) {
     let client = Client;
     let done = match step.role {
-        Role::Locker => hold(&client, step, &process, "locks").await,
-        Role::Candidate => hold(&client, step, &process, "elections").await,
-        Role::Monitor => monitor(&client, step).await,
-        Role::Producer => produce(&client, step, &process).await,
-        Role::Consumer => consume(&client, step).await,
-        Role::Barrier => run_barrier(&client, step).await,
-        Role::Publisher => publish(&client, step, &process).await,
-        Role::Subscriber => subscribe(&client, step).await,
-        Role::Instance => announce(&client, step, &process).await,
-        Role::Finder => find(&client, step).await,
-        Role::Balancer => balance(&client, step).await,
-        Role::Worker => work(&client, step, &process).await,
-        Role::Overseer => oversee(&client, step).await,
-        Role::Claimant => claim(&client, step, &process).await,
+        RecipeRole::Locker => hold(&client, step, &process, "locks").await,
+        RecipeRole::Candidate => hold(&client, step, &process, "elections").await,
+        RecipeRole::Monitor => monitor(&client, step).await,
+        RecipeRole::Producer => produce(&client, step, &process).await,
+        RecipeRole::Consumer => consume(&client, step).await,
+        RecipeRole::Barrier => run_barrier(&client, step).await,
+        RecipeRole::Publisher => publish(&client, step, &process).await,
+        RecipeRole::Subscriber => subscribe(&client, step).await,
+        RecipeRole::Instance => announce(&client, step, &process).await,
+        RecipeRole::Finder => find(&client, step).await,
+        RecipeRole::Balancer => balance(&client, step).await,
+        RecipeRole::Worker => work(&client, step, &process).await,
+        RecipeRole::Overseer => oversee(&client, step).await,
+        RecipeRole::Claimant => claim(&client, step, &process).await,
     };
     if done.is_err() {
         report_fact(Fact::Count("recipe: ended with an error"));
@@ -63,7 +63,9 @@ async fn hold(client: &Client, step: RecipeStep, process: &str, kind: &str) -> R
     let id = lease.id;
     let work = async {
         let lock = match step.role {
-            Role::Candidate => election::stand(client, &step.name.to_string(), process, id).await?,
+            RecipeRole::Candidate => {
+                election::stand(client, &step.name.to_string(), process, id).await?
+            }
             _ => Lock::join_queue(client, &resource, process, id).await?,
         };
         if !lock.wait().await? {
@@ -72,7 +74,7 @@ async fn hold(client: &Client, step: RecipeStep, process: &str, kind: &str) -> R
         }
         report_fact(Fact::Acquire(resource.clone(), id));
         report_fact(Fact::Count(match step.role {
-            Role::Candidate => "recipe: led",
+            RecipeRole::Candidate => "recipe: led",
             _ => "recipe: held a lock",
         }));
         for _ in 0..step.times {

@@ -15,7 +15,7 @@ use std::{
 use fated_core::kernel::Request;
 
 use super::facts::{Fact, RecipeState};
-use crate::world::operation::Outcome;
+use crate::world::operation::CallOutcome;
 
 /// Interval at which a future that waits for a watch is polled, in nanoseconds.
 const POLL_NANOS: u64 = 20_000_000;
@@ -36,7 +36,7 @@ pub struct RecipeRuntime {
     /// Requests that have not been sent yet, by number.
     pub unsent: BTreeMap<u64, Request>,
     /// Send time and outcome of answered requests, by number.
-    pub answers: BTreeMap<u64, (u64, Outcome)>,
+    pub answers: BTreeMap<u64, (u64, CallOutcome)>,
     /// Time of the next poll if no request is pending.
     pub wake_at: u64,
     /// Length of the pause before the next request is sent, in nanoseconds.
@@ -101,7 +101,7 @@ impl Drop for Call {
 }
 
 /// Sends a request and waits for its outcome. Also returns the time at which it was sent.
-pub async fn send(request: Request) -> (u64, Outcome) {
+pub async fn send(request: Request) -> (u64, CallOutcome) {
     let call = Call(with(|runtime| {
         runtime.last_request += 1;
         runtime.unsent.insert(runtime.last_request, request);

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use fated_proto::fated::v2::{Event, Head, Node as Record, Shown, event::Action};
-use fated_v2::{Error, Found, Listed, Path, Waited, Write, Written, layout};
+use fated_v2::{Error, NodeListing, Path, ReadResult, WaitResult, Write, WriteResult, layout};
 use prost::Message;
 
 use super::{
     HISTORY,
-    model::{Node, Tree, TreeEvent, is_in},
+    model::{ModelNode, ModelTree, TreeEvent, is_in},
 };
 
 /// Guarantee that this module checks.
@@ -50,14 +50,14 @@ impl TreeRequest {
 /// Response to a request that changed nothing.
 #[derive(Debug)]
 pub(super) enum TreeResponse {
-    Found(Found),
-    Waited(Waited),
+    Found(ReadResult),
+    Waited(WaitResult),
     Refused(Error),
 }
 
 /// Changed records of one transaction.
 #[derive(Debug)]
-pub struct Change {
+pub struct TreeChange {
     /// Unique tag of the transaction.
     pub tag: Vec<u8>,
     /// Keys with their new values. `None` for deleted keys.
@@ -91,7 +91,7 @@ impl TreeHistory {
         self.sent.insert(tag, operation);
     }
 
-    pub(super) fn on_written(&mut self, path: Path, written: Written) {
+    pub(super) fn on_written(&mut self, path: Path, written: WriteResult) {
         self.changed.insert(path, written.index);
         self.written.insert(written.index, written.event);
     }
@@ -118,7 +118,7 @@ impl TreeHistory {
 
     /// Replays the changes, which are in log order, and checks all responses. Returns the final
     /// index, or an error message.
-    pub fn check(&self, changes: &[Change]) -> Result<u64, String> {
+    pub fn check(&self, changes: &[TreeChange]) -> Result<u64, String> {
         let mut replay = TreeReplay::default();
         self.check_answers(&replay)?;
         for change in changes {
@@ -203,7 +203,7 @@ impl TreeHistory {
 /// Tree after a change, with all events and records up to it.
 #[derive(Debug, Default)]
 struct TreeReplay {
-    tree: Tree,
+    tree: ModelTree,
     events: Vec<TreeEvent>,
     records: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -259,7 +259,7 @@ impl TreeReplay {
     }
 
     /// Returns a node and its visible descendants or children.
-    fn listed(&self, path: &str, recursive: bool) -> Vec<(String, Option<Node>)> {
+    fn listed(&self, path: &str, recursive: bool) -> Vec<(String, Option<ModelNode>)> {
         let mut listed = vec![(path.to_owned(), self.tree.nodes.get(path).cloned())];
         let inside = self.tree.nodes.iter().filter(|(key, _)| {
             let below = key.strip_prefix(path).filter(|_| is_in(key, path));
@@ -325,8 +325,8 @@ fn refusal_of(error: &Error) -> (u32, String) {
     (error.code as u32, text(&error.cause))
 }
 
-fn node_of(record: &Record) -> Node {
-    Node {
+fn node_of(record: &Record) -> ModelNode {
+    ModelNode {
         value: record.value.as_ref().map(|value| text(value)),
         created: record.created_index,
         modified: record.modified_index,
@@ -334,7 +334,7 @@ fn node_of(record: &Record) -> Node {
     }
 }
 
-fn flatten(listed: &Listed, out: &mut Vec<(String, Option<Node>)>) {
+fn flatten(listed: &NodeListing, out: &mut Vec<(String, Option<ModelNode>)>) {
     let path = text(&listed.shown.path);
     let node = listed.shown.node.as_ref().filter(|_| !path.is_empty());
     out.push((path, node.map(node_of)));

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use fated_v2::{Kind, Write};
+use fated_v2::{Write, WriteKind};
 
 const SECOND: i64 = 1_000_000_000;
 
 /// Node of the tree. Files have a value and directories have none.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Node {
+pub struct ModelNode {
     pub value: Option<String>,
     pub created: u64,
     pub modified: u64,
@@ -23,20 +23,20 @@ pub struct TreeEvent {
     pub action: &'static str,
     pub key: String,
     /// Node after the change. Has no value if the node was removed.
-    pub now: Node,
+    pub now: ModelNode,
     pub is_dir: bool,
-    pub before: Option<Node>,
+    pub before: Option<ModelNode>,
     pub seconds_left: i64,
     pub is_refresh: bool,
 }
 
 /// Error code and cause.
-pub type Refusal = (u32, String);
+pub type TreeRefusal = (u32, String);
 
 #[derive(Clone, Default, Debug)]
-pub struct Tree {
+pub struct ModelTree {
     pub index: u64,
-    pub nodes: BTreeMap<String, Node>,
+    pub nodes: BTreeMap<String, ModelNode>,
 }
 
 fn parent(path: &str) -> &str {
@@ -55,9 +55,9 @@ fn seconds(ends: Option<i64>, now: i64) -> i64 {
     }
 }
 
-impl Tree {
+impl ModelTree {
     /// Returns a node, or the first error on its path.
-    pub fn get(&self, path: &str) -> Result<&Node, Refusal> {
+    pub fn get(&self, path: &str) -> Result<&ModelNode, TreeRefusal> {
         let above = parent(path);
         if !above.is_empty() {
             let directory = self.get(above)?;
@@ -72,12 +72,12 @@ impl Tree {
         self.nodes.retain(|key, _| key != path && !is_in(key, path));
     }
 
-    fn make_directories(&mut self, path: &str, index: u64) -> Result<(), Refusal> {
+    fn make_directories(&mut self, path: &str, index: u64) -> Result<(), TreeRefusal> {
         if path.is_empty() {
             return Ok(());
         }
         self.make_directories(parent(path), index)?;
-        let fresh = Node {
+        let fresh = ModelNode {
             value: None,
             created: index,
             modified: index,
@@ -90,7 +90,7 @@ impl Tree {
     }
 
     /// Applies a write. Returns an error and changes nothing if it is rejected.
-    pub fn write(&mut self, write: &Write, now: i64) -> Result<TreeEvent, Refusal> {
+    pub fn write(&mut self, write: &Write, now: i64) -> Result<TreeEvent, TreeRefusal> {
         let mut after = self.clone();
         after.index += 1;
         let updated = after.change(write, now)?;
@@ -98,13 +98,13 @@ impl Tree {
         Ok(updated)
     }
 
-    fn change(&mut self, write: &Write, now: i64) -> Result<TreeEvent, Refusal> {
+    fn change(&mut self, write: &Write, now: i64) -> Result<TreeEvent, TreeRefusal> {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("clients write text");
         let mut path = text(write.path.bytes());
         let index = self.index;
         let found = self.get(&path).cloned();
         let check_condition =
-            |node: &Node, condition: &fated_v2::Condition| match node.value.is_some()
+            |node: &ModelNode, condition: &fated_v2::Condition| match node.value.is_some()
                 && condition.index != 0
                 && condition.index != node.modified
             {
@@ -114,7 +114,7 @@ impl Tree {
             };
         let mut value = text(&write.value);
         let (action, dir) = match &write.kind {
-            Kind::Delete { recursive, .. } => {
+            WriteKind::Delete { recursive, .. } => {
                 let node = found?;
                 let full = self.nodes.keys().any(|key| is_in(key, &path));
                 if full && !recursive {
@@ -122,24 +122,24 @@ impl Tree {
                 }
                 return Ok(self.remove("delete", &path, node, now));
             }
-            Kind::CompareAndDelete(condition) => {
+            WriteKind::CompareAndDelete(condition) => {
                 let node = found?;
                 check_condition(&node, condition)?;
                 return Ok(self.remove("compareAndDelete", &path, node, now));
             }
-            Kind::Update => {
+            WriteKind::Update => {
                 let node = found?;
                 if node.value.is_none() && !value.is_empty() {
                     return Err((102, path));
                 }
                 return Ok(self.rewrite("update", &path, node, (write, now)));
             }
-            Kind::CompareAndSwap(condition) => {
+            WriteKind::CompareAndSwap(condition) => {
                 let node = found?;
                 check_condition(&node, condition)?;
                 return Ok(self.rewrite("compareAndSwap", &path, node, (write, now)));
             }
-            Kind::Set { dir } => {
+            WriteKind::Set { dir } => {
                 if let (true, Err(refusal)) = (write.refresh, &found) {
                     return Err(refusal.clone());
                 }
@@ -148,8 +148,8 @@ impl Tree {
                 }
                 ("set", *dir)
             }
-            Kind::Create { dir } => ("create", *dir),
-            Kind::CreateInOrder { dir } => {
+            WriteKind::Create { dir } => ("create", *dir),
+            WriteKind::CreateInOrder { dir } => {
                 path = format!("{path}/{index:020}");
                 ("create", *dir)
             }
@@ -161,7 +161,7 @@ impl Tree {
             Some(node) if node.value.is_none() => return Err((102, path)),
             _ => {}
         }
-        let node = Node {
+        let node = ModelNode {
             value: if dir { None } else { Some(value) },
             created: index,
             modified: index,
@@ -183,7 +183,7 @@ impl Tree {
         &mut self,
         action: &'static str,
         path: &str,
-        before: Node,
+        before: ModelNode,
         (write, now): (&Write, i64),
     ) -> TreeEvent {
         let is_dir = before.value.is_none();
@@ -192,7 +192,7 @@ impl Tree {
             Some(_) if !write.refresh => Some(given),
             kept => kept,
         };
-        let updated = Node {
+        let updated = ModelNode {
             value,
             created: before.created,
             modified: self.index,
@@ -214,12 +214,12 @@ impl Tree {
         }
     }
 
-    fn remove(&mut self, action: &'static str, path: &str, before: Node, _: i64) -> TreeEvent {
+    fn remove(&mut self, action: &'static str, path: &str, before: ModelNode, _: i64) -> TreeEvent {
         self.remove_subtree(path);
         TreeEvent {
             action,
             key: path.to_owned(),
-            now: Node {
+            now: ModelNode {
                 value: None,
                 created: before.created,
                 modified: self.index,

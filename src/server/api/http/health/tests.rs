@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::*;
 use crate::api::{
     ApiLimits,
-    metrics::{Detail, Instruments},
+    metrics::{ApiMetrics, MetricsLevel},
 };
 
 /// Responses of the simulated core.
@@ -36,16 +36,16 @@ fn start(core: Core) -> Handle {
     let (sender, mut events) = mpsc::unbounded_channel();
     let stalled = core.stalled;
     let registry = prometheus::Registry::new();
-    let instruments = Instruments::new(
+    let instruments = ApiMetrics::new(
         registry,
-        Detail::Basic,
+        MetricsLevel::Basic,
         std::sync::Arc::new(move || stalled),
     );
     let limits = ApiLimits {
         health_timeout: Duration::from_millis(50),
         ..ApiLimits::default()
     };
-    let handle = Handle::measured(sender, limits, instruments);
+    let handle = Handle::with_metrics(sender, limits, instruments);
     let replies = handle.clone();
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
@@ -175,7 +175,7 @@ async fn a_disk_that_hangs_fails_livez_only_after_the_bound() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_a_version_says_so() {
+async fn a_missing_cluster_version_is_reported() {
     let request = Incoming::builder().uri("/version").body(()).unwrap();
     let page = crate::api::http::endpoints::version(&start(healthy()), &request).await;
     let body = page.into_body().collect().await.unwrap().to_bytes();

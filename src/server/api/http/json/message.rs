@@ -19,7 +19,7 @@ use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Value,
 };
 
-use super::parser::{ParseError, Parser, Token, number_length};
+use super::parser::{JsonError, JsonToken, Parser, number_length};
 
 /// Prefix of the Auth service's messages, which may contain passwords.
 const AUTH_MESSAGE_PREFIX: &str = "etcdserverpb.Auth";
@@ -31,7 +31,7 @@ const DIGITS_MAX: usize = 30;
 pub(super) fn read(
     text: &str,
     descriptor: &MessageDescriptor,
-) -> Result<DynamicMessage, ParseError> {
+) -> Result<DynamicMessage, JsonError> {
     let mut text = match descriptor.full_name().starts_with(AUTH_MESSAGE_PREFIX) {
         true => Parser::secret(text),
         false => Parser::new(text),
@@ -44,8 +44,8 @@ pub(super) fn read(
 fn parse_message(
     text: &mut Parser<'_>,
     kind: &MessageDescriptor,
-) -> Result<DynamicMessage, ParseError> {
-    if text.token()? != Token::Object {
+) -> Result<DynamicMessage, JsonError> {
+    if text.token()? != JsonToken::Object {
         return Err(unexpected(text)?);
     }
     let mut message = DynamicMessage::new(kind.clone());
@@ -57,20 +57,20 @@ fn parse_message(
             return text.skip().map(drop);
         };
         if seen.contains(&field.number()) {
-            return Err(ParseError::semantic(
+            return Err(JsonError::semantic(
                 offset,
                 format!("duplicate field {name:?}"),
             ));
         }
         seen.push(field.number());
-        if text.token()? == Token::Null {
+        if text.token()? == JsonToken::Null {
             return text.literal("null");
         }
         if let Some(oneof) = field.containing_oneof() {
             if oneofs.contains(&oneof) {
                 let oneof = oneof.full_name();
                 let cause = format!("error parsing {name:?}, oneof {oneof} is already set");
-                return Err(ParseError::semantic(offset, cause));
+                return Err(JsonError::semantic(offset, cause));
             }
             oneofs.push(oneof);
         }
@@ -84,8 +84,8 @@ fn parse_message(
     Ok(message)
 }
 
-fn parse_list(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, ParseError> {
-    if text.token()? != Token::Array {
+fn parse_list(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, JsonError> {
+    if text.token()? != JsonToken::Array {
         return Err(unexpected(text)?);
     }
     let mut values = Vec::new();
@@ -97,20 +97,24 @@ fn parse_list(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, P
 }
 
 /// Returns the error for valid JSON of the wrong type.
-fn unexpected(text: &mut Parser<'_>) -> Result<ParseError, ParseError> {
+fn unexpected(text: &mut Parser<'_>) -> Result<JsonError, JsonError> {
     let (offset, token) = (text.offset, text.token()?);
     let excerpt = text.skip()?;
     let excerpt = match token {
-        Token::Object => "{",
-        Token::Array => "[",
-        Token::String | Token::Number | Token::True | Token::False | Token::Null => &excerpt,
+        JsonToken::Object => "{",
+        JsonToken::Array => "[",
+        JsonToken::String
+        | JsonToken::Number
+        | JsonToken::True
+        | JsonToken::False
+        | JsonToken::Null => &excerpt,
     };
-    let mut error = ParseError::semantic(offset, format!("unexpected token {excerpt}"));
+    let mut error = JsonError::semantic(offset, format!("unexpected token {excerpt}"));
     error.is_syntax = true;
     Ok(error)
 }
 
-fn parse_value(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, ParseError> {
+fn parse_value(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, JsonError> {
     let kind = field.kind();
     if let Kind::Message(kind) = &kind {
         return parse_message(text, kind).map(Value::Message);
@@ -118,26 +122,28 @@ fn parse_value(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, 
     let token = text.token()?;
     let start = text.clone();
     let value = match (&kind, token) {
-        (Kind::Bool, Token::True) => text.literal("true").map(|()| Some(Value::Bool(true)))?,
-        (Kind::Bool, Token::False) => text.literal("false").map(|()| Some(Value::Bool(false)))?,
-        (Kind::String, Token::String) => Some(Value::String(text.string()?.into_owned())),
-        (Kind::Bytes, Token::String) => decode_base64(&text.string()?).map(Value::Bytes),
-        (Kind::Enum(kind), Token::String) => {
+        (Kind::Bool, JsonToken::True) => text.literal("true").map(|()| Some(Value::Bool(true)))?,
+        (Kind::Bool, JsonToken::False) => {
+            text.literal("false").map(|()| Some(Value::Bool(false)))?
+        }
+        (Kind::String, JsonToken::String) => Some(Value::String(text.string()?.into_owned())),
+        (Kind::Bytes, JsonToken::String) => decode_base64(&text.string()?).map(Value::Bytes),
+        (Kind::Enum(kind), JsonToken::String) => {
             enum_number(kind, &text.string()?).map(Value::EnumNumber)
         }
-        (_, Token::Number) => number(&kind, text.number()?),
-        (_, Token::String) => number(&kind, &text.string()?),
+        (_, JsonToken::Number) => number(&kind, text.number()?),
+        (_, JsonToken::String) => number(&kind, &text.string()?),
         (_, _) => None,
     };
     value.ok_or_else(|| invalid_value(start, field, token))
 }
 
 /// Returns the error for the value at the parser's position, which does not fit its field.
-fn invalid_value(mut text: Parser<'_>, field: &FieldDescriptor, token: Token) -> ParseError {
+fn invalid_value(mut text: Parser<'_>, field: &FieldDescriptor, token: JsonToken) -> JsonError {
     let (offset, name) = (text.offset, field.json_name());
     let excerpt = text.skip().unwrap_or_default();
     let cause = match field.kind() {
-        Kind::Enum(kind) if token == Token::String => {
+        Kind::Enum(kind) if token == JsonToken::String => {
             let names: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
             let names = names.join(", ");
             format!("invalid value for enum field {name}: {excerpt}, which is none of {names}")
@@ -146,7 +152,7 @@ fn invalid_value(mut text: Parser<'_>, field: &FieldDescriptor, token: Token) ->
         // `Debug` prints a scalar type as in a `.proto` file.
         scalar => format!("invalid value for {scalar:?} field {name}: {excerpt}"),
     };
-    ParseError::semantic(offset, cause)
+    JsonError::semantic(offset, cause)
 }
 
 /// Returns the enum value with this name. Case is ignored.

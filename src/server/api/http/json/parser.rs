@@ -12,7 +12,7 @@ use fated_core::kernel::redact::REDACTED;
 
 /// Parse error with its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct ParseError {
+pub(super) struct JsonError {
     /// Byte offset in the text.
     pub offset: usize,
     pub cause: String,
@@ -27,7 +27,7 @@ const EXCERPT_CHARS_MAX: usize = 60;
 
 /// Type of the JSON value that begins at a position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Token {
+pub(super) enum JsonToken {
     Object,
     Array,
     String,
@@ -47,7 +47,7 @@ pub(super) struct Parser<'a> {
     is_secret: bool,
 }
 
-impl ParseError {
+impl JsonError {
     pub fn semantic(offset: usize, cause: String) -> Self {
         Self {
             offset,
@@ -84,7 +84,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns the error for an unexpected character at the current position.
-    fn unexpected(&self, context: &str) -> ParseError {
+    fn unexpected(&self, context: &str) -> JsonError {
         self.error(match self.rest().chars().next() {
             Some(_) if self.is_secret => format!("invalid character {context}"),
             Some(found) => format!("invalid character {found:?} {context}"),
@@ -92,8 +92,8 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn error(&self, cause: String) -> ParseError {
-        ParseError {
+    fn error(&self, cause: String) -> JsonError {
+        JsonError {
             offset: self.offset,
             cause,
             is_syntax: true,
@@ -107,7 +107,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns an error unless only whitespace is left.
-    pub fn end(&mut self) -> Result<(), ParseError> {
+    pub fn end(&mut self) -> Result<(), JsonError> {
         self.skip_whitespace();
         match self.byte() {
             None => Ok(()),
@@ -116,16 +116,16 @@ impl<'a> Parser<'a> {
     }
 
     /// Skips whitespace and returns the type of the next value.
-    pub fn token(&mut self) -> Result<Token, ParseError> {
+    pub fn token(&mut self) -> Result<JsonToken, JsonError> {
         self.skip_whitespace();
         Ok(match self.byte() {
-            Some(b'{') => Token::Object,
-            Some(b'[') => Token::Array,
-            Some(b'"') => Token::String,
-            Some(b'-' | b'0'..=b'9') => Token::Number,
-            Some(b't') => Token::True,
-            Some(b'f') => Token::False,
-            Some(b'n') => Token::Null,
+            Some(b'{') => JsonToken::Object,
+            Some(b'[') => JsonToken::Array,
+            Some(b'"') => JsonToken::String,
+            Some(b'-' | b'0'..=b'9') => JsonToken::Number,
+            Some(b't') => JsonToken::True,
+            Some(b'f') => JsonToken::False,
+            Some(b'n') => JsonToken::Null,
             Some(_) | None => return Err(self.unexpected("looking for beginning of value")),
         })
     }
@@ -134,8 +134,8 @@ impl<'a> Parser<'a> {
     /// position of the name.
     pub fn object(
         &mut self,
-        mut member: impl FnMut(&mut Self, &str, usize) -> Result<(), ParseError>,
-    ) -> Result<(), ParseError> {
+        mut member: impl FnMut(&mut Self, &str, usize) -> Result<(), JsonError>,
+    ) -> Result<(), JsonError> {
         self.sequence(b'}', "after object key:value pair", |parser| {
             parser.skip_whitespace();
             let offset = parser.offset;
@@ -155,8 +155,8 @@ impl<'a> Parser<'a> {
     /// Parses an array. Calls `element` at the start of each element.
     pub fn array(
         &mut self,
-        element: impl FnMut(&mut Self) -> Result<(), ParseError>,
-    ) -> Result<(), ParseError> {
+        element: impl FnMut(&mut Self) -> Result<(), JsonError>,
+    ) -> Result<(), JsonError> {
         self.sequence(b']', "after array element", element)
     }
 
@@ -165,8 +165,8 @@ impl<'a> Parser<'a> {
         &mut self,
         close: u8,
         context: &str,
-        mut item: impl FnMut(&mut Self) -> Result<(), ParseError>,
-    ) -> Result<(), ParseError> {
+        mut item: impl FnMut(&mut Self) -> Result<(), JsonError>,
+    ) -> Result<(), JsonError> {
         self.offset += 1;
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -189,7 +189,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a string.
-    pub fn string(&mut self) -> Result<Cow<'a, str>, ParseError> {
+    pub fn string(&mut self) -> Result<Cow<'a, str>, JsonError> {
         self.offset += 1;
         let mut whole = String::new();
         loop {
@@ -214,7 +214,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn escape(&mut self) -> Result<char, ParseError> {
+    fn escape(&mut self) -> Result<char, JsonError> {
         let rest = self.rest();
         let escaped = match rest.as_bytes().get(1) {
             Some(b'b') => '\u{8}',
@@ -234,7 +234,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a `\u` escape with four digits, or a surrogate pair of two such escapes.
-    fn unicode(&mut self) -> Result<char, ParseError> {
+    fn unicode(&mut self) -> Result<char, JsonError> {
         let unit = |rest: &str| {
             let digits = rest.strip_prefix("\\u")?.get(..4)?;
             let plain = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -254,7 +254,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a number and returns its text.
-    pub fn number(&mut self) -> Result<&'a str, ParseError> {
+    pub fn number(&mut self) -> Result<&'a str, JsonError> {
         let rest = self.rest();
         match number_length(rest) {
             Ok(length) => {
@@ -269,7 +269,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses `true`, `false` or `null`.
-    pub fn literal(&mut self, literal: &str) -> Result<(), ParseError> {
+    pub fn literal(&mut self, literal: &str) -> Result<(), JsonError> {
         for expected in literal.bytes() {
             if self.byte() != Some(expected) {
                 let expected = char::from(expected);
@@ -282,17 +282,17 @@ impl<'a> Parser<'a> {
     }
 
     /// Skips a value of any type. Returns its text, shortened to `EXCERPT_CHARS_MAX` characters.
-    pub fn skip(&mut self) -> Result<Cow<'a, str>, ParseError> {
+    pub fn skip(&mut self) -> Result<Cow<'a, str>, JsonError> {
         let token = self.token()?;
         let start = self.offset;
         match token {
-            Token::Object => self.object(|text, _, _| text.skip().map(drop))?,
-            Token::Array => self.array(|text| text.skip().map(drop))?,
-            Token::String => drop(self.string()?),
-            Token::Number => drop(self.number()?),
-            Token::True => self.literal("true")?,
-            Token::False => self.literal("false")?,
-            Token::Null => self.literal("null")?,
+            JsonToken::Object => self.object(|text, _, _| text.skip().map(drop))?,
+            JsonToken::Array => self.array(|text| text.skip().map(drop))?,
+            JsonToken::String => drop(self.string()?),
+            JsonToken::Number => drop(self.number()?),
+            JsonToken::True => self.literal("true")?,
+            JsonToken::False => self.literal("false")?,
+            JsonToken::Null => self.literal("null")?,
         }
         let value = &self.text[start..self.offset];
         Ok(match value.char_indices().nth(EXCERPT_CHARS_MAX) {
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_what_they_stand_for() {
+    fn strings_are_unescaped() {
         let read = |text: &str| Parser::new(text).string().map(Cow::into_owned);
         assert_eq!(read(r#""plain""#).unwrap(), "plain");
         assert_eq!(

@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use fated_core::kernel::{ApiError, Credentials, Identity};
-use fated_v2::Failure;
+use fated_v2::ExchangeError;
 use http::{HeaderMap, header, request::Parts};
 use tonic::{Code, Status};
 
-use crate::api::{client::Client, grpc::GrpcServices};
+use crate::api::{client::RemoteClient, grpc::GrpcServices};
 
 /// Returns the credentials of a request.
 pub(super) async fn authenticate(
     services: &GrpcServices,
     request: &Parts,
-) -> Result<Credentials, Failure> {
-    let client = request.extensions.get::<Arc<Client>>();
+) -> Result<Credentials, ExchangeError> {
+    let client = request.extensions.get::<Arc<RemoteClient>>();
     let client = client.map(|client| (**client).clone()).unwrap_or_default();
     let logins = services.handle().logins();
     // Tokens are a feature of v3, so only the certificate is used here.
     let anonymous = logins.credentials(&HeaderMap::new(), &client);
-    let anonymous = anonymous.map_err(|_| Failure::Store(ApiError::AuthFailed))?;
+    let anonymous = anonymous.map_err(|_| ExchangeError::Store(ApiError::AuthFailed))?;
     let Some(provided) = request.headers.get(header::AUTHORIZATION) else {
         return Ok(anonymous);
     };
@@ -44,14 +44,14 @@ fn on_login_error(
     status: &Status,
     anonymous: Credentials,
     forged: Credentials,
-) -> Result<Credentials, Failure> {
+) -> Result<Credentials, ExchangeError> {
     let is = |error: ApiError| status.message() == error.text();
     if is(ApiError::AuthNotEnabled) {
         return Ok(anonymous);
     }
     match status.code() {
-        Code::Unavailable | Code::DeadlineExceeded => Err(Failure::Store(ApiError::Timeout)),
-        _ if is(ApiError::TooManyRequests) => Err(Failure::Store(ApiError::TooManyRequests)),
+        Code::Unavailable | Code::DeadlineExceeded => Err(ExchangeError::Store(ApiError::Timeout)),
+        _ if is(ApiError::TooManyRequests) => Err(ExchangeError::Store(ApiError::TooManyRequests)),
         _ => Ok(forged),
     }
 }

@@ -127,7 +127,7 @@ impl EventDispatcher {
                 !is_affected || listener.sender.try_send(Arc::clone(&indexed)).is_ok()
             });
         };
-        for ancestor in std::iter::once(Path::default()).chain(changed.ways()) {
+        for ancestor in std::iter::once(Path::default()).chain(changed.prefixes()) {
             if let Some(at_path) = listeners.by_path.get_mut(&ancestor) {
                 send(at_path, ancestor != changed);
             }
@@ -142,7 +142,7 @@ impl EventDispatcher {
 }
 
 /// Watches the events while the member runs.
-pub async fn follow_events(handle: Handle) {
+pub async fn dispatch_v2_events(handle: Handle) {
     loop {
         let Ok((requests, mut items)) = handle.open_stream(Credentials::MEMBER) else {
             return;

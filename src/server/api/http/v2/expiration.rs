@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use fated_core::kernel::Credentials;
-use fated_v2::Expiring;
+use fated_v2::ExpiryExchange;
 
 use super::{health, now, run};
 use crate::api::Handle;
@@ -18,7 +18,7 @@ const EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const EXPIRATION_GRACE_NANOS: i64 = 5_000_000_000;
 
 /// Deletes expired nodes while the member runs.
-pub async fn end_nodes(handle: Handle) {
+pub async fn expire_v2_nodes(handle: Handle) {
     let mut readiness = handle.readiness();
     if readiness.wait_for(|ready| *ready).await.is_err() {
         return;
@@ -41,9 +41,9 @@ pub async fn end_nodes(handle: Handle) {
     }
 }
 
-async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, super::Failure> {
+async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, super::ExchangeError> {
     let _guard = handle.v2().writes.txn_lock.lock().await;
     let now = now();
-    let mut expiring = Expiring::new(now.saturating_sub(grace), now);
+    let mut expiring = ExpiryExchange::new(now.saturating_sub(grace), now);
     run(handle, &Credentials::MEMBER, &mut expiring).await
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use fated_proto::fated::v2::{Event, Shown, event::Action};
-use fated_v2::{Error, Listed};
+use fated_v2::{Error, NodeListing};
 
 /// Writer for a JSON object.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ pub fn error(error: &Error) -> Bytes {
 }
 
 /// Returns the body of the response to a read.
-pub fn found(listed: &Listed) -> Bytes {
+pub fn found(listed: &NodeListing) -> Bytes {
     let mut object = Object::new();
     object.text("action", b"get");
     object.raw("node", &node(&listed.shown, &listed.nodes));
@@ -136,7 +136,7 @@ fn action(action: Action) -> &'static str {
     }
 }
 
-fn node(shown: &Shown, nodes: &[Listed]) -> Vec<u8> {
+fn node(shown: &Shown, nodes: &[NodeListing]) -> Vec<u8> {
     let mut object = Object::new();
     let node = shown.node.clone().unwrap_or_default();
     if !shown.path.is_empty() {

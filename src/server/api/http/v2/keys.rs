@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, limits};
 use fated_proto::fated::v2::event::Action;
-use fated_v2::{Code, Condition, Error, Kind, Path, Reading, Write};
+use fated_v2::{Code, Condition, Error, Path, ReadExchange, Write, WriteKind};
 use http::{Method, Request as Incoming, Response, StatusCode};
 use http_body_util::Full;
 use tonic::body::Body;
 
 use super::{
-    Failure, add_cluster_header, add_index_headers, auth, error_page, form::Form, json, json_page,
-    now, reject_method, run, stats::StatsOperation, to_v2_error, waits, writes,
+    ExchangeError, add_cluster_header, add_index_headers, auth, error_page, form::Form, json,
+    json_page, now, reject_method, run, stats::StatsOperation, to_v2_error, waits, writes,
 };
 use crate::api::{Handle, grpc::GrpcServices};
 
@@ -52,7 +52,7 @@ pub(super) async fn respond(
     }
     let limit = services.handle().limits().health_timeout;
     let reply = tokio::time::timeout(limit, execute(&services, key, request)).await;
-    let reply = reply.unwrap_or(Err(Failure::Store(ApiError::Timeout)));
+    let reply = reply.unwrap_or(Err(ExchangeError::Store(ApiError::Timeout)));
     let mut response =
         reply.unwrap_or_else(|failure| error_page(&to_v2_error(failure)).map(Body::new));
     add_cluster_header(services.handle(), &mut response).await;
@@ -63,7 +63,7 @@ async fn execute(
     services: &GrpcServices,
     key: &[u8],
     request: Incoming<Body>,
-) -> Result<Response<Body>, Failure> {
+) -> Result<Response<Body>, ExchangeError> {
     let handle = services.handle();
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default();
@@ -71,11 +71,11 @@ async fn execute(
     let operation = form.map_err(|reason| request_error(Code::InvalidForm, &reason));
     let path = Path::clean(key);
     let operation = operation.and_then(|form| parse_operation(&parts.method, path.clone(), &form));
-    let operation = operation.map_err(Failure::Tree)?;
+    let operation = operation.map_err(ExchangeError::Tree)?;
     let credentials = auth::authenticate(services, &parts).await?;
     let page = match operation {
         KeyOperation::Read { recursive, quorum } => {
-            let mut reading = Reading::new(path, recursive, quorum, now());
+            let mut reading = ReadExchange::new(path, recursive, quorum, now());
             let found = run(handle, &credentials, &mut reading).await;
             handle
                 .v2()
@@ -103,7 +103,7 @@ async fn write_and_respond(
     credentials: &Credentials,
     write: Write,
     with_nodes: bool,
-) -> Result<Response<Full<Bytes>>, Failure> {
+) -> Result<Response<Full<Bytes>>, ExchangeError> {
     let v2_state = handle.v2();
     let stats_operation = StatsOperation::from_kind(&write.kind);
     let written = writes::write(handle, credentials, write).await;
@@ -238,14 +238,14 @@ fn parse_operation(method: &Method, path: Path, form: &Form) -> Result<KeyOperat
             });
         }
         Method::PUT => match params.exists {
-            Some(false) => Kind::Create { dir },
-            Some(true) if !is_conditional => Kind::Update,
-            None if !is_conditional => Kind::Set { dir },
-            Some(true) | None => Kind::CompareAndSwap(params.expected),
+            Some(false) => WriteKind::Create { dir },
+            Some(true) if !is_conditional => WriteKind::Update,
+            None if !is_conditional => WriteKind::Set { dir },
+            Some(true) | None => WriteKind::CompareAndSwap(params.expected),
         },
-        Method::POST => Kind::CreateInOrder { dir },
-        Method::DELETE if is_conditional => Kind::CompareAndDelete(params.expected),
-        Method::DELETE => Kind::Delete {
+        Method::POST => WriteKind::CreateInOrder { dir },
+        Method::DELETE if is_conditional => WriteKind::CompareAndDelete(params.expected),
+        Method::DELETE => WriteKind::Delete {
             dir: dir || recursive,
             recursive,
         },

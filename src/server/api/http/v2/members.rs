@@ -11,7 +11,7 @@ use serde_json::Value;
 use tonic::body::Body;
 
 use super::{
-    Failure, TEXT, add_cluster_header, auth, health,
+    ExchangeError, TEXT, add_cluster_header, auth, health,
     json::{self, Object},
     json_page, message, page, reject_method, to_v2_error, with_nosniff,
 };
@@ -82,8 +82,8 @@ async fn execute(
                     line.push(b'\n');
                     json_page(StatusCode::CREATED, line.into())
                 }
-                Ok(_) => error_page(Failure::Store(ApiError::UnknownMethod)),
-                Err(error) => error_page(Failure::Store(error)),
+                Ok(_) => error_page(ExchangeError::Store(ApiError::UnknownMethod)),
+                Err(error) => error_page(ExchangeError::Store(error)),
             };
         }
         _ if name.is_empty() => {
@@ -110,7 +110,7 @@ async fn execute(
             done
         }
         Err(ApiError::MemberNotFound) => missing(&format!("{id:x}")),
-        Err(error) => error_page(Failure::Store(error)),
+        Err(error) => error_page(ExchangeError::Store(error)),
     }
 }
 
@@ -144,12 +144,12 @@ async fn get_members(handle: &Handle, credentials: Credentials, name: &str) -> P
 pub(super) async fn members(
     handle: &Handle,
     credentials: Credentials,
-) -> Result<Vec<Member>, Failure> {
+) -> Result<Vec<Member>, ExchangeError> {
     let request = Request::MemberList(MemberListRequest::default());
     match handle.call(credentials, request).await {
         Ok(Response::MemberList(list)) => Ok(list.members),
-        Ok(_) => Err(Failure::Store(ApiError::UnknownMethod)),
-        Err(error) => Err(Failure::Store(error)),
+        Ok(_) => Err(ExchangeError::Store(ApiError::UnknownMethod)),
+        Err(error) => Err(ExchangeError::Store(error)),
     }
 }
 
@@ -196,15 +196,15 @@ async fn urls(headers: &HeaderMap, body: Body) -> Result<Vec<String>, Page> {
     }
 }
 
-fn error_page(failure: Failure) -> Page {
+fn error_page(failure: ExchangeError) -> Page {
     match failure {
-        Failure::Store(ApiError::MemberExist) => {
+        ExchangeError::Store(ApiError::MemberExist) => {
             message(StatusCode::CONFLICT, "membership: ID exists")
         }
-        Failure::Store(ApiError::PeerUrlExist) => {
+        ExchangeError::Store(ApiError::PeerUrlExist) => {
             message(StatusCode::CONFLICT, "membership: peerURL exists")
         }
-        Failure::Store(ApiError::MemberBadUrls) => {
+        ExchangeError::Store(ApiError::MemberBadUrls) => {
             message(StatusCode::BAD_REQUEST, ApiError::MemberBadUrls.text())
         }
         failure => match to_v2_error(failure).code {

@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, limits};
-use fated_v2::{Code, Error, Exchange, Failure, Turn};
+use fated_v2::{Code, Error, Exchange, ExchangeError, ExchangeStep};
 use http::{HeaderName, HeaderValue, Request as Incoming, Response, StatusCode, header};
 use http_body_util::Full;
 use tokio::sync::Semaphore;
@@ -32,8 +32,8 @@ use super::{Page, TEXT, health, page, reject_method, router, with_nosniff};
 use crate::api::{Handle, grpc::GrpcServices};
 
 use dispatcher::EventDispatcher;
-pub use dispatcher::follow_events;
-pub use expiration::end_nodes;
+pub use dispatcher::dispatch_v2_events;
+pub use expiration::expire_v2_nodes;
 use stats::OperationCounts;
 use writes::WriteBatcher;
 
@@ -115,14 +115,14 @@ async fn run<E: Exchange>(
     handle: &Handle,
     credentials: &Credentials,
     exchange: &mut E,
-) -> Result<E::End, Failure> {
+) -> Result<E::End, ExchangeError> {
     let mut last_result = None;
     loop {
         match exchange.turn(last_result.take()) {
-            Turn::Ask(request) => {
+            ExchangeStep::Ask(request) => {
                 last_result = Some(handle.call(credentials.clone(), request).await)
             }
-            Turn::End(end) => return end,
+            ExchangeStep::End(end) => return end,
         }
     }
 }
@@ -136,24 +136,24 @@ fn now() -> i64 {
 }
 
 /// Converts a failure to an error of the v2 API.
-fn to_v2_error(failure: Failure) -> Error {
+fn to_v2_error(failure: ExchangeError) -> Error {
     match failure {
-        Failure::Tree(error) => error,
-        Failure::Damaged(key) => {
+        ExchangeError::Tree(error) => error,
+        ExchangeError::Damaged(key) => {
             let cause = [b"not a record of the v2 API: ", &key[..]].concat();
             Error::of_request(Code::RaftInternal, cause)
         }
-        Failure::Store(
+        ExchangeError::Store(
             ApiError::UserEmpty
             | ApiError::PermissionDenied
             | ApiError::InvalidAuthToken
             | ApiError::AuthOldRevision
             | ApiError::AuthFailed,
         ) => Error::of_request(Code::Unauthorized, "Insufficient credentials"),
-        Failure::Store(ApiError::RequestTooLarge) => {
+        ExchangeError::Store(ApiError::RequestTooLarge) => {
             Error::of_request(Code::InvalidForm, ApiError::RequestTooLarge.text())
         }
-        Failure::Store(error) => Error::of_request(Code::RaftInternal, error.text()),
+        ExchangeError::Store(error) => Error::of_request(Code::RaftInternal, error.text()),
     }
 }
 

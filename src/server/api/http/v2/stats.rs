@@ -12,7 +12,7 @@ use fated_core::kernel::{
     Credentials, Request, Response,
     metric::{Histogram, Metric, MetricValue},
 };
-use fated_v2::Kind;
+use fated_v2::WriteKind;
 use http::{Method, StatusCode};
 
 use super::{
@@ -56,14 +56,14 @@ pub(super) struct OperationCounts {
 }
 
 impl StatsOperation {
-    pub fn from_kind(kind: &Kind) -> Self {
+    pub fn from_kind(kind: &WriteKind) -> Self {
         match kind {
-            Kind::Set { .. } => Self::Set,
-            Kind::Create { .. } | Kind::CreateInOrder { .. } => Self::Create,
-            Kind::Update => Self::Update,
-            Kind::CompareAndSwap(_) => Self::CompareAndSwap,
-            Kind::Delete { .. } => Self::Delete,
-            Kind::CompareAndDelete(_) => Self::CompareAndDelete,
+            WriteKind::Set { .. } => Self::Set,
+            WriteKind::Create { .. } | WriteKind::CreateInOrder { .. } => Self::Create,
+            WriteKind::Update => Self::Update,
+            WriteKind::CompareAndSwap(_) => Self::CompareAndSwap,
+            WriteKind::Delete { .. } => Self::Delete,
+            WriteKind::CompareAndDelete(_) => Self::CompareAndDelete,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{convert::Infallible, sync::Arc};
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, Request, Response as CoreResponse};
 use fated_proto::{etcdserverpb::RangeRequest, fated::v2::Event};
-use fated_v2::{Path, Sight, Waited, Waiting, layout};
+use fated_v2::{EventMatch, Path, WaitExchange, WaitResult, layout};
 use http::Response;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -17,7 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 
 use super::{
-    Failure, StatusCode, add_index_headers, dispatcher::EventSubscription, json, json_page, run,
+    ExchangeError, StatusCode, add_index_headers, dispatcher::EventSubscription, json, json_page,
+    run,
 };
 use crate::api::Handle;
 
@@ -38,11 +39,11 @@ pub(super) async fn respond(
     credentials: Credentials,
     (path, recursive, since): (Path, bool, u64),
     stream: bool,
-) -> Result<Response<Body>, Failure> {
+) -> Result<Response<Body>, ExchangeError> {
     let permit = Arc::clone(&handle.v2().waits).try_acquire_owned();
-    let permit = permit.map_err(|_| Failure::Store(ApiError::TooManyRequests))?;
+    let permit = permit.map_err(|_| ExchangeError::Store(ApiError::TooManyRequests))?;
     let subscription = EventSubscription::new(handle, &path, recursive);
-    let mut waiting = Waiting::new(path.clone(), recursive, since);
+    let mut waiting = WaitExchange::new(path.clone(), recursive, since);
     let waited = run(handle, &credentials, &mut waiting).await?;
     let mut response = json_page(StatusCode::OK, Bytes::new());
     add_index_headers(handle, waited.index, &mut response).await;
@@ -71,8 +72,8 @@ impl LongPoll {
     async fn wait(
         &self,
         mut subscription: EventSubscription,
-        mut waiting: Waiting,
-        mut waited: Waited,
+        mut waiting: WaitExchange,
+        mut waited: WaitResult,
     ) {
         loop {
             let resubscribe = match &waited.event {
@@ -86,7 +87,7 @@ impl LongPoll {
                 return;
             }
             subscription = EventSubscription::new(&self.handle, &self.path, self.recursive);
-            waiting = Waiting::new(self.path.clone(), self.recursive, waited.next);
+            waiting = WaitExchange::new(self.path.clone(), self.recursive, waited.next);
             match run(&self.handle, &self.credentials, &mut waiting).await {
                 Ok(found) => waited = found,
                 // The response ends. The client repeats the request and then receives the error.
@@ -106,7 +107,7 @@ impl LongPoll {
     async fn listen(
         &self,
         subscription: &mut EventSubscription,
-        waiting: &Waiting,
+        waiting: &WaitExchange,
         next: &mut u64,
     ) -> bool {
         while let Some(indexed) = subscription.events.recv().await {
@@ -114,10 +115,10 @@ impl LongPoll {
                 continue;
             }
             *next = indexed.index + 1;
-            let matches = match waiting.sees(&indexed.event) {
-                Sight::Passes => false,
-                Sight::Matches => true,
-                Sight::IfThere => self.existed_at(indexed.revision - 1).await,
+            let matches = match waiting.match_event(&indexed.event) {
+                EventMatch::Passes => false,
+                EventMatch::Matches => true,
+                EventMatch::IfThere => self.existed_at(indexed.revision - 1).await,
             };
             if matches && !self.send_event(&indexed.event).await {
                 return false;

@@ -6,16 +6,16 @@
 use std::{collections::VecDeque, sync::Mutex};
 
 use fated_core::kernel::{ApiError, Credentials, limits};
-use fated_v2::{Write, Writing, Written};
+use fated_v2::{Write, WriteExchange, WriteResult};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
-use super::{Failure, now, run};
+use super::{ExchangeError, now, run};
 use crate::api::Handle;
 
 /// Maximum number of writes in one transaction.
 const BATCH_WRITES_MAX: usize = 64;
 
-type WriteResult = Result<Written, Failure>;
+type WriteOutcome = Result<WriteResult, ExchangeError>;
 
 /// Queue of the pending writes of this member.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct WriteQueue {
 struct PendingWrite {
     credentials: Credentials,
     write: Write,
-    reply: oneshot::Sender<WriteResult>,
+    reply: oneshot::Sender<WriteOutcome>,
 }
 
 impl WriteBatcher {
@@ -65,13 +65,17 @@ impl WriteBatcher {
 }
 
 /// Queues a write and waits for its result.
-pub(super) async fn write(handle: &Handle, credentials: &Credentials, write: Write) -> WriteResult {
+pub(super) async fn write(
+    handle: &Handle,
+    credentials: &Credentials,
+    write: Write,
+) -> WriteOutcome {
     let (reply, receiver) = oneshot::channel();
     let needs_task = {
         let queue = &handle.v2().writes.queue;
         let mut queue = queue.lock().expect("lock is not poisoned");
         if queue.pending.len() >= limits::V2_WRITES_MAX {
-            return Err(Failure::Store(ApiError::TooManyRequests));
+            return Err(ExchangeError::Store(ApiError::TooManyRequests));
         }
         queue.pending.push_back(PendingWrite {
             credentials: credentials.clone(),
@@ -85,7 +89,7 @@ pub(super) async fn write(handle: &Handle, credentials: &Credentials, write: Wri
     }
     receiver
         .await
-        .unwrap_or(Err(Failure::Store(ApiError::Stopped)))
+        .unwrap_or(Err(ExchangeError::Store(ApiError::Stopped)))
 }
 
 async fn serve(handle: Handle) {
@@ -106,11 +110,11 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
         .iter()
         .map(|pending| pending.write.clone())
         .collect();
-    let outcome = run(handle, &credentials, &mut Writing::new(writes, now())).await;
+    let outcome = run(handle, &credentials, &mut WriteExchange::new(writes, now())).await;
     let results = match outcome {
         Ok(results) => results,
         // One of the writes may be too large. Execute each in its own transaction.
-        Err(Failure::Store(ApiError::RequestTooLarge)) if pending.len() > 1 => {
+        Err(ExchangeError::Store(ApiError::RequestTooLarge)) if pending.len() > 1 => {
             for entry in pending {
                 Box::pin(execute_batch(handle, vec![entry])).await;
             }
@@ -127,7 +131,7 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
     let rest = pending.split_off(results.len());
     for (entry, reply) in pending.into_iter().zip(results) {
         // The client may have disconnected.
-        let _ = entry.reply.send(reply.map_err(Failure::Tree));
+        let _ = entry.reply.send(reply.map_err(ExchangeError::Tree));
     }
     rest
 }

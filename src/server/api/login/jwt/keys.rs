@@ -10,8 +10,8 @@ use aws_lc_rs::{
     },
 };
 use fated_tls::{
-    key::{KeyFault, fault_of},
-    pem::{Kind, PemFile},
+    key::{KeyFault, diagnose},
+    pem::{BlockKind, PemFile},
     short_rsa::{self, ShortKey},
 };
 use rustls::SignatureScheme;
@@ -208,7 +208,7 @@ impl PrivateKey {
             }
             SigningMethod::Ed25519 => Ed25519KeyPair::from_pkcs8(der).map(Self::Ed25519),
         };
-        key.map_err(|_| match fault_of(&found) {
+        key.map_err(|_| match diagnose(&found) {
             fault @ KeyFault::RsaBits(_) => format!("the file of priv-key: {fault}"),
             _ => format!(
                 "the private key does not match the signing method; priv-key needs {}",
@@ -269,7 +269,7 @@ fn verifier(method: SigningMethod, der: &[u8]) -> Result<Verifier, String> {
 fn public_key(pem: &[u8]) -> Result<Vec<u8>, String> {
     let found = PemFile::read(pem).public_key();
     let found = found.map_err(|error| format!("the file of pub-key: {error}"))?;
-    if found.kind != Kind::Certificate {
+    if found.kind != BlockKind::Certificate {
         return Ok(found.der);
     }
     let (_, certificate) = X509Certificate::from_der(&found.der)

@@ -98,7 +98,7 @@ fn with_claims(signer: &Signer, claims: &Value) -> String {
 /// Goal: tokens created elsewhere are valid only for a named user and within their period of
 /// validity.
 #[test]
-fn claims_are_looked_at() {
+fn claims_are_validated() {
     let signer = signer("HS256", Some("secret"), None).unwrap();
     let identity_of = |claims| signer.identity(&with_claims(&signer, &claims));
     let now = now();
@@ -125,7 +125,7 @@ fn claims_are_looked_at() {
 
 /// Goal: a cached token expires too.
 #[test]
-fn a_remembered_token_ends_too() {
+fn a_cached_token_expires() {
     let signer = signer("HS256", Some("secret"), None).unwrap();
     let token = with_claims(
         &signer,

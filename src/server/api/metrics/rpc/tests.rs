@@ -5,12 +5,12 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 
 use super::*;
-use crate::api::metrics::{Detail, Instruments};
+use crate::api::metrics::{ApiMetrics, MetricsLevel};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 
-fn instruments(detail: Detail) -> Instruments {
-    Instruments::new(
+fn instruments(detail: MetricsLevel) -> ApiMetrics {
+    ApiMetrics::new(
         Registry::new(),
         detail,
         Arc::new(|| std::time::Duration::ZERO),
@@ -36,7 +36,7 @@ fn respond(code: &'static str) -> Response<Body> {
 }
 
 /// Returns the value of a metric in the text.
-fn value(instruments: &Instruments, line: &str) -> Option<f64> {
+fn value(instruments: &ApiMetrics, line: &str) -> Option<f64> {
     let text = instruments.text(&[]);
     let found = text.lines().find_map(|known| known.strip_prefix(line))?;
     found.trim().parse().ok()
@@ -53,7 +53,7 @@ const LABELS: &str = "{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc
 
 #[tokio::test]
 async fn a_call_counts_its_messages_bytes_and_code() {
-    let all = instruments(Detail::Extensive);
+    let all = instruments(MetricsLevel::Extensive);
     let read = async |request: Request<Body>| {
         request.into_body().collect().await.unwrap();
         respond("0")
@@ -82,7 +82,7 @@ async fn a_call_counts_its_messages_bytes_and_code() {
 
 #[tokio::test]
 async fn failed_calls_are_counted_once() {
-    let all = instruments(Detail::Basic);
+    let all = instruments(MetricsLevel::Basic);
     let refuse = async |_: Request<Body>| tonic::Status::not_found("no").into_http();
     let response = all.rpcs().count(request(PUT), refuse).await;
     drop(response);
@@ -102,7 +102,7 @@ async fn failed_calls_are_counted_once() {
 
 #[tokio::test]
 async fn unknown_paths_and_endless_client_versions_are_not_kept() {
-    let all = instruments(Detail::Basic);
+    let all = instruments(MetricsLevel::Basic);
     let response = all
         .rpcs()
         .count(request("/a.B/C"), async |_| respond("12"))

@@ -7,9 +7,9 @@ use http::{Request, Response};
 use tonic::body::Body;
 
 /// Forwards requests to the members behind a proxy.
-pub trait Behind: Debug + Send + Sync {
+pub trait UpstreamMembers: Debug + Send + Sync {
     /// Forwards a call unchanged to a member and returns its response.
-    fn pass(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
+    fn forward(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
 
     /// Returns the metrics page of a member.
     fn metrics(&self) -> BoxFuture<'static, Result<String, String>>;
