@@ -3,11 +3,15 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use fated_core::kernel::{
-    ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant, RangeChunk,
-    RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem, StreamRequest,
-    effect::{Caller, LogLevel, LogLine},
-    metric::MetricReport,
+use fated_core::{
+    kernel::{
+        ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant,
+        RangeChunk, RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem,
+        StreamRequest,
+        effect::{Caller, LogLevel, LogLine},
+        metric::MetricReport,
+    },
+    responses,
 };
 use fated_proto::etcdserverpb::{
     LeaseKeepAliveRequest, MemberListRequest, RangeRequest, ResponseHeader,
@@ -654,25 +658,6 @@ fn response_header(response: &Response) -> Option<&ResponseHeader> {
         | Response::RangeChunk(_)
         | Response::EncodedTxn(_)
         | Response::LeaseLeases(_)
-        | Response::MemberList(_)
-        | Response::MemberAdd(_)
-        | Response::MemberRemove(_)
-        | Response::MemberUpdate(_)
-        | Response::MemberPromote(_)
-        | Response::Alarm(_)
-        | Response::Status(_)
-        | Response::Defragment(_)
-        | Response::Hash(_)
-        | Response::HashKv(_)
-        | Response::MoveLeader(_)
-        | Response::Downgrade(_)
-        | Response::Revision(_)
-        | Response::Prefixes(_)
-        | Response::Auth(_)
-        | Response::SnapshotOpened { .. }
-        | Response::SnapshotChunk { .. }
-        | Response::SnapshotClosed
-        | Response::Health
-        | Response::Metrics(_) => None,
+        | responses!(Cluster | Maintenance | Snapshot | Auth | Internal) => None,
     }
 }

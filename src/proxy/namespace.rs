@@ -3,7 +3,10 @@
 //! Invariant: no request accesses a key outside of the prefix, and no response contains the prefix.
 
 use bytes::{Bytes, BytesMut};
-use fated_core::kernel::{Request, Response};
+use fated_core::{
+    kernel::{Request, Response},
+    requests, responses,
+};
 use fated_proto::{
     etcdserverpb::{
         RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
@@ -63,32 +66,7 @@ impl Namespace {
             Request::DeleteRange(delete) => self.range(&mut delete.key, &mut delete.range_end),
             Request::Txn(txn) => self.add_txn_prefix(txn),
             Request::Compact(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases(_)
-            | Request::MemberList(_)
-            | Request::MemberAdd(_)
-            | Request::MemberRemove(_)
-            | Request::MemberUpdate(_)
-            | Request::MemberPromote(_)
-            | Request::Alarm(_)
-            | Request::Status(_)
-            | Request::Defragment(_)
-            | Request::Hash(_)
-            | Request::HashKv(_)
-            | Request::MoveLeader(_)
-            | Request::Downgrade(_)
-            | Request::Revision(_)
-            | Request::Prefixes(_)
-            | Request::Auth(_)
-            | Request::SnapshotOpen
-            | Request::SnapshotRead { .. }
-            | Request::SnapshotClose { .. }
-            | Request::Invalid(..)
-            | Request::Health
-            | Request::Metrics => {}
+            | requests!(Lease | Cluster | Maintenance | Snapshot | Auth | Internal) => {}
         }
     }
 
@@ -158,26 +136,7 @@ impl Namespace {
             | Response::LeaseRevoke(_)
             | Response::LeaseKeepAlive(_)
             | Response::LeaseLeases(_)
-            | Response::MemberList(_)
-            | Response::MemberAdd(_)
-            | Response::MemberRemove(_)
-            | Response::MemberUpdate(_)
-            | Response::MemberPromote(_)
-            | Response::Alarm(_)
-            | Response::Status(_)
-            | Response::Defragment(_)
-            | Response::Hash(_)
-            | Response::HashKv(_)
-            | Response::MoveLeader(_)
-            | Response::Downgrade(_)
-            | Response::Revision(_)
-            | Response::Prefixes(_)
-            | Response::Auth(_)
-            | Response::SnapshotOpened { .. }
-            | Response::SnapshotChunk { .. }
-            | Response::SnapshotClosed
-            | Response::Health
-            | Response::Metrics(_) => {}
+            | responses!(Cluster | Maintenance | Snapshot | Auth | Internal) => {}
         }
     }
 

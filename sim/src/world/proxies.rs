@@ -9,9 +9,12 @@ use std::{
     ops::Bound,
 };
 
-use fated_core::kernel::{
-    ApiError, CallId, Credentials, Effect, Event, Instant, Request, Response, StreamId, StreamItem,
-    StreamRequest,
+use fated_core::{
+    kernel::{
+        ApiError, CallId, Credentials, Effect, Event, Instant, Request, Response, StreamId,
+        StreamItem, StreamRequest,
+    },
+    requests,
 };
 use fated_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request,
@@ -484,20 +487,7 @@ fn stream_item(stream: StreamId, union: watch_request::RequestUnion) -> Event {
 
 /// Returns true if the client sends this request through the proxy.
 pub fn is_request_proxied(plan: &Plan, client: usize, request: &Request) -> bool {
-    let is_served = matches!(
-        request,
-        Request::Range(_)
-            | Request::RangeChunk(_)
-            | Request::Put(_)
-            | Request::DeleteRange(_)
-            | Request::Txn(_)
-            | Request::Compact(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases(_)
-    );
+    let is_served = matches!(request, requests!(Kv | Lease));
     client < 64 && plan.proxy.clients >> client & 1 == 1 && is_served
 }
 

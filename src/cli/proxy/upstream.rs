@@ -10,7 +10,10 @@ use std::{
 };
 
 use fated_client::{ClientOptions, Dialer, StreamingCall, UnaryCall};
-use fated_core::kernel::{ApiError, CallId, Credentials, Identity, Request, Response, StreamId};
+use fated_core::{
+    kernel::{ApiError, CallId, Credentials, Identity, Request, Response, StreamId},
+    requests,
+};
 use fated_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchProgressRequest,
     WatchRequest, WatchResponse, watch_request::RequestUnion,
@@ -363,16 +366,7 @@ async fn forward(
                     renew(members, member, credentials, message).await
                 }
                 // The proxy answers these itself or forwards them without decoding.
-                Request::RangeChunk(_)
-                | Request::Revision(_)
-                | Request::Prefixes(_)
-                | Request::Auth(_)
-                | Request::SnapshotOpen
-                | Request::SnapshotRead { .. }
-                | Request::SnapshotClose { .. }
-                | Request::Invalid(..)
-                | Request::Health
-                | Request::Metrics => Err(UpstreamError::Said(ApiError::NotCapable)),
+                Request::RangeChunk(_) | requests!(Snapshot | Auth | Internal) => Err(UpstreamError::Said(ApiError::NotCapable)),
             }
         };
     }

@@ -19,7 +19,7 @@ use crate::{
     backend::Backend,
     kernel::{Access, ApiError, AuthRequest, Identity, LeaseId, Request},
     lease::Lessor,
-    mutant,
+    mutant, requests,
 };
 
 /// Permissions of one client.
@@ -287,26 +287,9 @@ impl Principal<'_> {
             Request::Auth(request) => self.check_self_lookup(request),
             Request::Compact(_)
             | Request::LeaseGrant(_)
-            | Request::MemberList(_)
-            | Request::MemberAdd(_)
-            | Request::MemberRemove(_)
-            | Request::MemberUpdate(_)
-            | Request::MemberPromote(_)
-            | Request::Alarm(_)
-            | Request::Status(_)
-            | Request::Defragment(_)
-            | Request::Hash(_)
-            | Request::HashKv(_)
-            | Request::MoveLeader(_)
-            | Request::Downgrade(_)
-            | Request::Revision(_)
-            | Request::Prefixes(_)
-            | Request::SnapshotOpen
-            | Request::SnapshotRead { .. }
-            | Request::SnapshotClose { .. }
-            | Request::Invalid(..)
-            | Request::Health
-            | Request::Metrics => unreachable!("this request is authorized by its kind alone"),
+            | requests!(Cluster | Maintenance | Snapshot | Internal) => {
+                unreachable!("this request is authorized by its kind alone")
+            }
         }
     }
 

@@ -21,6 +21,7 @@ pub mod mutant;
 pub mod order;
 pub mod redact;
 pub(crate) mod request;
+mod service;
 pub mod store;
 pub(crate) mod time;
 pub mod trace;

@@ -12,6 +12,7 @@ use crate::{
     kernel::{ApiError, BackendSize, Instant, LeaseId, MemberId, Request, Response},
     lease::TimeToLive,
     membership::version::Version,
+    requests,
 };
 
 /// Data for a status response that is not part of the state machine.
@@ -77,11 +78,9 @@ pub fn serve<B: Backend>(
         | Request::HashKv(_)
         | Request::MoveLeader(_)
         | Request::Downgrade(_)
-        | Request::SnapshotOpen
-        | Request::SnapshotRead { .. }
-        | Request::SnapshotClose { .. }
         | Request::Invalid(..)
-        | Request::Metrics => unreachable!("the frontend routes this request elsewhere"),
+        | Request::Metrics
+        | requests!(Snapshot) => unreachable!("the frontend routes this request elsewhere"),
     })
 }
 

@@ -24,6 +24,7 @@ use crate::{
         StreamItem,
     },
     membership::parse_urls,
+    requests,
 };
 
 /// Maximum number of held requests.
@@ -305,11 +306,9 @@ fn is_local(request: &Request) -> bool {
         | Request::Hash(_)
         | Request::HashKv(_)
         | Request::MoveLeader(_)
-        | Request::SnapshotOpen
-        | Request::SnapshotRead { .. }
-        | Request::SnapshotClose { .. }
         | Request::Invalid(..)
-        | Request::Metrics => true,
+        | Request::Metrics
+        | requests!(Snapshot) => true,
         Request::Put(_)
         | Request::DeleteRange(_)
         | Request::Compact(_)

@@ -9,6 +9,7 @@ use crate::{
     apply::InitialMember,
     kernel::{ClusterId, MemberId, Response, Term},
     node::planted,
+    responses,
 };
 
 /// Configured names by member id.
@@ -94,12 +95,10 @@ pub fn fill(
         Response::HashKv(response) => &mut response.header,
         // These responses have no header, as in etcd.
         Response::Defragment(_)
-        | Response::SnapshotOpened { .. }
         | Response::MoveLeader(_)
-        | Response::SnapshotChunk { .. }
-        | Response::SnapshotClosed
         | Response::Health
-        | Response::Metrics(_) => return,
+        | Response::Metrics(_)
+        | responses!(Snapshot) => return,
     };
     fill_header(header.get_or_insert_default(), cluster, member, term);
     names.fill(members);

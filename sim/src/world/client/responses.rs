@@ -7,6 +7,7 @@ use fated_core::{
     backend::Backend,
     kernel::{ApiError, CallId, LogIndex, MemberId, Request, Response},
     node::Node,
+    responses,
 };
 use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionResponse};
 
@@ -469,10 +470,8 @@ fn header(response: &Response) -> Option<&rpc::ResponseHeader> {
         | Response::EncodedTxn(_)
         | Response::Defragment(_)
         | Response::MoveLeader(_)
-        | Response::SnapshotOpened { .. }
-        | Response::SnapshotChunk { .. }
-        | Response::SnapshotClosed
         | Response::Health
-        | Response::Metrics(_) => None,
+        | Response::Metrics(_)
+        | responses!(Snapshot) => None,
     }
 }

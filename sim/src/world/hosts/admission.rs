@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use fated_core::{
     kernel::{CallId, Event, Request},
     node::{Node, frontend::InflightLoad},
+    requests,
 };
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 use prost::Message as _;
@@ -224,15 +225,11 @@ fn kind(request: &Request) -> CallClass {
         | Request::Status(_)
         | Request::Health
         | Request::Metrics
-        | Request::MemberList(_)
-        | Request::MemberAdd(_)
-        | Request::MemberRemove(_)
-        | Request::MemberUpdate(_)
-        | Request::MemberPromote(_)
         | Request::MoveLeader(_)
         | Request::Downgrade(_)
         | Request::SnapshotClose { .. }
-        | Request::Invalid(..) => CallClass::Vital,
+        | Request::Invalid(..)
+        | requests!(Cluster) => CallClass::Vital,
         Request::Alarm(alarm) if alarm.action() == AlarmAction::Get => CallClass::Vital,
         Request::Alarm(alarm) => write(alarm.encoded_len()),
         Request::Range(_)

@@ -12,6 +12,7 @@ use crate::{
     kernel::Request,
     mutant,
     node::mail::PeerRequest,
+    requests,
 };
 
 /// Path on which a request is served.
@@ -94,9 +95,7 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
         | Request::Hash(_)
         | Request::HashKv(_)
         | Request::MoveLeader(_)
-        | Request::SnapshotOpen
-        | Request::SnapshotRead { .. }
-        | Request::SnapshotClose { .. }) => Route::Local(request, false),
+        | requests!(Snapshot)) => Route::Local(request, false),
         Request::Metrics => unreachable!("the node serves metrics before routing"),
         Request::Invalid(..) => unreachable!("invalid requests are rejected before routing"),
     }

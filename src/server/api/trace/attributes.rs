@@ -1,6 +1,6 @@
 //! Span attributes of requests, the same as in etcd.
 
-use fated_core::kernel::Request;
+use fated_core::{kernel::Request, requests};
 use fated_proto::etcdserverpb::{
     PutRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request as Op,
 };
@@ -58,27 +58,7 @@ pub(super) fn for_request(request: &Request) -> Option<(&'static str, Vec<KeyVal
         Request::LeaseKeepAlive(renew) => ("lease_renew", vec![KeyValue::new("id", renew.id)]),
         Request::LeaseTimeToLive(_)
         | Request::LeaseLeases(_)
-        | Request::MemberList(_)
-        | Request::MemberAdd(_)
-        | Request::MemberRemove(_)
-        | Request::MemberUpdate(_)
-        | Request::MemberPromote(_)
-        | Request::Alarm(_)
-        | Request::Status(_)
-        | Request::Defragment(_)
-        | Request::Hash(_)
-        | Request::HashKv(_)
-        | Request::MoveLeader(_)
-        | Request::Downgrade(_)
-        | Request::Revision(_)
-        | Request::Prefixes(_)
-        | Request::Auth(_)
-        | Request::Invalid(..)
-        | Request::SnapshotOpen
-        | Request::SnapshotRead { .. }
-        | Request::SnapshotClose { .. }
-        | Request::Health
-        | Request::Metrics => return None,
+        | requests!(Cluster | Maintenance | Snapshot | Auth | Internal) => return None,
     })
 }
 
