@@ -116,14 +116,7 @@ fn collect_deleted_ranges(request: &Request, ranges: &mut Vec<KeyRange>) {
             let ops = txn.success.iter().chain(&txn.failure);
             ops.for_each(|op| collect_deleted_ranges(op, ranges));
         }
-        Request::Range(_)
-        | Request::Put(_)
-        | Request::Compact(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => (),
+        _ => (),
     }
 }
 

@@ -98,14 +98,7 @@ impl WrittenValues {
                 let ops = txn.success.iter().chain(&txn.failure);
                 ops.for_each(|op| self.expect(op));
             }
-            Request::Range(_)
-            | Request::DeleteRange(_)
-            | Request::Compact(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases => (),
+            _ => (),
         }
     }
 
@@ -121,14 +114,7 @@ impl WrittenValues {
                 let ops = txn.success.iter().chain(&txn.failure);
                 ops.for_each(|op| self.mark_compared_values(op));
             }
-            Request::Put(_)
-            | Request::DeleteRange(_)
-            | Request::Compact(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases => (),
+            _ => (),
         }
     }
 
@@ -161,12 +147,7 @@ impl WrittenValues {
                 .responses
                 .iter()
                 .for_each(|nested| self.mark_reply_values(nested)),
-            Reply::Compact
-            | Reply::LeaseGrant(_)
-            | Reply::LeaseRevoke
-            | Reply::LeaseKeepAlive(_)
-            | Reply::LeaseTimeToLive(_)
-            | Reply::LeaseLeases(_) => (),
+            _ => (),
         }
     }
 
@@ -208,14 +189,7 @@ impl WrittenValues {
                     self.clear_values(op, op_indexes);
                 }
             }
-            Request::Range(_)
-            | Request::DeleteRange(_)
-            | Request::Compact(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases => (),
+            _ => (),
         }
     }
 }

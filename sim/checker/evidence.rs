@@ -171,12 +171,7 @@ impl Evidence {
                     self.record_reply(op, reply, until);
                 }
             }
-            Reply::Compact
-            | Reply::LeaseGrant(_)
-            | Reply::LeaseRevoke
-            | Reply::LeaseKeepAlive(_)
-            | Reply::LeaseTimeToLive(_)
-            | Reply::LeaseLeases(_) => (),
+            _ => (),
         }
     }
 
@@ -397,14 +392,7 @@ fn for_each_put(request: &Request, see: &mut impl FnMut(&PutRequest)) {
                 for_each_put(op, see);
             }
         }
-        Request::Range(_)
-        | Request::DeleteRange(_)
-        | Request::Compact(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => (),
+        _ => (),
     }
 }
 

@@ -626,11 +626,7 @@ pub fn leases_of(request: &Request, into: &mut BTreeSet<i64>) {
         Request::LeaseTimeToLive(lease) => {
             into.insert(lease.id);
         }
-        Request::Range(_)
-        | Request::Put(_)
-        | Request::DeleteRange(_)
-        | Request::Compact(_)
-        | Request::LeaseLeases => (),
+        _ => (),
     }
 }
 

@@ -302,14 +302,7 @@ pub fn is_serializable(request: &Request) -> bool {
             ops.peek().is_some()
                 && ops.all(|op| matches!(op, Request::Range(range) if range.serializable))
         }
-        Request::Put(_)
-        | Request::DeleteRange(_)
-        | Request::Compact(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => false,
+        _ => false,
     }
 }
 
@@ -317,13 +310,7 @@ fn may_write(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Request::Put(_) | Request::DeleteRange(_) => true,
         Request::Txn(inner) => may_write(inner),
-        Request::Range(_)
-        | Request::Compact(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => false,
+        _ => false,
     })
 }
 

@@ -41,15 +41,7 @@ impl LeaseRequestIndex {
                     requests.generated_from =
                         Some(requests.generated_from.map_or(call, |at| at.min(call)));
                 }
-                Request::LeaseRevoke(_)
-                | Request::LeaseGrant(_)
-                | Request::Range(_)
-                | Request::Put(_)
-                | Request::DeleteRange(_)
-                | Request::Txn(_)
-                | Request::Compact(_)
-                | Request::LeaseTimeToLive(_)
-                | Request::LeaseLeases => (),
+                _ => (),
             }
         }
         for renewals in requests.renewals.values_mut() {

@@ -58,14 +58,7 @@ pub(super) fn incarnations(
                     mark_ambiguous_ends(&mut incarnations, &attached(timeline, before), others);
                 }
             }
-            Request::Range(_)
-            | Request::Put(_)
-            | Request::DeleteRange(_)
-            | Request::Txn(_)
-            | Request::Compact(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases => (),
+            _ => (),
         }
         before = entry.revision;
         if timeline.is_log || op.is_none_or(|op| has_execution_revision(&entry.request, op)) {
@@ -166,14 +159,7 @@ fn mark_overlapping_revocations(
             _ if matches!(op.source.outcome, Outcome::Failed(_)) => (),
             Request::LeaseGrant(grant) => grants.entry(grant.id).or_default().push(when),
             Request::LeaseRevoke(lease) => ends.entry(lease.id).or_default().push(when),
-            Request::Range(_)
-            | Request::Put(_)
-            | Request::DeleteRange(_)
-            | Request::Txn(_)
-            | Request::Compact(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive(_)
-            | Request::LeaseLeases => (),
+            _ => (),
         }
     }
     let overlap = |one: (Time, Time), other: (Time, Time)| one.0 <= other.1 && other.0 <= one.1;
@@ -226,13 +212,7 @@ fn touches(request: &Request, key: &Text) -> bool {
             let mut ops = txn.success.iter().chain(&txn.failure);
             ops.any(|inner| touches(inner, key))
         }
-        Request::Range(_)
-        | Request::Compact(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => false,
+        _ => false,
     }
 }
 

@@ -134,13 +134,7 @@ impl Model {
                 // `check_put` also adds its errors to `refusals`, so its result is not needed here.
                 Request::Put(put) => self.check_put(put).unwrap_or(()),
                 Request::Txn(inner) => self.check_branches(inner, branches),
-                Request::DeleteRange(_)
-                | Request::Compact(_)
-                | Request::LeaseGrant(_)
-                | Request::LeaseRevoke(_)
-                | Request::LeaseKeepAlive(_)
-                | Request::LeaseTimeToLive(_)
-                | Request::LeaseLeases => (),
+                _ => (),
             }
         }
     }
