@@ -3,10 +3,7 @@
 //! New code depends on the packages instead. Earlier names of methods and variants are in the file
 //! `deprecated.rs` of each package.
 
-pub use fated_core::auth;
-pub use fated_core::bolt;
-pub use fated_core::membership;
-pub use fated_core::{bound, mutant};
+pub use fated_core::{auth, bolt, bound, membership, mutant};
 #[cfg(feature = "server")]
 pub use fated_net as net;
 #[cfg(feature = "fuzz")]
@@ -85,12 +82,10 @@ pub mod kernel {
             TLS_REJECTIONS_LOGGED_MAX as TLS_REFUSALS_TOLD_MAX, *,
         };
 
-        // Now in `fated_http2::limits`, which needs the feature `server`.
-        pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-        pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+        // Copies of `fated_http2::limits`, which exists only with the feature `server`.
         pub const CLIENT_UNSENT_BYTES_MAX: usize = 128 * 1024;
-        pub const CLIENT_STALLED_RESPONSES_MAX: usize = 32;
-        pub const CALLS_PER_POLL_MAX: usize = 256;
+        pub const CLIENT_STALLED_ANSWERS_MAX: usize = 32;
+        pub const CALLS_AT_A_TIME: usize = 256;
         pub const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;
         pub const CLIENT_DEFERRED_BYTES_MAX: usize = 16 * 1024 * 1024;
         pub const DEFERRED_BYTES_MAX: usize = 128 * 1024 * 1024;

@@ -4,7 +4,7 @@
 mod addresses;
 mod advisories;
 mod audit;
-mod upstream;
+mod behind;
 mod chaos;
 mod configured;
 mod failover;

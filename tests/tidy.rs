@@ -250,6 +250,12 @@ fn matches_on_events_and_effects_name_every_variant() {
         if !in_core(&source) && !source.path.starts_with("src/server/host/") {
             continue;
         }
+        if CATCH_ALL_EXCUSED
+            .iter()
+            .any(|(path, _)| *path == source.path)
+        {
+            continue;
+        }
         for at in source.words("match") {
             let Some(open) = body_start(&source.code, at) else {
                 continue;

@@ -3,9 +3,8 @@
 //! This package contains the scenarios, workloads and planted bugs. Devices, the event queue and
 //! traces come from [`fated_sim_engine`], and histories are checked by [`fated_checker`].
 //!
-//! Each module depends only on earlier ones; `tests/tidy/tables.rs` lists the permitted
-//! dependencies. Only `world` and `run` need a simulation build. The other modules have unit tests
-//! of their own.
+//! Each module depends only on earlier ones. Only `world` and `run` need a simulation build. The
+//! other modules have unit tests of their own.
 
 pub mod check;
 pub mod plan;
@@ -17,7 +16,7 @@ pub mod observe;
 pub mod mutants;
 
 #[cfg(madsim)]
-pub mod world;
+mod world;
 
 #[cfg(madsim)]
 pub mod run;

@@ -108,7 +108,7 @@ impl PlantedBug {
             plan.overload.movers = 0;
             bias(&mut plan);
             // The changed plan may cause elections even if the original one could not.
-            plan.overload.remove_disturbances = false;
+            plan.overload.calm = false;
         }
         plan
     }

@@ -383,7 +383,7 @@ impl Runner {
 
     /// Checks that load alone causes no election.
     fn check_stable_leader(&self, plan: &Plan, before: u64) {
-        if !plan.overload.remove_disturbances {
+        if !plan.overload.calm {
             return;
         }
         let after = self.shared.world().hosts.term();

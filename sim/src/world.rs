@@ -35,7 +35,6 @@ mod operation;
 mod operator;
 mod probes;
 mod proxies;
-pub mod queue;
 mod quota;
 pub(crate) mod record;
 pub(crate) mod tally;

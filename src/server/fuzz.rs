@@ -291,7 +291,7 @@ mod tests {
         }
     }
 
-    macro_rules! endures {
+    macro_rules! test_decoders {
         ($($name:ident)*) => {
             $(#[test]
             fn $name() {
@@ -306,7 +306,7 @@ mod tests {
         };
     }
 
-    endures! {
-        http1 http2 grpc gateway token certificate peer log snapshot store etcd_snapshot configuration
+    test_decoders! {
+        http1 http2 grpc gateway token certificate peer log snapshot store saved configuration
     }
 }

@@ -57,6 +57,10 @@ pub struct NodeListing {
 impl ReadExchange {
     /// Creates an exchange that reads a node with everything below it if `recursive`, otherwise
     /// with its direct children.
+    #[expect(
+        clippy::fn_params_excessive_bools,
+        reason = "the signature is released"
+    )]
     pub fn new(path: Path, recursive: bool, quorum: bool, now: i64) -> Self {
         Self {
             path,

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use fated_core::{
     kernel::{Entropy, EntryId, LogIndex, MemberId, ReadId, Term},
     raft::{
-        Body, ConfState, Config, Entry, EntryKind, LEAVE_JOINT, Message, Raft, RecoveredState, Role,
-        SnapshotMeta,
+        Body, ConfState, Config, Entry, EntryKind, LEAVE_JOINT, Message, Raft, RecoveredState,
+        Role, SnapshotMeta,
     },
 };
 use proptest::prelude::*;

@@ -34,6 +34,7 @@ pub const CORE_EXCUSED: &[(&str, &str, &str)] = &[
      "where a line of the log was written is a constant"),
     ("src/core/reactor.rs", "async", "the event loop waits for its host"),
     ("src/core/reactor.rs", ".await", "see above"),
+    ("src/core/host/executor.rs", "Mutex", "the I/O queues of a host share it; no actor uses it"),
     ("src/core/host/port.rs", "future", "see above"),
 ];
 
@@ -42,6 +43,11 @@ pub const CORE_EXCUSED: &[(&str, &str, &str)] = &[
 pub const PROTOCOL_ENUMS: &[&str] = &[
     "Event::", "Effect::", "Mail::", "Input::", "DiskOp::", "LinkOp::", "Body::", "Message::",
     "EntryKind::", "Notice::", "Record::", "Owner::", "IoQueue::",
+];
+
+/// Files that may have a catch-all arm for these enums, with the reason.
+pub const CATCH_ALL_EXCUSED: &[(&str, &str)] = &[
+    ("src/server/host/wal.rs", "a worker returns an error for the operations of other queues"),
 ];
 
 /// Markers of unfinished work. Assembled with `concat!`, so that this file does not match.

@@ -35,7 +35,7 @@ pub struct OverloadPlan {
     /// Bytes in flight to all watch streams above which each stream gets only a small window.
     pub windows_bytes_max: u64,
     /// Whether all other faults are disabled, so that every error is caused by the load.
-    pub remove_disturbances: bool,
+    pub calm: bool,
     /// Number of operators that transfer leadership concurrently. If it is not 0, all other faults
     /// are disabled.
     #[serde(default)]
@@ -64,7 +64,7 @@ impl Default for OverloadPlan {
             part_keys: limits::RANGE_PART_KEYS,
             part_bytes: limits::RANGE_PART_BYTES,
             windows_bytes_max: limits::STREAM_WINDOWS_BYTES_MAX,
-            remove_disturbances: false,
+            calm: false,
             movers: 0,
             bounds: BTreeMap::new(),
             request_bytes_max: 0,
@@ -130,7 +130,7 @@ impl OverloadPlan {
             part_keys: draw::usize(draw::log_uniform(1, 16, entropy)),
             part_bytes: draw::usize(draw::log_uniform(1, 4096, entropy)),
             windows_bytes_max,
-            remove_disturbances: entropy.one_in(2),
+            calm: entropy.one_in(2),
             ..standard
         }
     }
@@ -138,7 +138,7 @@ impl OverloadPlan {
     /// Draws the limits that are independent of overload.
     fn draw_limits(&mut self, entropy: &mut Entropy) {
         self.bounds = bounds::draw(&mut entropy.fork("bounds"));
-        if self.remove_disturbances {
+        if self.calm {
             // After a snapshot, a member cannot determine the outcome of its earlier proposals.
             self.bounds.remove("LOG_BYTES_MAX");
         }
@@ -162,7 +162,7 @@ pub fn overload(plan: &mut Plan, entropy: &mut Entropy) {
     if entropy.one_in(4) {
         flood(plan, entropy);
     } else if limits.one_in(12) {
-        plan.overload.remove_disturbances = true;
+        plan.overload.calm = true;
         plan.cluster.catchup_entries = 100_000;
         remove_disturbances(plan);
     } else if limits.one_in(12) {
@@ -198,7 +198,7 @@ pub fn move_leaders(plan: &mut Plan, entropy: &mut Entropy) {
 /// Gives the members small limits and adds clients that send requests in bursts.
 pub fn flood(plan: &mut Plan, entropy: &mut Entropy) {
     plan.overload = OverloadPlan::draw(entropy);
-    if plan.overload.remove_disturbances {
+    if plan.overload.calm {
         remove_disturbances(plan);
     }
     let span_us = plan.faults_ms * 1000;

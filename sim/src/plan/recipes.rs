@@ -111,7 +111,7 @@ pub fn with_roles(plan: &mut Plan, roles: &[RecipeRole]) {
     };
     plan.clients = (0..clients).map(script).collect();
     // The checks for plans without faults rely on the requests of regular clients.
-    (plan.overload.remove_disturbances, plan.overload.movers) = (false, 0);
+    (plan.overload.calm, plan.overload.movers) = (false, 0);
     plan.operations_min = 0;
 }
 

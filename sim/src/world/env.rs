@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use fated_core::kernel::MemberId;
+use fated_sim_engine::queue::Queue;
 
 use crate::{
     counters::Counters,
@@ -16,7 +17,7 @@ use crate::{
         trace::{MemberView, Trace},
     },
     plan::Plan,
-    world::{event::WorldEvent, queue::Queue},
+    world::event::WorldEvent,
 };
 
 /// Plan, clock, event queue and results of a run.

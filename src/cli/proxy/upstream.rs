@@ -366,7 +366,9 @@ async fn forward(
                     renew(members, member, credentials, message).await
                 }
                 // The proxy answers these itself or forwards them without decoding.
-                Request::RangeChunk(_) | requests!(Snapshot | Auth | Internal) => Err(UpstreamError::Said(ApiError::NotCapable)),
+                Request::RangeChunk(_) | requests!(Snapshot | Auth | Internal) => {
+                    Err(UpstreamError::Said(ApiError::NotCapable))
+                }
             }
         };
     }

@@ -24,7 +24,9 @@ macro_rules! requests {
     (Snapshot) => { $crate::requests!(@ SnapshotOpen SnapshotRead SnapshotClose) };
     (Auth) => { $crate::requests!(@ Auth) };
     (Internal) => { $crate::requests!(@ Revision Prefixes Invalid Health Metrics) };
-    ($first:ident $(| $rest:ident)+) => { $crate::requests!($first) $(| $crate::requests!($rest))+ };
+    ($first:ident $(| $rest:ident)+) => {
+        $crate::requests!($first) $(| $crate::requests!($rest))+
+    };
 }
 
 /// Matches all responses of the given services: `responses!(Lease | Cluster)`.
@@ -46,7 +48,9 @@ macro_rules! responses {
     (Snapshot) => { $crate::responses!(@ SnapshotOpened SnapshotChunk SnapshotClosed) };
     (Auth) => { $crate::responses!(@ Auth) };
     (Internal) => { $crate::responses!(@ Revision Prefixes Health Metrics) };
-    ($first:ident $(| $rest:ident)+) => { $crate::responses!($first) $(| $crate::responses!($rest))+ };
+    ($first:ident $(| $rest:ident)+) => {
+        $crate::responses!($first) $(| $crate::responses!($rest))+
+    };
 }
 
 // Compiles only if the invariant holds.

@@ -134,21 +134,21 @@ impl<B: Backend> Node<B> {
         }
         self.update_writers_support();
         for event in events.drain(..) {
-            match event {
-                Event::Call {
-                    call,
-                    request: Request::Metrics,
-                    ..
-                } => self.reply_with_metrics(call, &mut cx),
-                event => {
-                    let event = match self.frontend.has_data() {
-                        true => Some(event),
-                        false => self.early_streams.intercept(event, &mut cx),
-                    };
-                    if let Some(event) = event {
-                        self.authorize_event(event, &mut cx);
-                    }
-                }
+            if let Event::Call {
+                call,
+                request: Request::Metrics,
+                ..
+            } = event
+            {
+                self.reply_with_metrics(call, &mut cx);
+                continue;
+            }
+            let event = match self.frontend.has_data() {
+                true => Some(event),
+                false => self.early_streams.intercept(event, &mut cx),
+            };
+            if let Some(event) = event {
+                self.authorize_event(event, &mut cx);
             }
         }
         self.fire_deadlines(&mut cx);

@@ -240,15 +240,16 @@ impl WalWriter {
 
 impl IoWorker for WalWriter {
     fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
-        match op {
-            DiskOp::WalWrite {
-                segment,
-                offset,
-                bytes,
-                sync,
-            } => self.write(segment, offset, &bytes, sync)?,
-            other => return Err(wrong_queue_error("WAL", &other)),
-        }
+        let DiskOp::WalWrite {
+            segment,
+            offset,
+            bytes,
+            sync,
+        } = op
+        else {
+            return Err(wrong_queue_error("WAL", &op));
+        };
+        self.write(segment, offset, &bytes, sync)?;
         Ok(DiskOutcome::Done)
     }
 }

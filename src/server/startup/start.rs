@@ -182,11 +182,8 @@ async fn run_member(
     let service = ClientService::new(handle.clone());
     let mut servers = JoinSet::new();
     for (listener, traffic) in listeners.clients {
-        servers.spawn(
-            service
-                .with_traffic(traffic)
-                .serve(listener, stopped.clone()),
-        );
+        let service = service.with_traffic(traffic);
+        servers.spawn(service.serve(listener, stopped.clone()));
     }
     let host = TokioHost::new(
         queue,

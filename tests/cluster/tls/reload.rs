@@ -41,7 +41,9 @@ fn changed_certificate_files_are_reloaded() {
     assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
 
     fs::write(tls_member.path("server.crt"), "rubbish").unwrap();
-    let line = tls_member.server.wait_log("keeping the previous content", WAIT_TIMEOUT);
+    let line = tls_member
+        .server
+        .wait_log("keeping the previous content", WAIT_TIMEOUT);
     assert!(line.contains("server.crt"), "{line}");
     let log_position = tls_member.server.log().position();
     assert_eq!(tls_client.server_certificate(), second);
@@ -66,7 +68,10 @@ fn changed_certificate_files_are_reloaded() {
         .next(WAIT_TIMEOUT)
         .unwrap()
         .expect("the connection stays open");
-    let again = tls_member.server.log().find(log_position, "keeping the previous content");
+    let again = tls_member
+        .server
+        .log()
+        .find(log_position, "keeping the previous content");
     assert_eq!(again, None, "the message is logged once");
 }
 

@@ -402,7 +402,7 @@ impl Clients {
         // With low call limits members fall behind, and after a snapshot the outcome of a proposal
         // is unknown.
         let has_default_limits = env.plan.overload.calls_max == OverloadPlan::default().calls_max;
-        let calm = env.plan.overload.remove_disturbances && has_default_limits;
+        let calm = env.plan.overload.calm && has_default_limits;
         let healthy = calm || (moves && env.plan.overload.movers > 0);
         if !healthy || env.faults_ended() {
             return;

@@ -1,3 +1,0 @@
-//! Queue of future events.
-
-pub use fated_sim_engine::queue::Queue;
