@@ -28,7 +28,7 @@ fn main() -> std::process::ExitCode {
         eprintln!("fated: cannot install handlers of signals: {error}");
         return std::process::ExitCode::FAILURE;
     }
-    match fated_cli::proxy::is_asked(std::env::args_os().nth(1).as_deref()) {
+    match fated_cli::proxy::is_proxy_command(std::env::args_os().nth(1).as_deref()) {
         true => fated_cli::proxy::main(&supervisor),
         false => fated_server::startup::main(&supervisor),
     }
