@@ -188,7 +188,7 @@ fn log_operations_are_refused() {
     };
     assert_eq!(op.queue(), IoQueue::Segments);
     let error = executor.execute(&op).unwrap_err();
-    assert!(error.detail.contains("Keep"), "{error}");
+    assert!(error.detail.contains("Segments"), "{error}");
 }
 
 /// Goal: after a crash the memory backend retains its commits and a sealed snapshot, and the I/O

@@ -491,7 +491,7 @@ mod tests {
         assert_eq!(lines.len(), 2, "{text}");
         let first: Value = serde_json::from_str(lines[0]).unwrap();
         assert_eq!(first["level"], "warn");
-        assert_eq!(first["caller"], format!("tokio/log.rs:{line}"));
+        assert_eq!(first["caller"], format!("host/log.rs:{line}"));
         assert_eq!(first["msg"], "a \"quoted\"\nmessage");
         assert_eq!(first["reason"], "tab\there");
         let order: Vec<usize> = ["level", "ts", "caller", "msg", "reason"]
@@ -508,7 +508,7 @@ mod tests {
             log.error("two\nlines", &[("k", Value::from("v"))]);
         });
         assert_eq!(text.lines().count(), 1);
-        assert!(text.contains("\terror\ttokio/log.rs:"), "{text}");
+        assert!(text.contains("\terror\thost/log.rs:"), "{text}");
         assert!(text.ends_with("\ttwo\\nlines\t{\"k\": \"v\"}\n"));
     }
 

@@ -272,7 +272,7 @@ impl IoWorker for SegmentWorker {
         match op {
             DiskOp::WalPrepare { segment, bytes } => self.dir.prepare(segment, bytes)?,
             DiskOp::WalRemove { before } => self.dir.remove(before)?,
-            other => return Err(wrong_queue_error("Keep", &other)),
+            other => return Err(wrong_queue_error("Segments", &other)),
         }
         Ok(DiskOutcome::Done)
     }
