@@ -6,6 +6,7 @@
 
 mod comments;
 mod documents;
+mod names;
 mod source;
 #[rustfmt::skip]
 mod tables;
