@@ -1,5 +1,5 @@
 //! The interface between the reactor and its host. A member has two hosts: tokio in production and
-//! madsim in simulation. Proxies have hosts of their own in `cli::proxy`.
+//! madsim in simulation. Proxies have hosts of their own in `fated-cli`.
 //!
 //! Obligations of a host:
 //! 1. `wait` returns when there is at least one event, or when `until` has passed. It delivers at

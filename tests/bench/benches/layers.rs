@@ -23,7 +23,7 @@ use fated_core::{
     node::mail::encode_command,
     raft::{self, ConfState, Entry, EntryKind, Message, Raft},
     wal::{Encoder, Record},
-    watch::{History, Hub, Settings},
+    watch::{History, Hub, HubSettings},
 };
 
 /// Operations per iteration.
@@ -69,7 +69,7 @@ impl Cluster {
             ..ConfState::default()
         };
         let raft = |id: MemberId| {
-            let recovered = raft::Recovered::fresh(conf_state.clone());
+            let recovered = raft::RecoveredState::fresh(conf_state.clone());
             let config = raft::Config::new(id, 10, 1);
             Raft::new(config, recovered, Entropy::from_seed(id.get()))
         };
@@ -136,8 +136,8 @@ fn raft_step(criterion: &mut Criterion) {
         group.bench_function(format!("read barrier, {size} members"), |bench| {
             bench.iter(|| {
                 id = id.next();
-                let asked = cluster.leader().read_index(id);
-                asked.expect("a leader is asked");
+                let result = cluster.leader().read_index(id);
+                result.expect("a leader is result");
                 assert_eq!(cluster.settle(), 1);
             });
         });
@@ -264,7 +264,7 @@ fn watch_fan_out(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("watch");
     group.throughput(Throughput::Elements(WATCHERS));
     let mut store = Revision(1);
-    let mut hub = Hub::new(Settings::default(), &store);
+    let mut hub = Hub::new(HubSettings::default(), &store);
     let mut entropy = Entropy::from_seed(1);
     for stream in (1..=WATCHERS).map(StreamId::new) {
         hub.open(stream, &Credentials::default(), Instant::ZERO, &mut entropy);
@@ -293,8 +293,8 @@ fn watch_fan_out(criterion: &mut Criterion) {
                 kv: Some(kv),
                 ..Event::default()
             };
-            let told = hub.on_revision(store.0, &[event], &store);
-            told.expect("nothing is read");
+            let result = hub.on_revision(store.0, &[event], &store);
+            result.expect("nothing is read");
             assert_eq!(deliver(&mut hub), WATCHERS);
         });
     });
