@@ -1,6 +1,10 @@
 //! Ties each request message to its gRPC method and its response message.
 
-use fated_proto::{etcdserverpb, fated::inspect};
+use fated_proto::{
+    etcdserverpb,
+    fated::{audit, inspect},
+    v3electionpb, v3lockpb,
+};
 use prost::Message;
 
 /// Request of a gRPC method with a single response.
@@ -103,6 +107,30 @@ unary_calls! {
 unary_calls! {
     "fated.inspect.Inspect" in inspect;
     Prefixes(PrefixesRequest) -> PrefixesResponse;
+}
+
+unary_calls! {
+    "fated.audit.Audit" in audit;
+    Revision(RevisionRequest) -> RevisionResponse, idempotent: true;
+}
+
+unary_calls! {
+    "v3lockpb.Lock" in v3lockpb;
+    Lock(LockRequest) -> LockResponse;
+    Unlock(UnlockRequest) -> UnlockResponse;
+}
+
+unary_calls! {
+    "v3electionpb.Election" in v3electionpb;
+    Campaign(CampaignRequest) -> CampaignResponse;
+    Proclaim(ProclaimRequest) -> ProclaimResponse;
+    Leader(LeaderRequest) -> LeaderResponse, idempotent: true;
+    Resign(ResignRequest) -> ResignResponse;
+}
+
+impl ServerStreamingCall for v3electionpb::LeaderRequest {
+    type Response = v3electionpb::LeaderResponse;
+    const PATH: &'static str = "/v3electionpb.Election/Observe";
 }
 
 impl ServerStreamingCall for etcdserverpb::RangeRequest {

@@ -135,7 +135,6 @@ impl Client {
 
     async fn attempt<Q: UnaryCall>(
         &self,
-
         request: Q,
         token: Option<AsciiMetadataValue>,
     ) -> Result<Q::Response, Status> {
@@ -202,7 +201,6 @@ impl Client {
     /// Sends a request and returns the stream of its responses.
     pub async fn server_streaming<Q: ServerStreamingCall>(
         &self,
-
         request: Q,
     ) -> Result<Streaming<Q::Response>, Status> {
         self.check_size(&request)?;
@@ -222,7 +220,6 @@ impl Client {
     /// leader.
     pub async fn streaming<Q: StreamingCall>(
         &self,
-
         requests: impl Stream<Item = Q> + Send + 'static,
         needs_leader: bool,
     ) -> Result<Streaming<Q::Response>, Status> {

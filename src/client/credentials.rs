@@ -31,7 +31,7 @@ pub enum Login {
         password: String,
     },
     /// A token that was issued elsewhere. It is never renewed.
-    ClientToken(String),
+    Token(String),
 }
 
 impl fmt::Debug for Login {
@@ -40,7 +40,7 @@ impl fmt::Debug for Login {
         f.write_str(match self {
             Self::Anonymous => "Anonymous",
             Self::Password { .. } => "Password { .. }",
-            Self::ClientToken(_) => "Token(..)",
+            Self::Token(_) => "Token(..)",
         })
     }
 }
@@ -53,7 +53,7 @@ impl Login {
             Self::Password { name, password } if !name.is_empty() && !password.is_empty() => {
                 Some((name, password))
             }
-            Self::Password { .. } | Self::Anonymous | Self::ClientToken(_) => None,
+            Self::Password { .. } | Self::Anonymous | Self::Token(_) => None,
         }
     }
 }
@@ -80,7 +80,7 @@ impl LoginState {
         let token = ClientToken {
             number: 0,
             value: match login {
-                Login::ClientToken(token) => {
+                Login::Token(token) => {
                     Some(to_header_value(token).map_err(ClientError::InvalidOptions)?)
                 }
                 Login::Anonymous | Login::Password { .. } => None,

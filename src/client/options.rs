@@ -141,7 +141,7 @@ mod tests {
             name: "root".into(),
             password: "hunter2".into(),
         };
-        for login in [password, Login::ClientToken("hunter2".into())] {
+        for login in [password, Login::Token("hunter2".into())] {
             options.login = login;
             let text = format!("{options:?}");
             assert!(text.contains("http://a:1"), "{text}");

@@ -2,7 +2,14 @@
 
 use std::time::Duration;
 
-use fated::{Config, Server};
+use fated::{
+    ClientError, ClientOptions, Config, Server,
+    pb::{
+        etcdserverpb::RangeRequest,
+        v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
+        v3lockpb::{LockRequest, UnlockRequest},
+    },
+};
 
 use crate::support::{Client, ports::free_port};
 
@@ -70,4 +77,54 @@ fn errors_are_returned_to_the_program() {
     let error = server.wait_ready(Duration::from_millis(300)).unwrap_err();
     assert!(error.to_string().contains("a quorum"), "{error}");
     server.stop().unwrap();
+}
+
+/// Goal: the client of the root package skips an endpoint that is down, reaches the services that
+/// no tool uses, and reports a stopped member as unreachable.
+#[tokio::test]
+async fn the_exported_client_calls_an_embedded_member() {
+    let (directory, endpoint) = (tempfile::tempdir().unwrap(), url());
+    let config = Config::new(directory.path()).client_url(&endpoint);
+    let mut server = Server::start(&config.peer_url(&url())).unwrap();
+    server.wait_ready(LIMIT).unwrap();
+    let mut options = ClientOptions::new([url(), endpoint]);
+    let client = fated::Client::connect(&options).await.unwrap();
+
+    let lock = LockRequest {
+        name: "lock".into(),
+        lease: 0,
+    };
+    let key = client.call(lock).await.unwrap().key;
+    let range = RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
+    assert_eq!(client.call(range.clone()).await.unwrap().count, 1);
+    client.call(UnlockRequest { key }).await.unwrap();
+    assert_eq!(client.call(range).await.unwrap().count, 0);
+
+    let campaign = CampaignRequest {
+        name: "election".into(),
+        ..Default::default()
+    };
+    let leader = client.call(campaign).await.unwrap().leader;
+    let proclaim = ProclaimRequest {
+        leader: leader.clone(),
+        value: "new".into(),
+    };
+    client.call(proclaim).await.unwrap();
+    let request = LeaderRequest {
+        name: "election".into(),
+    };
+    let mut leaders = client.server_streaming(request.clone()).await.unwrap();
+    let observed = leaders.message().await.unwrap().unwrap();
+    assert_eq!(observed.kv.unwrap().value, "new");
+    client.call(ResignRequest { leader }).await.unwrap();
+    let error = client.call(request).await.unwrap_err();
+    assert_eq!(error.message(), "election: no leader");
+
+    server.stop().unwrap();
+    options.connect_timeout = Duration::from_secs(2);
+    let error = fated::Client::connect(&options).await.unwrap_err();
+    assert!(matches!(error, ClientError::Unreachable(_)), "{error}");
 }

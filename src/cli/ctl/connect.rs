@@ -15,7 +15,7 @@ impl Global {
         match (&*self.auth_jwt_token, &*self.user) {
             ("", "") => Ok(Login::Anonymous),
             ("", user) => read_login(user, &self.password, "Password: "),
-            (token, _) => Ok(Login::ClientToken(token.to_owned())),
+            (token, _) => Ok(Login::Token(token.to_owned())),
         }
     }
 
