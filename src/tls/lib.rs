@@ -24,18 +24,14 @@ mod expiry;
 mod files;
 #[doc(hidden)]
 pub mod fuzz;
-pub mod generate;
-pub mod key;
 mod listener;
 mod origin;
-pub mod pem;
 mod plaintext;
 mod reason;
 mod reload;
 mod report;
 mod self_signed;
 pub mod settings;
-pub mod short_rsa;
 mod signature;
 mod socket;
 mod state;
@@ -44,6 +40,16 @@ mod system;
 mod thread;
 mod trust;
 mod verifier;
+
+// Only for the other packages of this workspace.
+#[doc(hidden)]
+pub mod generate;
+#[doc(hidden)]
+pub mod key;
+#[doc(hidden)]
+pub mod pem;
+#[doc(hidden)]
+pub mod short_rsa;
 
 pub use self::{
     certificate::{ClientCertificate, check_no_common_name},

@@ -52,7 +52,7 @@ enum WriteStage {
     /// Whether the read is linearizable.
     Reading { linearizable: bool },
     /// Results of the writes if the transaction succeeds.
-    WriteExchange(Vec<Result<WriteResult, Error>>),
+    Writing(Vec<Result<WriteResult, Error>>),
 }
 
 /// An applied write.
@@ -135,7 +135,7 @@ impl WriteExchange {
         }
         if batch.changes > 0 {
             let on_conflict = lookup_ops(&self.all_lookups(), false);
-            self.stage = WriteStage::WriteExchange(results);
+            self.stage = WriteStage::Writing(results);
             return ExchangeStep::Ask(batch.txn(on_conflict));
         }
         match linearizable || mutant!("v2-refusal-of-an-old-state") {
@@ -158,10 +158,10 @@ impl Exchange for WriteExchange {
         };
         let linearizable = match &mut self.stage {
             WriteStage::Reading { linearizable } => *linearizable,
-            WriteStage::WriteExchange(results) if txn.succeeded => {
+            WriteStage::Writing(results) if txn.succeeded => {
                 return ExchangeStep::End(Ok(std::mem::take(results)));
             }
-            WriteStage::WriteExchange(_) => true,
+            WriteStage::Writing(_) => true,
         };
         match TreeView::read(&self.all_lookups(), &mut txn) {
             Ok(view) => self.decide(view, linearizable),

@@ -10,8 +10,7 @@ use fated_platform as platform;
 use fated_proxy::{Proxy, ProxySettings};
 use fated_server::{
     api::{
-        Handle,
-        handle::ApiLimits,
+        ApiLimits, Handle,
         login::TokenStore,
         metrics::{ApiMetrics, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},

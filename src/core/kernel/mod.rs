@@ -18,14 +18,18 @@ mod identity;
 pub mod limits;
 pub mod metric;
 pub mod mutant;
-pub mod order;
-pub mod redact;
 pub(crate) mod request;
 mod service;
 pub mod store;
 pub(crate) mod time;
 pub mod trace;
 pub(crate) mod writes;
+
+// Only for the other packages of this workspace.
+#[doc(hidden)]
+pub mod order;
+#[doc(hidden)]
+pub mod redact;
 
 pub use actor::{Context, Outbox};
 pub use auth::{AuthRequest, AuthResponse, Login, StoredPassword, UNREADABLE_HASH};

@@ -8,26 +8,34 @@
 pub(crate) mod audit;
 mod client;
 mod compression;
-pub mod descriptors;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 pub(crate) mod grpc;
-pub mod handle;
+pub(crate) mod handle;
 pub(crate) mod http;
 pub(crate) mod large;
 mod lingering;
-pub mod login;
-pub mod metrics;
 mod pacer;
 mod prefixed_socket;
 mod read_ahead;
 mod response_permits;
-pub mod serve;
 pub(crate) mod slow;
-pub mod status;
 mod stream_queue;
 pub(crate) mod streams;
 pub(crate) mod trace;
+
+// Only for the other packages of this workspace.
+#[doc(hidden)]
+pub mod descriptors;
+#[doc(hidden)]
+pub mod login;
+#[doc(hidden)]
+pub mod metrics;
+#[doc(hidden)]
+pub mod serve;
+#[doc(hidden)]
+pub mod status;
+#[doc(hidden)]
 pub mod upstream;
 
 pub use handle::{ApiLimits, Handle};

@@ -12,13 +12,18 @@ pub(crate) mod fuzz;
 mod gates;
 mod load;
 pub(crate) mod logging;
-pub mod manual;
 pub(crate) mod redaction;
 pub mod security;
 pub(crate) mod settings;
-pub mod urls;
-pub mod values;
 mod yaml;
+
+// Only for the other packages of this workspace.
+#[doc(hidden)]
+pub mod manual;
+#[doc(hidden)]
+pub mod urls;
+#[doc(hidden)]
+pub mod values;
 
 use std::{path::PathBuf, time::Duration};
 

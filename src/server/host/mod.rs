@@ -4,18 +4,14 @@
 //! disk ticket is reported exactly once. The frames of a link arrive in order between its `LinkUp`
 //! and its only `LinkDown`. This module does not interpret their content.
 
-pub mod clock;
 mod direct_io;
 pub(crate) mod dns;
 mod inline_write;
-pub mod io_queues;
 mod journal_log;
 pub mod links;
-pub mod lock;
 pub mod log;
 pub mod metrics;
 mod repeat_limiter;
-pub mod reverse_dns;
 mod rotate;
 pub(crate) mod seed;
 pub mod signal;
@@ -23,8 +19,19 @@ pub(crate) mod socket;
 pub mod supervisor;
 mod time_slice;
 mod timer;
-pub mod wal;
 mod wire;
+
+// Only for the other packages of this workspace.
+#[doc(hidden)]
+pub mod clock;
+#[doc(hidden)]
+pub mod io_queues;
+#[doc(hidden)]
+pub mod lock;
+#[doc(hidden)]
+pub mod reverse_dns;
+#[doc(hidden)]
+pub mod wal;
 
 use std::{io, time::Duration};
 

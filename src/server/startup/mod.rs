@@ -4,7 +4,6 @@ mod audit;
 pub mod boot;
 mod bootstrap;
 mod cluster_info;
-pub mod data_dir;
 mod discovery;
 mod failpoints;
 mod hash_check;
@@ -13,8 +12,14 @@ mod listen;
 mod process;
 mod reporting;
 mod resolve;
-pub mod srv;
-pub mod start;
 mod storage;
+
+// Only for the other packages of this workspace.
+#[doc(hidden)]
+pub mod data_dir;
+#[doc(hidden)]
+pub mod srv;
+#[doc(hidden)]
+pub mod start;
 
 pub use process::main;

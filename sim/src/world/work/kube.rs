@@ -63,21 +63,21 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
             verb: WriteVerb::Create,
             leased: *event,
             lease: None,
-            stage: KubeWriteStage::KubeWrite,
+            stage: KubeWriteStage::Write,
         }),
         KubeStep::Update { object } => Box::new(KubeWrite {
             key: object_key(*object),
             verb: WriteVerb::Update,
             leased: false,
             lease: None,
-            stage: KubeWriteStage::KubeWrite,
+            stage: KubeWriteStage::Write,
         }),
         KubeStep::Delete { object } => Box::new(KubeWrite {
             key: object_key(*object),
             verb: WriteVerb::Delete,
             leased: false,
             lease: None,
-            stage: KubeWriteStage::KubeWrite,
+            stage: KubeWriteStage::Write,
         }),
     }
 }
@@ -106,7 +106,7 @@ enum WriteVerb {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum KubeWriteStage {
-    KubeWrite,
+    Write,
     Grant,
     /// Retry with the current revision after a conflict.
     Retry,
@@ -169,7 +169,7 @@ impl KubeWrite {
             pairs => {
                 objects.record_revisions(pairs);
                 self.stage = match self.stage {
-                    KubeWriteStage::KubeWrite => KubeWriteStage::Retry,
+                    KubeWriteStage::Write => KubeWriteStage::Retry,
                     KubeWriteStage::Grant | KubeWriteStage::Retry | KubeWriteStage::Done => {
                         KubeWriteStage::Done
                     }
@@ -206,7 +206,7 @@ impl Job for KubeWrite {
             (KubeWriteStage::Grant, Some(Response::LeaseGrant(lease))) => {
                 context.shared.objects.event_lease = Some((lease.id, EVENTS_PER_LEASE));
                 leases::share(context, lease.id);
-                self.stage = KubeWriteStage::KubeWrite;
+                self.stage = KubeWriteStage::Write;
             }
             (_, Some(Response::Txn(response))) => self.on_txn(response, context),
             (_, _) => {
