@@ -535,6 +535,6 @@ fn shape_counter(shape: PartitionShape) -> &'static str {
         PartitionShape::Ring => "blocked: ring",
         PartitionShape::Bridge => "blocked: bridge",
         PartitionShape::Swizzle => "blocked: swizzle",
-        PartitionShape::Silence => "blocked: silence",
+        PartitionShape::Silence => super::network::SILENCE_COUNTER,
     }
 }

@@ -31,6 +31,9 @@ mod dials;
 mod malformed;
 mod transfers;
 
+/// Counter of the frames that are lost during a silent outage of a machine.
+pub const SILENCE_COUNTER: &str = "blocked: silence";
+
 /// Arrival delay above which a link counts as congested.
 const CONGESTION_NANOS: u64 = 1_000_000_000;
 /// Maximum queueing delay of a link. Frames that would arrive later are dropped.
@@ -361,6 +364,11 @@ impl Network {
             end.sent += 1;
         }
         if end.silent {
+            // An outage silences its links, so its frames never reach `block_frame`.
+            let mut partitions = self.blocked.get(&(from, to)).into_iter().flatten();
+            if partitions.any(|partition| partition.kind == SILENCE_COUNTER) {
+                env.counters.hit(SILENCE_COUNTER);
+            }
             return env.counters.hit("network: frame lost on a silent link");
         }
         if self.is_blocked(from, to) {
