@@ -157,22 +157,22 @@ impl Sessions {
         let lessor = node.machine().lessor();
         for session in &mut self.sessions {
             let mut gone = None;
-            for (nth, lease) in session.leases.iter().enumerate() {
+            for lease in &session.leases {
                 let held = (*lease, incarnation.0, incarnation.1);
                 if lessor.exists(LeaseId::new(*lease)) {
                     session.observed_leases.insert(held);
                 } else if session.observed_leases.contains(&held) {
                     // Report the first lease, which was granted first.
-                    gone.get_or_insert((nth, *lease));
+                    gone.get_or_insert(*lease);
                 }
             }
-            let Some((nth, lease)) = gone.filter(|_| !session.is_over) else {
+            let Some(lease) = gone.filter(|_| !session.is_over) else {
                 continue;
             };
             session.is_over = true;
-            // A member answers a grant after it has applied it. If its disk stalls before that, the
-            // client does not get the response and renews nothing.
-            if nth >= session.confirmations {
+            // A session renews nothing until all its grants are answered. A grant may be lost on
+            // the way to the leader, or wait for a stalled disk.
+            if session.confirmations < session.leases.len() {
                 continue;
             }
             let grace = session.ttl + 6 * election(env) + 2 * SECOND;
