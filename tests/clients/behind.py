@@ -9,21 +9,16 @@ free port. BINARY sets the server binary; the default is the one that `cargo tes
 import os
 import pathlib
 import signal
-import socket
 import subprocess
 import sys
+
+from ports import free_port
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent.parent
 BINARY = os.environ.get("BINARY", str(ROOT / "target" / "debug" / "fated"))
 FLAG = "--listen-client-urls"
 # The kernel kills the member and the proxy when this process is killed.
 TOGETHER = ["setpriv", "--pdeathsig", "KILL"]
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def main():

@@ -10,14 +10,12 @@ import concurrent.futures
 import difflib
 import fnmatch
 import hashlib
-import itertools
 import json
 import os
 import pathlib
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -26,6 +24,7 @@ import time
 
 import commands
 import gateway
+from ports import free_port
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 READY = "ready to serve client requests"
@@ -38,23 +37,6 @@ class Broken(Exception):
 
 # ---------------------------------------------------------------------------------------------
 # Servers
-
-# Below the range that the system uses for outgoing connections, so that a restarted server finds its ports free.
-# Concurrent test processes start at different positions.
-PORT_FIRST, PORT_COUNT = 12_000, 20_000
-_ports = itertools.count(os.getpid() * 97)
-
-
-def free_port():
-    for step in itertools.islice(_ports, PORT_COUNT):
-        port = PORT_FIRST + step % PORT_COUNT
-        with socket.socket() as s:
-            try:
-                s.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        return port
-    raise Broken("no free port on loopback")
 
 
 def etcd_id(*parts):

@@ -11,7 +11,6 @@ import argparse
 import os
 import pathlib
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -25,6 +24,7 @@ PYTHON = CLIENTS / "venv" / "bin" / "python"
 if PYTHON.exists() and pathlib.Path(sys.prefix).resolve() != (CLIENTS / "venv").resolve():
     os.execv(PYTHON, [str(PYTHON), __file__, *sys.argv[1:]])
 
+from ports import free_port
 from prometheus_client.parser import text_string_to_metric_families
 
 # Families that the dashboard and alert rules of etcd's contrib/mixin select, with the labels that
@@ -199,13 +199,7 @@ class Failures(list):
 
 
 def free_ports(count):
-    sockets = [socket.socket() for _ in range(count)]
-    for sock in sockets:
-        sock.bind(("127.0.0.1", 0))
-    ports = [sock.getsockname()[1] for sock in sockets]
-    for sock in sockets:
-        sock.close()
-    return ports
+    return [free_port() for _ in range(count)]
 
 
 class Cluster:

@@ -15,7 +15,6 @@ import os
 import pathlib
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -32,6 +31,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from ports import free_port
 
 READY = "ready to serve client requests"
 # A second address of the machine. Kubernetes members listen on one besides loopback.
@@ -168,12 +168,6 @@ REFUSED = [
     (["--listen-peer-urls=https://127.0.0.1:{port}", *PEERS, "--peer-cert-allowed-cn=a",
       "--peer-cert-allowed-hostname=b"], "AllowedCNs and AllowedHostnames are mutually exclusive"),
 ]
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 def environment():

@@ -22,6 +22,8 @@ import threading
 import time
 from urllib.parse import quote, urlencode
 
+from ports import free_port
+
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
@@ -31,18 +33,6 @@ INDEXES = ("modifiedIndex", "createdIndex", "index")
 KNOWN = {
     "redirect": "A path with empty parts is redirected with a status that keeps method and body.",
 }
-
-
-def free_port():
-    """Returns a free port below the range that the system uses for outgoing connections."""
-    while True:
-        port = random.randrange(20000, 32000)
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
 
 
 class Server:

@@ -13,6 +13,8 @@ mod gateway;
 mod generate;
 mod locks;
 mod older;
+#[path = "../support/ports.rs"]
+mod ports;
 mod random;
 mod servers;
 mod side;

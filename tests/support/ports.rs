@@ -1,30 +1,40 @@
-//! Free loopback ports.
+//! Free loopback ports that no concurrent test process receives.
 //!
-//! The ports are below the system's ephemeral range, so that the port of a stopped member stays
-//! free until it restarts.
+//! A process reserves a block of ports by holding the UDP port at its start, as
+//! `tests/clients/ports.py` does. The ports are below the system's ephemeral range, so that the
+//! port of a stopped member stays free until it restarts.
 
 use std::{
-    net::TcpListener,
+    net::{TcpListener, UdpSocket},
+    ops::Range,
     process,
-    sync::atomic::{AtomicU32, Ordering},
+    sync::Mutex,
 };
 
-const FIRST_PORT: u32 = 12_000;
-const PORT_COUNT: u32 = 20_000;
+const FIRST_PORT: u16 = 12_000;
+const BLOCKS: u16 = 400;
+const BLOCK_PORTS: u16 = 50;
 
-static PORTS_USED: AtomicU32 = AtomicU32::new(0);
+/// Reserved blocks, each with its ports that were not returned yet.
+static RESERVED: Mutex<Vec<(UdpSocket, Range<u16>)>> = Mutex::new(Vec::new());
 
 /// Returns a free port. A process never returns the same port twice.
 pub fn free_port() -> u16 {
-    // Concurrent test processes start at different ports.
-    let start = process::id().wrapping_mul(97);
-    for _ in 0..PORT_COUNT {
-        let step = PORTS_USED.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST_PORT + start.wrapping_add(step) % PORT_COUNT;
-        let port = u16::try_from(port).expect("the range lies below 65536");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+    let mut reserved = RESERVED.lock().expect("the lock is not poisoned");
+    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    loop {
+        if let Some(port) = reserved.last_mut().and_then(|block| block.1.find(is_free)) {
             return port;
         }
+        reserved.push(reserve_block().expect("loopback has free ports"));
     }
-    panic!("no free port on loopback");
+}
+
+fn reserve_block() -> Option<(UdpSocket, Range<u16>)> {
+    let start = (process::id() % u32::from(BLOCKS)) as u16;
+    (0..BLOCKS).find_map(|step| {
+        let first = FIRST_PORT + (start + step) % BLOCKS * BLOCK_PORTS;
+        let reservation = UdpSocket::bind(("127.0.0.1", first)).ok()?;
+        Some((reservation, first + 1..first + BLOCK_PORTS))
+    })
 }

@@ -7,15 +7,18 @@ import base64
 import json
 import os
 import pathlib
-import random
 import shutil
 import signal
 import socket
 import ssl
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from ports import free_port
 
 ROOT_PASSWORD = "root's own"
 APP_PASSWORD = "one for the app"
@@ -31,18 +34,6 @@ subjectAltName = DNS:localhost, IP:127.0.0.1
 
 class Broken(Exception):
     """The cluster or the proxy failed, regardless of what the suite reported."""
-
-
-def free_port():
-    """Returns a port below 32768, where the ports for outgoing connections start."""
-    for port in random.sample(range(20000, 32000), 200):
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
-    raise Broken("200 ports in a row are taken")
 
 
 def make_certificates(directory):
