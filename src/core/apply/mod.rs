@@ -11,6 +11,8 @@ pub(crate) mod auth;
 mod authorize;
 pub(crate) mod cluster;
 pub(crate) mod cost;
+mod duplicates;
+pub(crate) mod envelope;
 pub mod export;
 pub(crate) mod history;
 pub(crate) mod identity;
@@ -27,19 +29,20 @@ mod writer;
 use std::{fmt, ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use prost::Message;
 
 pub use alarm::Alarms;
 pub use cluster::InitialMember;
+pub use envelope::decode_command;
 pub use identity::identity_of;
 pub use result::{AppliedEntry, ApplyError, Notice, Origin, split_error};
 
 use fated_proto::{
     etcdserverpb::AlarmType,
-    fated::command::{Command, command::Body},
+    fated::command::command::Body,
     mvccpb::{Event, KeyValue},
 };
 
+use self::duplicates::DuplicateFilter;
 use crate::{
     auth::AuthStore,
     backend::{Backend, Bucket, View, WriteBatch},
@@ -54,6 +57,11 @@ use crate::{
     raft::{ConfChange, ConfState, Entry, EntryKind, SnapshotMeta},
 };
 
+/// Result of a command that is skipped because it may have been applied before. No applied command
+/// has this result. A client receives it only if its member did not see the first result, for
+/// example because that entry was part of a snapshot.
+pub const SKIPPED: ApiError = ApiError::Timeout;
+
 /// Replicated state of one member, on top of its view of the backend.
 pub struct StateMachine<B: Backend> {
     pub(crate) view: View<B>,
@@ -62,6 +70,7 @@ pub struct StateMachine<B: Backend> {
     pub(crate) cluster: Cluster,
     pub(crate) alarms: Alarms,
     pub(crate) auth: AuthStore,
+    duplicates: DuplicateFilter,
     applied: EntryId,
     hash: Digest,
     min_ttl_seconds: i64,
@@ -113,6 +122,7 @@ impl<B: Backend> StateMachine<B> {
             cluster: Cluster::load(&view)?,
             alarms: Alarms::load(&view)?,
             auth: AuthStore::load(&view)?,
+            duplicates: DuplicateFilter::load(&view)?,
             applied: base,
             hash,
             min_ttl_seconds,
@@ -189,17 +199,23 @@ impl<B: Backend> StateMachine<B> {
         now: Instant,
         applied: &mut AppliedEntry,
     ) -> Result<(), Fault> {
-        let mut command = Command::decode(data.clone()).map_err(|error| {
+        let (mut command, session) = decode_command(data).map_err(|error| {
             Fault::State(format!(
                 "entry {} of the log cannot be decoded ({error}); it was written by a newer \
                  version: start that version again, or restore a backup",
                 applied.id.index
             ))
         })?;
-        applied.origin = Some(Origin {
+        let origin = Origin {
             proposer: MemberId::new(command.proposer),
             request: RequestId::new(command.request_id),
-        });
+        };
+        applied.origin = Some(origin);
+        let is_member = |id| self.cluster.get(id).is_some();
+        if session.is_some_and(|session| !self.duplicates.admit(origin, session, is_member)) {
+            applied.result = Err(SKIPPED);
+            return Ok(());
+        }
         applied.op = command.body.as_ref().map(op_name);
         let outcome = match command.body.take() {
             Some(body) => {
@@ -406,6 +422,7 @@ impl<B: Backend> StateMachine<B> {
 
     /// Closes the open write batch and returns it for the commit to disk.
     pub fn cut(&mut self) -> Option<Arc<WriteBatch>> {
+        self.duplicates.store(&mut self.view);
         self.view.cut()
     }
 
@@ -421,7 +438,7 @@ impl<B: Backend> StateMachine<B> {
 
     /// Commits the open batch immediately. Only for the start, when nothing else uses the backend.
     pub fn commit_now(&mut self) -> Result<(), DiskError> {
-        if let Some(batch) = self.view.cut() {
+        if let Some(batch) = self.cut() {
             self.view.backend().commit(&batch)?;
             self.view.committed()?;
         }

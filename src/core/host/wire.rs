@@ -36,6 +36,21 @@ pub const HANDSHAKE_BYTES: usize = 44;
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 8;
 
+/// Start of the reason of a failed dial that found no running member.
+const ABSENT: &str = "no member runs there: ";
+
+/// Returns the reason for `Event::LinkDown` after a dial that found no running member: at each of
+/// the peer's URLs, the connection was refused or the process is still starting. The core takes
+/// this as evidence that the peer's earlier process has ended.
+pub fn absent_reason(cause: &str) -> String {
+    format!("{ABSENT}{cause}")
+}
+
+/// Returns the cause if [`absent_reason`] created the reason.
+pub fn absence_cause(reason: &str) -> Option<&str> {
+    reason.strip_prefix(ABSENT)
+}
+
 /// The first message of each side of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Handshake {

@@ -152,6 +152,13 @@ pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// Leases in one revoke entry.
 pub const LEASE_REVOKE_BATCH_MAX: usize = 1000;
 
+/// Ranges of applied request ids that the state machine records per member. Beyond it, the ids in
+/// the oldest gap count as applied, and calls that still wait for them fail with Timeout.
+pub const APPLIED_ID_RANGES_MAX: usize = 64;
+/// Events of calls and streams that require a leader and wait for the next one. Beyond it, the wait
+/// ends and they fail with NoLeader.
+pub const LEADER_WAIT_EVENTS_MAX: usize = 4096;
+
 /// Events retained by the v2 API. Requests for older ones fail with EventIndexCleared.
 pub const V2_EVENTS_MAX: u64 = 1000;
 /// Segments of a path in the v2 API. Longer paths are rejected as an invalid form.

@@ -258,7 +258,7 @@ impl<B: Backend> Applier<B> {
 
     fn apply_all(&mut self, entries: Vec<Entry>, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         let mut revisions = Vec::new();
-        let mut applied_bytes = 0;
+        let (mut applied_bytes, term) = (0, self.term);
         let mut delayed = planted::DelayedResults::default();
         let mut hashes = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -279,6 +279,10 @@ impl<B: Backend> Applier<B> {
             }
         }
         delayed.distribute(self, &mut revisions, cx);
+        if self.term != term {
+            // Follows the results, so that the applied proposals are not resent.
+            cx.send(Mail::Frontend(FrontendInput::Term(self.term)));
+        }
         let index = self.machine.applied_index();
         self.log_bytes.applied(index, applied_bytes);
         if !revisions.is_empty() {

@@ -12,6 +12,7 @@ use super::{
     frontend::{Frontend, StartupState},
     integrity::Integrity,
     journal::Journal,
+    leader_wait::LeaderWait,
     leases::Leases,
     log_bytes::LogBytes,
     maintenance::Maintenance,
@@ -85,15 +86,7 @@ impl<B: Backend> Node<B> {
         }
         let (first_request, first_forward) = random_first_ids(&entropy);
         let entropy = entropy.fork("node");
-        let conf = raft.conf_state();
-        let voters: BTreeSet<MemberId> =
-            conf.voters.union(&conf.voters_outgoing).copied().collect();
-        let integrity = Integrity::new(
-            config.member,
-            voters,
-            machine.applied_index(),
-            machine.state_hash(),
-        );
+        let integrity = integrity(&raft, &machine);
         let watches = Watches::new(config, &machine);
         let tokens = Tokens::new(config, machine.auth());
         let early_streams = EarlyStreams::new(config.call_time_to_live());
@@ -102,6 +95,8 @@ impl<B: Backend> Node<B> {
             frontend.hold();
         }
         frontend.set_startup_state(startup_state(config.member, &machine));
+        let peers = Peers::new(config.member).with_election(config.election);
+        let peers = peers.with_process(config, raft.term());
         Ok(Self {
             member: config.member,
             entropy,
@@ -112,13 +107,14 @@ impl<B: Backend> Node<B> {
             applier: Applier::new(machine, size, config).with_log(snapshot_at, log_bytes),
             watches,
             leases: Leases::new(config),
-            peers: Peers::new(config.member).with_election(config.election),
+            peers,
             snapshots: Snapshots::default(),
             integrity,
             maintenance: Maintenance::new(config),
             refusals: Refusals::default(),
             tokens,
             early_streams,
+            leader_wait: LeaderWait::new(config.election),
             advisories: Advisories::new(MemberNames::from_config(&config.initial_members)),
             keeps_writers: config.keeps_writers,
             started: false,
@@ -126,6 +122,18 @@ impl<B: Backend> Node<B> {
             boot_peers,
         })
     }
+}
+
+/// Creates the actor that compares this member's state with those of all voters.
+fn integrity<B: Backend>(raft: &Raft, machine: &StateMachine<B>) -> Integrity {
+    let conf = raft.conf_state();
+    let voters: BTreeSet<MemberId> = conf.voters.union(&conf.voters_outgoing).copied().collect();
+    Integrity::new(
+        raft.id(),
+        voters,
+        machine.applied_index(),
+        machine.state_hash(),
+    )
 }
 
 /// Returns the index of the last snapshot record in the log, and the size of the applied entries.

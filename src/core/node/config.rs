@@ -98,6 +98,9 @@ pub struct NodeConfig {
     /// `--audit-log`: whether writes proposed by this member record the user and the time of the
     /// write.
     pub keeps_writers: bool,
+    /// Whether writes may be resent after a change of leader. If one member has this off, no member
+    /// resends, and the log stays readable by versions before log format 4.
+    pub resends_writes: bool,
     /// `--feature-gates=LeaseCheckpoint`: whether the leader records the remaining time of idle
     /// leases, so that the next leader does not restart their full TTL.
     pub lease_checkpoints: bool,
@@ -207,6 +210,7 @@ impl Default for NodeConfig {
             auto_compaction: None,
             defragment: DefragmentRules::default(),
             keeps_writers: false,
+            resends_writes: true,
             lease_checkpoints: false,
             token_time_to_live: Duration::from_secs(300),
             version: "3.7.1".to_owned(),

@@ -1,13 +1,14 @@
 //! The actor around the raft core. It passes ticks, messages and proposals to raft, and converts
 //! raft's output into mail.
 //!
-//! Inputs: `ConsensusInput`. Timers: one tick per heartbeat interval.
+//! Inputs: `ConsensusInput`. Timers: one tick per heartbeat interval, and the slots of a failover.
 //! Invariants: raft's own (`Raft::check`), and `applied <= min(committed, durable)`.
 //!
 //! Output is taken once the mailbox is empty. All input of one step therefore results in one
 //! append, one message per peer and one write to the log.
 
 mod stall;
+mod succession;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,7 +20,7 @@ use fated_proto::{
     fated::command::{MembersSettled, command::Body},
 };
 
-use self::stall::TransfereeSearch;
+use self::{stall::TransfereeSearch, succession::Succession};
 use super::{
     NodeConfig, force_new_cluster,
     mail::{
@@ -62,6 +63,7 @@ pub struct Consensus {
     reported_learner: Option<bool>,
     /// Search for a leadership transferee. Set while this leader's disk is stalled.
     search: Option<TransfereeSearch>,
+    succession: Succession,
 }
 
 #[derive(Debug)]
@@ -91,6 +93,7 @@ impl Consensus {
             new_cluster,
             reported_learner: None,
             search: None,
+            succession: Succession::default(),
         }
     }
 
@@ -137,30 +140,7 @@ impl Consensus {
                 request,
                 data,
                 kind,
-            } => {
-                let outcome = match kind {
-                    // Raft would drop a configuration change that is proposed during another one.
-                    // The frontend retries it later.
-                    EntryKind::ConfChange if self.raft.is_changing() => Err(ProposeError::Changing),
-                    EntryKind::ConfChange => self.raft.propose_conf_change(data.clone()),
-                    EntryKind::Normal => self.raft.propose(data.clone()),
-                    EntryKind::Auth => self.raft.propose_auth(data.clone()),
-                };
-                if let Err(error) = outcome {
-                    let error = match error {
-                        ProposeError::NoLeader => ApiError::NoLeader,
-                        ProposeError::Transferring => ApiError::LeaderChanged,
-                        ProposeError::Overloaded => ApiError::TooManyRequests,
-                        ProposeError::Changing => ApiError::Unhealthy,
-                    };
-                    cx.send(Mail::Frontend(FrontendInput::Refused {
-                        request,
-                        data,
-                        kind,
-                        error,
-                    }));
-                }
-            }
+            } => self.propose(request, data, kind, cx),
             ConsensusInput::ProposeAsLeader { term, data } => {
                 if self.raft.role() == Role::Leader && self.raft.term() == term {
                     // A rejection is ignored because the sender proposes again later.
@@ -200,6 +180,8 @@ impl Consensus {
                 }
             }
             ConsensusInput::Unreachable { peer } => self.raft.report_unreachable(peer),
+            ConsensusInput::PeerGone { peer } => self.on_peer_gone(peer, cx),
+            ConsensusInput::PeerStarted { peer, term } => self.on_peer_started(peer, term, cx),
             ConsensusInput::SnapshotDone { peer, index, ok } => {
                 self.raft.report_snapshot(peer, index, ok);
             }
@@ -217,6 +199,37 @@ impl Consensus {
                 }
                 cx.send(Mail::Applier(ApplierInput::Reconfigure(pending)));
             }
+        }
+    }
+
+    fn propose(
+        &mut self,
+        request: RequestId,
+        data: Bytes,
+        kind: EntryKind,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let outcome = match kind {
+            // Raft would drop a configuration change that is proposed during another one.
+            // The frontend retries it later.
+            EntryKind::ConfChange if self.raft.is_changing() => Err(ProposeError::Changing),
+            EntryKind::ConfChange => self.raft.propose_conf_change(data.clone()),
+            EntryKind::Normal => self.raft.propose(data.clone()),
+            EntryKind::Auth => self.raft.propose_auth(data.clone()),
+        };
+        if let Err(error) = outcome {
+            let error = match error {
+                ProposeError::NoLeader => ApiError::NoLeader,
+                ProposeError::Transferring => ApiError::LeaderChanged,
+                ProposeError::Overloaded => ApiError::TooManyRequests,
+                ProposeError::Changing => ApiError::Unhealthy,
+            };
+            cx.send(Mail::Frontend(FrontendInput::Refused {
+                request,
+                data,
+                kind,
+                error,
+            }));
         }
     }
 
@@ -259,22 +272,6 @@ impl Consensus {
         }));
     }
 
-    /// Transfers leadership to the active voter with the longest log, before this member stops.
-    fn transfer_before_stop(&mut self, cx: &mut Context<'_, Mail>) {
-        let own_id = self.raft.id();
-        let voters = &self.raft.conf_state().voters;
-        let transferee = self
-            .raft
-            .progress()
-            .filter(|(id, view)| *id != own_id && voters.contains(id) && view.recent_active)
-            .max_by_key(|(id, view)| (view.matched, std::cmp::Reverse(*id)))
-            .map(|(id, _)| id);
-        match transferee {
-            Some(transferee) => self.raft.transfer_leadership(transferee),
-            None => cx.send(Mail::Frontend(FrontendInput::NoTransferee)),
-        }
-    }
-
     fn move_leader(&mut self, call: CallId, to: MemberId, cx: &mut Context<'_, Mail>) {
         let error = if self.raft.role() != Role::Leader {
             Some(ApiError::NotLeader)
@@ -309,14 +306,22 @@ impl Consensus {
         self.transfer = Some(LeaderTransfer { call, to, deadline });
     }
 
-    /// Returns the time of the next tick.
+    /// Returns the time of the next tick or failover slot.
     pub fn deadline(&self) -> Option<Instant> {
-        Some(self.next_tick)
+        self.succession
+            .next_slot
+            .into_iter()
+            .chain([self.next_tick])
+            .min()
     }
 
     /// Ticks raft once, even after a long stall. Time in which this member could not send
     /// heartbeats must not count towards the timeouts of the others.
     pub fn on_deadline(&mut self, disk: DiskStalls, cx: &mut Context<'_, Mail>) {
+        self.continue_failover(cx.now);
+        if cx.now < self.next_tick {
+            return;
+        }
         let late = cx.now.since(self.next_tick) > self.heartbeat;
         self.late_heartbeats += u64::from(late && self.raft.role() == Role::Leader);
         self.next_tick = cx.now.after(self.heartbeat);

@@ -20,6 +20,7 @@ mod planted;
 mod promotion;
 mod proposer;
 mod publication;
+mod resends;
 mod resets;
 mod route;
 mod shutdown;
@@ -54,7 +55,7 @@ use crate::{
         pending::{PendingCalls, ResponseRecipient},
         writers::WriterTracking,
     },
-    raft::{Role, RoleChange},
+    raft::RoleChange,
 };
 
 pub use self::{
@@ -119,6 +120,10 @@ impl Frontend {
         self.proposer.set_writers(writers);
     }
 
+    pub(super) fn allow_resends(&mut self, allowed: bool) {
+        self.proposer.allow_resends(allowed);
+    }
+
     /// Handles one input.
     pub fn on_input(&mut self, input: FrontendInput, cx: &mut Context<'_, Mail>) {
         match input {
@@ -148,6 +153,7 @@ impl Frontend {
             }
             FrontendInput::ReadRefused { id } => self.barrier.on_read_rejected(id, cx.now),
             FrontendInput::Role(role) => self.on_role(role, cx),
+            FrontendInput::Term(term) => self.proposer.on_term_applied(term, cx),
             FrontendInput::Learner(learner) => {
                 self.member.set_learner(learner);
                 self.maybe_request_promotion(cx);
@@ -181,7 +187,7 @@ impl Frontend {
             FrontendInput::Corrupt => self.on_corrupt(cx),
             FrontendInput::Terminate => self.on_terminate(cx),
             FrontendInput::Published => self.on_published(cx),
-            FrontendInput::NoTransferee => self.halt(Fault::Stopped, cx),
+            FrontendInput::NoTransferee => self.shutdown.set_needs_successor(false),
             FrontendInput::ResetLease { call, reset } => {
                 self.resets
                     .propose(call, reset, &self.pending, &mut self.proposer, cx);
@@ -199,7 +205,7 @@ impl Frontend {
 
     fn on_cancel(&mut self, call: CallId) {
         if !mutant!("cancelled-call-keeps-its-room")
-            && let Some(waiting) = self.pending.remove(call)
+            && let Some(waiting) = self.remove_call(call)
         {
             self.metrics.on_cancelled(&waiting);
         }
@@ -248,6 +254,7 @@ impl Frontend {
     fn on_role(&mut self, role: RoleChange, cx: &mut Context<'_, Mail>) {
         let was_leader = self.member.is_leader();
         let leader_changed = self.member.on_role(role);
+        self.proposer.resends.set_term(role.term);
         planted::read_after_step_down(self, was_leader, cx);
         if !leader_changed {
             return;
@@ -268,8 +275,8 @@ impl Frontend {
         } else {
             self.run_changes_without_barrier(cx);
         }
-        if self.shutdown.is_terminating() && role.role != Role::Leader {
-            self.halt(Fault::Stopped, cx);
+        if self.shutdown.is_terminating() && role.leader.is_some() {
+            self.hand_over(cx);
         }
     }
 
@@ -287,11 +294,13 @@ impl Frontend {
         }
         self.shutdown.on_terminate(cx.now);
         cx.send(Mail::Watches(WatchesInput::End(ApiError::Stopped)));
-        if self.member.is_leader() {
-            cx.send(Mail::Consensus(ConsensusInput::HandOver));
-        } else {
-            self.halt(Fault::Stopped, cx);
-        }
+        self.hand_over(cx);
+    }
+
+    /// Passes on the leadership of a terminated member, if it has it.
+    fn hand_over(&mut self, cx: &mut Context<'_, Mail>) {
+        self.shutdown.set_needs_successor(self.member.is_leader());
+        cx.send(Mail::Consensus(ConsensusInput::HandOver));
     }
 
     fn on_removed(&mut self, confirmed: bool, cx: &mut Context<'_, Mail>) {
@@ -323,6 +332,7 @@ impl Frontend {
             self.publication.deadline(),
             self.forwarder.deadline(),
             self.proposer.deadline(),
+            self.proposer.resends.deadline(),
             self.shutdown.termination_deadline(),
             self.shutdown.removal_deadline(),
             self.promotion.deadline(),
@@ -351,12 +361,10 @@ impl Frontend {
             self.retry_rejected_proposals(cx);
             self.retry_without_leader(cx);
         }
+        self.proposer.resend_due(cx);
         self.resend_overdue(cx);
         if is_due(self.publication.deadline()) {
             self.publication.propose(&mut self.proposer, cx);
-        }
-        if is_due(self.shutdown.termination_deadline()) {
-            self.halt(Fault::Stopped, cx);
         }
         if is_due(self.promotion.deadline()) {
             self.promotion.on_deadline();
@@ -364,6 +372,17 @@ impl Frontend {
         }
         if is_due(self.shutdown.removal_deadline()) {
             self.halt(Fault::Removed, cx);
+        }
+    }
+
+    /// Halts a terminated member if that is due. Called at the end of a step, so that the calls of
+    /// that step count. `has_held_calls` is true if calls wait before they reach the frontend.
+    pub(super) fn halt_if_done(&mut self, has_held_calls: bool, cx: &mut Context<'_, Mail>) {
+        if self
+            .shutdown
+            .must_halt(has_held_calls || self.pending.len() > 0, cx.now)
+        {
+            self.halt(Fault::Stopped, cx);
         }
     }
 
@@ -395,6 +414,11 @@ impl Frontend {
         self.barrier.retries()
     }
 
+    /// Returns the number of proposals resent since boot.
+    pub fn proposals_resent(&self) -> u64 {
+        self.proposer.resends.count()
+    }
+
     /// Adds the metrics of the frontend to a report.
     pub fn metrics(&self, report: &mut MetricReport) {
         self.metrics
@@ -405,5 +429,10 @@ impl Frontend {
     pub fn check(&self) {
         self.pending.check();
         self.barrier.check();
+        let mut kept = self.proposer.resends.requests();
+        assert!(
+            kept.all(|request| self.pending.call_for_request(request).is_some()),
+            "a proposal is kept without a call"
+        );
     }
 }

@@ -88,6 +88,8 @@ pub enum FrontendInput {
         id: ReadId,
     },
     Role(RoleChange),
+    /// An entry or a snapshot of this term is applied.
+    Term(Term),
     /// Whether this member is a learner.
     Learner(bool),
     /// Backlog of the state machine and of the backend, for admission.
@@ -196,7 +198,7 @@ pub enum ConsensusInput {
     UnacknowledgedRemoval {
         removal: Option<LogIndex>,
     },
-    /// The member stops and transfers leadership to a suitable voter.
+    /// The member stops. A leader transfers leadership to a suitable voter.
     HandOver,
     /// The backend holds everything up to `snapshot`. Log entries up to `compact` may be removed.
     Compact {
@@ -212,6 +214,15 @@ pub enum ConsensusInput {
     },
     Unreachable {
         peer: MemberId,
+    },
+    /// The process of a peer has ended.
+    PeerGone {
+        peer: MemberId,
+    },
+    /// The current process of a peer started in this term, so it can only lead later ones.
+    PeerStarted {
+        peer: MemberId,
+        term: Term,
     },
     SnapshotDone {
         peer: MemberId,
@@ -532,17 +543,30 @@ pub fn encode_request(
     proposer: MemberId,
     identity: &Identity,
     written_at: i64,
-    mut body: command::command::Body,
+    body: command::command::Body,
 ) -> Bytes {
+    apply::envelope::encode(
+        &with_header(request, proposer, identity, written_at, body),
+        None,
+    )
+}
+
+/// Returns a command with the header that `encode_request` describes.
+pub(super) fn with_header(
+    request: RequestId,
+    proposer: MemberId,
+    identity: &Identity,
+    written_at: i64,
+    mut body: command::command::Body,
+) -> command::Command {
     planted::ignore_foreign_alarm(&mut body, proposer);
-    let command = command::Command {
+    command::Command {
         request_id: request.get(),
         proposer: proposer.get(),
         written_at,
         body: Some(body),
         ..apply::identity::command_of(identity)
-    };
-    prost::Message::encode_to_vec(&command).into()
+    }
 }
 
 /// Encodes a change of the member set for the log.

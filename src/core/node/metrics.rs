@@ -40,6 +40,20 @@ impl<B: Backend> Node<B> {
         let help = "Expired leases that this member proposed to revoke as the leader.";
         let expired = self.leases.expired();
         report.counter("etcd_debugging_server_lease_expired_total", expired, help);
+        let help = "Failovers that this member started because the leader's process had ended.";
+        report.counter("fated_server_failovers_total", self.failovers(), help);
+        let help = "Writes that this member proposed again after a change of leader or link.";
+        report.counter(
+            "fated_server_proposals_resent_total",
+            self.proposals_resent(),
+            help,
+        );
+        let help = "1 if all members accept resent writes.";
+        report.gauge(
+            "fated_server_resends_writes",
+            u64::from(self.peers.allow_resends()),
+            help,
+        );
         let watches = self.watches.counters();
         let streams = watches.streams as u64;
         let name = "etcd_debugging_mvcc_watch_stream_total";

@@ -22,6 +22,7 @@ pub(crate) mod force_new_cluster;
 pub mod frontend;
 pub(crate) mod integrity;
 pub(crate) mod journal;
+mod leader_wait;
 pub(crate) mod leases;
 pub(crate) mod log_bytes;
 pub mod mail;
@@ -54,6 +55,7 @@ use self::{
     frontend::{Frontend, InflightLoad},
     integrity::Integrity,
     journal::Journal,
+    leader_wait::LeaderWait,
     leases::{Leases, PendingRenewals},
     mail::{
         ApplierInput, ConsensusInput, FrontendInput, JournalInput, Mail, PeersInput, RefusalsInput,
@@ -108,6 +110,7 @@ pub struct Node<B: Backend> {
     tokens: Tokens,
     /// Watch streams opened before this member has data to serve.
     early_streams: EarlyStreams,
+    leader_wait: LeaderWait,
     advisories: Advisories,
     /// Whether writes proposed by this member are to record the user and the time of the write.
     keeps_writers: bool,
@@ -133,6 +136,7 @@ impl<B: Backend> Node<B> {
             self.start(&mut cx);
         }
         self.update_writers_support();
+        self.frontend.allow_resends(self.peers.allow_resends());
         for event in events.drain(..) {
             if let Event::Call {
                 call,
@@ -143,12 +147,8 @@ impl<B: Backend> Node<B> {
                 self.reply_with_metrics(call, &mut cx);
                 continue;
             }
-            let event = match self.frontend.has_data() {
-                true => Some(event),
-                false => self.early_streams.intercept(event, &mut cx),
-            };
-            if let Some(event) = event {
-                self.authorize_event(event, &mut cx);
+            if let Some(event) = self.leader_wait.intercept(event) {
+                self.accept_event(event, &mut cx);
             }
         }
         self.fire_deadlines(&mut cx);
@@ -173,8 +173,12 @@ impl<B: Backend> Node<B> {
                 | self.consensus.flush(&mut cx)
                 | self.journal.flush(&mut cx)
                 | (self.frontend.has_data() && self.early_streams.release(&mut cx));
-            if !busy && !cx.has_mail() {
-                break;
+            if !busy && !cx.has_mail() && !self.update_leader_wait(&mut cx) {
+                self.frontend
+                    .halt_if_done(self.leader_wait.has_calls(), &mut cx);
+                if !cx.has_mail() {
+                    break;
+                }
             }
         }
         self.check_advisories(&mut cx);
@@ -182,6 +186,28 @@ impl<B: Backend> Node<B> {
         effects.append(&mut outbox.effects);
         self.entropy = entropy;
         self.outbox = outbox;
+    }
+
+    /// Delivers the events whose wait for a leader has ended. Returns true if there were any.
+    fn update_leader_wait(&mut self, cx: &mut Context<'_, Mail>) -> bool {
+        let has_leader = self.consensus.raft().leader().is_some();
+        let events = self.leader_wait.update(has_leader, cx.now);
+        let released = !events.is_empty();
+        for event in events {
+            self.accept_event(event, cx);
+        }
+        released
+    }
+
+    /// Delivers an event, unless it belongs to a stream that waits until this member has data.
+    fn accept_event(&mut self, event: Event, cx: &mut Context<'_, Mail>) {
+        let event = match self.frontend.has_data() {
+            true => Some(event),
+            false => self.early_streams.intercept(event, cx),
+        };
+        if let Some(event) = event {
+            self.authorize_event(event, cx);
+        }
     }
 
     /// Delivers a client event. If authorization on the local state rejects it, the event is held
@@ -347,6 +373,7 @@ impl<B: Backend> Node<B> {
             self.watches.deadline(),
             self.maintenance.deadline(),
             self.early_streams.deadline(),
+            self.leader_wait.deadline(),
             self.tokens.deadline(),
             self.advisories.deadline(),
         ]
@@ -406,6 +433,17 @@ impl<B: Backend> Node<B> {
     /// Returns the number of read barriers restarted since boot, for observers.
     pub fn barriers_repeated(&self) -> u64 {
         self.frontend.barriers_repeated()
+    }
+
+    /// Returns the number of proposals resent since boot, for observers.
+    pub fn proposals_resent(&self) -> u64 {
+        self.frontend.proposals_resent()
+    }
+
+    /// Returns the number of failovers that this member has started since boot because the process
+    /// of its leader had ended, for observers.
+    pub fn failovers(&self) -> u64 {
+        self.consensus.failovers()
     }
 
     /// Returns true if the state of this member was found to differ from the cluster's.

@@ -8,7 +8,9 @@
 
 mod clocks;
 mod counters;
+mod departure;
 mod liveness;
+mod replies;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,10 +21,15 @@ use bytes::Bytes;
 
 pub use self::clocks::ClockDrift;
 use fated_proto::fated::peer::{
-    PeerCall, PeerMessage, PeerReply, Removed, StateHash, peer_call, peer_message::Body, peer_reply,
+    PeerCall, PeerMessage, Removed, StateHash, peer_call, peer_message::Body,
 };
 
-use self::{counters::ConnectionCounters, liveness::Liveness};
+use self::{
+    counters::ConnectionCounters,
+    departure::DepartureProbe,
+    liveness::Liveness,
+    replies::{reply_from_wire, reply_to_wire},
+};
 use super::{
     mail::{
         ConsensusInput, FrontendInput, IntegrityInput, Mail, PeerRequest, PeersInput,
@@ -31,8 +38,9 @@ use super::{
     wire::{self, Frame},
 };
 use crate::{
+    host::wire::absence_cause,
     kernel::{
-        ApiError, Context, Effect, Instant, LinkId, LinkOp, LogIndex, MemberId, Response,
+        Context, Effect, Instant, LinkId, LinkOp, LogIndex, MemberId, Term,
         effect::{Caller, LogLevel, LogLine},
     },
     mutant, raft,
@@ -69,6 +77,10 @@ pub struct Peers {
     check_at: Option<Instant>,
     check_count: u64,
     pings: u64,
+    /// Feature level that this member reports.
+    level: u32,
+    /// Term in which this process started.
+    start_term: Term,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
 }
@@ -88,6 +100,7 @@ struct Peer {
     /// Time of the last warning about the peer's clock.
     drift_warned_at: Option<Instant>,
     liveness: Liveness,
+    probe: Option<DepartureProbe>,
     counters: ConnectionCounters,
     /// Last vote request for the peer, and the time it was sent.
     vote_request: Option<(Instant, Bytes)>,
@@ -127,6 +140,8 @@ impl Peers {
             check_at: None,
             check_count: 0,
             pings: 0,
+            level: liveness::RESENDS_LEVEL,
+            start_term: Term::ZERO,
             drifts: Vec::new(),
         }
     }
@@ -226,6 +241,7 @@ impl Peers {
                 last_error: String::new(),
                 drift_warned_at: None,
                 liveness: Liveness::default(),
+                probe: None,
                 counters: ConnectionCounters::default(),
                 vote_request: None,
                 level: None,
@@ -286,6 +302,9 @@ impl Peers {
         outgoing: bool,
         cx: &mut Context<'_, Mail>,
     ) {
+        if let Some(known) = self.peers.get_mut(&peer) {
+            known.probe = None;
+        }
         if !outgoing {
             self.incoming.insert(link, peer);
             self.close_excess_links(peer, cx);
@@ -351,7 +370,7 @@ impl Peers {
     fn on_link_down(&mut self, link: LinkId, reason: &str, cx: &mut Context<'_, Mail>) {
         if let Some(peer) = self.incoming.remove(&link) {
             cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
-            return;
+            return self.report_if_gone(peer, cx);
         }
         let is_outgoing = |peer: &Peer| {
             peer.state == LinkState::Up(link) || peer.state == LinkState::Dialing(link)
@@ -359,19 +378,9 @@ impl Peers {
         let Some((id, peer)) = self.peers.iter_mut().find(|(_, peer)| is_outgoing(peer)) else {
             return;
         };
-        // The jitter prevents that two members dial each other in step forever.
-        let jitter = Duration::from_millis(cx.entropy.below(25));
-        // The backoff starts with the dial, so the time of a dial without a response counts as
-        // well.
-        let dial_at = peer.dialled_at.after(peer.backoff).max(cx.now);
-        peer.state = LinkState::Down {
-            dial_at: dial_at.after(jitter),
-        };
-        let doubled = peer.backoff.saturating_mul(2);
-        peer.backoff = match doubled > BACKOFF_MAX && !mutant!("backoff-grows-for-ever") {
-            true => BACKOFF_MAX,
-            false => doubled,
-        };
+        let absence = absence_cause(reason);
+        let reason = absence.unwrap_or(reason);
+        peer.schedule_dial(absence.is_some(), cx);
         if peer.up_since.is_some() {
             peer.counters.lost += 1;
             cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer: *id }));
@@ -391,6 +400,7 @@ impl Peers {
             );
         }
         cx.send(Mail::Consensus(ConsensusInput::Unreachable { peer: id }));
+        self.report_if_gone(id, cx);
     }
 
     fn on_frame(&mut self, link: LinkId, bytes: Bytes, cx: &mut Context<'_, Mail>) {
@@ -554,6 +564,36 @@ impl Peer {
     fn is_up(&self) -> bool {
         matches!(self.state, LinkState::Up(_))
     }
+
+    /// Sets the time of the next dial after the end of the outgoing link or of a dial. `absent` is
+    /// true if the dial found no running member.
+    fn schedule_dial(&mut self, absent: bool, cx: &mut Context<'_, Mail>) {
+        if let Some(since) = self.up_since.filter(|_| self.is_up()) {
+            self.probe = Some(DepartureProbe::new(cx.now.since(since)));
+        }
+        if let Some(delay) = self
+            .probe
+            .as_mut()
+            .and_then(|probe| probe.on_link_down(absent))
+        {
+            let dial_at = cx.now.after(delay);
+            self.state = LinkState::Down { dial_at };
+            return;
+        }
+        // The jitter prevents that two members dial each other in step forever.
+        let jitter = Duration::from_millis(cx.entropy.below(25));
+        // The backoff starts with the dial, so the time of a dial without a response counts as
+        // well.
+        let dial_at = self.dialled_at.after(self.backoff).max(cx.now);
+        self.state = LinkState::Down {
+            dial_at: dial_at.after(jitter),
+        };
+        let doubled = self.backoff.saturating_mul(2);
+        self.backoff = match doubled > BACKOFF_MAX && !mutant!("backoff-grows-for-ever") {
+            true => BACKOFF_MAX,
+            false => doubled,
+        };
+    }
 }
 
 /// Notifies a member of its removal, on its incoming link.
@@ -598,55 +638,6 @@ fn deliver(member: MemberId, from: MemberId, body: Body, cx: &mut Context<'_, Ma
         }
     };
     cx.send(mail);
-}
-
-fn reply_to_wire(id: u64, result: Result<Response, ApiError>) -> PeerReply {
-    match result {
-        Ok(Response::LeaseKeepAlive(response)) => {
-            let response = Some(peer_reply::Response::KeepAlive(response));
-            PeerReply {
-                id,
-                error: 0,
-                response,
-            }
-        }
-        Ok(Response::LeaseTimeToLive(response)) => {
-            let response = Some(peer_reply::Response::TimeToLive(response));
-            PeerReply {
-                id,
-                error: 0,
-                response,
-            }
-        }
-        Ok(Response::MemberPromote(response)) => {
-            let response = Some(peer_reply::Response::Promote(response));
-            PeerReply {
-                id,
-                error: 0,
-                response,
-            }
-        }
-        Ok(other) => unreachable!("unexpected response to a forwarded call: {other:?}"),
-        Err(error) => PeerReply {
-            id,
-            error: error.number(),
-            response: None,
-        },
-    }
-}
-
-fn reply_from_wire(reply: PeerReply) -> Option<Result<Response, ApiError>> {
-    if reply.error != 0 {
-        // An unknown error number comes from a newer member. The caller may retry after a timeout.
-        return Some(Err(
-            ApiError::from_number(reply.error).unwrap_or(ApiError::Timeout)
-        ));
-    }
-    Some(Ok(match reply.response? {
-        peer_reply::Response::KeepAlive(response) => Response::LeaseKeepAlive(response),
-        peer_reply::Response::TimeToLive(response) => Response::LeaseTimeToLive(response),
-        peer_reply::Response::Promote(response) => Response::MemberPromote(response),
-    }))
 }
 
 #[track_caller]

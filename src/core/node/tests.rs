@@ -274,7 +274,10 @@ impl TestCluster {
                 if target.is_none_or(|target| target.node.is_none()) || cut {
                     let event = Event::LinkDown {
                         link,
-                        reason: "refused".to_owned(),
+                        reason: match cut {
+                            true => "refused".to_owned(),
+                            false => crate::host::wire::absent_reason("refused"),
+                        },
                     };
                     self.schedule(at, LINK_NANOS, event);
                     return;
@@ -463,6 +466,7 @@ fn put(key: &str, value: &str) -> rpc::PutRequest {
 }
 
 mod advisories;
+mod failover;
 mod leases;
 mod load;
 mod maintenance;

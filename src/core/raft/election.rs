@@ -38,6 +38,9 @@ enum Campaign {
     /// The leader sent `TimeoutNow`. No pre-vote is held, because voters would reject it while that
     /// leader is active.
     Transfer,
+    /// The leader's process has ended. A pre-vote is held even if pre-votes are disabled, because
+    /// the evidence may be wrong.
+    Failover,
 }
 
 impl Raft {
@@ -60,6 +63,15 @@ impl Raft {
         self.stalled = stalled;
     }
 
+    /// Prevents further campaigns of a member that is about to stop. It still votes.
+    pub fn set_stopping(&mut self) {
+        self.stopping = true;
+    }
+
+    pub(super) fn campaign_in_failover(&mut self) {
+        self.start_campaign(Campaign::Failover);
+    }
+
     /// Sets the current election timeout in ticks. For tests.
     pub fn set_randomized_election_timeout(&mut self, ticks: u32) {
         assert!(ticks > 0, "the election timeout must be positive");
@@ -76,6 +88,7 @@ impl Raft {
         self.election_elapsed = self.election_elapsed.saturating_add(1);
         if self.may_campaign() && self.election_elapsed >= self.election_timeout {
             self.election_elapsed = 0;
+            self.failover = None;
             self.start_campaign(Campaign::Timeout);
         } else if self.role != Role::Follower {
             self.heartbeat_elapsed += 1;
@@ -211,6 +224,9 @@ impl Raft {
     pub(super) fn on_pre_vote(&mut self, from: MemberId, term: Term, last: EntryId) {
         let free = term > self.term || self.may_vote_for(from);
         let granted = free && self.is_log_up_to_date(last);
+        if granted && term > self.term && !self.yield_to_candidate(from, last) {
+            return;
+        }
         let reply_term = if granted { term } else { self.term };
         let commit = self.committed_id();
         self.send_in_term(from, reply_term, Body::PreVoteReply { granted, commit });
@@ -285,7 +301,10 @@ impl Raft {
         }
         match reason {
             Campaign::Timeout if self.config.pre_vote => self.request_pre_votes(),
-            Campaign::Timeout | Campaign::Transfer => self.request_votes(reason),
+            Campaign::Failover if !mutant!("failover-without-pre-vote") => self.request_pre_votes(),
+            Campaign::Timeout | Campaign::Transfer | Campaign::Failover => {
+                self.request_votes(reason)
+            }
         }
     }
 
@@ -317,7 +336,7 @@ impl Raft {
     /// Resends vote requests to voters that have not replied, once per heartbeat interval, because
     /// a request or reply may be lost (Raft thesis, 3.3). While log writes are stalled, requests
     /// would only accumulate behind the write, so none are sent.
-    fn resend_vote_requests(&mut self) {
+    pub(super) fn resend_vote_requests(&mut self) {
         if !self.stalled && !mutant!("votes-asked-for-once") {
             self.send_vote_requests();
         }
@@ -392,6 +411,7 @@ impl Raft {
         self.draw_election_timeout();
         self.votes.clear();
         self.request = None;
+        self.failover = None;
         self.progress.clear();
         self.transferee = None;
         self.pending_conf = LogIndex::ZERO;
@@ -402,7 +422,7 @@ impl Raft {
     }
 
     fn may_campaign(&self) -> bool {
-        self.conf.is_voter(self.config.id) && !self.stalled
+        self.conf.is_voter(self.config.id) && !self.stalled && !self.stopping
     }
 
     fn may_vote_for(&self, id: MemberId) -> bool {
@@ -457,7 +477,7 @@ impl Raft {
         false
     }
 
-    fn other_voters(&self) -> Vec<MemberId> {
+    pub(super) fn other_voters(&self) -> Vec<MemberId> {
         let own = self.config.id;
         let members = self.conf.members().into_iter();
         members

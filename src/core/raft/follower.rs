@@ -100,6 +100,7 @@ impl Raft {
             Role::Follower => {
                 self.election_elapsed = 0;
                 self.leader = Some(from);
+                self.failover = None;
             }
         }
         true

@@ -19,6 +19,7 @@ mod confchange;
 mod config;
 mod election;
 pub(crate) mod entry;
+mod failover;
 mod follower;
 mod forward;
 mod inflights;
@@ -48,6 +49,7 @@ pub use message::{Body, Message};
 pub use output::{Output, ProposeError, ReadState, Role, RoleChange};
 pub use progress::{ProgressState, ProgressView};
 
+use failover::FailoverSchedule;
 use forward::ForwardFilter;
 use inflights::Inflights;
 use log::RaftLog;
@@ -78,6 +80,11 @@ pub struct Raft {
     election_timeout: u32,
     /// Whether the owner currently cannot write the log.
     stalled: bool,
+    /// Whether the owner is about to stop. This member then starts no campaign.
+    stopping: bool,
+    /// Set from the end of the leader's process until the term changes, a leader is known, or the
+    /// election timer expires.
+    failover: Option<FailoverSchedule>,
     /// Votes received in the running (pre-)campaign, including this member's own vote.
     votes: BTreeMap<MemberId, bool>,
     /// Vote request of the running campaign, with the term it is sent in.
@@ -142,6 +149,8 @@ impl Raft {
             heartbeat_elapsed: 0,
             election_timeout: 0,
             stalled: false,
+            stopping: false,
+            failover: None,
             votes: BTreeMap::new(),
             request: None,
             term_durable: false,

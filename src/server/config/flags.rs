@@ -147,6 +147,7 @@ table! {
         Supported, Text, "initial-cluster-token", "etcd-cluster", "Token that distinguishes clusters whose members have the same URLs.";
         Supported, List, "join", "", "Client URLs of a running cluster to join. This member is added as a learner and promoted once it has caught up.";
         Supported, Bool, "pre-vote", "true", "Run Raft's pre-vote phase before each election.";
+        Supported, Bool, "resend-writes", "true", "Resend writes after a change of leader. If false on one member, no member resends, and the log stays readable by versions before log format 4.";
         Supported, Bool, "strict-reconfig-check", "true", "Reject membership changes that could cause a loss of quorum.";
         Supported, Text, "discovery-token", "", "The cluster's token at the discovery service.";
         Supported, List, "discovery-endpoints", "", "Client URLs of the discovery service, which is another cluster.";

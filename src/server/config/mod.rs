@@ -345,6 +345,7 @@ fn node_config(
         quota_bytes,
         quota_alarm_clears: quota_alarm_clears(args)?,
         auto_compaction: auto_compaction(settings.auto_compaction),
+        resends_writes: args.bool("resend-writes"),
         keeps_writers: settings.audit.is_some(),
         lease_checkpoints: settings.gates.enabled("LeaseCheckpoint"),
         token_time_to_live: settings.auth.token_ttl,

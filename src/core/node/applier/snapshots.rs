@@ -16,8 +16,8 @@ use crate::{
     node::{
         log_bytes::LogBytes,
         mail::{
-            ConsensusInput, IntegrityInput, LeasesInput, Mail, SnapshotsInput, TokensInput,
-            WatchesInput,
+            ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail, SnapshotsInput,
+            TokensInput, WatchesInput,
         },
     },
     raft::Entry,
@@ -90,6 +90,7 @@ impl<B: Backend> Applier<B> {
         cx.send(Mail::Watches(WatchesInput::Installed { revision }));
         cx.send(Mail::Leases(LeasesInput::Installed));
         cx.send(Mail::Tokens(TokensInput::Installed));
+        cx.send(Mail::Frontend(FrontendInput::Term(applied.term)));
         self.send_member_set(cx);
         let deferred_entries: Vec<Entry> = self
             .deferred_entries

@@ -12,6 +12,7 @@ use super::{
     route::{Route, learner_can_serve, route},
 };
 use crate::{
+    apply::SKIPPED,
     kernel::{
         ApiError, CallId, Context, Credentials, Effect, Identity, Instant, LogIndex, MemberId,
         Request, RequestId, Response,
@@ -33,6 +34,7 @@ impl Frontend {
         request: Request,
         cx: &mut Context<'_, Mail>,
     ) {
+        self.shutdown.on_activity(cx.now);
         let admission = self.admit(credentials, &request);
         // An invalid request gets its own error only after the checks of member state and quota, as
         // in etcd.
@@ -86,7 +88,7 @@ impl Frontend {
     /// Rejects a request that this member cannot serve in its current state.
     fn admit(&self, credentials: &Credentials, request: &Request) -> Result<(), ApiError> {
         let is_inspection = matches!(request, Request::Status(_) | Request::MemberList(_));
-        if self.shutdown.has_started() && !is_inspection {
+        if self.shutdown.is_removed() && !is_inspection {
             return Err(ApiError::Stopped);
         }
         if self.member.is_corrupt() && !is_inspection {
@@ -213,13 +215,15 @@ impl Frontend {
         }
         let body = self.grants.retry_command(auto_id, cx.wall);
         let identity = self.pending.identity(call);
-        let receipt = self.proposer.propose_command(&identity, body, cx);
-        self.pending.reassign(call, receipt.request, receipt.bytes);
+        match self.proposer.propose_write(&identity, body, cx) {
+            Ok(receipt) => self.pending.reassign(call, receipt.request, receipt.bytes),
+            Err(error) => self.reply(call, Err(error), cx),
+        }
         true
     }
 
     /// Keeps a proposal that raft rejected without appending it, and schedules its retry. If raft
-    /// is overloaded, the call fails at once.
+    /// is overloaded, the call fails at once, unless an earlier attempt may still take effect.
     pub(super) fn on_proposal_rejected(
         &mut self,
         proposal: Proposal,
@@ -227,6 +231,7 @@ impl Frontend {
         cx: &mut Context<'_, Mail>,
     ) {
         if error == ApiError::TooManyRequests
+            && !self.proposer.resends.was_resent(proposal.request)
             && let Some(call) = self.pending.call_for_request(proposal.request)
         {
             self.reply(call, Err(error), cx);
@@ -244,7 +249,7 @@ impl Frontend {
                 continue;
             }
             if self.pending.call_for_request(request).is_some() || self.resets.contains(request) {
-                proposal.send(cx);
+                self.proposer.retry(proposal, cx);
             }
         }
     }
@@ -256,7 +261,12 @@ impl Frontend {
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
+        // A call can still wait after its first result, for example for a physical compaction.
+        if !self.proposer.resends.remove(request) && matches!(result, Err(SKIPPED)) {
+            return;
+        }
         if self.publication.on_applied(request) {
+            self.proposer.start_session(index);
             // This member serves once it has applied everything that is committed by now.
             let call = self.pending.next_internal_id();
             self.barrier.push(call, BarrierAction::Publish);
@@ -358,7 +368,8 @@ impl Frontend {
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        let Some(waiting) = self.pending.remove(call) else {
+        self.shutdown.on_activity(cx.now);
+        let Some(waiting) = self.remove_call(call) else {
             // The call is gone, so the snapshot pinned for it is released.
             if let Ok(Response::SnapshotOpened { id, .. }) = result
                 && !mutant!("abandoned-backup-stays-pinned")
@@ -386,6 +397,15 @@ impl Frontend {
                 cx.send(Mail::Refusals(RefusalsInput::CaughtUp(outcome)));
             }
         }
+    }
+
+    /// Removes a call. Its proposal is not resent anymore.
+    pub(super) fn remove_call(&mut self, call: CallId) -> Option<PendingCall> {
+        let waiting = self.pending.remove(call)?;
+        if let CallWait::Write(request) = waiting.kind {
+            self.proposer.resends.remove(request);
+        }
+        Some(waiting)
     }
 
     /// Fails a call whose deadline has passed.

@@ -206,6 +206,7 @@ impl Frontend {
     /// been lost with it. A short lease could expire before the usual retry.
     pub(super) fn on_link_changed(&mut self, peer: MemberId, cx: &mut Context<'_, Mail>) {
         if self.member.leader() == Some(peer) && !mutant!("lost-questions-wait-for-their-retry") {
+            self.proposer.resends.on_link_changed(cx.now);
             self.resend_all(cx);
             self.barrier.retry(&self.pending, cx);
         }

@@ -1,19 +1,20 @@
 //! Numbers, encodes and proposes the requests of this member, and queues those that raft rejects.
 //!
-//! Invariants: each request id is used for one proposal. A proposal is passed to raft again only if
-//! raft rejected it without appending it, so that nothing is applied twice.
+//! Invariants: each request id is used for one proposal. A proposal without an envelope is passed
+//! to raft again only if raft rejected it without appending it, so that nothing is applied twice.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use fated_proto::fated::command::{ConfChangeCommand, command::Body};
 
-use super::planted;
+use super::{planted, resends::Resends};
 use crate::{
-    kernel::{ApiError, Context, Identity, Instant, MemberId, RequestId},
+    apply::envelope::{self, ENVELOPE_BYTES},
+    kernel::{ApiError, Context, Identity, Instant, LogIndex, MemberId, RequestId, Term},
     node::{
         NodeConfig,
-        mail::{ConsensusInput, Mail, encode_change, encode_request, entry_kind},
+        mail::{ConsensusInput, Mail, encode_change, entry_kind, with_header},
         writers::WriterTracking,
     },
     raft::EntryKind,
@@ -32,6 +33,11 @@ pub(super) struct Proposer {
     /// Proposals that raft rejected. They are retried until the deadline of their calls.
     rejected: Vec<Proposal>,
     retry_at: Option<Instant>,
+    /// Log index of this run's publication. Writes before it are not resent.
+    session: Option<LogIndex>,
+    /// Whether all members currently accept resent writes.
+    resends_allowed: bool,
+    pub resends: Resends,
 }
 
 /// An encoded command with its request id.
@@ -58,11 +64,23 @@ impl Proposer {
             writers: WriterTracking::default(),
             rejected: Vec::new(),
             retry_at: None,
+            session: None,
+            resends_allowed: false,
+            resends: Resends::default(),
         }
     }
 
     pub fn set_writers(&mut self, writers: WriterTracking) {
         self.writers = writers;
+    }
+
+    pub fn allow_resends(&mut self, allowed: bool) {
+        self.resends_allowed = allowed;
+    }
+
+    /// Starts the session of this run, at the index of its first applied publication.
+    pub fn start_session(&mut self, index: LogIndex) {
+        self.session.get_or_insert(index);
     }
 
     /// Proposes the write of a client, unless it exceeds the size limit.
@@ -72,8 +90,12 @@ impl Proposer {
         body: Body,
         cx: &mut Context<'_, Mail>,
     ) -> Result<ProposalReceipt, ApiError> {
-        let proposal = self.encode(identity, self.writers.written_at(cx.wall), body);
-        self.check_size(&proposal)?;
+        let session = self.session.filter(|_| self.resends_allowed);
+        let proposal = self.encode(identity, self.writers.written_at(cx.wall), session, body);
+        self.check_size(proposal.data.len() - session.map_or(0, |_| ENVELOPE_BYTES))?;
+        if session.is_some() {
+            self.resends.insert(proposal.clone());
+        }
         planted::queue_duplicate(&mut self.rejected, &proposal);
         Ok(self.propose(proposal, cx))
     }
@@ -89,7 +111,7 @@ impl Proposer {
             data: encode_change(self.next_request, self.member, change),
             kind: EntryKind::ConfChange,
         };
-        self.check_size(&proposal)?;
+        self.check_size(proposal.data.len())?;
         Ok(self.propose(proposal, cx))
     }
 
@@ -100,11 +122,12 @@ impl Proposer {
         body: Body,
         cx: &mut Context<'_, Mail>,
     ) -> ProposalReceipt {
-        self.propose(self.encode(identity, 0, body), cx)
+        self.propose(self.encode(identity, 0, None, body), cx)
     }
 
     /// Queues a proposal that raft rejected without appending it.
     pub fn on_rejected(&mut self, proposal: Proposal, now: Instant) {
+        self.resends.on_rejected(proposal.request);
         self.rejected.push(proposal);
         self.schedule_retry(now);
     }
@@ -121,21 +144,53 @@ impl Proposer {
         std::mem::take(&mut self.rejected)
     }
 
+    /// Passes a rejected proposal to raft again.
+    pub fn retry(&mut self, proposal: Proposal, cx: &mut Context<'_, Mail>) {
+        self.resends.on_retry(proposal.request);
+        proposal.send(cx);
+    }
+
+    /// Resends the proposals that an earlier leader did not commit.
+    pub fn on_term_applied(&mut self, term: Term, cx: &mut Context<'_, Mail>) {
+        let lost = self.resends.take_before_term(term);
+        self.resend(lost, cx);
+    }
+
+    /// Resends the proposals that may have been lost with a link, if that is due.
+    pub fn resend_due(&mut self, cx: &mut Context<'_, Mail>) {
+        let lost = self.resends.take_due(cx.now);
+        self.resend(lost, cx);
+    }
+
+    fn resend(&self, proposals: Vec<Proposal>, cx: &mut Context<'_, Mail>) {
+        if self.resends_allowed {
+            proposals.into_iter().for_each(|proposal| proposal.send(cx));
+        }
+    }
+
     /// Returns the time of the next retry.
     pub fn deadline(&self) -> Option<Instant> {
         self.retry_at
     }
 
-    fn encode(&self, identity: &Identity, written_at: i64, body: Body) -> Proposal {
+    fn encode(
+        &self,
+        identity: &Identity,
+        written_at: i64,
+        session: Option<LogIndex>,
+        body: Body,
+    ) -> Proposal {
+        let kind = entry_kind(&body);
+        let command = with_header(self.next_request, self.member, identity, written_at, body);
         Proposal {
             request: self.next_request,
-            kind: entry_kind(&body),
-            data: encode_request(self.next_request, self.member, identity, written_at, body),
+            kind,
+            data: envelope::encode(&command, session),
         }
     }
 
-    fn check_size(&self, proposal: &Proposal) -> Result<(), ApiError> {
-        match proposal.data.len() > self.request_bytes_max {
+    fn check_size(&self, bytes: usize) -> Result<(), ApiError> {
+        match bytes > self.request_bytes_max {
             true => Err(ApiError::RequestTooLarge),
             false => Ok(()),
         }
@@ -160,7 +215,7 @@ impl Proposal {
     }
 
     /// Passes the proposal to raft.
-    pub fn send(self, cx: &mut Context<'_, Mail>) {
+    fn send(self, cx: &mut Context<'_, Mail>) {
         cx.send(Mail::Consensus(ConsensusInput::Propose {
             request: self.request,
             data: self.data,

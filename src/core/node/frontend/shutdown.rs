@@ -1,6 +1,10 @@
 //! Stops this member, on a signal or after its removal, and holds the responses that wait for the
 //! confirmation of a removal.
 //!
+//! After a signal the member keeps serving, because clients may have sent calls before they noticed
+//! the stop, and one call of the API can consist of several calls here. It halts once another
+//! member leads and no call has been open for a moment, or else at the end of the grace period.
+//!
 //! Remaining members confirm a removal only once a quorum has acknowledged it. Until then they may
 //! need the vote of the removed member, so it keeps running. It also holds back responses to
 //! requests applied after its removal.
@@ -9,7 +13,14 @@
 
 use std::time::Duration;
 
-use crate::kernel::{ApiError, CallId, Instant, LogIndex, Response};
+use crate::{
+    kernel::{ApiError, CallId, Instant, LogIndex, Response},
+    mutant,
+};
+
+/// Time without a call after which a terminated member halts. Covers the pause between two calls
+/// that the API layer makes for one request.
+const IDLE_TIME: Duration = Duration::from_millis(10);
 
 /// A call and the result that is held back for it.
 pub(super) type DeferredResponse = (CallId, Result<Response, ApiError>);
@@ -21,6 +32,10 @@ pub(super) struct Shutdown {
     grace_period: Duration,
     /// Time at which a terminated member halts, even if it is still the leader.
     terminate_at: Option<Instant>,
+    /// Time at which a terminated member checks whether it can halt.
+    idle_at: Option<Instant>,
+    /// Whether this terminated member is or was the leader, and no successor is known.
+    needs_successor: bool,
     own_removal: OwnRemoval,
     /// Responses to member removals that are applied but not yet acknowledged by a quorum.
     removals: Vec<(LogIndex, DeferredResponse)>,
@@ -45,6 +60,8 @@ impl Shutdown {
         Self {
             grace_period,
             terminate_at: None,
+            idle_at: None,
+            needs_successor: false,
             own_removal: OwnRemoval::None,
             removals: Vec::new(),
         }
@@ -54,6 +71,26 @@ impl Shutdown {
     pub fn on_terminate(&mut self, now: Instant) {
         self.terminate_at
             .get_or_insert(now.after(self.grace_period));
+        self.on_activity(now);
+    }
+
+    /// Postpones the halt of a terminated member, because a call has started or ended.
+    pub fn on_activity(&mut self, now: Instant) {
+        self.idle_at = self.terminate_at.map(|_| now.after(IDLE_TIME));
+    }
+
+    pub fn set_needs_successor(&mut self, needs_successor: bool) {
+        self.needs_successor = needs_successor;
+    }
+
+    /// Returns true if a terminated member has to halt now.
+    pub fn must_halt(&mut self, has_calls: bool, now: Instant) -> bool {
+        if self.termination_deadline().is_none_or(|at| at > now) {
+            return false;
+        }
+        self.on_activity(now);
+        let is_busy = self.needs_successor || (has_calls && !mutant!("stop-fails-open-calls"));
+        !is_busy || self.terminate_at.is_some_and(|at| at <= now)
     }
 
     /// Records the removal of this member. Returns the held responses once it is confirmed.
@@ -105,7 +142,7 @@ impl Shutdown {
     }
 
     pub fn termination_deadline(&self) -> Option<Instant> {
-        self.terminate_at
+        self.terminate_at.min(self.idle_at)
     }
 
     pub fn removal_deadline(&self) -> Option<Instant> {

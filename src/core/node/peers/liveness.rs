@@ -20,9 +20,12 @@ use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
 
 use super::{LinkState, Peer, Peers};
 use crate::{
-    kernel::{Context, Instant, MemberId},
+    kernel::{Context, Instant, MemberId, Term},
     mutant,
-    node::mail::Mail,
+    node::{
+        NodeConfig,
+        mail::{ConsensusInput, Mail},
+    },
 };
 
 /// Number of liveness checks per election timeout.
@@ -42,9 +45,11 @@ const CHECKS_PER_MEASUREMENT: u64 = 16;
 /// Number of bytes that even a slow link transfers between two checks.
 const BYTES_PER_CHECK: u64 = 16 * 1024;
 
-/// Feature level of this version. Level 2 stores the writers of revisions and includes all lower
-/// levels.
-const FEATURE_LEVEL: u32 = 2;
+/// Feature level of this version: it skips the duplicates of resent writes. Each level includes all
+/// lower ones.
+pub(super) const RESENDS_LEVEL: u32 = 3;
+/// Lowest level that stores the writers of revisions.
+const WRITERS_LEVEL: u32 = 2;
 /// Lowest level that supports users.
 const USERS_LEVEL: u32 = 1;
 
@@ -147,7 +152,29 @@ impl Peers {
 
     /// Returns the members that may not support storing the writers of revisions.
     pub fn members_without_writers(&self) -> impl Iterator<Item = MemberId> {
-        self.members_below_level(FEATURE_LEVEL)
+        self.members_below_level(WRITERS_LEVEL)
+    }
+
+    /// Returns true if there are other members, and all members accept resent writes.
+    pub fn allow_resends(&self) -> bool {
+        let by_peers = self.members_below_level(RESENDS_LEVEL).next().is_none();
+        self.level >= RESENDS_LEVEL
+            && !self.peers.is_empty()
+            && (by_peers || mutant!("resends-despite-old-members"))
+    }
+
+    /// Sets the feature level and the start term that this member reports to its peers.
+    #[must_use]
+    pub fn with_process(self, config: &NodeConfig, start_term: Term) -> Self {
+        let level = match config.resends_writes {
+            true => RESENDS_LEVEL,
+            false => WRITERS_LEVEL,
+        };
+        Self {
+            level,
+            start_term,
+            ..self
+        }
     }
 
     fn members_below_level(&self, level_min: u32) -> impl Iterator<Item = MemberId> {
@@ -182,8 +209,12 @@ impl Peers {
     pub(super) fn send_ping(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
         self.pings += 1;
         let number = self.pings;
-        let level = FEATURE_LEVEL;
-        self.send_body(id, Body::Ping(Ping { number, level }), cx);
+        let ping = Ping {
+            number,
+            level: self.level,
+            start_term: self.start_term.get(),
+        };
+        self.send_body(id, Body::Ping(ping), cx);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.liveness.last_ping = Some((number, cx.now));
             peer.liveness.bytes_since_ping = 0;
@@ -228,10 +259,15 @@ impl Peers {
         {
             peer.level = Some(*level);
         }
-        if let Body::Ping(Ping { number, .. }) = body {
+        if let Body::Ping(Ping {
+            number, start_term, ..
+        }) = body
+        {
+            let (peer, term) = (from, Term::new(*start_term));
+            cx.send(Mail::Consensus(ConsensusInput::PeerStarted { peer, term }));
             let pong = Pong {
                 number: *number,
-                level: FEATURE_LEVEL,
+                level: self.level,
                 wall_nanos: cx.wall.as_nanos(),
             };
             self.send_body(from, Body::Pong(pong), cx);

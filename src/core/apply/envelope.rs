@@ -1,0 +1,79 @@
+//! The envelope of a command that may occur in the log more than once: log format 4.
+//!
+//! ```text
+//! 0       zero
+//! 1       format number, 4
+//! 2..10   session of the proposer, little-endian
+//! 10..    the command
+//! ```
+//!
+//! A command that is proposed only once has no envelope. No protobuf message begins with a zero,
+//! so a version that cannot skip duplicates stops at such an entry instead of applying it twice.
+
+use bytes::{BufMut, Bytes};
+use fated_proto::fated::command::Command;
+use prost::{DecodeError, Message};
+
+use crate::kernel::LogIndex;
+
+const PREFIX: [u8; 2] = [0, 4];
+/// Size of the envelope in bytes.
+pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
+
+/// Encodes a command, in an envelope if it belongs to a session.
+pub(crate) fn encode(command: &Command, session: Option<LogIndex>) -> Bytes {
+    let Some(session) = session else {
+        return command.encode_to_vec().into();
+    };
+    let mut data = Vec::with_capacity(ENVELOPE_BYTES + command.encoded_len());
+    data.put_slice(&PREFIX);
+    data.put_u64_le(session.get());
+    command.encode_raw(&mut data);
+    data.into()
+}
+
+/// Decodes the data of a normal or auth entry. Returns the command, and the session of its proposer
+/// if the command may occur more than once.
+pub fn decode_command(data: &Bytes) -> Result<(Command, Option<LogIndex>), DecodeError> {
+    match data.strip_prefix(&PREFIX).and_then(<[u8]>::first_chunk) {
+        Some(session) => {
+            let session = LogIndex::new(u64::from_le_bytes(*session));
+            Ok((
+                Command::decode(data.slice(ENVELOPE_BYTES..))?,
+                Some(session),
+            ))
+        }
+        None => Ok((Command::decode(data.clone())?, None)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command() -> Command {
+        Command {
+            request_id: 7,
+            ..Command::default()
+        }
+    }
+
+    #[test]
+    fn commands_are_decoded_with_their_session() {
+        for session in [None, Some(LogIndex::new(300))] {
+            let data = encode(&command(), session);
+            assert_eq!(decode_command(&data), Ok((command(), session)));
+        }
+    }
+
+    #[test]
+    fn earlier_versions_cannot_decode_an_envelope() {
+        assert!(Command::decode(encode(&command(), Some(LogIndex::new(1)))).is_err());
+    }
+
+    #[test]
+    fn short_envelopes_and_later_formats_are_rejected() {
+        assert!(decode_command(&Bytes::from_static(&[0, 4, 1])).is_err());
+        assert!(decode_command(&Bytes::from_static(&[0, 5, 1, 0, 0, 0, 0, 0, 0, 0])).is_err());
+    }
+}

@@ -1,0 +1,94 @@
+//! Holds calls and streams that require a leader while one leader replaces another.
+//!
+//! A failover or a leadership transfer leaves a member without a leader for milliseconds. Requests
+//! that arrive in this gap would fail with `NoLeader`. They wait here instead, and get that error
+//! only if the gap lasts for a quarter of the election timeout.
+//!
+//! Invariant: the events of one call or stream keep their order.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{
+    bound,
+    kernel::{CallId, Event, Instant, StreamId},
+};
+
+/// Client events that wait for the next leader.
+#[derive(Debug)]
+pub(super) struct LeaderWait {
+    duration: Duration,
+    has_leader: bool,
+    /// End of the wait. Set only directly after the loss of a leader.
+    until: Option<Instant>,
+    events: Vec<Event>,
+    calls: BTreeSet<CallId>,
+    streams: BTreeSet<StreamId>,
+}
+
+impl LeaderWait {
+    pub fn new(election: Duration) -> Self {
+        Self {
+            duration: election / 4,
+            has_leader: false,
+            until: None,
+            events: Vec::new(),
+            calls: BTreeSet::new(),
+            streams: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the event unless it is held.
+    pub fn intercept(&mut self, event: Event) -> Option<Event> {
+        if self.until.is_none() || !self.must_hold(&event) {
+            return Some(event);
+        }
+        self.events.push(event);
+        None
+    }
+
+    fn must_hold(&mut self, event: &Event) -> bool {
+        match event {
+            Event::Call {
+                call, credentials, ..
+            } => credentials.require_leader && self.calls.insert(*call),
+            Event::Cancel { call } => self.calls.contains(call),
+            Event::StreamOpened {
+                stream,
+                credentials,
+            } => credentials.require_leader && self.streams.insert(*stream),
+            Event::LeaderRequired { stream } => self.streams.insert(*stream),
+            Event::StreamItem { stream, .. }
+            | Event::StreamCredit { stream, .. }
+            | Event::StreamClosed { stream } => self.streams.contains(stream),
+            Event::LinkUp { .. }
+            | Event::Frame { .. }
+            | Event::LinkDown { .. }
+            | Event::DiskDone { .. }
+            | Event::Signal(_) => false,
+        }
+    }
+
+    /// Starts or ends the wait, and returns the events that are released. Called when all actors
+    /// have received the current role.
+    pub fn update(&mut self, has_leader: bool, now: Instant) -> Vec<Event> {
+        if std::mem::replace(&mut self.has_leader, has_leader) && !has_leader {
+            self.until = Some(now.after(self.duration));
+        }
+        let is_full = || self.events.len() >= bound!(limits::LEADER_WAIT_EVENTS_MAX);
+        let has_ended = |until: &mut Instant| has_leader || *until <= now || is_full();
+        if self.until.take_if(has_ended).is_none() {
+            return Vec::new();
+        }
+        self.calls.clear();
+        self.streams.clear();
+        std::mem::take(&mut self.events)
+    }
+
+    pub fn has_calls(&self) -> bool {
+        !self.calls.is_empty()
+    }
+
+    pub fn deadline(&self) -> Option<Instant> {
+        self.until
+    }
+}

@@ -1,0 +1,63 @@
+//! Detects that the process of a peer has ended.
+//!
+//! The operating system closes the connections of a process that ends, and refuses new ones. A peer
+//! counts as gone if its established outgoing link was closed, a new dial was refused, and no
+//! incoming link from it is open. None of these is sufficient alone: networks reset connections,
+//! and a firewall or a wrong URL can block the dials of one direction.
+
+use std::time::Duration;
+
+use super::{BACKOFF_MIN, Peers};
+use crate::{
+    kernel::{Context, MemberId},
+    mutant,
+    node::mail::{ConsensusInput, Mail},
+};
+
+/// Delays of the first dials after the loss of a link, in milliseconds. The first dial can reach
+/// the listening socket of an ending process before that is closed, too.
+const PROBE_DELAYS: [u64; 4] = [0, 5, 15, 40];
+
+/// Evidence about a peer since the loss of its outgoing link. Any new link discards it.
+#[derive(Debug)]
+pub(super) struct DepartureProbe {
+    /// Number of `PROBE_DELAYS` that are used up.
+    dials: usize,
+    /// Whether the last dial found no running member at the peer's address.
+    absent: bool,
+}
+
+impl DepartureProbe {
+    /// Starts after the loss of a link of this age. A link that ends at once gets no quick dials,
+    /// which would repeat without a pause.
+    pub fn new(link_age: Duration) -> Self {
+        Self {
+            dials: match link_age < BACKOFF_MIN {
+                true => PROBE_DELAYS.len(),
+                false => 0,
+            },
+            absent: false,
+        }
+    }
+
+    /// Records the end of a link or dial. Returns the delay of the next dial if it precedes the
+    /// usual backoff.
+    pub fn on_link_down(&mut self, absent: bool) -> Option<Duration> {
+        self.absent = absent;
+        let delay = PROBE_DELAYS.get(self.dials).filter(|_| !absent)?;
+        self.dials += 1;
+        Some(Duration::from_millis(*delay))
+    }
+}
+
+impl Peers {
+    /// Reports a peer to the consensus actor if the evidence for its end is complete.
+    pub(super) fn report_if_gone(&self, peer: MemberId, cx: &mut Context<'_, Mail>) {
+        let probe = self.peers.get(&peer).and_then(|peer| peer.probe.as_ref());
+        let absent = probe.is_some_and(|probe| probe.absent || mutant!("closed-link-is-evidence"));
+        let is_linked = self.incoming.values().any(|from| *from == peer);
+        if absent && (!is_linked || mutant!("refused-dial-is-evidence")) {
+            cx.send(Mail::Consensus(ConsensusInput::PeerGone { peer }));
+        }
+    }
+}
