@@ -255,7 +255,12 @@ fn combine_errors(
         return failure.unwrap_or_else(|| io::Error::new(io::ErrorKind::TimedOut, timeout_text()));
     }
     let kind = match failures.len() == order.len() {
-        true => failures[0].1.kind(),
+        // The host counts as refusing only if each of its addresses refused.
+        true => failures
+            .iter()
+            .map(|(_, error)| error.kind())
+            .find(|kind| *kind != io::ErrorKind::ConnectionRefused)
+            .unwrap_or(io::ErrorKind::ConnectionRefused),
         false => io::ErrorKind::TimedOut,
     };
     let reasons = order.iter().map(|target| {

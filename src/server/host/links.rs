@@ -13,6 +13,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
+    io::ErrorKind,
     net::IpAddr,
     pin::Pin,
     sync::{
@@ -23,7 +24,10 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use fated_core::kernel::{ClusterId, Event, LinkId, LinkOp, MemberId, limits};
+use fated_core::{
+    host::wire::absent_reason,
+    kernel::{ClusterId, Event, LinkId, LinkOp, MemberId, limits},
+};
 use fated_tls::Tls;
 use serde_json::json;
 use tokio::{
@@ -400,25 +404,50 @@ async fn run_outgoing(
     registry.emit(Event::LinkDown { link, reason });
 }
 
-/// Tries the URLs one after another. Returns the reason of the last failure if all fail.
+/// Failure of a dial at one URL.
+struct PeerDialError {
+    reason: String,
+    /// Whether no process listens at the URL.
+    absent: bool,
+}
+
+impl From<String> for PeerDialError {
+    fn from(reason: String) -> Self {
+        Self {
+            reason,
+            absent: false,
+        }
+    }
+}
+
+/// Tries the URLs one after another. Returns the reason of the last failure if all fail. The
+/// reason marks the peer as absent if no process listens at any of them.
 async fn dial(
     registry: &LinkRegistry,
     peer: MemberId,
     urls: &[String],
 ) -> Result<PeerSocket, String> {
     let mut last_error = "the member has no peer URL".to_owned();
+    let mut absent = !urls.is_empty();
     for url in urls {
         let Some(address) = PeerAddress::parse(url) else {
             last_error =
                 format!("{url}: only http(s)://host:port and unix(s)://path are supported");
+            absent = false;
             continue;
         };
         let timeout = registry.identity.timeout;
         let attempt = tokio::time::timeout(timeout, dial_handshake(registry, peer, address)).await;
-        match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned().into())) {
             Ok(socket) => return Ok(socket),
-            Err(reason) => last_error = format!("{url}: {reason}"),
+            Err(error) => {
+                absent &= error.absent;
+                last_error = format!("{url}: {}", error.reason);
+            }
         }
+    }
+    if absent {
+        return Err(absent_reason(&last_error));
     }
     Err(last_error)
 }
@@ -428,12 +457,17 @@ async fn dial_handshake(
     registry: &LinkRegistry,
     peer: MemberId,
     address: PeerAddress<'_>,
-) -> Result<PeerSocket, String> {
+) -> Result<PeerSocket, PeerDialError> {
     let identity = &registry.identity;
     let limits = LinkTimeouts::from_election(identity.timeout);
     let connected =
         PeerSocket::connect(address, limits, identity.source, registry.tls.as_ref()).await;
-    let mut socket = connected.map_err(|error| error.to_string())?;
+    let mut socket = connected.map_err(|error| PeerDialError {
+        reason: error.to_string(),
+        // A missing unix socket has an error number, unlike a name without a suitable address.
+        absent: error.kind() == ErrorKind::ConnectionRefused
+            || (error.kind() == ErrorKind::NotFound && error.raw_os_error().is_some()),
+    })?;
     let handshake = Handshake {
         verdict: HandshakeVerdict::Accepted,
         cluster: identity.cluster,
@@ -449,7 +483,7 @@ async fn dial_handshake(
         refusal @ (HandshakeVerdict::Version
         | HandshakeVerdict::Cluster
         | HandshakeVerdict::Receiver) => {
-            Err(Handshake::refusal(received, identity.cluster, refusal))
+            Err(Handshake::refusal(received, identity.cluster, refusal).into())
         }
     }
 }
