@@ -106,6 +106,7 @@ class Cluster:
         clients = sorted((free_port() for _ in range(size)), key=str)
         self.members = [Member(f"m{n + 1}", c, p) for n, (c, p) in enumerate(zip(clients, ports))]
         self.cluster_id = None
+        self.flags = []  # additional flags for members that start from now on
 
     def spawn_member(self, member):
         initial = ",".join(f"{m.name}=http://{m.peer}" for m in self.members)
@@ -119,7 +120,7 @@ class Cluster:
             "--advertise-client-urls", f"http://{member.client}",
             "--listen-peer-urls", f"http://{member.peer}",
             "--initial-advertise-peer-urls", f"http://{member.peer}",
-            "--initial-cluster", initial,
+            "--initial-cluster", initial, *self.flags,
         ]
         env = {k: v for k, v in os.environ.items() if not k.startswith(("ETCD", "FATED"))}
         member.process = spawn(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)

@@ -1,15 +1,18 @@
 #!/usr/bin/env python3
 """Upgrades the members of a cluster one by one, from an earlier version to this one, while clients
 write. No acknowledged write may be lost, and features that the earlier version does not support are
-rejected until all members are upgraded."""
+rejected until all members are upgraded. With `--downgrade`, the cluster also returns to the earlier
+version, which must precede log format 4, and is upgraded again."""
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import urllib.request
 
 from differential import Broken, Cluster, reap_all
 
@@ -57,37 +60,92 @@ class Writer(threading.Thread):
                 self.acknowledged.append(f"load/{number:06}")
 
 
-def exchange(cluster, subject, writer):
-    """Restarts one member after the other with the new binary."""
-    cluster.binary = subject
-    for place, member in enumerate(cluster.members):
-        before = len(writer.acknowledged)
+def wait_for_writes(cluster, writer):
+    before = len(writer.acknowledged)
+    end = time.monotonic() + 30
+    while len(writer.acknowledged) < before + 10:
+        if time.monotonic() > end:
+            raise Broken("nothing can be written")
+        time.sleep(0.1)
+    if cluster.dead():
+        raise Broken(f"ended by themselves: {cluster.dead()}")
+
+
+def wait_for_resends(members, value):
+    """Waits until the gauge `fated_server_resends_writes` has this value on the members."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    line, end = f"fated_server_resends_writes {value}", time.monotonic() + 30
+    for member in members:
+        while True:
+            with opener.open(f"http://{member.client}/metrics", timeout=30) as response:
+                if line in response.read().decode().splitlines():
+                    break
+            if time.monotonic() > end:
+                raise Broken(f"{member.name} does not report {line}")
+            time.sleep(0.1)
+
+
+def exchange(cluster, binary, writer, flags=(), users=True):
+    """Restarts one member after the other. `users` is whether the replaced binary has users."""
+    cluster.binary, cluster.flags = binary, flags
+    for member in cluster.members:
         cluster.stop([member])
         cluster.start([member])
-        end = time.monotonic() + 30
-        while len(writer.acknowledged) < before + 10:
-            if time.monotonic() > end:
-                raise Broken(f"nothing can be written after {member.name} was exchanged")
-            time.sleep(0.1)
-        if cluster.dead():
-            raise Broken(f"ended by themselves: {cluster.dead()}")
-        if place + 1 < len(cluster.members):
+        wait_for_writes(cluster, writer)
+        if not users and member is not cluster.members[-1]:
             refused = ctl(cluster, "user", "add", "root:secret", at=member)
             if REFUSED not in refused.stderr:
                 raise Broken(f"users before all members know them: {refused.stdout}{refused.stderr}")
             print(f"ok  {member.name} is exchanged; users are refused")
 
 
-def run(former, subject, workdir):
+def downgrade_unprepared(cluster, former, writer):
+    """Checks that the earlier version stops at an envelope, and that this version recovers."""
+    subject, member = cluster.binary, cluster.members[0]
+    wait_for_resends(cluster.members, 1)
+    wait_for_writes(cluster, writer)
+    cluster.stop([member], signal.SIGKILL)
+    wait_for_writes(cluster, writer)
+    cluster.binary = former
+    path, offset = cluster.spawn_member(member)
+    try:
+        status = member.process.wait(30)
+    except subprocess.TimeoutExpired:
+        raise Broken("the earlier version did not stop at log format 4") from None
+    with open(path, "rb") as log:
+        log.seek(offset)
+        message = log.read().decode().splitlines()[-1]
+    if status != 1 or "entry" not in message:
+        raise Broken(f"the earlier version ended with status {status}: {message}")
+    cluster.stop([member])
+    cluster.binary = subject
+    cluster.start([member])
+    print(f"ok  an unprepared downgrade stops, and this version recovers: {message}")
+
+
+def downgrade(cluster, former, writer):
+    exchange(cluster, cluster.binary, writer, ["--resend-writes=false"])
+    wait_for_resends(cluster.members, 0)
+    exchange(cluster, former, writer)
+    print("ok  all members run the earlier version again")
+
+
+def run(former, subject, workdir, downgrades):
     cluster = Cluster("upgrade", former, 3, workdir)
     cluster.start()
     must(cluster, "put", "before", "1")
     lease = must(cluster, "lease", "grant", "600").split()[1]
     must(cluster, "put", "leased", "1", "--lease", lease)
+    users = ctl(cluster, "user", "list").returncode == 0
     writer = Writer(cluster)
     writer.start()
     try:
-        exchange(cluster, subject, writer)
+        exchange(cluster, subject, writer, users=users)
+        if downgrades:
+            downgrade_unprepared(cluster, former, writer)
+            downgrade(cluster, former, writer)
+            exchange(cluster, subject, writer, users=users)
+        wait_for_resends(cluster.members, 1)
     finally:
         writer.ends.set()
         writer.join()
@@ -112,10 +170,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("former", help="the binary of the earlier version")
     parser.add_argument("--subject", default=os.path.join(ROOT, "target", "debug", "fated"))
+    parser.add_argument("--downgrade", action="store_true", help="also test the way back")
     options = parser.parse_args()
     try:
         with tempfile.TemporaryDirectory() as workdir:
-            run(os.path.abspath(options.former), os.path.abspath(options.subject), workdir)
+            former, subject = os.path.abspath(options.former), os.path.abspath(options.subject)
+            run(former, subject, workdir, options.downgrade)
     except Broken as error:
         print(f"FAILED  {error}", file=sys.stderr)
         return 1
