@@ -255,12 +255,7 @@ fn combine_errors(
         return failure.unwrap_or_else(|| io::Error::new(io::ErrorKind::TimedOut, timeout_text()));
     }
     let kind = match failures.len() == order.len() {
-        // The host counts as refusing only if each of its addresses refused.
-        true => failures
-            .iter()
-            .map(|(_, error)| error.kind())
-            .find(|kind| *kind != io::ErrorKind::ConnectionRefused)
-            .unwrap_or(io::ErrorKind::ConnectionRefused),
+        true => combined_kind(&failures),
         false => io::ErrorKind::TimedOut,
     };
     let reasons = order.iter().map(|target| {
@@ -269,6 +264,26 @@ fn combine_errors(
         format!("{target}: {reason}")
     });
     io::Error::new(kind, reasons.collect::<Vec<_>>().join("; "))
+}
+
+/// Returns the kind of error for a host whose addresses have all failed. The host counts as
+/// refusing if each address that this machine can use has refused.
+fn combined_kind(failures: &[(SocketAddr, io::Error)]) -> io::ErrorKind {
+    let errors = failures.iter().map(|(_, error)| error);
+    let kinds = errors
+        .filter(|error| !is_local_failure(error))
+        .map(io::Error::kind);
+    let kind = kinds.min_by_key(|kind| *kind == io::ErrorKind::ConnectionRefused);
+    kind.unwrap_or_else(|| failures[0].1.kind())
+}
+
+/// Returns true if this machine cannot use the address, such as `::1` with IPv6 disabled.
+fn is_local_failure(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT | Errno::NETUNREACH)
+    )
 }
 
 #[cfg(test)]
@@ -281,6 +296,29 @@ mod tests {
 
     fn addresses(texts: &[&str]) -> Vec<SocketAddr> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_host_refuses_if_all_usable_addresses_refuse() {
+        use rustix::io::Errno;
+        let order = addresses(&["[::1]:1", "127.0.0.1:1"]);
+        for (first, second, refuses) in [
+            (Errno::CONNREFUSED, Errno::CONNREFUSED, true),
+            (Errno::ADDRNOTAVAIL, Errno::CONNREFUSED, true),
+            (Errno::AFNOSUPPORT, Errno::CONNREFUSED, true),
+            (Errno::CONNREFUSED, Errno::NETUNREACH, true),
+            (Errno::CONNREFUSED, Errno::HOSTUNREACH, false),
+            (Errno::TIMEDOUT, Errno::CONNREFUSED, false),
+            (Errno::ADDRNOTAVAIL, Errno::NETUNREACH, false),
+        ] {
+            let failures = vec![(order[0], first.into()), (order[1], second.into())];
+            let error = combine_errors(&order, failures, Duration::ZERO);
+            assert_eq!(
+                error.kind() == io::ErrorKind::ConnectionRefused,
+                refuses,
+                "{error}"
+            );
+        }
     }
 
     #[test]
