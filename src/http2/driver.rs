@@ -21,6 +21,7 @@ use super::{
     frame::{self, ErrorCode, setting},
     limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     reader::FrameReader,
+    shutdown::GoAwayPhase,
     state::SharedConnection,
 };
 use crate::limits;
@@ -30,6 +31,8 @@ const READ_BYTES: usize = 64 * 1024;
 /// Time without data after which the connection is closed, once a client has been sent the reason
 /// for its disconnection.
 const LINGER: Duration = Duration::from_secs(1);
+/// The same time after an orderly stop that the client has acknowledged.
+const STOP_LINGER: Duration = Duration::from_millis(50);
 /// Maximum number of reads while waiting for a disconnected client to close the connection.
 const LINGER_READS: usize = 256;
 
@@ -46,8 +49,8 @@ pub(super) struct ConnectionError(pub ErrorCode, pub &'static [u8]);
 struct ConnectionLost;
 
 /// Serves a connection until it is closed. `initial_bytes` contains the bytes already read, which
-/// begin with the preface. Once `stop` is true, running calls are completed and new ones are
-/// rejected.
+/// begin with the preface. Once `stop` is true, the client receives GOAWAY. Calls that it has sent
+/// until then are completed, and later ones are rejected.
 pub async fn serve<S, V>(
     socket: S,
     initial_bytes: Vec<u8>,
@@ -71,6 +74,7 @@ struct Driver<S, V: CallService> {
     /// Received part of an incomplete frame.
     partial_frame: Vec<u8>,
     keepalive: KeepAliveTimer,
+    phase: GoAwayPhase,
     /// Set once the final GOAWAY is queued. Only queued output is still written.
     closing: bool,
     /// Set if the final GOAWAY reports an error.
@@ -108,6 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             reader: FrameReader::new(service, config, shared.clone()),
             shared,
             partial_frame: initial_bytes,
+            phase: GoAwayPhase::Serving,
             closing: false,
             closed_with_error: false,
             close_deadline: None,
@@ -123,16 +128,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             // A dropped sender also means that the server stops.
             let _ = stop.wait_for(|stop| *stop).await;
         });
-        let mut stopping = false;
         poll_fn(|cx| {
             if let Some(initial_bytes) = first.take() {
                 self.process(&initial_bytes);
             }
-            if !stopping && stopped.as_mut().poll(cx).is_ready() {
-                stopping = true;
-                self.stop();
+            let is_serving = matches!(self.phase, GoAwayPhase::Serving) && !self.closing;
+            if is_serving && stopped.as_mut().poll(cx).is_ready() {
+                self.phase = GoAwayPhase::announce(&self.shared);
             }
-            self.poll(cx)
+            let closed = self.poll(cx);
+            if !self.closing {
+                self.phase.advance(&mut self.reader, &self.shared, cx);
+            }
+            closed
         })
         .await;
         self.shared.lock().end();
@@ -143,6 +151,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
                 .ok();
             let linger = if self.closed_with_error {
                 LINGER
+            } else if self.shared.lock().stop_acknowledged {
+                STOP_LINGER
             } else {
                 Duration::ZERO
             };
@@ -159,21 +169,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
                 tokio::task::yield_now().await;
             }
         }
-    }
-
-    /// Rejects new calls from now on.
-    fn stop(&mut self) {
-        if self.closing {
-            return;
-        }
-        let mut state = self.shared.lock();
-        frame::put_goaway(
-            state.out.frame_buffer(),
-            self.reader.last_stream(),
-            ErrorCode::NoError,
-            b"",
-        );
-        self.reader.reject_new_streams();
     }
 
     /// Ready when the connection is closed.

@@ -14,7 +14,7 @@
 //! `driver` reads frames and writes output. `reader` processes each frame. `state` is shared by the
 //! driver and the response tasks. `responder` sends responses. `inbound` is the body of a request.
 //! `handler` serves streams on the fast path. `deferred` stores calls of clients that do not read
-//! their responses.
+//! their responses. `shutdown` ends a connection without a failed call.
 //!
 //! Invariants:
 //! - An invalid frame ends its stream or the connection with the error code of the RFC. No input
@@ -40,6 +40,7 @@ mod reader;
 mod request_header;
 mod responder;
 mod service;
+mod shutdown;
 mod state;
 
 pub use self::{

@@ -33,3 +33,7 @@ pub const HEADER_FIELDS_MAX: usize = 16 * 1024;
 /// Encoded bytes of a header block. A longer one closes the connection, because later blocks cannot
 /// be decoded without it.
 pub const HEADER_BLOCK_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// Time for which a stopping server still accepts calls on a connection whose client has not
+/// acknowledged the stop. Exceeds the round trip between continents.
+pub const STOP_NOTICE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(250);

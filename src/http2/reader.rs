@@ -19,6 +19,7 @@ use super::{
     request_header,
     responder::StreamResponder,
     service::PreparedCall,
+    shutdown,
     state::{ConnectionState, Http2Stream, RequestSink, SharedConnection},
 };
 use crate::{
@@ -55,7 +56,7 @@ enum DecodedBlock<P> {
 
 /// Processes the frames of one client.
 pub(super) struct FrameReader<V: CallService> {
-    service: V,
+    pub service: V,
     config: ConnectionConfig,
     shared: SharedConnection<V::Plan>,
     decoder: HeaderDecoder,
@@ -589,6 +590,7 @@ impl<V: CallService> FrameReader<V> {
         }
         let payload = <[u8; 8]>::try_from(payload).map_err(|_| FRAME_SIZE)?;
         if header.has(frame::ACK) {
+            self.shared.lock().stop_acknowledged |= payload == shutdown::PING_PAYLOAD;
             return Ok(());
         }
         let mut state = self.shared.lock();

@@ -45,6 +45,10 @@ pub trait CallService: Clone + Send + 'static {
 
     /// Called when a client is disconnected with this reason.
     fn on_disconnect(&self, reason: &str);
+
+    /// Called at most once during a stop, when the connection accepts no more calls, all its calls
+    /// have started, and the unary ones on the fast path have ended.
+    fn on_drained(&self) {}
 }
 
 /// Response to a call on the fast path.

@@ -85,6 +85,8 @@ pub(super) struct ConnectionState<P: CallPlan> {
     half_closed: BTreeSet<u32>,
     /// Whether data or headers were sent since the last ping.
     pub sent_since_ping: bool,
+    /// Whether the client has acknowledged the PING that follows the first GOAWAY.
+    pub stop_acknowledged: bool,
 }
 
 /// An open stream.
@@ -209,6 +211,7 @@ impl<P: CallPlan> ConnectionState<P> {
             driver: None,
             half_closed: BTreeSet::new(),
             sent_since_ping: false,
+            stop_acknowledged: false,
         }
     }
 

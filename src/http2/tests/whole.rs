@@ -171,12 +171,40 @@ async fn an_early_response_stops_the_request() {
     raw.expect_reset(3, ErrorCode::Internal).await;
 }
 
+/// Stops the server, receives the first GOAWAY and returns the payload of the PING.
+async fn announce_stop(raw: &mut RawClient) -> Vec<u8> {
+    raw.stop.send_replace(true);
+    let all_streams = [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0];
+    assert_eq!(
+        raw.receive().await,
+        received_frame(GOAWAY, 0, 0, &all_streams)
+    );
+    let ping = raw.receive().await;
+    assert_eq!((ping.kind, ping.flags), (crate::frame::PING, 0));
+    ping.payload.to_vec()
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_accepts_calls_until_the_acknowledgement() {
+    let mut raw = RawClient::begin(&[]).await;
+    let start = tokio::time::Instant::now();
+    let payload = announce_stop(&mut raw).await;
+    raw.send(&open(1, "/echo", false)).await;
+    assert_eq!(raw.receive().await.kind, HEADERS);
+    let ack = frame(crate::frame::PING, crate::frame::ACK, 0, &payload);
+    raw.send(&[ack, open(3, "/echo", false)].concat()).await;
+    let frames = [raw.receive().await, raw.receive().await];
+    assert!(frames.contains(&received_frame(GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0])));
+    assert!(start.elapsed() < crate::limits::STOP_NOTICE_TIMEOUT);
+}
+
 #[tokio::test]
 async fn shutdown_completes_running_calls() {
     let mut raw = RawClient::begin(&[]).await;
     raw.send(&open(1, "/echo", false)).await;
     assert_eq!(raw.receive().await.kind, HEADERS);
-    raw.stop.send_replace(true);
+    // The PING is not acknowledged, so the second GOAWAY follows after the time limit.
+    announce_stop(&mut raw).await;
     let goaway = raw.receive().await;
     assert_eq!(
         (goaway.kind, &goaway.payload[..]),
