@@ -185,7 +185,7 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Passes the event queue to the signal handlers or to the program. Either can stop the member.
+    /// Passes the queue for requests to stop to the signal handlers or to the program.
     pub fn on_started(&self, events: &UnboundedSender<Event>, log: &Log) -> io::Result<()> {
         match &self.embedder {
             Some(embedder) => {

@@ -11,6 +11,7 @@ use fated_proxy::{Proxy, ProxySettings};
 use fated_server::{
     api::{
         ApiLimits, Handle,
+        drain::relay_signal,
         login::TokenStore,
         metrics::{ApiMetrics, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},
@@ -37,9 +38,6 @@ use crate::{
     failure::Failure,
     flags::{TlsFileFlags, client_options, duration},
 };
-
-/// Time for clients to receive pending responses during shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the proxy
 #[derive(Args, Debug)]
@@ -236,8 +234,8 @@ impl GrpcProxyFlags {
     ) -> Result<Fault, String> {
         let found = options.endpoints.clone();
         let listeners = self.listen(tls.as_ref()).await?;
-        let queue = events();
-        signal::listen(queue.0.clone(), log.clone(), supervisor.clone())
+        let (queue, signals) = (events(), events());
+        signal::listen(signals.0, log.clone(), supervisor.clone())
             .map_err(|error| format!("cannot listen for signals: {error}"))?;
         let registry = Registry::new();
         let process = registry.register(platform::process_metrics());
@@ -255,6 +253,7 @@ impl GrpcProxyFlags {
         }
         handle.set_upstream(Arc::clone(&members) as _);
         let (stop, stopped) = watch::channel(false);
+        tokio::spawn(relay_signal(signals.1, handle.clone(), stop.clone()));
         let service = ClientService::new(handle.clone());
         let mut servers = JoinSet::new();
         for (listener, traffic) in listeners {
@@ -288,7 +287,7 @@ impl GrpcProxyFlags {
             drop(service);
             stop.closed().await;
         };
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
+        let _ = tokio::time::timeout(handle.drain().flush_timeout(), drain).await;
         Ok(fault)
     }
 

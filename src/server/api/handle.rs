@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     audit::AuditLog,
+    drain::ClientDrain,
     http::v2,
     large::LargeReadPermits,
     login::{Authenticator, Signer},
@@ -128,6 +129,7 @@ pub(super) struct HandleInner {
     logins: Authenticator,
     upstream: OnceLock<Arc<dyn UpstreamMembers>>,
     v2: v2::V2State,
+    drain: ClientDrain,
 }
 
 /// Callback that changes the log level.
@@ -139,17 +141,19 @@ impl fmt::Debug for LogLevelCallback {
     }
 }
 
-/// Requirement of a leader by a stream without watches. Dropping it withdraws the requirement.
+/// Registration of a stream without watches for its end. Dropping it withdraws the registration.
 #[derive(Debug)]
-pub struct LeaderRequirement {
+pub struct StreamRegistration {
     shared: Arc<HandleInner>,
     stream: StreamId,
+    /// Whether the core tracks the stream.
+    requires_leader: bool,
 }
 
-impl Drop for LeaderRequirement {
+impl Drop for StreamRegistration {
     fn drop(&mut self) {
-        let required = self.shared.table().leader_streams.remove(&self.stream);
-        if required.is_some() {
+        let required = self.shared.table().registered_streams.remove(&self.stream);
+        if required.is_some() && self.requires_leader {
             let stream = self.stream;
             self.shared.send_event(Event::StreamClosed { stream });
         }
@@ -180,8 +184,8 @@ struct CallTable {
     open: bool,
     calls: BTreeMap<CallId, CallWaiter>,
     streams: BTreeMap<StreamId, Arc<StreamQueue>>,
-    /// Streams without watches that end when the member has no leader.
-    leader_streams: BTreeMap<StreamId, Arc<dyn StreamCloser<ApiError>>>,
+    /// Streams without watches that end when the member stops or, on request, has no leader.
+    registered_streams: BTreeMap<StreamId, Arc<dyn StreamCloser<ApiError>>>,
     /// Response that was last sent to several watches.
     shared: Option<Arc<SharedResponse>>,
 }
@@ -202,7 +206,7 @@ impl Handle {
             open: true,
             calls: BTreeMap::new(),
             streams: BTreeMap::new(),
-            leader_streams: BTreeMap::new(),
+            registered_streams: BTreeMap::new(),
             shared: None,
         };
         let shared = HandleInner {
@@ -221,6 +225,7 @@ impl Handle {
             log_level: OnceLock::new(),
             upstream: OnceLock::new(),
             v2: v2::V2State::default(),
+            drain: ClientDrain::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -240,6 +245,12 @@ impl Handle {
     /// Returns the component that authenticates clients.
     pub fn logins(&self) -> &Authenticator {
         &self.shared.logins
+    }
+
+    /// Returns the state of the orderly stop.
+    #[doc(hidden)]
+    pub fn drain(&self) -> &ClientDrain {
+        &self.shared.drain
     }
 
     /// Returns the state of the v2 API.
@@ -296,17 +307,30 @@ impl Handle {
     pub fn require_leader(
         &self,
         end: Arc<dyn StreamCloser<ApiError>>,
-    ) -> Option<LeaderRequirement> {
+    ) -> Option<StreamRegistration> {
+        self.register_stream(end, true)
+    }
+
+    /// Ends a stream when the core stops, and with `requires_leader` also when the member has lost
+    /// its leader. Returns `None` if the core has stopped.
+    pub(super) fn register_stream(
+        &self,
+        end: Arc<dyn StreamCloser<ApiError>>,
+        requires_leader: bool,
+    ) -> Option<StreamRegistration> {
         let stream = StreamId::new(self.shared.next_id.fetch_add(1, Ordering::Relaxed));
         {
             let mut table = self.shared.table();
             if !table.open {
                 return None;
             }
-            table.leader_streams.insert(stream, end);
+            table.registered_streams.insert(stream, end);
         }
-        self.shared.send_event(Event::LeaderRequired { stream });
-        Some(LeaderRequirement {
+        if requires_leader {
+            self.shared.send_event(Event::LeaderRequired { stream });
+        }
+        Some(StreamRegistration {
+            requires_leader,
             shared: Arc::clone(&self.shared),
             stream,
         })
@@ -376,7 +400,7 @@ impl Handle {
     /// Delivers an item that the core sends on a stream. Ignores streams that are closed.
     pub fn stream_item(&self, stream: StreamId, item: StreamItem) {
         if let StreamItem::End(error) = item {
-            let ended = self.shared.table().leader_streams.remove(&stream);
+            let ended = self.shared.table().registered_streams.remove(&stream);
             if let Some(ended) = ended {
                 return ended.end(error);
             }
@@ -413,13 +437,13 @@ impl Handle {
     /// Ends all calls and streams with `ApiError::Stopped` because the core has stopped. Later
     /// calls and streams fail with the same error.
     pub fn close(&self) {
-        let (calls, streams, leader_streams) = {
+        let (calls, streams, registered_streams) = {
             let mut table = self.shared.table();
             table.open = false;
             (
                 std::mem::take(&mut table.calls),
                 std::mem::take(&mut table.streams),
-                std::mem::take(&mut table.leader_streams),
+                std::mem::take(&mut table.registered_streams),
             )
         };
         for pending in calls.into_values() {
@@ -428,7 +452,7 @@ impl Handle {
         for queue in streams.into_values() {
             queue.fail(status::from_error(ApiError::Stopped));
         }
-        for stream in leader_streams.into_values() {
+        for stream in registered_streams.into_values() {
             stream.end(ApiError::Stopped);
         }
         self.shared.ready.send_replace(false);

@@ -28,6 +28,8 @@ pub(crate) mod trace;
 #[doc(hidden)]
 pub mod descriptors;
 #[doc(hidden)]
+pub mod drain;
+#[doc(hidden)]
 pub mod login;
 #[doc(hidden)]
 pub mod metrics;

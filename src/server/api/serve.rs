@@ -4,17 +4,23 @@
 //! one connection is bounded by its HTTP/2 windows and header limits.
 
 use std::{
-    convert::Infallible, future::Future, io, net::SocketAddr, path::PathBuf, pin::pin, sync::Arc,
+    convert::Infallible,
+    future::Future,
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    pin::pin,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
 use fated_http2 as http2;
-use fated_http2::framing::is_grpc;
+use fated_http2::{framing::is_grpc, limits::STOP_NOTICE_TIMEOUT};
 use fated_net::TcpListener;
 use fated_tls as tls;
 use fated_tls::Transport;
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode, header::CONNECTION};
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
@@ -27,7 +33,9 @@ use tonic::{Status, body::Body};
 use super::{
     ClientCertificate, Handle,
     client::RemoteClient,
-    compression, grpc,
+    compression,
+    drain::DrainHold,
+    grpc,
     http::router,
     lingering::{LingeringSocket, UnreadBodyFlag},
     prefixed_socket::PrefixedSocket,
@@ -110,6 +118,8 @@ impl ClientService {
         loop {
             let stopped = stop.wait_for(|stop| *stop);
             let (permit, accepted) = tokio::select! {
+                // Closing the listener would reset the connections in its backlog.
+                biased;
                 accepted = self.accept(&listener) => accepted,
                 _ = stopped => break,
             };
@@ -121,6 +131,7 @@ impl ClientService {
                 Ok(ClientSocket::Unix(socket)) => {
                     permit.spawn(self.clone().connection(socket, None, None, stop));
                 }
+                Err(_) if *stop.borrow() => break,
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
         }
@@ -137,10 +148,14 @@ impl ClientService {
         }
         loop {
             let accepted = tokio::select! {
+                biased;
                 accepted = listener.accept() => accepted,
                 _ = stop.wait_for(|stop| *stop) => break,
             };
             let Ok(accepted) = accepted else {
+                if *stop.borrow() {
+                    break;
+                }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
@@ -196,9 +211,10 @@ impl ClientService {
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let hold = self.services.handle().drain().hold();
         let initial_bytes = tokio::select! {
             read = tokio::time::timeout(HEADERS_TIMEOUT, read_preface(&mut socket)) => read,
-            _ = stop.wait_for(|stop| *stop) => return,
+            () = stop_notice_expired(&mut stop) => return,
         };
         let Ok(Ok(initial_bytes)) = initial_bytes else {
             return; // The client has disconnected or has sent nothing in time.
@@ -220,6 +236,7 @@ impl ClientService {
                 )),
                 address: client,
                 permits: ResponsePermits::default(),
+                hold: Mutex::new(Some(hold)),
                 service: self,
                 stop: stop.clone(),
             }));
@@ -232,7 +249,7 @@ impl ClientService {
             client,
             certificate,
         ));
-        self.serve_http1(socket, client, stop).await;
+        self.serve_http1(socket, client, hold, stop).await;
     }
 
     /// Serves an HTTP/1 connection until it is closed.
@@ -240,6 +257,7 @@ impl ClientService {
         self,
         socket: S,
         client: Arc<RemoteClient>,
+        hold: DrainHold,
         mut stop: watch::Receiver<bool>,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -257,7 +275,15 @@ impl ClientService {
             let (service, stop) = (self.clone(), stopping.clone());
             let request = request.map(|body| Body::new(unread.observe(body)));
             let request = with_client_extension(&client, request);
-            async move { Ok::<_, Infallible>(service.respond(request, stop).await) }
+            let hold = service.services.handle().drain().hold();
+            hold.during(async move {
+                let mut response = service.respond(request, stop.clone()).await;
+                if *stop.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                    let close = HeaderValue::from_static("close");
+                    response.headers_mut().insert(CONNECTION, close);
+                }
+                Ok::<_, Infallible>(response)
+            })
         });
         let (socket, disconnect_detector) = split_socket(socket);
         let connection = builder.serve_connection(TokioIo::new(socket), service);
@@ -266,7 +292,8 @@ impl ClientService {
         let serving = async {
             tokio::select! {
                 _ = connection.as_mut() => return,
-                _ = stop.wait_for(|stop| *stop) => {
+                () = stop_notice_expired(&mut stop) => {
+                    drop(hold);
                     complete.clear();
                     connection.as_mut().graceful_shutdown();
                 }
@@ -295,6 +322,13 @@ impl ClientService {
             (Traffic::Grpc, false) => unsupported(),
         }
     }
+}
+
+/// Returns when the server stops and requests that were already sent have had time to arrive.
+async fn stop_notice_expired(stop: &mut watch::Receiver<bool>) {
+    // A dropped sender also means that the server stops.
+    let _ = stop.wait_for(|stop| *stop).await;
+    tokio::time::sleep(STOP_NOTICE_TIMEOUT).await;
 }
 
 /// Permit for one connection, held while it is open.
@@ -330,6 +364,8 @@ struct ConnectionContext {
     address: Option<SocketAddr>,
     client: Arc<RemoteClient>,
     permits: ResponsePermits,
+    /// Delays a stop until the connection is drained.
+    hold: Mutex<Option<DrainHold>>,
     stop: watch::Receiver<bool>,
 }
 
@@ -369,7 +405,8 @@ impl http2::CallService for Connection {
         request: Request<Body>,
     ) -> impl Future<Output = (Response<Body>, Self::Permit)> + Send + 'static {
         let context = Arc::clone(&self.0);
-        async move {
+        let hold = context.service.services.handle().drain().hold();
+        hold.during(async move {
             let ConnectionContext {
                 service,
                 client,
@@ -384,7 +421,11 @@ impl http2::CallService for Connection {
             let request = with_client_extension(client, request);
             let future = service.clone().respond(request, stop.clone());
             (future.await, permit)
-        }
+        })
+    }
+
+    fn on_drained(&self) {
+        *self.0.hold.lock().expect("lock is not poisoned") = None;
     }
 
     fn on_disconnect(&self, reason: &str) {

@@ -18,7 +18,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -61,9 +61,11 @@ const FRAMES_PER_WRITE_MAX: usize = 256;
 const COPY_BYTES_MAX: usize = 16 * 1024;
 /// Accepted connections with an incomplete handshake. Further ones wait in the accept queue of the
 /// system.
-const HANDSHAKES_MAX: usize = 128;
+pub(super) const HANDSHAKES_MAX: usize = 128;
 /// Delay after a failed accept, for example if no file descriptors are left.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Time for queued frames after the core has halted. Only a stalled link uses all of it.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Returns the member list as an encoded `MemberListResponse`, for a process that joins the
 /// cluster.
 pub type MemberListSource =
@@ -86,6 +88,7 @@ pub struct LinkIdentity {
 #[derive(Debug)]
 pub struct Links {
     registry: Arc<LinkRegistry>,
+    acceptors: Vec<AbortHandle>,
 }
 
 struct LinkRegistry {
@@ -99,6 +102,8 @@ struct LinkRegistry {
     rejections: RepeatLimiter,
     table: Mutex<BTreeMap<LinkId, Link>>,
     next_accepted: AtomicU64,
+    /// Set when the core has halted. Handshakes that end later open no link.
+    is_closed: AtomicBool,
 }
 
 impl fmt::Debug for LinkRegistry {
@@ -149,11 +154,33 @@ impl Links {
             rejections: RepeatLimiter::default(),
             table: Mutex::default(),
             next_accepted: AtomicU64::new(ACCEPTED_FIRST.get()),
+            is_closed: AtomicBool::new(false),
         });
-        for listener in listeners {
-            tokio::spawn(accept(Arc::clone(&registry), listener));
+        let spawn = |listener| tokio::spawn(accept(Arc::clone(&registry), listener)).abort_handle();
+        let acceptors = listeners.into_iter().map(spawn).collect();
+        Self {
+            registry,
+            acceptors,
         }
-        Self { registry }
+    }
+
+    /// Closes the listeners, and the links once their queued frames are sent. The other members
+    /// then detect the end of this one without a timeout.
+    pub(super) async fn close(&self) {
+        self.registry.is_closed.store(true, Ordering::Relaxed);
+        self.acceptors.iter().for_each(AbortHandle::abort);
+        let links = std::mem::take(&mut *self.registry.table());
+        let has_frames =
+            |link: &Link| !link.frames.is_closed() && link.flow.queued.load(Ordering::Relaxed) > 0;
+        let start = Instant::now();
+        while links.values().any(has_frames) && start.elapsed() < CLOSE_TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        for task in links.into_values().filter_map(|link| link.task) {
+            task.abort();
+        }
+        // An aborted task closes its socket when the runtime runs it.
+        tokio::task::yield_now().await;
     }
 
     /// Runs a link operation of the core without blocking.
@@ -303,6 +330,7 @@ async fn accept(registry: Arc<LinkRegistry>, mut listener: PeerListener) {
             drop(permit);
             match result.unwrap_or_else(|_| Err("no handshake arrived in time".to_owned())) {
                 Ok(None) => {}
+                Ok(Some(_)) if registry.is_closed.load(Ordering::Relaxed) => {}
                 Ok(Some((socket, peer))) => {
                     let raw = registry.next_accepted.fetch_add(1, Ordering::Relaxed);
                     let link = LinkId::new(raw);
@@ -407,7 +435,7 @@ async fn run_outgoing(
 /// Failure of a dial at one URL.
 struct PeerDialError {
     reason: String,
-    /// Whether no process listens at the URL.
+    /// Whether no process listens at the URL, or the process is still booting.
     absent: bool,
 }
 
@@ -421,7 +449,7 @@ impl From<String> for PeerDialError {
 }
 
 /// Tries the URLs one after another. Returns the reason of the last failure if all fail. The
-/// reason marks the peer as absent if no process listens at any of them.
+/// reason marks the peer as absent if no member runs at any of them.
 async fn dial(
     registry: &LinkRegistry,
     peer: MemberId,
@@ -477,7 +505,11 @@ async fn dial_handshake(
     wire::write_handshake(&mut socket.writer, &handshake).await?;
     let first = wire::read_first(&mut socket.reader).await;
     let first = first.ok_or_else(|| "the member ended the connection".to_owned())?;
-    let received = wire::read_handshake(first, &mut socket.reader).await?;
+    let received = wire::read_reply(first, &mut socket.reader).await?;
+    let received = received.ok_or_else(|| PeerDialError {
+        reason: "the member is starting".to_owned(),
+        absent: true,
+    })?;
     match Handshake::accept(received, identity.cluster, peer) {
         HandshakeVerdict::Accepted => Ok(socket),
         refusal @ (HandshakeVerdict::Version

@@ -16,6 +16,7 @@ mod rotate;
 pub(crate) mod seed;
 pub mod signal;
 pub(crate) mod socket;
+pub(crate) mod starting;
 pub mod supervisor;
 mod time_slice;
 mod timer;
@@ -128,6 +129,11 @@ impl TokioHost {
     pub fn with_watchdog(mut self, supervisor: Supervisor) -> Self {
         self.watchdog = Watchdog::new(supervisor);
         self
+    }
+
+    /// Closes the peer listeners and links after the core has halted.
+    pub(crate) async fn close_links(&mut self) {
+        self.links.close().await;
     }
 
     /// Waits for events until a deadline, and sends watchdog notifications meanwhile.

@@ -17,6 +17,8 @@ use tokio::{
     net::{TcpStream, UnixListener, UnixStream},
 };
 
+use super::starting::HeldConnections;
+
 /// Error for a member with TLS if this member has no TLS configuration.
 pub(crate) const NO_TLS_ERROR: &str = "the peer URL requires TLS, but this member has no \
                                        certificate or CA; set --peer-trusted-ca-file, and \
@@ -108,6 +110,8 @@ pub enum PeerListener {
     Unix(UnixListener),
     /// TLS over either.
     Tls(tls::Listener),
+    /// Connections that the other listeners accepted during the boot.
+    Held(HeldConnections),
 }
 
 impl PeerListener {
@@ -117,6 +121,7 @@ impl PeerListener {
         timeouts: LinkTimeouts,
     ) -> io::Result<(PeerSocket, String)> {
         Ok(match self {
+            Self::Held(connections) => connections.next().await,
             Self::Tcp(listener) => {
                 let (socket, from) = listener.accept().await?;
                 (PeerSocket::tcp(socket, timeouts), from.to_string())

@@ -8,6 +8,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Bytes allocated at a time for a payload.
 const READ_STEP_BYTES: usize = 1024 * 1024;
+/// Verdict of a process that is still booting. [`Handshake::decode`] rejects it, so the dial of an
+/// older version fails as well.
+const VERDICT_STARTING: u32 = 4;
 
 /// Waits for the first byte. Returns `None` if the other side closes the connection without sending
 /// data, like a port check.
@@ -23,10 +26,43 @@ pub(super) async fn read_handshake<R: AsyncRead + Unpin>(
     first: u8,
     reader: &mut R,
 ) -> Result<DecodedHandshake, String> {
+    Handshake::decode(&read_handshake_bytes(first, reader).await?)
+}
+
+/// Reads the rest of the reply to a handshake. Returns `None` if the other side is still booting.
+pub(super) async fn read_reply<R: AsyncRead + Unpin>(
+    first: u8,
+    reader: &mut R,
+) -> Result<Option<DecodedHandshake>, String> {
+    let bytes = read_handshake_bytes(first, reader).await?;
+    (bytes != starting_reply())
+        .then(|| Handshake::decode(&bytes))
+        .transpose()
+}
+
+async fn read_handshake_bytes<R: AsyncRead + Unpin>(
+    first: u8,
+    reader: &mut R,
+) -> Result<[u8; HANDSHAKE_BYTES], String> {
     let mut bytes = [0; HANDSHAKE_BYTES];
     bytes[0] = first;
     reader.read_exact(&mut bytes[1..]).await.map_err(text)?;
-    Handshake::decode(&bytes)
+    Ok(bytes)
+}
+
+/// Encodes the reply of a booting process. Its ids are zero, because it has not read them yet.
+fn starting_reply() -> [u8; HANDSHAKE_BYTES] {
+    let mut bytes = Handshake::INQUIRY.encode();
+    bytes[12..16].copy_from_slice(&VERDICT_STARTING.to_le_bytes());
+    let crc = crc32fast::hash(&bytes[..40]);
+    bytes[40..].copy_from_slice(&crc.to_le_bytes());
+    bytes
+}
+
+/// Sends the reply of a booting process.
+pub(super) async fn write_starting<W: AsyncWrite + Unpin>(writer: &mut W) -> Result<(), String> {
+    writer.write_all(&starting_reply()).await.map_err(text)?;
+    writer.flush().await.map_err(text)
 }
 
 /// Sends a handshake.

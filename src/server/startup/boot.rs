@@ -63,13 +63,29 @@ pub fn boot(
     log: &Log,
     metrics: &Metrics,
 ) -> Result<NodeResources, Fault> {
+    boot_locked(lock_data_dir(config)?, config, tls, source, log, metrics)
+}
+
+/// Creates the data directory if it is missing, and locks it.
+pub(super) fn lock_data_dir(config: &ServerConfig) -> Result<DirLock, Fault> {
+    create_private(&config.data_dir.join("member"))?;
+    DirLock::acquire(&config.data_dir)
+}
+
+/// Runs [`boot`] in a data directory that is already locked.
+pub(super) fn boot_locked(
+    lock: DirLock,
+    config: &ServerConfig,
+    tls: &LoadedTls,
+    source: Option<IpAddr>,
+    log: &Log,
+    metrics: &Metrics,
+) -> Result<NodeResources, Fault> {
     let access = PeerAccess {
         tls: tls.peers.as_ref(),
         source,
     };
     let member_dir = config.data_dir.join("member");
-    create_private(&member_dir)?;
-    let lock = DirLock::acquire(&config.data_dir)?;
     let wal = WalDir::open(&config.wal_dir, config.fsync)?;
     if config.fsync {
         for directory in [config.data_dir.as_path(), &member_dir] {

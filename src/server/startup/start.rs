@@ -1,6 +1,6 @@
 //! Runs a server from its validated configuration to its shutdown.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc};
 
 use fated_core::{
     kernel::{ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem},
@@ -24,7 +24,9 @@ use super::{
 };
 use crate::{
     api::{
-        Handle, dispatch_v2_events, expire_v2_nodes,
+        Handle, dispatch_v2_events,
+        drain::relay_signal,
+        expire_v2_nodes,
         metrics::{ApiMetrics, FEATURES, FeatureGate, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},
     },
@@ -36,12 +38,9 @@ use crate::{
         log::Log,
         metrics::Metrics,
         socket::PeerListener,
+        starting,
     },
 };
-
-/// Time for clients to receive their last responses. An unresponsive client uses all of it, and the
-/// whole shutdown must take at most two seconds.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a server until it has stopped. Returns the reason if it has failed.
 pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Result<(), String> {
@@ -103,14 +102,18 @@ fn serve(
 ) -> Result<Fault, Fault> {
     log.info("starting a server", &summary(config));
     let secured = config.security.open(log)?;
-    let listeners = runtime.block_on(bind(config, &secured))?;
+    let mut listeners = runtime.block_on(bind(config, &secured))?;
     let sets_source = config.settings.gates.enabled("SetMemberLocalAddr");
     let source = sets_source.then(|| listen::member_address(&config.advertise_peer, log));
     let source = source.flatten();
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
+    let lock = boot::lock_data_dir(config)?;
     // Runs outside of the runtime because it blocks on disks and other members.
-    let booted = boot::boot(config, &secured, source, log, &metrics)?;
+    let boot = |lock| boot::boot_locked(lock, config, &secured, source, log, &metrics);
+    let election = config.node.election;
+    let booted = starting::reply_during(runtime, &mut listeners.peers, election, lock, boot);
+    let booted = booted.map_err(|error| thread_error("the thread for peers", &error))??;
     let measured = (registry, metrics);
     runtime.block_on(run_member(
         config,
@@ -143,10 +146,10 @@ async fn run_member(
         io_queues,
         lock,
     } = booted;
-    let queue = events();
+    let (queue, signals) = (events(), events());
     let supervisor = lifecycle.supervisor.clone();
     lifecycle
-        .on_started(&queue.0, log)
+        .on_started(&signals.0, log)
         .map_err(signal_handler_error)?;
     let identity = LinkIdentity {
         cluster: node_config.cluster,
@@ -178,12 +181,13 @@ async fn run_member(
         lifecycle,
         addresses: client_endpoints(config),
     };
-    let (stop, stopped) = watch::channel(false);
+    let stop = watch::Sender::new(false);
+    tokio::spawn(relay_signal(signals.1, handle.clone(), stop.clone()));
     let service = ClientService::new(handle.clone());
     let mut servers = JoinSet::new();
     for (listener, traffic) in listeners.clients {
         let service = service.with_traffic(traffic);
-        servers.spawn(service.serve(listener, stopped.clone()));
+        servers.spawn(service.serve(listener, stop.subscribe()));
     }
     let host = TokioHost::new(
         queue,
@@ -193,7 +197,7 @@ async fn run_member(
         log.clone(),
         &metrics,
     )
-    .map_err(disk_thread_error)?;
+    .map_err(|error| thread_error("the disk I/O threads", &error))?;
     let mut host = host
         .with_slow_step_log(config.settings.slow_apply)
         .with_watchdog(supervisor.clone());
@@ -203,15 +207,15 @@ async fn run_member(
     };
     supervisor.stopping();
     handle.close();
-    drop(stopped);
     stop.send_replace(true);
+    host.close_links().await;
     // Each connection holds a receiver until it is closed.
     let drain = async {
         while servers.join_next().await.is_some() {}
         drop(service);
         stop.closed().await;
     };
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
+    let _ = tokio::time::timeout(handle.drain().flush_timeout(), drain).await;
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);
     drop(lock);
@@ -230,10 +234,9 @@ fn signal_handler_error(error: std::io::Error) -> Fault {
     Fault::State(format!("cannot listen for signals: {error}"))
 }
 
-fn disk_thread_error(error: std::io::Error) -> Fault {
+fn thread_error(threads: &str, error: &std::io::Error) -> Fault {
     Fault::State(format!(
-        "cannot start the disk I/O threads: {error}; raise the limit of threads (ulimit -u, or \
-         TasksMax=)"
+        "cannot start {threads}: {error}; raise the limit of threads (ulimit -u, or TasksMax=)"
     ))
 }
 

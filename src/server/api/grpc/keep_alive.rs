@@ -19,7 +19,7 @@ use tonic_prost::ProstCodec;
 
 use crate::api::{
     Handle,
-    handle::{CallResult, LeaderRequirement},
+    handle::{CallResult, StreamRegistration},
     metrics::CallMetrics,
     status,
 };
@@ -34,8 +34,8 @@ pub(super) struct KeepAliveHandler {
     /// Running call, and the lease that it renews.
     call: Option<CallId>,
     lease: i64,
-    /// Present if the client requires a leader.
-    leader: Option<LeaderRequirement>,
+    /// Ends the stream when the member stops or loses a required leader.
+    registration: Option<StreamRegistration>,
 }
 
 /// Converts the core's response. An expired lease gives a response with a TTL of 0, not an error.
@@ -76,7 +76,7 @@ impl KeepAliveHandler {
             bytes_max,
             call: None,
             lease: 0,
-            leader: None,
+            registration: None,
         }
     }
 
@@ -111,9 +111,9 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
     }
 
     fn begin(&mut self, end: Arc<dyn StreamCloser<ApiError>>) {
-        if self.credentials.require_leader {
-            self.leader = self.handle.require_leader(end);
-        }
+        self.registration = self
+            .handle
+            .register_stream(end, self.credentials.require_leader);
     }
 
     fn fail(&mut self, error: ApiError) -> HeaderMap {

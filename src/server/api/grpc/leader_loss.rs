@@ -1,18 +1,17 @@
-//! Reports the loss of the leader to streams that are served by a task.
+//! Reports the loss of the leader and the stop of the member to streams that are served by a task.
 
-use std::{future::pending, sync::Arc};
+use std::sync::Arc;
 
 use fated_core::kernel::{ApiError, Credentials};
 use fated_http2::StreamCloser;
 use tokio::sync::watch;
 
-use crate::api::{Handle, handle::LeaderRequirement};
+use crate::api::{Handle, handle::StreamRegistration};
 
-/// Reports when a stream whose client requires a leader must end.
+/// Reports when a stream must end because the member stops or has lost a required leader.
 #[derive(Debug)]
 pub(super) struct LeaderLoss {
-    /// Present if the client requires a leader.
-    requirement: Option<LeaderRequirement>,
+    _registration: Option<StreamRegistration>,
     ended: watch::Receiver<Option<ApiError>>,
 }
 
@@ -29,18 +28,16 @@ impl LeaderLoss {
     /// Starts to watch the leader if the client requires one.
     pub fn new(handle: &Handle, credentials: &Credentials) -> Self {
         let (sender, ended) = watch::channel(None);
-        let requirement = match credentials.require_leader {
-            true => handle.require_leader(Arc::new(EndSignal(sender))),
-            false => None,
-        };
-        Self { requirement, ended }
+        let end = Arc::new(EndSignal(sender));
+        let _registration = handle.register_stream(end, credentials.require_leader);
+        Self {
+            _registration,
+            ended,
+        }
     }
 
-    /// Returns the error that ends the stream. Never returns if the client requires no leader.
+    /// Returns the error that ends the stream.
     pub async fn error(&mut self) -> ApiError {
-        if self.requirement.is_none() {
-            return pending().await;
-        }
         let ended = self.ended.wait_for(Option::is_some).await;
         ended
             .ok()

@@ -6,7 +6,8 @@
 //! store, and it waits with a watch that ends with its call.
 //!
 //! Invariant: a call that ends before it has acquired the lock or leadership requests the deletion
-//! of its key.
+//! of its key, unless the member is stopping. The client then repeats the call at another member
+//! with the same key, and a late deletion would release a lock that the client holds.
 
 use bytes::{Bytes, BytesMut};
 use fated_core::{
@@ -29,7 +30,9 @@ use tonic::{Code, Status};
 
 use super::no_space;
 use crate::api::{
-    Handle, status,
+    Handle,
+    drain::HoldSuspension,
+    status,
     streams::{StreamItems, StreamRequests},
 };
 
@@ -125,6 +128,7 @@ impl RecipeClient {
     /// Waits for the deletion of a key. May return early if the history was compacted.
     async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
         let mut watch = self.watch(key, Bytes::new(), revision)?;
+        let _suspension = HoldSuspension::begin();
         while let Some(response) = watch.next().await? {
             let mut events = response.events.iter();
             if events.any(|event| event.r#type() == EventType::Delete) {
@@ -158,7 +162,8 @@ impl RecipeClient {
         })
     }
 
-    /// Returns a guard that deletes the key with this creation revision unless it is disarmed.
+    /// Returns a guard that deletes the key with this creation revision unless it is disarmed or
+    /// the member is stopping.
     pub fn delete_on_drop(&self, key: &Bytes, created: i64) -> CleanupGuard {
         self.cleanup_guard(Some(Request::Txn(delete_txn(key, created))))
     }
@@ -222,6 +227,11 @@ impl CleanupGuard {
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
+        // A lease that was granted for this call is not used by a repeated call.
+        let is_private = matches!(self.request, Some(Request::LeaseRevoke(_)));
+        if self.client.handle.drain().has_started() && !is_private {
+            return;
+        }
         if let Some(request) = self.request.take() {
             let credentials = self.client.credentials.clone();
             self.client.handle.call_detached(credentials, request);

@@ -128,6 +128,7 @@ async fn serve_socket(
     token: Option<HeaderValue>,
     mut stop: watch::Receiver<bool>,
 ) {
+    let mut ready = services.handle().readiness();
     let (sender, pieces) = mpsc::channel(1);
     let (lines, mut responses) = mpsc::channel(1);
     let mut call_future = pin!(call(services, uri, token, pieces, lines));
@@ -157,16 +158,18 @@ async fn serve_socket(
                 }
                 None => break,
             },
-            () = stopped(&mut stop) => break,
+            () = stopped(&mut stop, &mut ready) => break,
         }
     }
     // Failing to send the close frame has no consequences.
     let _ = socket.close(None).await;
 }
 
-async fn stopped(stop: &mut watch::Receiver<bool>) {
+async fn stopped(stop: &mut watch::Receiver<bool>, ready: &mut watch::Receiver<bool>) {
     // Fails if the sender is dropped, which also means that the server stops.
     let _ = stop.wait_for(|stop| *stop).await;
+    // A running call can complete until the core halts.
+    let _ = ready.wait_for(|ready| !ready).await;
 }
 
 /// Makes the call and forwards the lines of the response.
