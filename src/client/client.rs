@@ -2,11 +2,17 @@
 //!
 //! A call waits for a connection. If the server rejects its token, the client requests a new one
 //! and repeats the call. After other failures, it repeats the call only if that cannot apply a
-//! change twice: the call is a read, or was never sent.
+//! change twice: the call is a read, was never processed, or waited for a lock or an election at a
+//! member that stopped.
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
-use fated_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use fated_core::kernel::ApiError;
+use fated_proto::{
+    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
+    v3electionpb::CampaignRequest,
+    v3lockpb::LockRequest,
+};
 use http::uri::PathAndQuery;
 use prost::Message;
 use tokio_stream::Stream;
@@ -21,7 +27,7 @@ use super::{
     WarningSink,
     credentials::{LoginState, is_token_error, to_header_value},
     dial::Dialer,
-    error::normalize_status,
+    error::{is_unprocessed, normalize_status},
     outage::OutageReport,
 };
 
@@ -125,7 +131,13 @@ impl Client {
             if self.reauthenticate(token.number, status.message()).await? {
                 continue;
             }
-            let may_retry = is_unsent || (Q::IDEMPOTENT && status.code() == Code::Unavailable);
+            let must_move = is_unprocessed(&status) || is_interrupted_wait::<Q>(&status);
+            // The first repetition goes to the next member without a pause.
+            if must_move && retries_left + 1 == RETRIES_MAX {
+                continue;
+            }
+            let may_retry =
+                is_unsent || must_move || (Q::IDEMPOTENT && status.code() == Code::Unavailable);
             if !may_retry {
                 return Err(status);
             }
@@ -256,6 +268,13 @@ impl Client {
         let text = format!("trying to send message larger than max ({size} vs. {max})");
         Err(Status::resource_exhausted(text))
     }
+}
+
+/// Returns true if the stop of a member has ended a wait for a lock or an election. A repeated call
+/// continues with the key of the same lease.
+fn is_interrupted_wait<Q: UnaryCall>(status: &Status) -> bool {
+    [LockRequest::PATH, CampaignRequest::PATH].contains(&Q::PATH)
+        && status.message() == ApiError::Stopped.text()
 }
 
 fn with_token<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {

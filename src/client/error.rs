@@ -1,6 +1,6 @@
 //! Errors of a client, and the classification of gRPC statuses.
 
-use std::{error::Error, fmt};
+use std::{error::Error, fmt, sync::Arc};
 
 use tonic::{Code, Status};
 
@@ -55,10 +55,30 @@ pub fn normalize_status(status: Status) -> Status {
         sources(&status).any(|error| error.is::<DialError>() || error.is::<Status>());
     match sources(&status).last() {
         Some(cause) if is_lost && !is_normalized => {
-            Status::unavailable(format!("error reading from server: {cause}"))
+            let mut normalized = Status::unavailable(format!("error reading from server: {cause}"));
+            if is_unprocessed(&status) {
+                normalized.set_source(Arc::new(status));
+            }
+            normalized
         }
         Some(_) | None => status,
     }
+}
+
+/// Returns true if a call failed because its connection was ending, and the server has certainly
+/// not processed it. Such a call can be repeated even if it changes data.
+pub fn is_unprocessed(status: &Status) -> bool {
+    // A GOAWAY without an error fails only the streams after the last one that the server accepted.
+    let is_refused = |error: &h2::Error| match error.reason() {
+        Some(h2::Reason::NO_ERROR) => error.is_remote() && error.is_go_away(),
+        Some(h2::Reason::REFUSED_STREAM) => error.is_remote() && error.is_reset(),
+        Some(_) | None => false,
+    };
+    sources(status).any(|error| {
+        // hyper cancels only requests that it has not passed to the connection.
+        let is_unsent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
+        is_unsent || error.downcast_ref().is_some_and(is_refused)
+    })
 }
 
 pub(crate) fn sources(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {

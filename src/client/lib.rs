@@ -39,7 +39,7 @@ pub use self::{
     connector::Connector,
     credentials::Login,
     dial::{DialError, Dialer},
-    error::{ClientError, normalize_status},
+    error::{ClientError, is_unprocessed, normalize_status},
     options::{ClientOptions, TlsOptions, WarningSink},
     outage::OutageReport,
 };

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use fated_client::{ClientOptions, Dialer, StreamingCall, UnaryCall};
+use fated_client::{ClientOptions, Dialer, StreamingCall, UnaryCall, is_unprocessed};
 use fated_core::{
     kernel::{ApiError, CallId, Credentials, Identity, Request, Response, StreamId},
     requests,
@@ -161,7 +161,7 @@ impl UpstreamMembers for MemberPool {
                     Err(error) => last_status = Status::from_error(error.into()),
                 }
                 // Only a request that the member has not received may go to the next member.
-                if !is_connect_error(&last_status) {
+                if !is_undelivered(&last_status) {
                     break;
                 }
                 let _ = events.send(ProxyEvent::Unreachable { endpoint });
@@ -434,7 +434,8 @@ fn is_follower(response: &HttpResponse<Body>) -> bool {
     status.is_some_and(|status| status.message() == ApiError::NotLeader.text())
 }
 
-fn is_connect_error(status: &Status) -> bool {
+/// Returns true if there was no connection, or the member refused the call because it stops.
+fn is_undelivered(status: &Status) -> bool {
     let mut cause: Option<&(dyn Error + 'static)> = status.source();
     while let Some(error) = cause {
         if error.is::<ConnectError>() {
@@ -442,12 +443,12 @@ fn is_connect_error(status: &Status) -> bool {
         }
         cause = error.source();
     }
-    false
+    is_unprocessed(status)
 }
 
 /// Converts a status to a failure. Errors of etcd are identified by their texts.
 fn classify_status(status: &Status) -> UpstreamError {
-    if is_connect_error(status) {
+    if is_undelivered(status) {
         return UpstreamError::Unreachable;
     }
     let known = ApiError::ALL
