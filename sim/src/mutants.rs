@@ -25,6 +25,7 @@ pub mod admission;
 pub mod causes;
 pub mod consensus;
 pub mod domains;
+pub mod failover;
 pub mod members;
 pub mod pairs;
 pub mod proxies;
@@ -85,6 +86,7 @@ pub const TABLES: &[(&str, &[PlantedBug])] = &[
     ("proxies", proxies::TABLE),
     ("recipes", recipes::TABLE),
     ("trees", trees::TABLE),
+    ("failover", failover::TABLE),
 ];
 
 /// Iterates over all mutants.
@@ -103,7 +105,7 @@ impl PlantedBug {
 
     /// Returns the same plan without the mutant.
     pub fn clean_plan(&self, seed: u64) -> Plan {
-        let mut plan = Plan::draw(seed);
+        let mut plan = Plan::draw_base(seed);
         if let Some(bias) = self.bias {
             plan.overload.movers = 0;
             bias(&mut plan);

@@ -2,6 +2,7 @@
 //! violates. The recorded facts persist across crashes of members.
 
 pub mod relevant;
+pub(crate) mod resends;
 pub mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use fated_proto::fated::command::{Command, command};
 pub use fated_sim_engine::trace;
 use prost::Message as _;
 
-use self::roster::Roster;
+use self::{resends::ResendModel, roster::Roster};
 use crate::{counters::Counters, device::store::Store};
 
 /// Violation of a guarantee.
@@ -67,7 +68,8 @@ pub struct Observer {
     committed_ids: BTreeMap<LogIndex, EntryId>,
     /// Highest commit index that members have reached in each term.
     reached: BTreeMap<Term, LogIndex>,
-    /// Committed entries, with the time at which each was first known to be committed.
+    /// Committed entries, with the time at which each was first known to be committed. Commands
+    /// have no envelope, and skipped ones have no data.
     pub log: BTreeMap<LogIndex, (u64, Entry)>,
     /// Virtual time of the current turn.
     pub now: u64,
@@ -87,6 +89,7 @@ pub struct Observer {
     leases: BTreeMap<i64, Term>,
     /// Cluster membership.
     pub roster: Roster,
+    pub(crate) resends: ResendModel,
     /// Configurations in which the newest entry may have been committed.
     bases: Vec<ConfState>,
     /// Whether a configuration change took effect in the last turn.
@@ -102,6 +105,8 @@ struct MemberObservation {
     leading: bool,
     last: EntryId,
     barriers: u64,
+    failovers: u64,
+    resent: u64,
     watches: watch::HubCounters,
     compacting: bool,
     /// Last configuration change in its log.
@@ -146,6 +151,7 @@ impl Observer {
         self.log.split_off(&next_index);
         self.states.split_off(&next_index);
         self.roster.begin_anew(last.index);
+        self.resends.truncate(last.index);
         self.bases = vec![ConfState::of_voters([member])];
     }
 
@@ -158,6 +164,9 @@ impl Observer {
     /// damaged disk may refuse to start, but must not start with missing data.
     pub fn on_booted(&mut self, node: &Node<Store>) -> Verdict {
         let (member, raft) = (node.member(), node.raft());
+        let counter = "resend: duplicate skipped after a restart";
+        self.resends
+            .on_loaded(member, node.machine().applied_index(), counter);
         if let Some(claimed) = self.claimed.get(&member)
             && raft.durable() < *claimed
         {
@@ -241,6 +250,7 @@ impl Observer {
         if leading {
             self.roster.one_change(node, previous.last.index)?;
         }
+        self.count_failover(known, node, counters);
         let applied_before = known.map(|previous| previous.applied);
         self.change_applied = self.roster.on_turn(node, applied_before, counters)?;
         let applied = node.machine().applied_index();
@@ -267,6 +277,8 @@ impl Observer {
             leading,
             last: raft.last(),
             barriers: node.barriers_repeated(),
+            failovers: node.failovers(),
+            resent: node.proposals_resent(),
             watches: node.watch_counters(),
             compacting: node.machine().store().compaction_running(),
             change: roster::last_change(node, previous.change, previous.last),
@@ -279,6 +291,38 @@ impl Observer {
     pub fn uncommitted_conf_change(&self, node: &Node<Store>) -> Option<EntryId> {
         let change = self.observations.get(&node.member())?.change?;
         (change.index > node.raft().committed()).then_some(change)
+    }
+
+    /// Counts the failovers, resends and duplicates of a turn.
+    fn count_failover(
+        &mut self,
+        known: Option<MemberObservation>,
+        node: &Node<Store>,
+        counters: &mut Counters,
+    ) {
+        let (member, previous) = (node.member(), known.unwrap_or_default());
+        if node.failovers() > previous.failovers {
+            counters.hit("failover: started");
+            let mut running = self.observations.values();
+            if running.any(|other| other.leading && other.term == previous.term) {
+                counters.hit("failover: started on wrong evidence");
+            }
+        }
+        if node.proposals_resent() > previous.resent {
+            counters.add(
+                "resend: write sent again",
+                node.proposals_resent() - previous.resent,
+            );
+        }
+        let (first, applied) = (node.raft().first().index, node.machine().applied_index());
+        if known.is_some() && first > previous.last.index {
+            let counter = "resend: duplicate skipped after a snapshot";
+            self.resends.on_loaded(member, first, counter);
+        }
+        if applied > previous.applied {
+            let entries = previous.applied.next()..applied.next();
+            self.resends.on_applied(member, entries, counters);
+        }
     }
 
     fn on_leader(&mut self, node: &Node<Store>) -> Verdict {
@@ -345,7 +389,8 @@ impl Observer {
         *reached = commit.max(*reached);
         let from = known.max(raft.first().index).next();
         if from <= commit {
-            for entry in raft.entries(from, commit, usize::MAX) {
+            for mut entry in raft.entries(from, commit, usize::MAX) {
+                self.resends.resolve(&mut entry, &self.roster, counters)?;
                 self.count_entry(&entry, counters);
                 self.log.insert(entry.id.index, (self.now, entry));
             }

@@ -4,6 +4,7 @@
 //! draws from a separate random stream, so that an additional draw in one part does not change the
 //! others.
 
+pub mod failover;
 pub mod faults;
 pub mod membership;
 pub mod overload;
@@ -20,6 +21,7 @@ pub use fated_sim_engine::draw;
 use serde::{Deserialize, Serialize};
 
 use self::{
+    failover::FailoverPlan,
     faults::{Fault, FaultKind},
     membership::MembershipPlan,
     overload::OverloadPlan,
@@ -85,6 +87,9 @@ pub struct Plan {
     /// Clients and watchers that use a proxy.
     #[serde(default, skip_serializing_if = "ProxyPlan::is_nothing")]
     pub proxy: ProxyPlan,
+    /// Members of older versions, and whether the faults are a drill.
+    #[serde(default)]
+    pub failover: FailoverPlan,
     /// Final phase in which a majority is restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_majority: Option<RestoreMajority>,
@@ -317,6 +322,13 @@ pub struct DiskPlan {
 impl Plan {
     /// Generates the plan of a seed.
     pub fn draw(seed: u64) -> Self {
+        let mut plan = Self::draw_base(seed);
+        failover::extend(&mut plan, &mut Entropy::from_seed(seed).fork("failover"));
+        plan
+    }
+
+    /// Generates a plan without drills, firewalls and old members, for callers that change it.
+    pub(crate) fn draw_base(seed: u64) -> Self {
         let root = Entropy::from_seed(seed).fork("plan");
         let mut cluster = ClusterPlan::draw(&mut root.fork("cluster"));
         cluster.watch = WatchLimits::draw(&mut root.fork("watch limits"));
@@ -376,6 +388,7 @@ impl Plan {
             membership,
             overload: OverloadPlan::default(),
             proxy: ProxyPlan::default(),
+            failover: FailoverPlan::default(),
             restore_majority: None,
             timeout_ms,
             operations_min: crate::plan::script::STEPS_MIN,

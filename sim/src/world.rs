@@ -17,6 +17,7 @@
 //! | `operator` | membership changes in progress |
 //! | `nemesis` | active faults |
 //! | `probes` | checks that send their own requests |
+//! | `drill` | expected effect of a single fault on a healthy cluster |
 //!
 //! Invariants:
 //! - An event addressed to one run of a member never reaches a later run.
@@ -26,6 +27,7 @@ mod boot;
 mod client;
 mod crash;
 mod dispatch;
+mod drill;
 mod env;
 pub(crate) mod event;
 pub(crate) mod hosts;
@@ -52,8 +54,8 @@ use fated_core::{
 };
 
 use self::{
-    env::Environment, event::WorldEvent, hosts::Hosts, nemesis::Nemesis, network::Network,
-    operator::Operator, probes::Probes, workload::Workload,
+    drill::Drill, env::Environment, event::WorldEvent, hosts::Hosts, nemesis::Nemesis,
+    network::Network, operator::Operator, probes::Probes, workload::Workload,
 };
 use crate::{observe::trace::Trace, plan::Plan};
 
@@ -77,6 +79,7 @@ pub(crate) struct World {
     pub operator: Operator,
     nemesis: Nemesis,
     probes: Probes,
+    drill: Drill,
     /// End of the checked client history, if the run continues after it.
     pub history_end: Option<HistoryEnd>,
 }
@@ -97,6 +100,7 @@ impl World {
             operator: Operator::new(root.fork("operator")),
             nemesis: Nemesis::default(),
             probes: Probes::default(),
+            drill: Drill::default(),
             history_end: None,
         }
     }

@@ -5,6 +5,7 @@
 //!
 //! Invariant: each name occurs once.
 
+mod failover;
 mod proxies;
 pub mod recipes;
 mod silence;
@@ -631,6 +632,7 @@ pub fn all() -> Vec<RequiredCounter> {
         trees::LINES,
         users::LINES,
         proxies::LINES,
+        failover::LINES,
     ]
     .concat();
     let mut all = from_specs(&lines);

@@ -289,7 +289,7 @@ pub const TABLE: &[PlantedBug] = &[
             "A forwarded proposal that the network repeats is appended twice.",
             &[LINEARIZABLE, COMMITTED],
         ),
-        biases::repeated_frames,
+        super::failover::repeated_frames_without_envelopes,
     ),
     biased(
         planted(

@@ -67,7 +67,7 @@ fn broken_links(plan: &mut Plan) {
     plan.network.hostile.truncated_ppm = 2_000;
 }
 
-/// Kills leaders while every sixth message is lost.
+/// Cuts the power of leaders while every sixth message is lost.
 fn lossy_elections(plan: &mut Plan) {
     stalls::base_cluster(plan, 3);
     plan.network.loss_ppm = 160_000;
@@ -75,15 +75,15 @@ fn lossy_elections(plan: &mut Plan) {
         plan.faults.push(Fault {
             at_ms: 4_000 + number * 12_000,
             for_ms: 9_000,
-            kind: FaultKind::Kill {
+            kind: FaultKind::PowerCut {
                 target: Target::Leader,
             },
         });
     }
 }
 
-/// Kills leaders when only one other member has the latest entries, and all remaining members are
-/// needed for a quorum.
+/// Cuts the power of leaders when only one other member has the latest entries, and all remaining
+/// members are needed for a quorum.
 fn single_electable_member(plan: &mut Plan) {
     stalls::base_cluster(plan, 5);
     plan.cluster.pre_vote = false;
@@ -112,7 +112,7 @@ fn single_electable_member(plan: &mut Plan) {
         };
         fault(at_ms, 400, cut);
         let target = Target::Leader;
-        fault(at_ms + 350, 10_000, FaultKind::Kill { target });
+        fault(at_ms + 350, 10_000, FaultKind::PowerCut { target });
     }
 }
 

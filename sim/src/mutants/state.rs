@@ -194,11 +194,14 @@ pub const TABLE: &[PlantedBug] = &[
         ),
         biases::deposed_leaders,
     ),
-    planted(
-        "proposal-offered-again",
-        "synthetic, Jepsen 14890",
-        "A write that was not answered is proposed again.",
-        &[COMMITTED, LINEARIZABLE],
+    biased(
+        planted(
+            "proposal-offered-again",
+            "synthetic, Jepsen 14890",
+            "A write that was not answered is proposed again.",
+            &[COMMITTED, LINEARIZABLE],
+        ),
+        super::failover::one_old_member,
     ),
     planted(
         "request-ids-shared-by-members",

@@ -55,6 +55,11 @@ pub enum FaultKind {
     },
     /// All connections of a member are reset.
     Reset { target: Target },
+    /// A firewall resets connections of a running member and refuses new ones.
+    Firewall {
+        target: Target,
+        scope: FirewallScope,
+    },
     /// The connection over which a member next sends or receives a chunk of a snapshot is reset at
     /// that point.
     #[serde(rename = "ResetImage")]
@@ -93,6 +98,19 @@ pub enum FaultKind {
     CrashFirst { point: CrashPoint, power: bool },
     /// Leadership is transferred to this member.
     MoveLeader { to: usize },
+}
+
+/// Connections of a member that a firewall rejects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum FirewallScope {
+    /// Connections that its peers dial.
+    Inbound,
+    /// Connections that it dials.
+    Outbound,
+    /// Connections from and to the member in the next slot.
+    OnePeer,
+    /// All connections with peers.
+    All,
 }
 
 /// Shape of a partition, for reports and counters.

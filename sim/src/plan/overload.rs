@@ -220,7 +220,7 @@ pub fn flood(plan: &mut Plan, entropy: &mut Entropy) {
     }
 }
 
-fn step(keys: u64, entropy: &mut Entropy) -> ClientAction {
+pub(super) fn step(keys: u64, entropy: &mut Entropy) -> ClientAction {
     let key = entropy.below(keys);
     match entropy.below(8) {
         0 => ClientAction::Get {
@@ -255,7 +255,7 @@ const CALM_SEGMENT_BYTES: u64 = 64 << 10;
 
 /// Disables all faults, and limits the delays of network and disks to a small part of the election
 /// timeout.
-fn remove_disturbances(plan: &mut Plan) {
+pub(super) fn remove_disturbances(plan: &mut Plan) {
     plan.faults.clear();
     plan.membership = crate::plan::membership::MembershipPlan::default();
     plan.clocks.fill(ClockPlan::EXACT);

@@ -84,7 +84,7 @@ impl RecipeRole {
 
 /// Draws the plan of a seed and replaces the steps of its clients by recipes.
 pub fn draw(seed: u64) -> Plan {
-    let mut plan = Plan::draw(seed);
+    let mut plan = Plan::draw_base(seed);
     with_roles(&mut plan, &RecipeRole::ALL);
     plan
 }
@@ -147,7 +147,7 @@ mod tests {
             let plan = draw(seed);
             let text = serde_json::to_string(&plan).unwrap();
             assert_eq!(serde_json::from_str::<Plan>(&text).unwrap(), plan);
-            assert_eq!(plan.faults, Plan::draw(seed).faults);
+            assert_eq!(plan.faults, Plan::draw_base(seed).faults);
             for step in plan.clients.iter().flatten() {
                 let ClientAction::Recipe(step) = step.what else {
                     panic!("{step:?}");

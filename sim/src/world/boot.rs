@@ -137,6 +137,16 @@ impl World {
         let id = self.hosts[at].id;
         self.hosts.observer_mut(at).on_boot(id);
         let config = self.hosts.node_config(&self.env, at);
+        let is_founder = self.hosts[at].boot == 1 && at < self.env.plan.cluster.members;
+        let old_members = &mut self.hosts.observer_mut(at).resends.old_members;
+        if config.resends_writes {
+            old_members.remove(&id);
+        } else {
+            old_members.extend(is_founder.then_some(id));
+            self.env
+                .counters
+                .hit("resend: member started without support");
+        }
         let member = &mut self.hosts[at];
         member.store = member.store.after_crash();
         let backend = member.store.clone();
@@ -180,6 +190,7 @@ impl World {
     pub fn on_halt(&mut self, at: usize, fault: &Fault) {
         self.hosts
             .trace_line(&mut self.env, at, &format!("halts: {fault}"));
+        self.drill.check_halt(&mut self.env, &self.hosts, at);
         let member = &self.hosts[at];
         let expected = match fault {
             Fault::Disk(_) => member.expects_halt,

@@ -52,6 +52,7 @@ impl World {
                 }
             }
             WorldEvent::FaultStart(number) => {
+                self.drill.on_fault(env, hosts, network, number);
                 self.nemesis
                     .on_fault(env, hosts, network, workload, &self.operator, number)
             }
@@ -115,6 +116,9 @@ impl World {
                 if result == Err(ApiError::TooManyRequests) {
                     hosts.check_overload_rejection(env, at, call);
                 }
+                if let Err(error) = &result {
+                    self.drill.check_error(env, hosts, at, call, *error);
+                }
                 hosts[at].calls.on_reply(call);
                 workload.route_reply(env, hosts, network, at, call, result);
             }
@@ -143,6 +147,7 @@ impl World {
         if hosts[at].restored.is_some() {
             return;
         }
+        self.drill.check_leader(env, hosts);
         workload.clients.check_permissions(env, hosts);
         workload.clients.check_turn(env, hosts, at, node);
         self.operator.maybe_disrupt_change(env, hosts, at, node);

@@ -10,7 +10,7 @@ use fated_proto::etcdserverpb as rpc;
 
 use self::disks::inject_disk_fault;
 use crate::{
-    plan::faults::{CrashPoint, Fault, FaultKind, PartitionShape, Target},
+    plan::faults::{CrashPoint, Fault, FaultKind, FirewallScope, PartitionShape, Target},
     world::{
         client::Clients,
         crash,
@@ -47,6 +47,7 @@ enum Undo {
     RestoreDiskSpeed(usize),
     RestoreCapacity(usize),
     Unthrottle(usize),
+    RemoveFirewall(Vec<(usize, usize)>),
 }
 
 impl Nemesis {
@@ -182,6 +183,7 @@ impl Nemesis {
             FaultKind::Block { .. }
             | FaultKind::Isolate { .. }
             | FaultKind::Reset { .. }
+            | FaultKind::Firewall { .. }
             | FaultKind::ResetSnapshot { .. }
             | FaultKind::SlowLinks { .. } => inject_network_fault(env, hosts, network, kind),
             FaultKind::ClockJump { .. }
@@ -337,6 +339,20 @@ fn inject_network_fault(
             let at = resolve_target(hosts, *target)?;
             network.reset_links(env, at);
             None
+        }
+        FaultKind::Firewall { target, scope } => {
+            let at = resolve_target(hosts, *target)?;
+            let others = (0..hosts.len()).filter(|other| *other != at);
+            let pairs = others.flat_map(|other| [(other, at), (at, other)]);
+            let pairs = pairs.filter(|&(from, to)| match scope {
+                FirewallScope::Inbound => to == at,
+                FirewallScope::Outbound => from == at,
+                FirewallScope::OnePeer => [from, to].contains(&((at + 1) % hosts.len())),
+                FirewallScope::All => true,
+            });
+            let pairs: Vec<_> = pairs.collect();
+            network.add_firewall(env, &pairs);
+            Some(Undo::RemoveFirewall(pairs))
         }
         FaultKind::ResetSnapshot { target } => {
             let at = resolve_target(hosts, *target)?;
@@ -498,6 +514,7 @@ fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo:
         }
         Undo::RestoreDiskSpeed(at) => hosts[at].disk_slowdown = 1,
         Undo::RestoreCapacity(at) => hosts[at].disk.capacity = None,
+        Undo::RemoveFirewall(pairs) => network.remove_firewall(&pairs),
         Undo::Unthrottle(at) => network.unthrottle(at),
     }
 }

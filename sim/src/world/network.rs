@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fated_core::{
+    host::wire::absent_reason,
     kernel::{CallId, Entropy, Event, LinkId, LinkOp},
     node::wire as frames,
 };
@@ -56,6 +57,8 @@ pub struct Network {
     entropy: Entropy,
     /// Active partitions by sender and receiver.
     blocked: BTreeMap<(usize, usize), Vec<Partition>>,
+    /// Dialling and dialled members whose connections are rejected, once for each firewall.
+    firewalls: Vec<(usize, usize)>,
     /// Bandwidth limits towards members, in bytes per millisecond.
     bandwidth_limits: BTreeMap<usize, u64>,
     /// Members whose link is reset at the next snapshot chunk.
@@ -90,6 +93,7 @@ impl Network {
             quality,
             entropy,
             blocked: BTreeMap::new(),
+            firewalls: Vec::new(),
             bandwidth_limits: BTreeMap::new(),
             break_snapshot: BTreeSet::new(),
             ends: BTreeMap::new(),
@@ -184,9 +188,31 @@ impl Network {
         self.quality.client_loss_ppm = 0;
     }
 
-    /// Returns true if no partition blocks frames from one member to another.
+    /// Returns true if no partition or firewall blocks frames from one member to another.
     pub fn is_unblocked(&self, from: usize, to: usize) -> bool {
-        !self.is_blocked(from, to)
+        !self.is_blocked(from, to) && !self.firewalls.contains(&(from, to))
+    }
+
+    /// Resets the links that the first member of each pair has dialled to the second, and refuses
+    /// new ones.
+    pub fn add_firewall(&mut self, env: &mut Environment, pairs: &[(usize, usize)]) {
+        self.firewalls.extend(pairs);
+        for &(from, to) in pairs {
+            for link in self.links_of(from) {
+                if link.get().is_multiple_of(2) && self.ends[&(from, link)].peer == to {
+                    self.break_link(env, from, link);
+                }
+            }
+        }
+    }
+
+    /// Removes one firewall.
+    pub fn remove_firewall(&mut self, pairs: &[(usize, usize)]) {
+        for pair in pairs {
+            let position = self.firewalls.iter().position(|other| other == pair);
+            self.firewalls
+                .swap_remove(position.expect("the firewall is active"));
+        }
     }
 
     /// Adds a partition between two members, in one direction.
@@ -279,8 +305,8 @@ impl Network {
         if blocked || !hosts[to].powered {
             return retry_dial(env, hosts, dial);
         }
-        if !hosts[to].up {
-            hosts.deliver_after(env, back, from, link_down(link, "refused"));
+        if !hosts[to].up || self.firewalls.contains(&(from, to)) {
+            hosts.deliver_after(env, back, from, link_down(link, &absent_reason("refused")));
             return;
         }
         if let Some(refusal) = self.handshake(env, hosts, from, to) {

@@ -44,6 +44,9 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("watch catchup_events", 1, 64),
     // Revision metadata.
     ("REVISION_BYTES_MAX", 1, 64),
+    // Failover.
+    ("APPLIED_ID_RANGES_MAX", 1, 4),
+    ("LEADER_WAIT_EVENTS_MAX", 1, 8),
 ];
 
 /// Draws the limits. In half of the plans all have their production values. In the others, each is

@@ -203,6 +203,7 @@ fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
         | FaultKind::Terminate { target }
         | FaultKind::Isolate { target, .. }
         | FaultKind::Reset { target }
+        | FaultKind::Firewall { target, .. }
         | FaultKind::ResetSnapshot { target }
         | FaultKind::SlowLinks { target, .. }
         | FaultKind::SlowDisk { target, .. }

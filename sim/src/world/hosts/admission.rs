@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use fated_core::{
-    kernel::{CallId, Event, Request},
+    kernel::{CallId, Event, Request, Signal},
     node::{Node, frontend::InflightLoad},
     requests,
 };
@@ -50,6 +50,8 @@ pub struct CallTracker {
     arrived: Vec<(CallId, CallClass)>,
     /// Load after the previous turn. `None` during the first one.
     before: Option<InflightLoad>,
+    /// Calls that were open at the termination signal.
+    open_at_stop: Option<Vec<CallId>>,
 }
 
 impl CallTracker {
@@ -66,9 +68,19 @@ impl CallTracker {
                 Event::Cancel { call } => {
                     self.open.remove(call);
                 }
+                Event::Signal(Signal::Terminate) => {
+                    self.open_at_stop = Some(self.open.keys().copied().collect());
+                }
                 _ => {}
             }
         }
+    }
+
+    /// Returns the open calls, except those that arrived after a termination signal.
+    pub fn before_stop(&self) -> impl Iterator<Item = CallId> {
+        let early = self.open_at_stop.as_ref();
+        let open = self.open.keys().copied();
+        open.filter(move |call| early.is_none_or(|early| early.contains(call)))
     }
 
     /// Removes an answered call.

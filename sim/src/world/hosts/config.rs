@@ -76,6 +76,7 @@ impl Hosts {
             defragment: DEFRAGMENT,
             keeps_writers: cluster.writers >> at & 1 == 1,
             lease_checkpoints: has_lease_checkpoints(env, at),
+            resends_writes: env.plan.failover.resends_writes(at, self.members[at].boot),
             token_time_to_live: TOKEN_TTL,
             ..NodeConfig::default()
         };

@@ -1,0 +1,114 @@
+//! Checks the effect of single faults on a healthy cluster; see `plan::failover`.
+//!
+//! - A killed leader is replaced within half an election timeout.
+//! - No call fails, except at a killed member, or at a terminated one after its signal.
+//! - Resets and firewalls that leave the leader's heartbeats to a majority change no term.
+//!
+//! Invariant: the checks end if a fault begins before the cluster has recovered from the last one.
+
+use fated_core::kernel::{ApiError, CallId, error::Code};
+
+use super::{env::Environment, hosts::Hosts, network::Network};
+use crate::{
+    mutants::failover::{CALLS_SURVIVE, LEADER_IS_KEPT, LEADER_IS_REPLACED},
+    observe::Violation,
+    plan::faults::{FaultKind, Target},
+};
+
+/// Expectations for the latest fault of a drill.
+#[derive(Default, Debug)]
+pub struct Drill {
+    has_overlap: bool,
+    /// Term that must not end.
+    stable_term: Option<u64>,
+    /// Time at which the leader was killed, until it is replaced.
+    killed_at: Option<u64>,
+}
+
+impl Drill {
+    fn is_active(&self, env: &Environment) -> bool {
+        env.plan.failover.is_drill && !env.faults_ended() && !self.has_overlap
+    }
+
+    /// Sets the expectations for a fault that is about to begin.
+    pub fn on_fault(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        network: &Network,
+        number: usize,
+    ) {
+        if !self.is_active(env) {
+            return;
+        }
+        let is_healthy = |at: usize| {
+            let is_linked = |to| to == at || network.is_reachable(at, to, u64::MAX);
+            hosts[at].serving && !hosts[at].terminating && (0..hosts.len()).all(is_linked)
+        };
+        let Some(leader) = hosts.leader().filter(|_| (0..hosts.len()).all(is_healthy)) else {
+            self.has_overlap = true;
+            return env.counters.hit("drill: ended by overlapping faults");
+        };
+        self.stable_term = None;
+        match env.plan.faults[number].kind {
+            FaultKind::Kill { target }
+                if [Target::Leader, Target::Member(leader)].contains(&target) =>
+            {
+                self.killed_at = Some(env.now());
+            }
+            FaultKind::Reset { .. } | FaultKind::Firewall { .. } => {
+                self.stable_term = Some(hosts.term());
+                env.counters
+                    .hit("drill: links closed under a running leader");
+            }
+            FaultKind::Terminate { .. } | FaultKind::MoveLeader { .. } => {
+                env.counters.hit("drill: orderly stop or transfer");
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks term and leader after a turn.
+    pub fn check_leader(&mut self, env: &mut Environment, hosts: &Hosts) {
+        if !self.is_active(env) {
+            return;
+        }
+        if let Some(term) = self.stable_term.take_if(|term| *term != hosts.term()) {
+            let message = format!("term {term} became {}", hosts.term());
+            env.fail(Violation::new(LEADER_IS_KEPT, message));
+        }
+        let limit = env.plan.cluster.election_ms * 1_000_000 / 2;
+        if let Some(at) = self.killed_at.take_if(|at| env.now() > *at + limit) {
+            let message = format!("no leader since the kill at {at}");
+            env.fail(Violation::new(LEADER_IS_REPLACED, message));
+        }
+        if hosts.leader().is_some() && self.killed_at.take().is_some() {
+            env.counters.hit("drill: killed leader replaced in time");
+        }
+    }
+
+    /// Checks the error with which a member ends a call.
+    pub fn check_error(
+        &self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        call: CallId,
+        error: ApiError,
+    ) {
+        let is_outage = error == ApiError::Stopped
+            || matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
+        if self.is_active(env) && is_outage && hosts[at].calls.before_stop().any(|one| one == call)
+        {
+            let message = format!("m{at} ends call {} with {error:?}", call.get());
+            env.fail(Violation::new(CALLS_SURVIVE, message));
+        }
+    }
+
+    /// Checks that a member that halts has finished its calls.
+    pub fn check_halt(&self, env: &mut Environment, hosts: &Hosts, at: usize) {
+        if let Some(call) = hosts[at].calls.before_stop().next() {
+            self.check_error(env, hosts, at, call, ApiError::Stopped);
+        }
+    }
+}
