@@ -51,7 +51,7 @@ impl LeaderWait {
             Event::Call {
                 call, credentials, ..
             } => credentials.require_leader && self.calls.insert(*call),
-            Event::Cancel { call } => self.calls.contains(call),
+            Event::Cancel { call } => self.calls.remove(call),
             Event::StreamOpened {
                 stream,
                 credentials,
@@ -84,8 +84,9 @@ impl LeaderWait {
         std::mem::take(&mut self.events)
     }
 
-    pub fn has_calls(&self) -> bool {
-        !self.calls.is_empty()
+    /// Returns the number of held calls that are not cancelled.
+    pub fn calls(&self) -> usize {
+        self.calls.len()
     }
 
     pub fn deadline(&self) -> Option<Instant> {

@@ -175,7 +175,7 @@ impl<B: Backend> Node<B> {
                 | (self.frontend.has_data() && self.early_streams.release(&mut cx));
             if !busy && !cx.has_mail() && !self.update_leader_wait(&mut cx) {
                 self.frontend
-                    .halt_if_done(self.leader_wait.has_calls(), &mut cx);
+                    .halt_if_done(self.leader_wait.calls() > 0, &mut cx);
                 if !cx.has_mail() {
                     break;
                 }
@@ -418,7 +418,7 @@ impl<B: Backend> Node<B> {
     /// Returns the number of requests in flight, for observers.
     pub fn inflight_load(&self) -> InflightLoad {
         let mut crowd = self.frontend.inflight_load();
-        let held = self.refusals.calls();
+        let held = self.refusals.calls() + self.leader_wait.calls();
         crowd.calls += held;
         crowd.of_clients += held;
         crowd.refused = held;

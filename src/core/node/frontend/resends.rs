@@ -73,7 +73,7 @@ impl Resends {
     /// Returns true if an attempt before the latest one may still take effect.
     pub fn was_resent(&self, request: RequestId) -> bool {
         let open = self.proposals.get(&request);
-        open.is_some_and(|open| open.was_resent && !mutant!("resent-write-rejected"))
+        open.is_some_and(|open| open.was_resent)
     }
 
     /// Schedules a resend of the current proposals.
