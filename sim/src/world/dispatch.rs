@@ -137,6 +137,13 @@ impl World {
         }
     }
 
+    /// Records the turn in which a member halts without a fault. It can have acknowledged and
+    /// committed entries in that turn.
+    pub fn observe_last_turn(&mut self, at: usize, node: &Node<Store>) {
+        node.check();
+        self.hosts.observe_turn(&mut self.env, at, node);
+    }
+
     /// Checks the invariants of a member after its turn.
     pub fn observe(&mut self, at: usize, node: &Node<Store>) {
         let (env, hosts) = (&mut self.env, &mut self.hosts);

@@ -9,7 +9,7 @@ use std::{
 
 use fated_core::{
     host::port::Host,
-    kernel::{Effect, Event, Instant, WallTime},
+    kernel::{Effect, Event, Fault, Instant, WallTime},
     reactor,
 };
 
@@ -96,6 +96,9 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
     loop {
         // Same loop as `reactor::run`, with a check of the node after each turn.
         if let Some(fault) = reactor::run_once(&mut node, &mut host, &mut events, &mut effects) {
+            if matches!(fault, Fault::Stopped | Fault::Removed) {
+                shared.world().observe_last_turn(at, &node);
+            }
             return shared.world().on_halt(at, &fault);
         }
         shared.world().observe(at, &node);
