@@ -1,12 +1,16 @@
-//! Measures the time without a leader after a crash or a disk stall of the leader.
+//! Changes of leader after a crash, a disk stall or an orderly stop.
 
 use std::{
     io::Write,
     time::{Duration, Instant},
 };
 
+pub(super) mod crashes;
 #[cfg(any(debug_assertions, feature = "failpoints"))]
 mod stalls;
+mod starting;
+mod stops;
+mod writers;
 
 use crate::support::{Client, Cluster};
 

@@ -19,14 +19,14 @@ const READY: [&str; 2] = [
 ];
 
 /// A proxy or gateway process. It is killed on drop.
-struct ProxyProcess {
+pub(super) struct ProxyProcess {
     child: Child,
     port: u16,
     log: LogLines,
 }
 
 impl ProxyProcess {
-    fn start(kind: &str, cluster: &Cluster, flags: &[&str]) -> Self {
+    pub fn start(kind: &str, cluster: &Cluster, flags: &[&str]) -> Self {
         let port = free_port();
         let endpoints: Vec<String> = (cluster.members.iter())
             .map(|member| format!("127.0.0.1:{}", member.plan().client_port))
@@ -56,7 +56,7 @@ impl ProxyProcess {
         front
     }
 
-    fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         Client::new(&format!("http://127.0.0.1:{}", self.port))
     }
 }
@@ -70,7 +70,7 @@ impl Drop for ProxyProcess {
 }
 
 /// Returns a metric of a member.
-fn metric(port: u16, name: &str) -> u64 {
+pub(super) fn metric(port: u16, name: &str) -> u64 {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let request = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
     socket.write_all(request).unwrap();

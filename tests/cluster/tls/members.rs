@@ -5,6 +5,7 @@ use std::{fs, time::Duration};
 use tempfile::TempDir;
 
 use super::{
+    super::failover::crashes::{SLOW_ELECTIONS, kill_leader_under_load},
     TlsMember,
     certificates::{Authority, CertificateFiles, CertificateOptions},
     client_tls_flags,
@@ -256,4 +257,13 @@ fn the_discovery_service_supports_tls() {
     });
     members.iter().for_each(Server::wait_ready);
     assert_eq!(members[0].client().members().unwrap().members.len(), 2);
+}
+
+/// Goal: members with TLS replace a killed leader without a timeout or a failed call.
+#[test]
+fn a_failover_with_tls_fails_no_call() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let flags = ["--peer-auto-tls", SLOW_ELECTIONS].map(str::to_owned);
+    kill_leader_under_load(&mut start_three(&home, tcp_peer_url, |_| flags.to_vec()));
 }

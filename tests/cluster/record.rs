@@ -1,0 +1,1 @@
+//! `fatedctl record`.
