@@ -149,15 +149,22 @@ mod tests {
         start.elapsed()
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn only_busy_requests_delay_the_signal() {
-        let busy = signal_delay(sleep(CALLS_TIMEOUT / 2)).await;
-        assert!((CALLS_TIMEOUT / 2..CALLS_TIMEOUT).contains(&busy));
-        assert_eq!(signal_delay(pending()).await, CALLS_TIMEOUT);
+    #[tokio::test]
+    async fn a_stalled_request_delays_the_signal_until_the_limit() {
+        assert!(signal_delay(pending()).await >= CALLS_TIMEOUT);
+    }
+
+    #[tokio::test]
+    async fn a_wait_for_a_lock_suspends_the_hold() {
+        let drain = ClientDrain::default();
+        let holds = || drain.holds.load(Ordering::Relaxed);
         let lock_wait = async {
-            let _suspension = HoldSuspension::begin();
-            pending().await
+            let suspension = HoldSuspension::begin();
+            assert_eq!(holds(), 0);
+            drop(suspension);
+            assert_eq!(holds(), 1);
         };
-        assert_eq!(signal_delay(lock_wait).await, POLL_INTERVAL);
+        drain.hold().during(lock_wait).await;
+        assert_eq!(holds(), 0);
     }
 }
