@@ -28,7 +28,7 @@ from ports import free_port
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 READY = "ready to serve client requests"
-STEP_LIMIT = 20  # seconds that one command may take before it is ended and reported
+STEP_LIMIT = 60  # seconds after which a command or a wait is ended and reported
 
 
 class Broken(Exception):
@@ -65,7 +65,7 @@ def spawn(argv, **kw):
     return child
 
 
-def reap(child, sig=signal.SIGTERM, limit=10):
+def reap(child, sig=signal.SIGTERM, limit=STEP_LIMIT):
     if child.poll() is None:
         child.send_signal(sig)
         try:
@@ -127,7 +127,7 @@ class Cluster:
         log.close()
         return log_path, offset
 
-    def wait_ready(self, member, log_path, offset, limit=20):
+    def wait_ready(self, member, log_path, offset, limit=STEP_LIMIT):
         end = time.monotonic() + limit
         while time.monotonic() < end:
             with open(log_path, "rb") as f:
@@ -160,7 +160,7 @@ class Cluster:
 
     def identify(self, ctl):
         """Reads the ids of the members and of the cluster."""
-        end = time.monotonic() + 10
+        end = time.monotonic() + STEP_LIMIT
         while True:
             out = ctl(self, ["member", "list", "-w", "json"])
             try:
@@ -186,6 +186,7 @@ class LeaseIds:
 
     def __init__(self):
         self.tokens = {}
+        self.began = time.monotonic()  # no lease of the case is older
 
     def token(self, number):
         # Ids below 2^32, such as 1234, were chosen by the case and must stay visible.
@@ -209,7 +210,8 @@ def rule_cluster_id(text, cluster, leases, workdir):
 
 
 def rule_added_member_ids(text, cluster, leases, workdir):
-    return re.sub(r"(Member +)[0-9a-f]{13,16}( (?:added|removed|updated) )", r"\1<new-member>\2", text)
+    # The id is padded to 16 characters, and one id in 16 is shorter.
+    return re.sub(r"Member [ 0-9a-f]{16}( (?:added|removed|updated) )", r"Member <new-member>\1", text)
 
 
 def rule_endpoints(text, cluster, leases, workdir):
@@ -234,7 +236,7 @@ def rule_lease_ids(text, cluster, leases, workdir):
 
 def rule_remaining_ttl(text, cluster, leases, workdir):
     def near(granted, left):
-        return 0 <= granted - left <= 3
+        return 0 <= granted - left <= time.monotonic() - leases.began + 1
 
     text = re.sub(r"granted with TTL\((\d+)s\), remaining\((\d+)s\)",
                   lambda m: m[0].replace(f"remaining({m[2]}s)", "remaining(<ttl>)")
@@ -327,7 +329,7 @@ RULES = [
     ("cluster-id", "derived from the peer URLs, which hold the port", rule_cluster_id),
     ("member-ids", "derived from the peer URLs, which hold the port", rule_member_ids),
     ("added-member-ids", "derived from the URL and the time of adding", rule_added_member_ids),
-    ("remaining-ttl", "seconds go by between grant and question; up to 3 are accepted", rule_remaining_ttl),
+    ("remaining-ttl", "the TTL may have decreased by the duration of the case so far, rounded up", rule_remaining_ttl),
     ("attached-keys", "etcd keeps the keys of a lease in a hash map: their order is random", rule_attached_keys),
     ("lease-ids", "chosen by the server at random; mapped by order of appearance", rule_lease_ids),
     ("versions", "the reference and the subject are different programs", rule_versions),
@@ -488,24 +490,10 @@ class Background:
     def lines(self):
         return len(self.chunks["stdout"])
 
-    def connected(self, port):
-        """Returns True once the child has an established connection to the port."""
-        try:
-            inodes = {os.readlink(f"/proc/{self.child.pid}/fd/{fd}")
-                      for fd in os.listdir(f"/proc/{self.child.pid}/fd")}
-            with open(f"/proc/{self.child.pid}/net/tcp") as f:
-                for row in f.readlines()[1:]:
-                    col = row.split()
-                    if int(col[2].split(":")[1], 16) == port and col[3] == "01" and f"socket:[{col[9]}]" in inodes:
-                        return True
-        except OSError:
-            pass
-        return False
-
-    def finish(self, sig, limit=8):
+    def finish(self, sig, limit=STEP_LIMIT):
         code = reap(self.child, sig, limit) if sig else reap_waiting(self.child, limit)
         for t in self.threads:
-            t.join(2)
+            t.join(STEP_LIMIT)
         return Output(code, *(decode(b"".join(self.chunks[n])) for n in ("stdout", "stderr")))
 
 
@@ -570,7 +558,8 @@ class Test:
 
     def argv(self, side, args, ep):
         client = (self.client.path, self.runner.options.fatedctl or self.client.path)[side]
-        return [client, "--endpoints", self.fill(side, ep or "{EP1}")] + [self.fill(side, a) for a in args]
+        connection = ["--dial-timeout=20s", "--endpoints", self.fill(side, ep or "{EP1}")]
+        return [client, *connection] + [self.fill(side, a) for a in args]
 
     def write(self, side, title, text, sort=False, repeats=False, hide=()):
         for pattern in hide:
@@ -656,27 +645,30 @@ class Test:
         stdin = "".join("".join(line + "\n" for line in block) + "\n" for block in (compares, success, failure))
         self.ctl("txn", *args, stdin=stdin)
 
-    def start(self, *args, stdin=False, ep=None, env=None, settle=None):
-        """Starts a command in the background on both sides and waits until it is connected.
-
-        A watch without a revision needs a moment more until the server has registered it (settle)."""
-        if settle is None:
-            settle = 0 if any(str(a).startswith("--rev") for a in args) else 0.3
+    def start(self, *args, stdin=False, ep=None, env=None):
+        """Starts a command in the background on both sides. Waits until the server has confirmed a watch."""
+        # A watch with a start revision receives the same events whenever it is registered.
+        from_now = args[0] == "watch" and not stdin and not any(re.match(r"--rev=\d", str(a)) for a in args)
+        responses = self.watch_responses(ep) if from_now else None
         args = [str(a) for a in args]
         bg = [Background(self.argv(s, args, ep), {**self.env(), **(env or {})}, self.dir_of(s), stdin)
               for s in (0, 1)]
         handle = Handle(self, "etcdctl " + " ".join(args), bg)
         self.backgrounds.append(handle)
-        end = time.monotonic() + 5
-        for side in (0, 1):
-            port = int(self.fill(side, ep or "{EP1}").split(",")[0].rsplit(":", 1)[1])
-            while not bg[side].connected(port) and bg[side].child.poll() is None and time.monotonic() < end:
-                time.sleep(0.01)
-        if any(b.child.poll() is None for b in bg):
-            time.sleep(settle)
+        if responses:
+            handle.wait_for_watch(responses, ep)
         return handle
 
-    def poll(self, args, want, limit=8, ep=None):
+    def watch_responses(self, ep=None):
+        """Returns the number of watch responses that the member of each side has sent."""
+        def count(side):
+            metrics = gateway.curl(f"http://{self.fill(side, ep or '{EP1}')}/metrics", None)[2]
+            pattern = r'(?m)^grpc_server_msg_sent_total\{.*"etcdserverpb.Watch".*\} (\S+)$'
+            return sum(float(value) for value in re.findall(pattern, metrics))
+
+        return self.both(count)
+
+    def poll(self, args, want, limit=STEP_LIMIT, ep=None):
         """Repeats a command, without recording it, until its stdout matches on both sides."""
         def until(side):
             end = time.monotonic() + limit
@@ -699,7 +691,7 @@ class Test:
         version = self.runner.versions[0]
         if version < (3, 6):
             return
-        end = time.monotonic() + 15
+        end = time.monotonic() + STEP_LIMIT
         for member in self.clusters[0].members:
             while f'"storageVersion":"{version[0]}.{version[1]}.' not in gateway.curl(
                     f"http://{member.client}/v3/maintenance/status", "{}")[2]:
@@ -753,16 +745,38 @@ class Handle:
     def __init__(self, test, title, sides):
         self.test, self.title, self.sides, self.over = test, title, sides, False
 
-    def send(self, line, settle=0.3):
+    def send(self, line):
         for side, bg in enumerate(self.sides):
             try:
                 bg.child.stdin.write((self.test.fill(side, line) + "\n").encode())
                 bg.child.stdin.flush()
             except BrokenPipeError:
                 pass  # the transcript shows its exit code and output
-        time.sleep(settle)
 
-    def wait(self, lines, limit=8):
+    def watch(self, arguments):
+        """Starts a watch in interactive mode and waits until the server has confirmed it."""
+        responses = self.test.watch_responses()
+        self.send(f"watch {arguments}")
+        self.wait_for_watch(responses)
+
+    def send_invalid(self, line):
+        """Sends the first invalid line in interactive mode and waits for the error message."""
+        self.send(line)
+        self.until("error message", lambda: [bg.chunks["stderr"] for bg in self.sides])
+
+    def wait_for_watch(self, responses, ep=None):
+        self.until("watch response",
+                   lambda: [now > before for now, before in zip(self.test.watch_responses(ep), responses)])
+
+    def until(self, what, reached):
+        """Waits until, on each side, the command has ended or its item of `reached()` is true."""
+        end = time.monotonic() + STEP_LIMIT
+        while not all(done or bg.child.poll() is not None for done, bg in zip(reached(), self.sides)):
+            if time.monotonic() > end:
+                raise Broken(f"{self.title}: no {what}; reference and subject: {reached()}")
+            time.sleep(0.05)
+
+    def wait(self, lines, limit=STEP_LIMIT):
         """Waits until both sides have printed this many lines."""
         end = time.monotonic() + limit
         while time.monotonic() < end and any(
@@ -781,7 +795,7 @@ class Handle:
                 raise Broken(f"{self.title}: nothing matches {pattern!r}")
             self.test.values[side][name] = found[1]
 
-    def end(self, lines=0, sig=signal.SIGINT, grace=0.15, limit=8, **options):
+    def end(self, lines=0, sig=signal.SIGINT, grace=0.15, limit=STEP_LIMIT, **options):
         """Waits for the lines, and a little longer for unexpected ones. Then ends the command and records its
         output.
 
@@ -815,6 +829,8 @@ KV_FORMATS = ["simple", "json", "fields", "hex:simple", "hex:json", "hex:fields"
 PLAIN = ["simple", "json", "fields"]
 STATUS_FORMATS = ["simple", "json", "fields", "table"]
 BRIEF = ["simple", "json"]
+# TTL of leases whose renewal or expiry a case waits for. It outlasts two commands on a busy machine.
+SHORT_TTL = 6
 
 CASES = []
 
@@ -1255,10 +1271,9 @@ def _(t):
 
 @case("watch/from now")
 def _(t):
-    watches = [(form, t.start("watch", "foo", "-w", form.removeprefix("hex:"), *(["--hex"] if ":" in form else []),
-                              settle=0)) for form in KV_FORMATS]
-    prev = [(form, t.start("watch", "foo", "--prev-kv", "-w", form, settle=0)) for form in PLAIN]
-    t.sleep(0.4)
+    watches = [(form, t.start("watch", "foo", "-w", form.removeprefix("hex:"), *(["--hex"] if ":" in form else [])))
+               for form in KV_FORMATS]
+    prev = [(form, t.start("watch", "foo", "--prev-kv", "-w", form)) for form in PLAIN]
     t.ctl("put", "other", "x")
     t.ctl("put", "foo", "1")
     t.ctl("put", "foo", "2")
@@ -1289,7 +1304,9 @@ def _(t):
 
 @case("watch/future revision")
 def _(t):
-    w = t.start("watch", "k", f"--rev={t.R + 3}", settle=0.5)
+    responses = t.watch_responses()
+    w = t.start("watch", "k", f"--rev={t.R + 3}")
+    w.wait_for_watch(responses)
     t.ctl("put", "k", "1")
     t.ctl("put", "k", "2")
     t.ctl("put", "k", "3")
@@ -1331,8 +1348,8 @@ def _(t):
 @case("watch/interactive")
 def _(t):
     w = t.start("watch", "-i", stdin=True)
-    w.send("watch foo")
-    w.send("watch bar --prefix --prev-kv")
+    w.watch("foo")
+    w.watch("bar --prefix --prev-kv")
     t.ctl("put", "foo", "1")
     w.wait(3)
     t.ctl("put", "bar1", "1")
@@ -1343,9 +1360,9 @@ def _(t):
     w.send("progress")
     w.wait(13)
     # Output of a second watch on the same key would have no fixed order.
-    w.send(f"watch unrelated --rev={t.R + 1}")
+    w.watch(f"unrelated --rev={t.R + 1}")
     w.wait(16)
-    w.send("nonsense")
+    w.send_invalid("nonsense")
     t.ctl("put", "foo", "2")
     w.end(19, sig=None)
 
@@ -1354,14 +1371,14 @@ def _(t):
 def _(t):
     for line in ("watch", "", "cancel 0", "watch a b --prefix", "watch a --rev=x", "watch b a"):
         w = t.start("watch", "-i", stdin=True)
-        w.send(line, settle=0.1)
+        w.send_invalid(line)
         w.end(0, sig=None)
 
 
 @case("watch/interactive ended by a signal")
 def _(t):
     w = t.start("watch", "-i", stdin=True)
-    w.send("watch foo")
+    w.watch("foo")
     t.ctl("put", "foo", "1")
     w.end(3)
 
@@ -1378,7 +1395,7 @@ def _(t):
 def _(t):
     t.ctl("put", "x", "1")
     w = t.start("watch", "-i", stdin=True)
-    w.send("watch a")
+    w.watch("a")
     w.send("progress")
     w.wait(1)
     t.ctl("put", "x", "2")
@@ -1401,8 +1418,9 @@ def _(t):
     t.start("watch", "a", f"--rev={t.R + 3}", "--prev-kv").end(8)
     t.start("watch", "a", "--rev=1").end(0, sig=None)
     w = t.start("watch", "-i", stdin=True)
-    w.send("watch a --rev=1")
-    w.send("watch a")
+    w.send_invalid("watch a --rev=1")
+    # With a revision, because a late response to the canceled watch would count as the confirmation.
+    w.watch(f"a --rev={t.R + 5}")
     t.ctl("put", "a", "x")
     w.end(3)
 
@@ -1422,9 +1440,10 @@ def _(t):
 def _(t):
     t.ctl("put", "a", "1")
     t.ctl("put", "a", "2")
-    w = t.start("watch", "a", "--rev=-1", settle=0.3)
+    w = t.start("watch", "a", "--rev=-1")
     t.ctl("put", "a", "3")
-    w.end(None, grace=0.5)
+    w.until("event", lambda: [bg.lines() >= 3 for bg in w.sides])
+    w.end(None)
 
 
 @case("watch/bad input")
@@ -1435,8 +1454,8 @@ def _(t):
     t.start("watch", "a", "b", "--prefix").end(0, sig=None)
     t.start("watch", "a", "--rev=x").end(0, sig=None)
     w = t.start("watch", "-i", stdin=True)
-    w.send("watch b a")
-    w.send("watch c")
+    w.send_invalid("watch b a")
+    w.watch("c")
     t.ctl("put", "c", "1")
     w.end(3)
 
@@ -1466,7 +1485,7 @@ def _(t):
     t.restart()
     t.ctl("put", "a", "2")
     # The client's log lines during the restart depend on timing, so only its events are compared.
-    w.wait(6, limit=12)
+    w.wait(6)
     t.note("events", [decode(b"".join(bg.chunks["stdout"])) for bg in w.sides])
     w.discard()
 
@@ -1539,9 +1558,9 @@ def _(t):
     t.ctl("lease", "keep-alive", "1234")
     t.ctl("lease", "keep-alive", "xyz")
     t.ctl("lease", "keep-alive")
-    t.grant(2, "L2")
-    t.start("lease", "keep-alive", "{L2}").end(2, repeats=True)
     t.start("lease", "keep-alive", "{L1}", "-w", "json").end(1)
+    t.grant(SHORT_TTL, "L2")
+    t.start("lease", "keep-alive", "{L2}").end(2, repeats=True)
     w = t.start("lease", "keep-alive", "{L2}").wait(1)
     t.ctl("lease", "revoke", "{L2}")
     w.end(0, sig=None, repeats=True)
@@ -1550,10 +1569,10 @@ def _(t):
 
 @case("lease/kept alive beyond its TTL", once=True)
 def _(t):
-    t.grant(2)
+    t.grant(SHORT_TTL)
     t.ctl("put", "a", "1", "--lease={L1}")
     w = t.start("lease", "keep-alive", "{L1}").wait(1)
-    t.sleep(3)
+    t.sleep(SHORT_TTL + 1)
     t.ctl("get", "a")
     w.end(3, repeats=True)
     t.ctl("lease", "revoke", "{L1}")
@@ -1561,13 +1580,15 @@ def _(t):
 
 @case("lease/expiry deletes the keys in order")
 def _(t):
-    t.grant(2)
+    t.grant(SHORT_TTL)
+    renewals = t.start("lease", "keep-alive", "{L1}").wait(1)
     for key in ("c", "a", "b", "a/1"):
         t.ctl("put", key, "1", "--lease={L1}")
     t.ctl("put", "stays", "1")
+    renewals.discard()
     w = t.start("watch", "", "--prefix", f"--rev={t.R + 6}")
     j = t.start("watch", "", "--prefix", "--prev-kv", "-w", "json", f"--rev={t.R + 6}")
-    w.end(12, limit=12)
+    w.end(12)
     j.end(1)
     t.ctl("get", "", "--from-key", "-w", "json")
     t.ctl("lease", "timetolive", "{L1}")
@@ -1847,12 +1868,12 @@ def _(t):
 def _(t):
     lead(t, 1)
     ws = [t.start("watch", "", "--prefix", "-w", "json", ep=f"{{EP{n}}}") for n in (1, 2, 3)]
-    t.ctl("lease", "grant", "2", ep="{EP2}", save={"L1": r"lease ([0-9a-f]{16}) "})
+    t.ctl("lease", "grant", SHORT_TTL, ep="{EP2}", save={"L1": r"lease ([0-9a-f]{16}) "})
     t.ctl("put", "a", "1", "--lease={L1}", ep="{EP3}")
     t.ctl("lease", "keep-alive", "--once", "{L1}", ep="{EP3}")
     t.ctl("lease", "timetolive", "{L1}", "--keys", ep="{EP2}")
     for w in ws:
-        w.end(2, limit=12)
+        w.end(2)
     t.ctl("lease", "list", ep="{EP3}", hide=[r"(?m)^[0-9a-f]{16}\n", r"found \d+ leases"])
     t.ctl("lease", "revoke", "{L1}", ep="{EP3}")
 
@@ -1870,7 +1891,7 @@ def _(t):
 def lead(t, n):
     """Makes member n the leader on both sides, so that output that names the leader is equal."""
     def move(side):
-        end = time.monotonic() + 15
+        end = time.monotonic() + STEP_LIMIT
         while True:
             out = t.run(side, ["endpoint", "status", "-w", "json"], ep="{EPS}")
             want = t.clusters[side].members[n - 1].id
@@ -1904,7 +1925,7 @@ def _(t):
 
     def caught_up(side):
         # HashKV reads the member's own store, so this waits until each member has applied everything.
-        end = time.monotonic() + 8
+        end = time.monotonic() + STEP_LIMIT
         while time.monotonic() < end:
             out = t.run(side, ["endpoint", "status", "-w", "json"], ep="{EPS}")
             try:
@@ -1985,7 +2006,7 @@ def _(t):
     lead(t, 1)
     t.ctl("put", "a", "1")
     t.stop(["m2", "m3"], signal.SIGKILL)
-    t.poll(["endpoint", "status"], "no leader", limit=15)
+    t.poll(["endpoint", "status"], "no leader")
     t.each(STATUS_FORMATS, "endpoint", "status")
     t.ctl("get", "a", "--consistency=s", "-w", "json")
     t.ctl("get", "a", "--command-timeout=1s")
@@ -2010,7 +2031,7 @@ commands.register(case)
 class Client:
     def __init__(self, path):
         self.path = path
-        out = subprocess.run([path, "version"], capture_output=True, text=True, timeout=10, check=False).stdout
+        out = subprocess.run([path, "version"], capture_output=True, text=True, timeout=STEP_LIMIT, check=False).stdout
         found = re.search(r"etcdctl version: (\d+\.\d+)(\S*)", out)
         if not found:
             raise SystemExit(f"{path}: not an etcdctl of API 3")

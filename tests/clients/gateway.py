@@ -11,7 +11,7 @@ import json
 import re
 import subprocess
 
-TIME_LIMIT = 15
+TIME_LIMIT = 30
 # Numbers that differ between servers. JSON encodes them as strings and omits zeros.
 NUMBERS = r'"(raft_term|raftTerm|raftIndex|raftAppliedIndex|dbSize|dbSizeInUse)":"[1-9]\d*"'
 
@@ -30,6 +30,15 @@ def curl(url, body, extra=(), seconds=TIME_LIMIT):
     text, _, last = out.stdout.rpartition("\n")
     status, _, kind = last.partition(" ")
     return int(status or 0), kind, text
+
+
+def read_stream(url, body, extra, messages):
+    """Reads an endless stream for a second, and again for longer if it had too few messages."""
+    for seconds in (1, 5, TIME_LIMIT):
+        status, kind, text = curl(url, body, extra, seconds)
+        if text.count("\n") >= messages:
+            break
+    return status, kind, text
 
 
 def as_newer(status, kind, text):
@@ -63,14 +72,14 @@ def canonical(line, quiet):
     return re.sub(NUMBERS, r'"\1":"<number>"', text)
 
 
-def post(t, path, body=None, quiet=False, raw=None, extra=(), seconds=TIME_LIMIT):
+def post(t, path, body=None, quiet=False, raw=None, extra=(), messages=0):
     """Sends a request to both servers. quiet: ignores the text of errors; raw: sends a body that is
-    not JSON."""
+    not JSON; messages: the number to wait for, if the response is an endless stream."""
     text = raw if raw is not None else json.dumps(body if body is not None else {})
 
     def one(side):
         url = "http://" + t.fill(side, "{EP1}") + path
-        status, kind, answer = curl(url, text, extra, seconds)
+        status, kind, answer = read_stream(url, text, extra, messages) if messages else curl(url, text, extra)
         if side == 0 and t.runner.versions[0] < (3, 6):
             status, kind, answer = as_newer(status, kind, answer)
         lines = [canonical(line, quiet) for line in answer.splitlines()]
@@ -184,7 +193,7 @@ def register(case):
         post(t, "/v3/election/leader", {"name": b64("e")})
         post(t, "/v3/election/campaign", {"name": b64("e"), "lease": 77, "value": b64("one")})
         post(t, "/v3/election/leader", {"name": b64("e")})
-        post(t, "/v3/election/observe", {"name": b64("e")}, seconds=1)
+        post(t, "/v3/election/observe", {"name": b64("e")}, messages=1)
         leader = {"name": b64("e"), "key": b64("e/4d"), "rev": "3", "lease": "77"}
         post(t, "/v3/kv/range", {"key": b64("e/"), "range_end": b64("e0")})
         post(t, "/v3/election/proclaim", {"leader": {**leader, "rev": t.R + 3}, "value": b64("two")})
@@ -201,10 +210,10 @@ def register(case):
         post(t, "/v3/kv/put", {"key": b64("a"), "value": b64("2"), "lease": 0})
         post(t, "/v3/kv/deleterange", {"key": b64("a")})
         first = {"key": b64("a"), "start_revision": t.R + 1}
-        post(t, "/v3/watch", {"create_request": first}, seconds=1)
-        post(t, "/v3/watch", {"create_request": {**first, "prev_kv": True, "filters": ["NODELETE"]}}, seconds=1)
-        post(t, "/v3/watch", {"create_request": {"key": b64("b"), "range_end": b64("a")}}, seconds=1)
-        post(t, "/v3/watch", {"create_request": {**first, "watch_id": 7}}, seconds=1)
+        post(t, "/v3/watch", {"create_request": first}, messages=2)
+        post(t, "/v3/watch", {"create_request": {**first, "prev_kv": True, "filters": ["NODELETE"]}}, messages=2)
+        post(t, "/v3/watch", {"create_request": {"key": b64("b"), "range_end": b64("a")}}, messages=1)
+        post(t, "/v3/watch", {"create_request": {**first, "watch_id": 7}}, messages=2)
 
     @case("gateway/cluster and maintenance", fresh=True, once=True)
     def _(t):

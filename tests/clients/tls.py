@@ -194,7 +194,7 @@ class Server:
                                             env=environment())
 
     def wait(self):
-        end = time.monotonic() + 20
+        end = time.monotonic() + 60
         while time.monotonic() < end and self.process.poll() is None:
             if READY in self.log.read_text(errors="replace"):
                 return True
@@ -219,18 +219,18 @@ def etcdctl(server, directory, visitor, *command, seconds=2):
             f"--command-timeout={seconds}s", f"--dial-timeout={seconds}s"]
     argv += [f"--cert={own}.crt", f"--key={own}.key"] if own else []
     argv += [f"--cacert={trusted}.crt"] if trusted else ["--insecure-skip-tls-verify"]
-    out = subprocess.run([*argv, *command], cwd=directory, capture_output=True, text=True, timeout=40, check=False,
+    out = subprocess.run([*argv, *command], cwd=directory, capture_output=True, text=True, timeout=90, check=False,
                          env=environment())
     return out.returncode, out.stdout
 
 
 def curl(server, directory, visitor, version):
     own, trusted = visitor
-    argv = ["curl", "--silent", "--max-time", "5", version]
+    argv = ["curl", "--silent", "--max-time", "30", version]
     argv += ["--cert", f"{own}.crt", "--key", f"{own}.key"] if own else []
     argv += ["--cacert", f"{trusted}.crt"] if trusted else ["--insecure"]
     argv.append(f"https://localhost:{server.port}/health")
-    out = subprocess.run(argv, cwd=directory, capture_output=True, text=True, timeout=20, check=False)
+    out = subprocess.run(argv, cwd=directory, capture_output=True, text=True, timeout=60, check=False)
     return out.returncode == 0, out.stdout
 
 
@@ -300,7 +300,7 @@ def compare_refusals(pool, binaries, directory, verdicts):
             f"--listen-peer-urls=http://127.0.0.1:{free_port()}"]
         argv = [binary, f"--data-dir={data}/data", *rest, *flags]
         try:
-            out = subprocess.run(argv, cwd=directory, capture_output=True, text=True, timeout=15, check=False,
+            out = subprocess.run(argv, cwd=directory, capture_output=True, text=True, timeout=60, check=False,
                                  env=environment())
         except subprocess.TimeoutExpired:
             return "it runs", ""
@@ -329,9 +329,9 @@ def start_as_kubeadm_does(binary, directory, verdicts):
     server = Server(binary, directory, flags, client=client)
     try:
         ready = server.wait()
-        probe = ["curl", "--silent", "--max-time", "5", f"http://127.0.0.1:{metrics}/readyz"]
-        probed = subprocess.run(probe, capture_output=True, text=True, timeout=20, check=False).stdout
-        put = etcdctl(server, directory, VISITORS["good"], "put", "a", "1")
+        probe = ["curl", "--silent", "--max-time", "30", f"http://127.0.0.1:{metrics}/readyz"]
+        probed = subprocess.run(probe, capture_output=True, text=True, timeout=60, check=False).stdout
+        put = etcdctl(server, directory, VISITORS["good"], "put", "a", "1", seconds=30)
         verdicts.compare(f"as kubeadm starts it: {pathlib.Path(binary).name}", (True, "ok\n", (0, "OK\n")), (ready, probed, put))
     finally:
         server.stop()
