@@ -21,6 +21,7 @@ import tempfile
 
 from tls import CLIENTS, ROOT, Server, Verdicts, environment
 
+# isort: split
 # If packages were missing, importing `tls` has restarted this script with a Python that has them.
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, padding, rsa

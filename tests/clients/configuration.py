@@ -141,7 +141,7 @@ class Member:
             variables |= {f"ETCD_{name.replace('-', '_').upper()}": value for name, value in values.items()}
         else:
             argv += [f"--{name}={value}" for name, value in {**settings, **values}.items()]
-        self.output = open(self.home / "output", "w+b")
+        self.output = open(self.home / "output", "w+b")  # noqa: SIM115 - `end` closes it
         self.process = subprocess.Popen(argv, cwd=self.home, stdin=subprocess.DEVNULL, stdout=self.output,
                                         stderr=self.output, env=variables)
 
@@ -166,8 +166,7 @@ class Member:
                 # AllAlpha and AllBeta only set other gates.
                 gates = re.findall(r"^etcd_server_feature_enabled.name=\"(?!All).*", answer.read().decode(), re.MULTILINE)
             member = members["members"][0]
-            own = {str(self.client): "CLIENT"}
-            urls = [re.sub(r":\d+$", lambda port: own.get(port[0][1:], "PEER"), url)
+            urls = [re.sub(r":\d+$", lambda port: "CLIENT" if port[0] == f":{self.client}" else "PEER", url)
                     for url in member["clientURLs"] + member["peerURLs"]]
             return {"quota": status.get("dbSizeQuota"), "name": member["name"], "urls": urls, "gates": sorted(gates)}
         return None

@@ -12,7 +12,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
 from differential import Broken, reap_all
-from snapshot import TOOLS, restored, utl
+from snapshot import TOOLS, restored
 from upgrade import ROOT, Cluster, ctl, must
 
 # Values of --bump-revision. With 0, the flag is omitted.
