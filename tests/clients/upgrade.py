@@ -115,7 +115,7 @@ def downgrade_unprepared(cluster, former, writer):
     with open(path, "rb") as log:
         log.seek(offset)
         message = log.read().decode().splitlines()[-1]
-    if status != 1 or "entry" not in message:
+    if status != 1 or "written by a newer version" not in message:
         raise Broken(f"the earlier version ended with status {status}: {message}")
     cluster.stop([member])
     cluster.binary = subject
