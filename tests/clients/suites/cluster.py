@@ -211,6 +211,15 @@ class Cluster:
         self.killed = leader
         self.members[leader].end(signal.SIGKILL)
 
+    def suspend(self, member_id):
+        """Stops a member with SIGSTOP for the rest of the run. Its connections stay open."""
+        names = {number: name for name, number in self.ids.items()}
+        if member_id not in names:
+            raise Broken(f"no member has the id {member_id}")
+        process = self.members[names[member_id]].process
+        process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
     def bring_back(self):
         self.members[self.killed].start()
         self.killed = None

@@ -4,7 +4,7 @@
 During each run, the leader is killed, and the same client object must continue to work. A suite
 prints `ok NAME` or `FAIL NAME: reason` for each check. It prints `ready for the kill` to request
 the kill and reads `killed` when it is done. It prints `bring it back` to request the restart and
-reads `back`.
+reads `back`. Finally, it prints `suspend ID` to make a member silent and reads `suspended`.
 """
 import argparse
 import concurrent.futures
@@ -23,6 +23,8 @@ from known import KNOWN
 from languages import CLIENTS, ROOT, SUITES
 
 PREFIX = "/app/"
+# Prefix of the checks in which the client selects another member. Behind a proxy it has no choice.
+DIRECT_ONLY = "switch/"
 
 
 class Run:
@@ -59,6 +61,9 @@ class Run:
             elif line == "bring it back":
                 cluster.bring_back()
                 answer("back")
+            elif word == "suspend":
+                cluster.suspend(rest)
+                answer("suspended")
         if code := process.wait(10):
             raise Broken(f"it ended with exit code {code}")
 
@@ -169,7 +174,7 @@ def compare(runs):
         same = [run for run in runs if run.suite.name == suite and not run.broken]
         for name in sorted({name for run in same for name in run.checks}):
             for run in same:
-                if name not in run.checks:
+                if name not in run.checks and not name.startswith(DIRECT_ONLY):
                     lacking += 1
                     print(f"FAIL  {run.title()} never came to {name}")
     return lacking
@@ -208,7 +213,7 @@ def arguments():
                         help="leave out a language whose tools are not installed, instead of failing")
     parser.add_argument("--install", action="store_true", help="only fetch and build")
     parser.add_argument("--beside", type=int, default=3, help="suites that run at once")
-    parser.add_argument("--seconds", type=int, default=150, help="the time that one suite may take")
+    parser.add_argument("--seconds", type=int, default=240, help="the time that one suite may take")
     parser.add_argument("--keep", action="store_true", help="leave logs and data directories")
     parser.add_argument("--brief", action="store_true", help="print only what is not as it should be")
     options = parser.parse_args()

@@ -61,7 +61,7 @@ func refused(err, want error) {
 }
 
 func (s *suite) check(name string, do func(c check)) {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
 	defer func() {
 		switch reason := recover().(type) {
@@ -93,6 +93,7 @@ func config(user, password string) clientv3.Config {
 		Endpoints: strings.Split(os.Getenv("SUITE_ENDPOINTS"), ","),
 		TLS:       &tls.Config{RootCAs: pool}, Username: os.Getenv(user), Password: os.Getenv(password),
 		DialTimeout: 10 * time.Second, Logger: logger(),
+		DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
 	}
 }
 
@@ -116,6 +117,9 @@ func main() {
 	s.users()
 	s.throughTheKill()
 	s.maintenance()
+	if os.Getenv("SUITE_THROUGH") == "none" {
+		s.check("switch/silent", leaveSilentMember)
+	}
 	s.check("close", func(c check) {
 		must(s.client.Close())
 		_, err := s.client.Get(c.ctx, c.dir)

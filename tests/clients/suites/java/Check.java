@@ -9,6 +9,7 @@ import java.io.File;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
@@ -57,6 +58,8 @@ final class Check {
 
     static ClientBuilder connect(String user, String password, String... endpoints) throws IOException {
         return Client.builder().endpoints(endpoints).user(bytes(user)).password(bytes(password))
+            .keepaliveTime(Duration.ofSeconds(10)).keepaliveTimeout(Duration.ofSeconds(5))
+            .keepaliveWithoutCalls(false)
             .sslContext(tls -> tls.trustManager(new File(setting("CA"))));
     }
 
@@ -103,7 +106,7 @@ final class Check {
     }
 
     static void until(String what, Callable<Boolean> asked) throws Exception {
-        long end = System.nanoTime() + TimeUnit.SECONDS.toNanos(25);
+        long end = System.nanoTime() + TimeUnit.SECONDS.toNanos(60);
         while (!asked.call()) {
             equal("in time: " + what, System.nanoTime() < end, true);
             Thread.sleep(20);

@@ -16,7 +16,7 @@ import java.util.Map;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
-/** Operations that must continue after the leader is killed. */
+/** Operations that must continue after the leader is killed or a member is silent. */
 final class Kill implements StreamObserver<LeaseKeepAliveResponse> {
     private final Check c;
     private final String flow;
@@ -25,6 +25,8 @@ final class Kill implements StreamObserver<LeaseKeepAliveResponse> {
     private String disorder = "";
     private volatile int written;
     private volatile int kept;
+    /** Id of the member that sent the last event. */
+    private volatile long member;
     private volatile boolean stop;
 
     Kill(Check c) {
@@ -52,6 +54,7 @@ final class Kill implements StreamObserver<LeaseKeepAliveResponse> {
                 disorder = "revision " + revision + " came after " + last;
             }
             last = revision;
+            member = answer.getHeader().getMemberId();
             times.merge(event.getKeyValue().getKey(), 1L, Long::sum);
         }
     }
@@ -107,6 +110,25 @@ final class Kill implements StreamObserver<LeaseKeepAliveResponse> {
             Check.equal("the watch goes on", watcher.isClosed(), false);
             Check.equal("somebody keeps the lease", keeper != null, true);
         }
+    }
+
+    /** Suspends the member that serves a watch, and writes until another serves it. */
+    void leaveSilentMember() throws Exception {
+        try (Watch.Watcher watcher = c.client.getWatchClient().watch(c.key("a"), this::take)) {
+            writeWhileServedBy(0);
+            long silent = member;
+            Check.tell("suspend " + Long.toUnsignedString(silent), "suspended");
+            writeWhileServedBy(silent);
+            Check.equal("the watch is closed", watcher.isClosed(), false);
+        }
+    }
+
+    private void writeWhileServedBy(long id) throws Exception {
+        Check.until("an event from another member", () -> {
+            Check.insist(() -> c.kv.put(c.key("a"), Check.bytes("1")));
+            Thread.sleep(200);
+            return member != id;
+        });
     }
 
     private void locked(ByteSequence held) throws Exception {

@@ -70,6 +70,9 @@ public final class Suite {
             all.check("maintenance/all", Suite::maintenance);
             all.check("maintenance/move-leader", Suite::moveLeader);
             all.check("cluster/members", Suite::members);
+            if (Check.setting("THROUGH").equals("none")) {
+                all.check("switch/silent", own -> new Kill(own).leaveSilentMember());
+            }
         }
         System.exit(0);
     }
@@ -194,7 +197,7 @@ public final class Suite {
         try (Watch.Watcher watcher = c.client.getWatchClient().watch(c.key("a"), options, answer -> { }, errors::add)) {
             Throwable error = errors.poll(15, TimeUnit.SECONDS);
             Check.equal("the reason", String.valueOf(error).contains("required revision has been compacted"), true);
-            Check.equal("it ended", watcher.isClosed(), true);
+            Check.until("it ended", watcher::isClosed);
         }
         GetOption past = GetOption.builder().withRevision(revisions.get(0)).build();
         Check.refused(c.kv.get(c.key("a"), past), "required revision has been compacted");

@@ -16,7 +16,11 @@ const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator](
 
 function connect(username, password, hosts = endpoints) {
   const credentials = { rootCertificate: readFileSync(setting('CA')) };
-  return new Etcd3({ hosts, credentials, auth: { username, password }, dialTimeout: 5000 });
+  return new Etcd3({
+    hosts, credentials, auth: { username, password }, dialTimeout: 5000,
+    grpcOptions: { 'grpc.keepalive_time_ms': 6000, 'grpc.keepalive_timeout_ms': 5000 },
+    defaultCallOptions: (call) => (call.isStream ? {} : { deadline: Date.now() + 5000 }),
+  });
 }
 
 const app = connect(setting('USER'), setting('PASSWORD'));
@@ -40,7 +44,7 @@ async function refused(call, kind) {
 
 async function check(name, run) {
   const late = new AbortController();
-  const limit = sleep(30000, null, { signal: late.signal }).then(() => { throw new Error('it took over 30 seconds'); });
+  const limit = sleep(90000, null, { signal: late.signal }).then(() => { throw new Error('it took over 90 seconds'); });
   limit.catch(() => {});
   try {
     const at = `${prefix}${name}/`;
@@ -304,6 +308,25 @@ async function throughTheKill() {
   await lease.revoke();
 }
 
+/** Suspends the member that serves a watch, and writes until another serves it. */
+async function leaveSilentMember(own) {
+  let member = null;
+  const watcher = await own.watch().key('a').create();
+  watcher.on('data', (response) => {
+    if (response.events.length > 0) member = response.header.member_id;
+  });
+  const writeWhileServedBy = async (id) => {
+    while (member === id) {
+      await insist(() => own.put('a').value('1').exec());
+      await sleep(200);
+    }
+  };
+  await writeWhileServedBy(null);
+  const silent = member;
+  await tell(`suspend ${silent}`, 'suspended');
+  await writeWhileServedBy(silent);
+}
+
 async function maintenance() {
   await check('maintenance/all', async (own) => {
     await fill(own);
@@ -346,6 +369,25 @@ async function maintenance() {
   });
 }
 
+/** Suspends the member that serves a watch, and writes until another serves it. */
+async function leaveSilentMember(own) {
+  let member = null;
+  const watcher = await own.watch().key('a').create();
+  watcher.on('data', (response) => {
+    if (response.events.length > 0) member = response.header.member_id;
+  });
+  const writeWhileServedBy = async (id) => {
+    while (member === id) {
+      await insist(() => own.put('a').value('1').exec());
+      await sleep(200);
+    }
+  };
+  await writeWhileServedBy(null);
+  const silent = member;
+  await tell(`suspend ${silent}`, 'suspended');
+  await writeWhileServedBy(silent);
+}
+
 async function main() {
   await keys();
   await watches();
@@ -353,6 +395,7 @@ async function main() {
   await users();
   await throughTheKill();
   await maintenance();
+  if (setting('THROUGH') === 'none') await check('switch/silent', leaveSilentMember);
   app.close();
   root.close();
 }

@@ -5,6 +5,7 @@ The library has no functions for users and most of maintenance. These calls use 
 manual recommends.
 """
 import base64
+import functools
 import queue
 import threading
 import time
@@ -15,11 +16,12 @@ from etcd3gw import exceptions
 from harness import Check, Found, Record, equal, setting, tell
 
 PREFIX = setting("PREFIX") + "python-gateway/"
+DIRECT = setting("THROUGH") == "none"
 
 
-def client(user, password):
+def client(user, password, endpoint=0):
     """Returns a client for one endpoint. The library does not support more."""
-    url = urllib.parse.urlsplit(setting("ENDPOINTS").split(",")[0])
+    url = urllib.parse.urlsplit(setting("ENDPOINTS").split(",")[endpoint])
     one = etcd3gw.client(host=url.hostname, port=url.port, protocol="https", ca_cert=setting("CA"), timeout=5)
     log_in(one, user, password)
     return one
@@ -182,6 +184,33 @@ def insist(call):
             time.sleep(0.05)
 
 
+def client_per_member():
+    return [client(setting("USER"), setting("PASSWORD"), endpoint) for endpoint in range(3)]
+
+
+def leave_killed_member(clients, at):
+    """Checks that only the client of the killed member cannot connect."""
+    def connects(one):
+        try:
+            return one.put(at, "1")
+        except exceptions.ConnectionFailedError:
+            return False
+    results = [insist(functools.partial(connects, one)) for one in clients]
+    equal("clients that write", sorted(results), [False, True, True])
+
+
+def leave_silent_member(at):
+    """Checks that a call to a suspended member times out, and that the next client writes."""
+    first, second, _ = client_per_member()
+    header = first.post(first.get_url("/kv/range"), json={"key": encoded(at)})["header"]
+    tell(f"suspend {header['member_id']}", "suspended")
+    try:
+        first.put(at, "1")
+    except exceptions.ConnectionTimeoutError:
+        insist(lambda: second.put(at, "2"))
+    equal("the value", insist(lambda: second.get(at)), [b"2"])
+
+
 class Kill:
     """Operations that must continue after the leader is killed."""
 
@@ -216,6 +245,7 @@ class Kill:
                 cancel()
 
     def live(self):
+        clients = client_per_member() if DIRECT else []
         self.app.put(self.at + "a", "1")
         self.record = Record(int(self.app.get(self.at + "a", metadata=True)[0][1]["mod_revision"]))
         lease, lock = self.app.lease(15), self.app.lock("kill", ttl=30)
@@ -244,6 +274,8 @@ class Kill:
 
         for name, do in (("writes", writes), ("lease", kept), ("lock", locked)):
             self.suite.check(f"kill/{name}", do)
+        if DIRECT:
+            self.suite.check("switch/killed", lambda at: leave_killed_member(clients, at))
         tell("bring it back", "back")
         time.sleep(0.5)
         last = self.written
@@ -271,6 +303,8 @@ def main():
         suite.check(name, do)
     Kill(suite, PREFIX + "kill/").live()
     suite.check("maintenance/all", suite.maintenance)
+    if DIRECT:
+        suite.check("switch/silent", leave_silent_member)
 
 
 main()

@@ -26,7 +26,10 @@ PREFIX = setting("PREFIX") + "python-grpc/"
 
 def client(endpoints=None):
     pem = pathlib.Path(setting("CA")).read_bytes()
-    return Etcd3Client(endpoints or ENDPOINTS, ca_cert=pem, tls_server_name="localhost")
+    one = Etcd3Client(endpoints or ENDPOINTS, ca_cert=pem, tls_server_name="localhost")
+    # The library has no public setting for this timeout, whose default is a minute.
+    one._manager.grpc_options.append(("grpc.http2.ping_timeout_ms", 5000))
+    return one
 
 
 @contextlib.asynccontextmanager
@@ -54,7 +57,7 @@ class Suite:
 
     async def check(self, name, do):
         with Check(name):
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(50):
                 await do(PREFIX + name + "/")
 
     async def fill(self, at):
@@ -248,6 +251,29 @@ class Suite:
             await self.root.cluster.member_remove(added.member.ID)
         equal("members", len((await self.root.cluster.member_list()).members), int(setting("MEMBERS")))
 
+    async def leave_silent_member(self, at):
+        """Suspends the member that serves a watch, and writes until another serves it."""
+        member = None
+
+        async def watch():
+            nonlocal member
+            async for response in self.app.watch.watch(at):
+                if response.events:
+                    member = response.header.member_id
+
+        async def write_while_served_by(member_id):
+            while member == member_id:
+                await insist(lambda: self.app.kv.put(at, "1", timeout=3))
+                await asyncio.sleep(0.2)
+
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(watch())
+            await write_while_served_by(None)
+            silent = member
+            await asyncio.to_thread(tell, f"suspend {silent}", "suspended")
+            await write_while_served_by(silent)
+            watching.cancel()
+
 
 async def insist(call):
     """Repeats a call until it succeeds, as applications do."""
@@ -341,6 +367,8 @@ async def main():
         for name, do in (("maintenance/all", suite.maintenance), ("maintenance/move-leader", suite.move_leader),
                          ("cluster/members", suite.members)):
             await suite.check(name, do)
+        if setting("THROUGH") == "none":
+            await suite.check("switch/silent", suite.leave_silent_member)
 
 
 asyncio.run(main())

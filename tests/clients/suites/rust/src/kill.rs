@@ -1,4 +1,5 @@
-//! Checks that writes, watches, leases and locks survive a crash of the leader.
+//! Checks that writes, watches, leases and locks survive a crash of the leader, and that the client
+//! leaves a silent member.
 
 use crate::{Check, Done, Suite, equal};
 use etcd_client::{
@@ -15,6 +16,8 @@ use tokio::time::{sleep, timeout};
 struct Record {
     times: BTreeMap<Vec<u8>, i64>,
     last: i64,
+    /// Id of the member that sent the last event.
+    member: u64,
     disorder: Option<String>,
 }
 
@@ -62,6 +65,7 @@ async fn watch(client: Client, dir: String, record: Arc<Mutex<Record>>) {
                     record.disorder = Some(text);
                 }
                 record.last = kv.mod_revision();
+                record.member = answer.header().expect("a header").member_id();
                 *record.times.entry(kv.key().to_vec()).or_default() += 1;
             }
         }
@@ -84,7 +88,7 @@ async fn keep(client: Client, lease: i64, kept: Arc<AtomicU32>) {
     }
 }
 
-pub async fn all(suite: &mut Suite) {
+pub async fn all(suite: &Suite) {
     let c = suite.folder("kill");
     let began = c
         .client
@@ -163,6 +167,29 @@ pub async fn all(suite: &mut Suite) {
             complete(c.client.clone(), flow, written.load(Relaxed), &record).await
         })
         .await;
+}
+
+/// Suspends the member that serves a watch, and writes until another serves it.
+pub async fn leave_silent_member(suite: &Suite, c: Check) -> Done {
+    let put = async || c.client.clone().put(c.key("a"), "1", None).await;
+    let record = Arc::new(Mutex::new(Record {
+        last: insist(put).await.header().ok_or("no header")?.revision(),
+        ..Record::default()
+    }));
+    tokio::spawn(watch(c.client.clone(), c.dir.clone(), record.clone()));
+    let member = || record.lock().expect("no panic").member;
+    let write_while_served_by = async |id| {
+        while member() == id {
+            insist(put).await;
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    write_while_served_by(0).await;
+    let silent = member();
+    suite.tell(&format!("suspend {silent}"), "suspended").await;
+    write_while_served_by(silent).await;
+    let record = record.lock().expect("no panic");
+    equal("disorder", &record.disorder, &None)
 }
 
 async fn still_kept(c: Check, lease: i64, kept: &AtomicU32) -> Done {

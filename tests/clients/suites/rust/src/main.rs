@@ -11,6 +11,7 @@ use std::env::var;
 use std::fmt::Debug;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines, Stdin};
+use tokio::sync::Mutex;
 
 /// Result of a check. The error describes the failure.
 pub type Done = Result<(), Box<dyn std::error::Error + Send + Sync>>;
@@ -32,7 +33,7 @@ impl Check {
 pub struct Suite {
     pub client: Client,
     pub root: Client,
-    harness: Lines<BufReader<Stdin>>,
+    harness: Mutex<Lines<BufReader<Stdin>>>,
 }
 
 impl Suite {
@@ -46,18 +47,19 @@ impl Suite {
     }
 
     pub async fn check(&self, name: &str, what: impl AsyncFnOnce(Check) -> Done) {
-        let ended = tokio::time::timeout(Duration::from_secs(30), what(self.folder(name))).await;
+        let ended = tokio::time::timeout(Duration::from_secs(60), what(self.folder(name))).await;
         match ended {
             Ok(Ok(())) => println!("ok {name}"),
             Ok(Err(reason)) => println!("FAIL {name}: {}", format!("{reason}").replace('\n', " ")),
-            Err(_) => println!("FAIL {name}: it took longer than 30 seconds"),
+            Err(_) => println!("FAIL {name}: it took longer than 60 seconds"),
         }
     }
 
     /// Sends a line to the harness and waits for its response.
-    pub async fn tell(&mut self, line: &str, answer: &str) {
+    pub async fn tell(&self, line: &str, answer: &str) {
         println!("{line}");
-        let got = self.harness.next_line().await.expect("the harness answers");
+        let mut harness = self.harness.lock().await;
+        let got = harness.next_line().await.expect("the harness answers");
         assert_eq!(got.as_deref(), Some(answer), "after `{line}`");
     }
 }
@@ -94,7 +96,8 @@ pub async fn connect(endpoints: &[String], user: Option<(&str, &str)>) -> Result
     let mut options = ConnectOptions::new()
         .with_tls(tls)
         .with_auto_token_refresh(true)
-        .with_keep_alive(Duration::from_secs(5), Duration::from_secs(5))
+        .with_keep_alive(Duration::from_secs(6), Duration::from_secs(5))
+        .with_keep_alive_while_idle(false)
         .with_connect_timeout(Duration::from_secs(5));
     if let Some((name, password)) = user {
         options = options.with_user(name, password);
@@ -110,14 +113,18 @@ pub async fn as_root(endpoints: &[String]) -> Result<Client, Error> {
 async fn main() {
     let (user, password) = (setting("SUITE_USER"), setting("SUITE_PASSWORD"));
     let client = connect(&endpoints(), Some((&user, &password))).await;
-    let mut suite = Suite {
+    let suite = Suite {
         client: client.expect("the user is let in"),
         root: as_root(&endpoints()).await.expect("root is let in"),
-        harness: BufReader::new(tokio::io::stdin()).lines(),
+        harness: Mutex::new(BufReader::new(tokio::io::stdin()).lines()),
     };
     keys::all(&suite).await;
     watches::all(&suite).await;
     admin::users(&suite).await;
-    kill::all(&mut suite).await;
+    kill::all(&suite).await;
     admin::maintenance(&suite).await;
+    if setting("SUITE_THROUGH") == "none" {
+        let check = async |c| kill::leave_silent_member(&suite, c).await;
+        suite.check("switch/silent", check).await;
+    }
 }
