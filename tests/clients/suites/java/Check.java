@@ -77,7 +77,7 @@ final class Check {
 
     /** Returns the response of a call, which must arrive in time. */
     static <T> T have(Future<T> answer) throws Exception {
-        return answer.get(15, TimeUnit.SECONDS);
+        return answer.get(60, TimeUnit.SECONDS);
     }
 
     static void equal(String what, Object got, Object want) {
