@@ -2,7 +2,7 @@
 //!
 //! A *session* is one run of a proposer. It is identified by the log index at which that run
 //! published its attributes, so a later run has a higher session. Request ids within a session are
-//! consecutive, and the applied ones form few ranges. A gap is a proposal that was lost or rejected.
+//! consecutive, and the applied ones form few ranges. A gap is a lost or rejected proposal.
 //!
 //! Invariants:
 //! - An id that was admitted is never admitted again. To stay bounded, the filter rejects more ids,

@@ -4,7 +4,8 @@
 //! handshake, 44 bytes, little-endian
 //!   0..8    "fatedlnk"
 //!   8..12   protocol version, 1
-//!  12..16   verdict: 0 welcome, 1 version, 2 cluster, 3 receiver (always 0 from the dialling side)
+//!  12..16   verdict: 0 welcome, 1 version, 2 cluster, 3 receiver, 4 the process is starting
+//!           (always 0 from the dialling side)
 //!  16..24   cluster id
 //!  24..32   member id of the sender
 //!  32..40   member id of the intended receiver
