@@ -255,6 +255,11 @@ fn follow_modules() -> (BTreeSet<String>, BTreeSet<String>) {
             {
                 continue;
             }
+            // A module with an explicit path is shared, and its owner declares it as well.
+            let previous_line = code[..at].lines().next_back();
+            if previous_line.is_some_and(|line| line.starts_with("#[path")) {
+                continue;
+            }
             let (flat, nested) = (format!("{dir}/{name}.rs"), format!("{dir}/{name}/mod.rs"));
             let child = if root().join(&flat).is_file() {
                 flat
