@@ -117,6 +117,9 @@ pub struct Meta {
     /// for clusters that were healthy throughout, or healed long before the history ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_late_max: Option<Time>,
+    /// Whether the cluster may compact at any time without an operation in the history.
+    #[serde(skip_serializing_if = "plain")]
+    pub auto_compaction: bool,
 }
 
 impl Default for Meta {
@@ -132,6 +135,7 @@ impl Default for Meta {
             drift_ppm: 0,
             clock_jumps: Vec::new(),
             lease_late_max: None,
+            auto_compaction: false,
         }
     }
 }

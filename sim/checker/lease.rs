@@ -13,9 +13,11 @@ use super::{CheckOptions, Guarantee, Timeline, TimelineEntry, Violation, Weaknes
 use crate::history::*;
 use crate::model::KeyRange;
 
+mod carry;
 mod index;
 mod lifetimes;
 
+pub(crate) use carry::LeaseLifetimes;
 use index::{LeaseRequestIndex, LifetimeIndex};
 use lifetimes::incarnations;
 
@@ -45,8 +47,20 @@ pub fn check(
     timeline: &Timeline,
     options: &CheckOptions,
 ) -> Vec<Violation> {
+    let initial = LeaseLifetimes::new(&prepared.history.meta);
+    check_after(&initial, prepared, timeline, options).0
+}
+
+/// Checks all leases of a history that continues the `earlier` lifetimes. Also returns the
+/// lifetimes at its end.
+pub(crate) fn check_after(
+    earlier: &LeaseLifetimes,
+    prepared: &PreparedHistory<'_>,
+    timeline: &Timeline,
+    options: &CheckOptions,
+) -> (Vec<Violation>, LeaseLifetimes) {
     let times = RevisionTimes::new(prepared, timeline);
-    let incarnations = incarnations(prepared, timeline, &times);
+    let incarnations = incarnations(earlier.indexed(prepared), prepared, timeline, &times);
     let mut checker = LeaseChecker {
         prepared,
         requests: LeaseRequestIndex::new(prepared),
@@ -63,7 +77,8 @@ pub fn check(
     if !options.is_weak(Weakness::NoLeaseLate) {
         checker.check_late_expiry();
     }
-    checker.violations
+    let lifetimes = LeaseLifetimes::from_indexed(checker.incarnations, prepared);
+    (checker.violations, lifetimes)
 }
 
 /// Returns the lifetime that a response refers to, or `None` if there is more than one candidate.

@@ -3,6 +3,7 @@
 //!
 //! Interface:
 //! - [`run`] reads and checks a history file. [`check`] checks a [`History`] with [`CheckOptions`].
+//! - [`check_stream`] checks a long file in segments.
 //! - [`CheckReport`] lists each [`Violation`] with its [`Guarantee`].
 //! - [`history`] defines the file format, and [`model`] is a sequential model of etcd.
 //! - [`broken`] generates histories and verifies that each [`Weakness`] is detected.
@@ -25,7 +26,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::io::BufRead;
+use std::io::{BufRead, Seek};
 
 use serde::Serialize;
 
@@ -33,17 +34,20 @@ use crate::history::*;
 
 pub mod absent;
 pub mod broken;
+mod compaction;
 pub mod equivalence;
 pub mod evidence;
 pub mod facts;
 pub mod history;
 pub mod lease;
 pub mod linearizable;
+pub mod mistakes;
 pub mod model;
 pub mod oracle;
 pub mod plain;
 pub mod prepare;
 pub mod serializable;
+mod stream;
 #[cfg(test)]
 mod tests;
 pub mod times;
@@ -267,6 +271,18 @@ pub fn run(input: impl BufRead) -> Result<CheckReport, ReadError> {
     Ok(check(&History::read(input)?, &CheckOptions::default()))
 }
 
+/// Checks a history file of any length, such as a `BufReader<File>` or a `Cursor`.
+///
+/// A long file without commit lines, whose lines are roughly in order of completion, is checked in
+/// segments. Any other file is checked as by [`check`]. The input is read more than once. If the
+/// cluster may compact without a recorded call, the file must set [`Meta::auto_compaction`].
+pub fn check_stream(
+    input: impl BufRead + Seek,
+    options: &CheckOptions,
+) -> Result<CheckReport, ReadError> {
+    stream::check_in_segments(input, options, stream::SegmentLimits::default())
+}
+
 /// Checks a history.
 pub fn check(history: &History, options: &CheckOptions) -> CheckReport {
     let mut report = CheckReport {
@@ -276,13 +292,15 @@ pub fn check(history: &History, options: &CheckOptions) -> CheckReport {
         commits: history.commits.len(),
         ..CheckReport::default()
     };
-    let prepared = match PreparedHistory::new(history, options) {
+    let compactions = compaction::implied_by(history);
+    let mut prepared = match PreparedHistory::new(history, options) {
         Ok(prepared) => prepared,
         Err(violation) => {
             report.violations.push(violation);
             return report;
         }
     };
+    prepared.add_implied(&compactions, OpEffect::MaybeCompact);
     report.violations.extend(prepared.unjustified_refusals());
 
     let mut timeline = None;

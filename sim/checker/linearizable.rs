@@ -47,7 +47,7 @@ use unresolved::UnresolvedOperations;
 
 /// One step of an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum OrderStep {
+pub(crate) enum OrderStep {
     /// Operation, by index.
     Op(usize),
     /// Expiry of a lease, by id.
@@ -191,6 +191,31 @@ fn search_with(
     log: Option<&Timeline>,
     options: &CheckOptions,
 ) -> SearchResult {
+    let mut searcher = new_searcher(prepared, sources, log, options);
+    let verdict = searcher.run();
+    searcher.conclude(verdict.err())
+}
+
+/// Searches for an order that matches all evidence. Also returns its steps, including the reads,
+/// and the evidence.
+pub(crate) fn search_order(
+    prepared: &PreparedHistory<'_>,
+    options: &CheckOptions,
+) -> (SearchResult, Vec<OrderStep>, Evidence) {
+    let mut searcher = new_searcher(prepared, EvidenceSources::All, None, options);
+    let verdict = searcher.run();
+    let tip = searcher.states.last().map_or(ORDER_ROOT, |state| state.tip);
+    let mut order: Vec<OrderStep> = searcher.orders.ancestors(tip).collect();
+    order.reverse();
+    (searcher.conclude(verdict.err()), order, searcher.evidence)
+}
+
+fn new_searcher<'p, 'h>(
+    prepared: &'p PreparedHistory<'h>,
+    sources: EvidenceSources,
+    log: Option<&Timeline>,
+    options: &'p CheckOptions,
+) -> Searcher<'p, 'h> {
     let mut evidence = Evidence::gather(prepared, sources);
     if let Some(log) = log {
         evidence.believe(prepared, log);
@@ -199,7 +224,7 @@ fn search_with(
         EvidenceSources::All => Witness::gather(prepared),
         EvidenceSources::Answers => Witness::default(),
     };
-    let mut searcher = Searcher {
+    Searcher {
         witness,
         prepared,
         options,
@@ -219,9 +244,7 @@ fn search_with(
         backtracker: Backtracker::default(),
         claimed: evidence.claims.keys().copied().collect(),
         evidence,
-    };
-    let verdict = searcher.run();
-    searcher.conclude(verdict.err())
+    }
 }
 
 /// Reason why a search ends early.
@@ -412,7 +435,7 @@ impl Searcher<'_, '_> {
         SearchAbort::Refuted(op_index, text)
     }
 
-    fn conclude(self, end: Option<SearchAbort>) -> SearchResult {
+    fn conclude(&self, end: Option<SearchAbort>) -> SearchResult {
         let state = self.states.last();
         let mut tip = state.map_or(ORDER_ROOT, |state| state.tip);
         let mut prefix = self.returned;
@@ -519,7 +542,7 @@ impl Searcher<'_, '_> {
 /// Maximum number of operations in [`SearchResult::prefix_tail`].
 const PREFIX_TAIL: usize = 8;
 
-fn end_of(lease: i64) -> Request {
+pub(crate) fn end_of(lease: i64) -> Request {
     Request::LeaseRevoke(LeaseRequest { id: lease })
 }
 

@@ -139,6 +139,16 @@ impl<'h> PreparedHistory<'h> {
         })
     }
 
+    /// Appends operations that are not lines of the history but follow from them.
+    pub(crate) fn add_implied(&mut self, ops: &'h [Operation], kind: OpEffect) {
+        self.ops.extend(ops.iter().map(|source| Op {
+            source,
+            request: Cow::Borrowed(&source.request),
+            kind,
+            leases: BTreeSet::new(),
+        }));
+    }
+
     /// Returns a violation for each refusal that depends only on the request, but does not follow
     /// from it.
     pub fn unjustified_refusals(&self) -> Vec<Violation> {
@@ -174,7 +184,7 @@ pub fn op_violation(guarantee: Guarantee, op: &Op<'_>, text: String) -> Violatio
     }
 }
 
-fn format_violation(op: &Operation, text: String) -> Violation {
+pub(crate) fn format_violation(op: &Operation, text: String) -> Violation {
     Violation {
         guarantee: Guarantee::Format,
         ops: vec![op.id],
@@ -228,7 +238,7 @@ fn check_commits(history: &History, by_id: &BTreeMap<u64, usize>) -> Result<(), 
     Ok(())
 }
 
-fn kind_of(op: &Operation, options: &CheckOptions) -> Result<OpEffect, Violation> {
+pub(crate) fn kind_of(op: &Operation, options: &CheckOptions) -> Result<OpEffect, Violation> {
     if is_serializable(&op.request) {
         return Ok(OpEffect::Aside);
     }

@@ -16,6 +16,8 @@ pub struct RevisionTimes {
     seen: BTreeMap<i64, Time>,
     /// Compactions: the revision and the earliest possible time.
     pub compactions: Vec<(i64, Time)>,
+    /// Highest revision at which the cluster may have compacted without an operation.
+    auto_compacted_max: Option<i64>,
 }
 
 impl RevisionTimes {
@@ -24,6 +26,10 @@ impl RevisionTimes {
         let mut born = BTreeMap::new();
         let mut compactions = Vec::new();
         let mut last = prepared.history.meta.revision;
+        // The archive of a segment includes revisions of earlier segments.
+        if timeline.archive.first() < last {
+            born.insert(last, 0);
+        }
         for entry in &timeline.entries {
             let call = entry.op.map(|op_index| prepared.ops[op_index].source.call);
             let earliest = entry.time.or(call).unwrap_or(0);
@@ -46,6 +52,7 @@ impl RevisionTimes {
             born,
             seen: seen(prepared),
             compactions,
+            auto_compacted_max: prepared.history.meta.auto_compaction.then_some(last),
         }
     }
 
@@ -71,6 +78,12 @@ impl RevisionTimes {
         self.compactions
             .iter()
             .any(|(to, at)| *to > revision && *at <= time)
+            || self.may_be_auto_compacted(revision.saturating_add(1), time)
+    }
+
+    /// Returns true if the cluster can have compacted at this revision by itself at `time`.
+    pub(crate) fn may_be_auto_compacted(&self, revision: i64, time: Time) -> bool {
+        self.auto_compacted_max.is_some_and(|max| revision <= max) && self.born(revision) <= time
     }
 }
 

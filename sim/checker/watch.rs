@@ -14,7 +14,7 @@ use super::prepare::PreparedHistory;
 use super::times::RevisionTimes;
 use super::{CheckOptions, Guarantee, Timeline, Violation, Weakness};
 use crate::history::*;
-use crate::model::KeyRange;
+use crate::model::{Archive, KeyRange};
 
 /// Checks all watch streams.
 pub fn check(
@@ -22,30 +22,98 @@ pub fn check(
     timeline: Option<&Timeline>,
     options: &CheckOptions,
 ) -> Vec<Violation> {
-    let log = timeline.map(|timeline| ChangeLog {
-        timeline,
-        times: RevisionTimes::new(prepared, timeline),
-        first_compacted: prepared.history.meta.compact_revision,
-    });
-    let mut streams: BTreeMap<(u64, u64), StreamChecker<'_>> = BTreeMap::new();
-    let mut violations = Vec::new();
-    for line in &prepared.history.watches {
-        let key = (line.client, line.stream);
-        let stream = streams.entry(key).or_default();
-        stream.time = line.time;
-        stream.on_watch_record(&line.item, log.as_ref());
-        for (guarantee, text) in stream.findings.drain(..) {
-            if is_guarantee_checked(guarantee, options) {
-                violations.push(Violation {
-                    guarantee,
-                    ops: Vec::new(),
-                    time: line.time,
-                    text: format!("client {} stream {}: {text}", line.client, line.stream),
+    WatchStreams::default().check(&prepared.history.watches, prepared, timeline, options)
+}
+
+/// Progress of all watch streams, by client and stream.
+#[derive(Clone, Default)]
+pub(crate) struct WatchStreams(BTreeMap<(u64, u64), StreamChecker>);
+
+impl WatchStreams {
+    /// Checks the next lines of the streams.
+    pub(crate) fn check<'l>(
+        &mut self,
+        lines: impl IntoIterator<Item = &'l WatchRecord>,
+        prepared: &PreparedHistory<'_>,
+        timeline: Option<&Timeline>,
+        options: &CheckOptions,
+    ) -> Vec<Violation> {
+        let log = timeline.map(|timeline| ChangeLog {
+            timeline,
+            times: RevisionTimes::new(prepared, timeline),
+            first_compacted: prepared.history.meta.compact_revision,
+        });
+        let mut violations = Vec::new();
+        for line in lines {
+            let key = (line.client, line.stream);
+            let stream = self.0.entry(key).or_default();
+            stream.time = line.time;
+            stream.on_watch_record(&line.item, log.as_ref());
+            for (guarantee, text) in stream.findings.drain(..) {
+                if is_guarantee_checked(guarantee, options) {
+                    violations.push(Violation {
+                        guarantee,
+                        ops: Vec::new(),
+                        time: line.time,
+                        text: format!("client {} stream {}: {text}", line.client, line.stream),
+                    });
+                }
+            }
+        }
+        violations
+    }
+
+    /// Removes closed streams, and notes the undelivered events up to revision `until`, so that
+    /// the archive can drop them.
+    pub(crate) fn release(&mut self, archive: &Archive, until: i64) {
+        self.0.retain(|_, stream| !stream.is_closed);
+        for watch in self.watches_mut() {
+            watch.undelivered = watch.missing_until(until + 1, archive);
+        }
+    }
+
+    /// Stops requiring the undelivered events that were noted up to revision `until`.
+    pub(crate) fn excuse(&mut self, until: i64) {
+        for watch in self.watches_mut() {
+            watch.undelivered.take_if(|revision| *revision <= until);
+        }
+    }
+
+    fn watches_mut(&mut self) -> impl Iterator<Item = &mut WatchChecker> {
+        self.0
+            .values_mut()
+            .flat_map(|stream| stream.watches.values_mut())
+    }
+
+    /// Returns lines that create the open watches at their next revision, as evidence for a search.
+    pub(crate) fn creations(&self) -> Vec<WatchRecord> {
+        let mut lines = Vec::new();
+        for (&(client, stream), checker) in &self.0 {
+            for (&watch_id, watch) in &checker.watches {
+                let start_revision = match watch.is_fresh {
+                    true => watch.required_from,
+                    false => watch.last_event + 1,
+                };
+                let request = WatchRequest {
+                    start_revision: start_revision.max(watch.cursor),
+                    ..watch.request.clone()
+                };
+                let item = WatchItem::Created(WatchCreated {
+                    watch_id,
+                    request,
+                    ..WatchCreated::default()
+                });
+                lines.push(WatchRecord {
+                    client,
+                    stream,
+                    time: 0,
+                    endpoint: String::new(),
+                    item,
                 });
             }
         }
+        lines
     }
-    violations
 }
 
 fn is_guarantee_checked(guarantee: Guarantee, options: &CheckOptions) -> bool {
@@ -81,9 +149,9 @@ struct ChangeLog<'t> {
 }
 
 /// Watches of one stream.
-#[derive(Default)]
-struct StreamChecker<'h> {
-    watches: BTreeMap<i64, WatchChecker<'h>>,
+#[derive(Clone, Default)]
+struct StreamChecker {
+    watches: BTreeMap<i64, WatchChecker>,
     /// Ids of watches that ended because of a compaction and were not canceled by the client.
     compacted: BTreeSet<i64>,
     is_closed: bool,
@@ -92,8 +160,9 @@ struct StreamChecker<'h> {
 }
 
 /// One watch and its progress.
-struct WatchChecker<'h> {
-    request: &'h WatchRequest,
+#[derive(Clone)]
+struct WatchChecker {
+    request: WatchRequest,
     range: KeyRange,
     /// First revision that may be delivered.
     start: i64,
@@ -101,9 +170,11 @@ struct WatchChecker<'h> {
     required_from: i64,
     /// Next revision of the log to check. All earlier revisions are checked.
     cursor: i64,
+    /// First revision with an undelivered event among those that the archive has dropped.
+    undelivered: Option<i64>,
     last_event: i64,
     /// Keys received at the last revision.
-    keys: BTreeSet<&'h Text>,
+    keys: BTreeSet<Text>,
     last_progress: i64,
     /// Whether the next response continues the last one.
     in_fragment: bool,
@@ -111,12 +182,12 @@ struct WatchChecker<'h> {
     is_fresh: bool,
 }
 
-impl<'h> StreamChecker<'h> {
+impl StreamChecker {
     fn report(&mut self, guarantee: Guarantee, text: String) {
         self.findings.push((guarantee, text));
     }
 
-    fn on_watch_record(&mut self, item: &'h WatchItem, log: Option<&ChangeLog<'_>>) {
+    fn on_watch_record(&mut self, item: &WatchItem, log: Option<&ChangeLog<'_>>) {
         if std::mem::replace(&mut self.is_closed, matches!(item, WatchItem::Closed)) {
             self.report(
                 Guarantee::WatchLifetime,
@@ -146,7 +217,7 @@ impl<'h> StreamChecker<'h> {
         }
     }
 
-    fn on_created(&mut self, created: &'h WatchCreated, log: Option<&ChangeLog<'_>>) {
+    fn on_created(&mut self, created: &WatchCreated, log: Option<&ChangeLog<'_>>) {
         if created.canceled || created.watch_id < 0 {
             return;
         }
@@ -168,11 +239,12 @@ impl<'h> StreamChecker<'h> {
             request.key.clone()
         };
         let watch = WatchChecker {
-            request,
+            request: request.clone(),
             range: KeyRange::new(&key, &request.range_end),
             start,
             required_from,
             cursor: start,
+            undelivered: None,
             last_event: 0,
             keys: BTreeSet::new(),
             last_progress: 0,
@@ -208,7 +280,7 @@ impl<'h> StreamChecker<'h> {
         }
         watch.last_progress = watch.last_progress.max(revision);
         if let Some(log) = log {
-            let missing = watch.missing_until(revision.saturating_add(1), log);
+            let missing = watch.missing_until(revision.saturating_add(1), &log.timeline.archive);
             mismatches.extend(missing.map(|missing| {
                 format!("watch {id}: progress {revision} before the events of {missing}")
             }));
@@ -246,7 +318,9 @@ impl<'h> StreamChecker<'h> {
         }
         let is_true = log.is_none_or(|log| {
             let mut known = log.times.compactions.iter();
-            to == log.first_compacted || known.any(|(done, at)| *done == to && *at <= self.time)
+            to == log.first_compacted
+                || log.times.may_be_auto_compacted(to, self.time)
+                || known.any(|(done, at)| *done == to && *at <= self.time)
         });
         if !is_true {
             let text = format!(
@@ -257,7 +331,7 @@ impl<'h> StreamChecker<'h> {
         }
     }
 
-    fn on_events(&mut self, response: &'h WatchResponse, log: Option<&ChangeLog<'_>>) {
+    fn on_events(&mut self, response: &WatchResponse, log: Option<&ChangeLog<'_>>) {
         let id = response.watch_id;
         let watch = self.watches.get_mut(&id).expect("looked up by the caller");
         let mut mismatches = Vec::new();
@@ -288,7 +362,7 @@ impl<'h> StreamChecker<'h> {
     }
 }
 
-impl<'h> WatchChecker<'h> {
+impl WatchChecker {
     fn matches_filter(&self, event: &WatchEvent) -> bool {
         let filtered = match event.kind {
             EventKind::Put => self.request.no_put,
@@ -298,7 +372,7 @@ impl<'h> WatchChecker<'h> {
     }
 
     /// Checks one event on its own and against the previous events of the watch.
-    fn on_event(&mut self, event: &'h WatchEvent, mismatches: &mut Vec<(Guarantee, String)>) {
+    fn on_event(&mut self, event: &WatchEvent, mismatches: &mut Vec<(Guarantee, String)>) {
         let (revision, key) = (event.kv.mod_revision, &event.kv.key);
         if !self.matches_filter(event) {
             let text = format!("{key:?} at {revision} does not match the watch");
@@ -319,7 +393,7 @@ impl<'h> WatchChecker<'h> {
         if revision != self.last_event {
             self.keys.clear();
         }
-        if !self.keys.insert(key) {
+        if !self.keys.insert(key.clone()) {
             let text = format!("{key:?} at {revision} was delivered twice");
             mismatches.push((Guarantee::WatchUnique, text));
         }
@@ -342,7 +416,7 @@ impl<'h> WatchChecker<'h> {
             return;
         }
         let was_fresh = self.is_fresh;
-        if let Some(missing) = self.missing_until(revision, log) {
+        if let Some(missing) = self.missing_until(revision, archive) {
             let guarantee = if was_fresh {
                 Guarantee::WatchResumable
             } else {
@@ -410,11 +484,10 @@ impl<'h> WatchChecker<'h> {
 
     /// Returns the first revision before `until` with an event that should have been delivered but
     /// was not. Moves the cursor to `until`.
-    fn missing_until(&mut self, until: i64, log: &ChangeLog<'_>) -> Option<i64> {
-        let archive = &log.timeline.archive;
+    fn missing_until(&mut self, until: i64, archive: &Archive) -> Option<i64> {
         let from = self.cursor.max(archive.first() + 1);
         let until = until.min(archive.last() + 1);
-        let mut missing = None;
+        let mut missing = self.undelivered.take_if(|revision| *revision < until);
         for revision in from..until {
             if missing.is_some() {
                 break;

@@ -7,6 +7,9 @@ use std::io::{self, BufRead, Write};
 use super::{FORMAT_VERSION, LINE_BYTES_MAX, Operation, Outcome, Record, Request};
 use super::{name_of, name_of_reply};
 
+/// Prefix that some editors add to UTF-8 files.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 /// Error in a line of a history.
 #[derive(Debug)]
 pub struct ReadError {
@@ -41,6 +44,29 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
+    /// Returns the input, which is positioned after the last record.
+    pub(crate) fn input_mut(&mut self) -> &mut R {
+        &mut self.input
+    }
+
+    /// Describes why the current line cannot be parsed.
+    fn describe(&self, error: &serde_json::Error) -> String {
+        if self.line == 1 && matches!(self.buffer[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+            return "the file is encoded in UTF-16; convert it to UTF-8".into();
+        }
+        if error.is_eof() && !self.buffer.ends_with(b"\n") {
+            return "the last line is truncated; stop the recorder before the check, or remove \
+                    the line"
+                .into();
+        }
+        if error.is_eof() {
+            return "the record is incomplete; write each record on one line".into();
+        }
+        error
+            .to_string()
+            .replace(" at line 1 column ", " at column ")
+    }
+
     pub(super) fn error_at_line(&self, text: String) -> ReadError {
         ReadError {
             line: self.line,
@@ -55,6 +81,9 @@ impl<R: BufRead> Reader<R> {
         self.buffer.clear();
         let mut limited = io::Read::take(&mut self.input, LINE_BYTES_MAX as u64 + 1);
         let count = limited.read_until(b'\n', &mut self.buffer);
+        if self.line == 1 && self.buffer.starts_with(BYTE_ORDER_MARK) {
+            self.buffer.drain(..BYTE_ORDER_MARK.len());
+        }
         match count {
             Err(error) => Err(self.error_at_line(error.to_string())),
             Ok(count) if count > LINE_BYTES_MAX => {
@@ -78,7 +107,7 @@ impl<R: BufRead> Iterator for Reader<R> {
             }
         }
         let parsed = serde_json::from_slice::<Record>(&self.buffer)
-            .map_err(|error| error.to_string())
+            .map_err(|error| self.describe(&error))
             .and_then(|record| validate(&record).map(|()| record));
         Some(parsed.map_err(|text| self.error_at_line(text)))
     }

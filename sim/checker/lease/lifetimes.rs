@@ -2,24 +2,14 @@
 
 use super::*;
 
-/// Returns the lifetimes of each lease id, in order.
+/// Extends the initial lifetimes of each lease id by those of the timeline, in order.
 pub(super) fn incarnations(
+    mut incarnations: BTreeMap<i64, Vec<Incarnation>>,
     prepared: &PreparedHistory<'_>,
     timeline: &Timeline,
     times: &RevisionTimes,
 ) -> BTreeMap<i64, Vec<Incarnation>> {
-    let mut incarnations: BTreeMap<i64, Vec<Incarnation>> = BTreeMap::new();
     let meta = &prepared.history.meta;
-    for (id, ttl) in &meta.leases {
-        incarnations.entry(*id).or_default().push(Incarnation {
-            ttl: *ttl,
-            grant: None,
-            begin: (0, 0),
-            end: (Time::MAX, Time::MAX),
-            is_expired: false,
-            is_certain: true,
-        });
-    }
     let shown = observed_deletions(prepared);
     let mut granted = Vec::new();
     let mut before = meta.revision;

@@ -17,7 +17,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    pub(super) fn new(meta: &Meta) -> Archive {
+    pub(crate) fn new(meta: &Meta) -> Archive {
         let mut keys: BTreeMap<Text, Vec<_>> = BTreeMap::new();
         for kv in &meta.kvs {
             keys.insert(kv.key.clone(), vec![(meta.revision, Some(kv.clone()))]);
@@ -40,6 +40,27 @@ impl Archive {
             versions.push((revision, after));
         }
         self.log.push(events);
+    }
+
+    /// Appends the revisions of an archive that begins where this one ends.
+    pub(crate) fn append(&mut self, later: Archive) {
+        for (revision, events) in (later.first + 1..).zip(later.log) {
+            self.push(revision, events);
+        }
+    }
+
+    /// Keeps only the states from `first` to `last`, which must be in the archive.
+    pub(crate) fn retain(&mut self, first: i64, last: i64) {
+        assert!(self.first <= first && first <= last && last <= self.last());
+        self.log.truncate((last - self.first) as usize);
+        self.log.drain(..(first - self.first) as usize);
+        self.first = first;
+        self.keys.retain(|_, versions| {
+            versions.truncate(versions.partition_point(|(since, _)| *since <= last));
+            let old = versions.partition_point(|(since, _)| *since <= first);
+            versions.drain(..old.saturating_sub(1));
+            versions.iter().any(|(_, kv)| kv.is_some())
+        });
     }
 
     /// Returns the first revision with a known state.

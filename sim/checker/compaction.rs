@@ -1,0 +1,44 @@
+//! Derives automatic compactions from the errors that they cause.
+
+use crate::history::*;
+use crate::model::Refusal;
+
+/// Returns, for each operation that failed because of a compaction, the lowest compaction that
+/// explains the error, with unknown outcome. Returns none without [`Meta::auto_compaction`], or if
+/// the history has a log, which contains all compactions.
+pub(crate) fn implied_by(history: &History) -> Vec<Operation> {
+    let mut implied = Vec::new();
+    if !history.meta.auto_compaction || !history.commits.is_empty() {
+        return implied;
+    }
+    for op in &history.ops {
+        if matches!(&op.outcome, Outcome::Failed(failure) if Refusal::Compacted.is(failure)) {
+            for_each_cause(&op.request, &mut |revision| {
+                let request = Request::Compact(CompactRequest {
+                    revision,
+                    physical: false,
+                });
+                implied.push(Operation {
+                    request,
+                    ret: None,
+                    outcome: Outcome::Unknown,
+                    ..op.clone()
+                });
+            });
+        }
+    }
+    implied
+}
+
+fn for_each_cause(request: &Request, visit: &mut impl FnMut(i64)) {
+    match request {
+        Request::Compact(compact) => visit(compact.revision),
+        Request::Range(range) if range.revision > 0 => visit(range.revision.saturating_add(1)),
+        Request::Txn(txn) => {
+            for op in txn.success.iter().chain(&txn.failure) {
+                for_each_cause(op, visit);
+            }
+        }
+        _ => (),
+    }
+}
