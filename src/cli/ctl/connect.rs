@@ -53,7 +53,8 @@ impl Global {
         Ok(client.wait_for_ready())
     }
 
-    fn client_options(&self, login: &Login) -> Result<ClientOptions, Failure> {
+    /// Returns the connection settings of the flags.
+    pub fn client_options(&self, login: &Login) -> Result<ClientOptions, Failure> {
         let files = TlsFileFlags {
             cert: &self.cert,
             key: &self.key,

@@ -19,6 +19,7 @@ mod mirror;
 mod password;
 mod print;
 mod range;
+mod record;
 mod relocation;
 mod resumable_watch;
 mod session;
@@ -101,6 +102,7 @@ enum CtlCommand {
     Role(auth::Role),
     MakeMirror(mirror::MakeMirror),
     Move(relocation::Move),
+    Record(record::RecordCommand),
     Top(top::Top),
     #[command(subcommand)]
     Check(check::Check),
@@ -266,6 +268,7 @@ impl CtlCommand {
             Self::Role(role) => role.run(context).await,
             Self::MakeMirror(mirror) => mirror.run(context).await,
             Self::Move(relocation) => relocation.run(context).await,
+            Self::Record(record) => record.run(context).await,
             Self::Top(top) => top.run(context).await,
             Self::Check(check) => check.run(context).await,
             // These commands need no cluster and are handled by the caller.

@@ -29,7 +29,7 @@ use tokio::{
 };
 use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{
-    Code, ConnectError, Request as Outgoing, Status, body::Body, client::Grpc,
+    Code, ConnectError, Request as Outgoing, Status, Streaming, body::Body, client::Grpc,
     metadata::AsciiMetadataValue, transport::Channel,
 };
 use tonic_prost::ProstCodec;
@@ -47,11 +47,13 @@ pub(super) struct MemberPool {
     /// Members by number. `None` if the address is invalid.
     connections: Mutex<Vec<Option<MemberConnection>>>,
     current: AtomicUsize,
+    /// Whether requests require a leader if their clients do. Otherwise only watches require one.
+    has_client_leader_requirement: bool,
     events: UnboundedSender<ProxyEvent>,
 }
 
 #[derive(Clone)]
-struct MemberConnection {
+pub(super) struct MemberConnection {
     dialer: Arc<Dialer>,
     channel: Channel,
 }
@@ -76,8 +78,15 @@ impl MemberPool {
             tokens,
             connections: Mutex::default(),
             current: AtomicUsize::new(0),
+            has_client_leader_requirement: false,
             events,
         }
+    }
+
+    /// Makes calls and watches require a leader exactly if their clients do.
+    pub fn with_client_leader_requirement(mut self) -> Self {
+        self.has_client_leader_requirement = true;
+        self
     }
 
     /// Adds a member, which gets the next number. An invalid address takes a number, too.
@@ -102,7 +111,7 @@ impl MemberPool {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, endpoint: usize) -> Option<MemberConnection> {
+    pub fn get(&self, endpoint: usize) -> Option<MemberConnection> {
         self.connections().get(endpoint).cloned().flatten()
     }
 
@@ -131,6 +140,9 @@ impl MemberPool {
             let token = AsciiMetadataValue::try_from(&*token);
             let token = token.map_err(|_| ApiError::InvalidAuthToken)?;
             request.metadata_mut().insert("token", token);
+        }
+        if self.has_client_leader_requirement && credentials.require_leader {
+            require_leader(&mut request);
         }
         Ok(request)
     }
@@ -313,26 +325,9 @@ async fn watch(
     request_queue: UnboundedReceiver<WatchRequest>,
     on_response: impl Fn(WatchResponse),
 ) -> UpstreamError {
-    let Some(member) = members.get(endpoint) else {
-        return UpstreamError::Unreachable;
-    };
-    let request = members.with_token(credentials, UnboundedReceiverStream::new(request_queue));
-    let mut request = match request {
-        Ok(request) => request,
-        Err(error) => return UpstreamError::Said(error),
-    };
-    // Makes a member without a leader end the stream, so that another member can serve the watch.
-    let has_leader = AsciiMetadataValue::from_static("true");
-    request.metadata_mut().insert("hasleader", has_leader);
-    let mut grpc = grpc(&member, members);
-    if let Err(error) = grpc.ready().await {
-        return classify_status(&Status::from_error(error.into()));
-    }
-    let path = PathAndQuery::from_static(WatchRequest::PATH);
-    let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
-    let mut responses = match grpc.streaming(request, path, codec).await {
-        Ok(responses) => responses.into_inner(),
-        Err(status) => return classify_status(&status),
+    let mut responses = match open_watch(members, endpoint, credentials, request_queue).await {
+        Ok(responses) => responses,
+        Err(error) => return error,
     };
     loop {
         match responses.message().await {
@@ -343,13 +338,42 @@ async fn watch(
     }
 }
 
+/// Opens a watch stream that sends the queued requests.
+pub(super) async fn open_watch(
+    members: &MemberPool,
+    endpoint: usize,
+    credentials: &Credentials,
+    request_queue: UnboundedReceiver<WatchRequest>,
+) -> Result<Streaming<WatchResponse>, UpstreamError> {
+    let member = members.get(endpoint).ok_or(UpstreamError::Unreachable)?;
+    let request = members.with_token(credentials, UnboundedReceiverStream::new(request_queue));
+    let mut request = request.map_err(UpstreamError::Said)?;
+    // Makes a member without a leader end the stream, so that another member can serve the watch.
+    if !members.has_client_leader_requirement {
+        require_leader(&mut request);
+    }
+    let mut grpc = grpc(&member, members);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
+    let path = PathAndQuery::from_static(WatchRequest::PATH);
+    let responses = grpc.streaming(request, path, ProstCodec::default()).await;
+    responses
+        .map(tonic::Response::into_inner)
+        .map_err(|status| classify_status(&status))
+}
+
+fn require_leader<T>(request: &mut Outgoing<T>) {
+    let has_leader = AsciiMetadataValue::from_static("true");
+    request.metadata_mut().insert("hasleader", has_leader);
+}
+
 fn grpc(member: &MemberConnection, members: &MemberPool) -> Grpc<Channel> {
     Grpc::new(member.channel.clone())
         .max_decoding_message_size(members.options.response_bytes_max)
         .max_encoding_message_size(usize::MAX)
 }
 
-async fn forward(
+pub(super) async fn forward(
     members: &MemberPool,
     member: &MemberConnection,
     credentials: &Credentials,
@@ -379,7 +403,7 @@ async fn forward(
     }
 }
 
-async fn call<Q: UnaryCall>(
+pub(super) async fn call<Q: UnaryCall>(
     members: &MemberPool,
     member: &MemberConnection,
     credentials: &Credentials,
@@ -420,8 +444,10 @@ async fn renew(
     match responses.into_inner().next().await {
         Some(Ok(response)) => {
             let response: LeaseKeepAliveResponse = response;
-            assert_eq!(response.id, id, "the response is for the requested lease");
-            Ok(Response::LeaseKeepAlive(response))
+            match response.id == id {
+                true => Ok(Response::LeaseKeepAlive(response)),
+                false => Err(UpstreamError::Lost),
+            }
         }
         Some(Err(status)) => Err(classify_status(&status)),
         None => Err(UpstreamError::Lost),
@@ -447,7 +473,7 @@ fn is_undelivered(status: &Status) -> bool {
 }
 
 /// Converts a status to a failure. Errors of etcd are identified by their texts.
-fn classify_status(status: &Status) -> UpstreamError {
+pub(super) fn classify_status(status: &Status) -> UpstreamError {
     if is_undelivered(status) {
         return UpstreamError::Unreachable;
     }
