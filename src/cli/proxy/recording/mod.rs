@@ -1,7 +1,7 @@
 //! Proxy of `fatedctl record`, with the API layer and the member connections of the gRPC proxy.
 //!
-//! It has no cache and combines no requests, so every recorded response is that of a member. `relay`
-//! selects members and records, and `tasks` runs the calls and streams at the members.
+//! It has no cache and combines no requests, so every recorded response is that of a member.
+//! `relay` selects members and records, and `tasks` runs the calls and streams at the members.
 
 mod relay;
 mod tasks;

@@ -43,9 +43,8 @@ impl RelayTargets {
                 match upstream::call(&self.members, &member, credentials, probe).await {
                     // A permission error proves that the member serves requests.
                     Ok(_)
-                    | Err(UpstreamError::Said(ApiError::PermissionDenied | ApiError::UserEmpty)) => {
-                        Ok(Response::Health)
-                    }
+                    | Err(UpstreamError::Said(ApiError::PermissionDenied))
+                    | Err(UpstreamError::Said(ApiError::UserEmpty)) => Ok(Response::Health),
                     Err(error) => Err(error),
                 }
             }
