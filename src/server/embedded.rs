@@ -21,7 +21,7 @@ use crate::{
         logging,
     },
     host::{log::Log, signal, supervisor::Supervisor},
-    startup::start,
+    startup::{custom_loop::CustomLoop, start},
 };
 
 /// Settings of a [`Server`]: the flags of the `fated` binary, by name.
@@ -89,6 +89,15 @@ impl Server {
     /// Starts a member. Returns once it listens for clients and other members. It serves clients as
     /// soon as a quorum of its cluster runs, see [`wait_ready`](Self::wait_ready).
     pub fn start(config: &Config) -> Result<Self, ServerError> {
+        Self::start_with_loop(config, None)
+    }
+
+    /// Starts a member that runs `custom_loop`, if given, as its event loop.
+    #[doc(hidden)]
+    pub fn start_with_loop(
+        config: &Config,
+        custom_loop: Option<CustomLoop>,
+    ) -> Result<Self, ServerError> {
         let flags = config.flags.iter();
         let flags = flags.map(|(name, value)| format!("--{name}={value}"));
         let args = Args::parse(flags, []).map_err(|stop| match stop {
@@ -104,6 +113,7 @@ impl Server {
                 start_sender,
                 ready_sender,
             }),
+            custom_loop,
         };
         let thread = thread::Builder::new().name("fated".to_owned());
         let thread = thread.spawn(move || {
@@ -182,6 +192,8 @@ pub(crate) struct Lifecycle {
     pub supervisor: Supervisor,
     /// Program that embeds the server.
     pub embedder: Option<EmbedderChannels>,
+    /// Replacement of the event loop.
+    pub custom_loop: Option<CustomLoop>,
 }
 
 impl Lifecycle {

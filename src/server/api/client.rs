@@ -9,7 +9,7 @@ use super::{ClientCertificate, Handle, audit};
 pub struct RemoteClient {
     /// Verified client certificate. `None` if the client has presented none.
     pub certificate: Option<Arc<ClientCertificate>>,
-    /// Origin of the client as JSON fields of the audit log. `None` without an audit log.
+    /// Origin of the client as JSON fields of the audit log. `None` unless origins are enabled.
     pub origin: Option<Arc<str>>,
 }
 
@@ -20,7 +20,7 @@ impl RemoteClient {
         address: Option<SocketAddr>,
         certificate: Option<Arc<ClientCertificate>>,
     ) -> Self {
-        let origin = handle.audit().map(|_| {
+        let origin = handle.has_origins().then(|| {
             let address = address.map(|address| address.to_string());
             let name = certificate.as_deref().map(|shown| &shown.common_name[..]);
             audit::origin(address.as_deref().unwrap_or("unix socket"), name)

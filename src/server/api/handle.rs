@@ -7,7 +7,7 @@ use std::{
     future::Future,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -125,6 +125,7 @@ pub(super) struct HandleInner {
     large_reads: LargeReadPermits,
     slow: OnceLock<SlowLog>,
     audit: OnceLock<Arc<AuditLog>>,
+    has_origins: AtomicBool,
     log_level: OnceLock<LogLevelCallback>,
     logins: Authenticator,
     upstream: OnceLock<Arc<dyn UpstreamMembers>>,
@@ -222,6 +223,7 @@ impl Handle {
             large_reads: LargeReadPermits::default(),
             slow: OnceLock::new(),
             audit: OnceLock::new(),
+            has_origins: AtomicBool::new(false),
             log_level: OnceLock::new(),
             upstream: OnceLock::new(),
             v2: v2::V2State::default(),
@@ -350,6 +352,18 @@ impl Handle {
     /// connections that are already open lack the address of the client.
     pub fn set_audit_log(&self, audit: Arc<AuditLog>) {
         let _ = self.shared.audit.set(audit);
+        self.enable_origins();
+    }
+
+    /// Sets `Credentials::origin` in the requests of connections that are opened from now on.
+    #[doc(hidden)]
+    pub fn enable_origins(&self) {
+        self.shared.has_origins.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true if requests carry the origin of their connection.
+    pub(super) fn has_origins(&self) -> bool {
+        self.shared.has_origins.load(Ordering::Relaxed)
     }
 
     /// Returns the audit log if it is enabled.

@@ -16,6 +16,8 @@ mod storage;
 
 // Only for the other packages of this workspace.
 #[doc(hidden)]
+pub mod custom_loop;
+#[doc(hidden)]
 pub mod data_dir;
 #[doc(hidden)]
 pub mod srv;

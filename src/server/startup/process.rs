@@ -48,6 +48,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
     let lifecycle = Lifecycle {
         supervisor: supervisor.clone(),
         embedder: None,
+        custom_loop: None,
     };
     let result = config::load(&args, &log).and_then(|config| start::run(&config, &log, lifecycle));
     let code = match result {

@@ -18,6 +18,7 @@ use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 use super::{
     boot::{self, NodeResources},
+    custom_loop::MemberParts,
     data_dir,
     failpoints::FailpointHost,
     hash_check, listen, reporting,
@@ -135,7 +136,7 @@ async fn bind(config: &ServerConfig, tls: &LoadedTls) -> Result<Listeners, Fault
 async fn run_member(
     config: &ServerConfig,
     log: &Log,
-    lifecycle: Lifecycle,
+    mut lifecycle: Lifecycle,
     (listeners, peer_tls, source): (Listeners, Option<Tls>, Option<IpAddr>),
     booted: NodeResources,
     (registry, metrics): (Registry, Metrics),
@@ -147,7 +148,7 @@ async fn run_member(
         lock,
     } = booted;
     let (queue, signals) = (events(), events());
-    let supervisor = lifecycle.supervisor.clone();
+    let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
     lifecycle
         .on_started(&signals.0, log)
         .map_err(signal_handler_error)?;
@@ -161,17 +162,13 @@ async fn run_member(
     let handle = Handle::with_metrics(queue.0.clone(), config.api.clone(), instruments);
     let audit = reporting::start(&handle, &config.settings, log)?;
     hash_check::start(&handle, &config.settings, node_config.member, log);
-    if config.api.v2 {
-        tokio::spawn(expire_v2_nodes(handle.clone()));
-        tokio::spawn(dispatch_v2_events(handle.clone()));
-    }
-    let directory = directory(handle.clone());
+    maybe_start_v2(&handle);
     let links = Links::open(
         identity,
         peer_tls,
         listeners.peers,
         queue.0.clone(),
-        directory,
+        directory(handle.clone()),
         log.clone(),
         metrics.clone(),
     );
@@ -201,6 +198,10 @@ async fn run_member(
     let mut host = host
         .with_slow_step_log(config.settings.slow_apply)
         .with_watchdog(supervisor.clone());
+    if let Some(run) = custom_loop {
+        let (node, host, handle) = (&mut node, &mut host, &handle);
+        return Ok(run(MemberParts { node, host, handle }).await);
+    }
     let fault = match failpoint::ENABLED {
         true => reactor::run(&mut node, &mut FailpointHost::new(&mut host)).await,
         false => reactor::run(&mut node, &mut host).await,
@@ -220,6 +221,14 @@ async fn run_member(
     remove_peer_sockets(config);
     drop(lock);
     Ok(fault)
+}
+
+/// Starts the tasks of the v2 API if it is enabled.
+fn maybe_start_v2(handle: &Handle) {
+    if handle.limits().v2 {
+        tokio::spawn(expire_v2_nodes(handle.clone()));
+        tokio::spawn(dispatch_v2_events(handle.clone()));
+    }
 }
 
 /// Removes the files of the unix sockets for peers.
