@@ -28,7 +28,11 @@ fn main() -> std::process::ExitCode {
         eprintln!("fated: cannot install handlers of signals: {error}");
         return std::process::ExitCode::FAILURE;
     }
-    match fated_cli::proxy::is_proxy_command(std::env::args_os().nth(1).as_deref()) {
+    let command = std::env::args_os().nth(1);
+    if command.as_ref().is_some_and(|command| command == "chaos") {
+        return fated_chaos::main();
+    }
+    match fated_cli::proxy::is_proxy_command(command.as_deref()) {
         true => fated_cli::proxy::main(&supervisor),
         false => fated_server::startup::main(&supervisor),
     }

@@ -398,6 +398,7 @@ fn version_text() -> String {
 
 fn help_text() -> String {
     let mut text = "Usage: fated [flags]\n       \
+        fated chaos -- COMMAND  runs tests against a cluster with seeded faults\n       \
         fated gateway start     forwards TCP connections to members\n       \
         fated grpc-proxy start  combines the requests of many clients\n\n\
         Each flag can also be given as a variable: --some-flag is ETCD_SOME_FLAG.\n"

@@ -16,12 +16,15 @@ const DESCRIPTION: &str = "Each flag can also be given as a variable: --data-dir
 const SYNOPSIS: &str = r".SH SYNOPSIS
 \fBfated\fR [\fIflags\fR]
 .br
+\fBfated chaos\fR [\fIflags\fR] [\-\- \fIcommand\fR]
+.br
 \fBfated gateway start\fR [\fIflags\fR]
 .br
 \fBfated grpc-proxy start\fR [\fIflags\fR]
 ";
-const SEE_ALSO_TEXT: &str = "fated gateway forwards connections to members, and fated grpc-proxy \
-                             combines the requests of many clients; both show their flags with \
+const SEE_ALSO_TEXT: &str = "fated chaos runs tests against a cluster with seeded faults, \
+                             fated gateway forwards connections to members, and fated grpc-proxy \
+                             combines the requests of many clients; all show their flags with \
                              --help.\n\nSee also: fatedctl(1), fatedutl(1)";
 
 /// Writes the page to a folder.
