@@ -114,11 +114,12 @@ impl LockRules {
         let mut is_release = false;
         self.locks.retain_mut(|lock| {
             let is_own = || programs.is_same(lock.client, op.client);
-            if access
+            let is_deleted = access
                 .deletes
                 .iter()
-                .any(|(d, _)| covers(&d.key, &d.range_end, &lock.key))
-                && (lock.is_queued || lock.end_revision.is_none() || is_own())
+                .any(|(d, _)| covers(&d.key, &d.range_end, &lock.key));
+            if (is_deleted && (lock.is_queued || lock.end_revision.is_none()))
+                || (may_delete(&op.request, &lock.key) && is_own())
             {
                 if let Some(write) = &lock.late_write {
                     lock.report(MistakeKind::ExpiredLock, write, found);
@@ -211,6 +212,15 @@ impl LockRules {
                 }
             }
         }
+    }
+}
+
+/// Returns true if a request deletes the key when its conditions hold.
+fn may_delete(request: &Request, key: &Text) -> bool {
+    match request {
+        Request::DeleteRange(delete) => covers(&delete.key, &delete.range_end, key),
+        Request::Txn(txn) => txn.success.iter().any(|inner| may_delete(inner, key)),
+        _ => false,
     }
 }
 

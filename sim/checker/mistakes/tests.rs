@@ -195,6 +195,11 @@ fn a_program_may_do_other_work_after_it_detects_the_loss() {
     s.lock(1, "lock").renew(1, 1, 0).put(1, "k", "").yields(&[]);
     s.lock(1, "lock").renew(1, 1, 0).put(1, "k", "");
     s.delete(1, "lock").yields(&[ExpiredLock]);
+    let release = guarded("lock", 2, json!({"delete_range": {"key": "lock"}}));
+    s.lock(1, "lock")
+        .sleep(6)
+        .op(1, release, json!({"txn": {}}));
+    s.put(1, "k", "").yields(&[]);
 }
 
 #[test]
