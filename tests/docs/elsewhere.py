@@ -8,6 +8,7 @@ import tomllib
 
 # Pages, or sections of pages, that another test executes.
 FOLLOWED_BY = {
+    "examples/scheduler/": "tests/chaos/run",
     "examples/": "tests/recipes/run",
     "docs/installing.md#Docker Compose": "tests/deploy/run",
     "docs/installing.md#Debian and Ubuntu": "tests/deploy/run",
@@ -19,6 +20,7 @@ NOT_RUN = [
     ("docs/benchmarks.md", "tests/clients/install", "it measures for an hour"),
     ("docs/benchmarks.md", "cargo bench-server load put", "it measures for minutes"),
     ("docs/benchmarks.md", "taskset -c 1 cargo bench-server core", "it measures for minutes"),
+    ("docs/chaos.md", "fated chaos --seed 7 -- pytest", "it compiles for minutes; see tests/chaos/run"),
     ("docs/installing.md", "docker build -f deploy/Dockerfile", "there is no registry, and no Kubernetes"),
     ("docs/installing.md", "sudo apt-get install gcc-aarch64", "it builds for another processor for minutes"),
     ("docs/simulator.md", " step   virtual µs member", "an excerpt of a trace"),
