@@ -1,23 +1,26 @@
-//! Records a run: a running hash over all events and effects, and optionally text lines in fixed
-//! columns.
+//! Records a run: a running hash over all events and effects, and optionally a [`TraceRecord`]
+//! for each, which is kept or printed as a line in fixed columns.
 //!
 //! Invariant: recording lines changes neither the hash nor the run.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     fmt::Write as _,
     fs::File,
     io::{self, BufWriter, Write as _},
     path::Path,
 };
 
-use fated_core::{
-    kernel::{
-        Digest, DiskError, DiskOp, DiskOutcome, Effect, Event, Instant, LinkOp, LogIndex, MemberId,
-        Response, StreamItem, Term, trace::TraceLine,
-    },
-    node::wire,
+use fated_core::kernel::{
+    Digest, DiskError, DiskOp, DiskOutcome, Effect, Event, Instant, LinkOp, LogIndex, MemberId,
+    Response, StreamItem, Term, trace::TraceLine,
 };
+
+mod log;
+mod record;
+
+pub use log::{FaultSpan, TraceEntry, TraceLog};
+pub use record::{ROUTINE_KINDS, TraceDirection, TraceRecord};
 
 /// Number of lines kept for a failure report.
 const BUFFER_LINES_MAX: usize = 4000;
@@ -31,6 +34,8 @@ pub struct Trace {
     steps: u64,
     marks: Option<Vec<u64>>,
     sink: TraceSink,
+    /// Peer of each link of each member, because not all frames name it.
+    link_peers: BTreeMap<(MemberId, u64), MemberId>,
 }
 
 #[derive(Debug)]
@@ -39,6 +44,7 @@ enum TraceSink {
     /// Last lines up to a virtual time.
     Buffer(VecDeque<String>, u64),
     File(BufWriter<File>),
+    Log(TraceLog),
 }
 
 /// Amount of data to record.
@@ -55,6 +61,8 @@ pub enum TraceMode {
     Until(u64),
     /// All lines, written to a file.
     File(String),
+    /// All records, member states and faults, as a [`TraceLog`].
+    Records,
 }
 
 /// State of a member after its last turn.
@@ -88,6 +96,7 @@ impl Trace {
             TraceMode::Hash | TraceMode::Marks => TraceSink::Discard,
             TraceMode::Lines => TraceSink::Buffer(VecDeque::new(), u64::MAX),
             TraceMode::Until(time) => TraceSink::Buffer(VecDeque::new(), *time),
+            TraceMode::Records => TraceSink::Log(TraceLog::default()),
             TraceMode::File(path) => {
                 TraceSink::File(BufWriter::new(File::create(Path::new(path))?))
             }
@@ -97,6 +106,7 @@ impl Trace {
             steps: 0,
             marks: (*keep == TraceMode::Marks).then(Vec::new),
             sink,
+            link_peers: BTreeMap::new(),
         })
     }
 
@@ -111,17 +121,46 @@ impl Trace {
         }
     }
 
-    /// Returns true if lines are recorded.
+    /// Returns true if records are kept or printed.
     pub fn has_lines(&self) -> bool {
         !matches!(self.sink, TraceSink::Discard)
     }
 
     /// Adds a line about a member.
     pub fn line(&mut self, now: u64, member: MemberId, view: &MemberView, what: &str) {
+        self.record(now, None, member, view, TraceRecord::note(what));
+    }
+
+    /// Adds a record about the member in a slot.
+    pub fn record(
+        &mut self,
+        now: u64,
+        slot: Option<usize>,
+        member: MemberId,
+        view: &MemberView,
+        mut record: TraceRecord,
+    ) {
         if matches!(self.sink, TraceSink::Buffer(_, until) if now > until) {
             return;
         }
-        let mut what: String = what.chars().take(TEXT_CHARS_MAX).collect();
+        if let Some(link) = record.number("link") {
+            if let Some(peer) = record.peer {
+                self.link_peers.insert((member, link), peer);
+            }
+            record.peer = self.link_peers.get(&(member, link)).copied();
+        }
+        if let TraceSink::Log(log) = &mut self.sink {
+            log.entries.push(TraceEntry {
+                step: self.steps,
+                time: now,
+                slot,
+                member,
+                view: view.clone(),
+                record,
+            });
+            return;
+        }
+        let mut what: String = record.to_string().chars().take(TEXT_CHARS_MAX).collect();
         what.retain(|char| char != '\n');
         let line = TraceLine {
             now: Instant::from_nanos(now),
@@ -137,9 +176,40 @@ impl Trace {
         self.push(format!("{:>8} {line}", self.steps));
     }
 
+    /// Records the new state of a member if its role, term or revision has changed.
+    pub fn on_state(&mut self, now: u64, slot: usize, old: &MemberView, new: &MemberView) {
+        if let TraceSink::Log(log) = &mut self.sink
+            && (old.role, old.term, old.revision) != (new.role, new.term, new.revision)
+        {
+            log.states.push((now, slot, new.clone()));
+        }
+    }
+
+    /// Records a fault with its planned end.
+    pub fn on_fault(&mut self, slot: Option<usize>, start: u64, end: u64, text: &str) {
+        if let TraceSink::Log(log) = &mut self.sink {
+            let text = text.to_owned();
+            log.faults.push(FaultSpan {
+                slot,
+                start,
+                end,
+                text,
+            });
+        }
+    }
+
+    /// Ends all recorded faults that are still active.
+    pub fn end_faults(&mut self, now: u64) {
+        if let TraceSink::Log(log) = &mut self.sink {
+            for fault in &mut log.faults {
+                fault.end = fault.end.min(now);
+            }
+        }
+    }
+
     fn push(&mut self, line: String) {
         match &mut self.sink {
-            TraceSink::Discard => {}
+            TraceSink::Discard | TraceSink::Log(_) => {}
             TraceSink::Buffer(lines, _) => {
                 if lines.len() == BUFFER_LINES_MAX {
                     lines.pop_front();
@@ -170,7 +240,15 @@ impl Trace {
     pub fn take_lines(&mut self) -> Vec<String> {
         match &mut self.sink {
             TraceSink::Buffer(lines, _) => lines.drain(..).collect(),
-            TraceSink::Discard | TraceSink::File(_) => Vec::new(),
+            TraceSink::Discard | TraceSink::File(_) | TraceSink::Log(_) => Vec::new(),
+        }
+    }
+
+    /// Returns all records, if they were kept.
+    pub fn take_log(&mut self) -> TraceLog {
+        match &mut self.sink {
+            TraceSink::Log(log) => std::mem::take(log),
+            TraceSink::Discard | TraceSink::Buffer(..) | TraceSink::File(_) => TraceLog::default(),
         }
     }
 }
@@ -334,67 +412,12 @@ fn debug(digest: &mut Digest, value: &impl std::fmt::Debug) {
 
 /// Formats an event for the trace.
 pub fn show_event(event: &Event) -> String {
-    match event {
-        Event::Frame { link, bytes } => {
-            format!("<- frame {link} {}", show_frame(bytes))
-        }
-        Event::DiskDone {
-            ticket,
-            outcome: Ok(_),
-        } => format!("<- disk done {ticket}"),
-        Event::Call { .. }
-        | Event::Cancel { .. }
-        | Event::StreamOpened { .. }
-        | Event::StreamItem { .. }
-        | Event::StreamCredit { .. }
-        | Event::StreamClosed { .. }
-        | Event::LeaderRequired { .. }
-        | Event::LinkUp { .. }
-        | Event::LinkDown { .. }
-        | Event::DiskDone { .. }
-        | Event::Signal(_) => format!("<- {event:?}"),
-    }
+    TraceRecord::of_event(event).to_string()
 }
 
 /// Formats an effect for the trace.
 pub fn show_effect(effect: &Effect) -> String {
-    match effect {
-        Effect::Link(LinkOp::Send { link, bytes }) => {
-            format!("-> frame {link} {}", show_frame(bytes))
-        }
-        Effect::Disk {
-            ticket,
-            op:
-                DiskOp::WalWrite {
-                    segment,
-                    offset,
-                    bytes,
-                    ..
-                },
-        } => format!(
-            "-> disk {ticket} write {segment} at {offset}, {} bytes",
-            bytes.len()
-        ),
-        Effect::Disk {
-            ticket,
-            op: DiskOp::Commit { batch },
-        } => format!("-> disk {ticket} commit {:?}", batch.consistent),
-        Effect::Disk { .. }
-        | Effect::Link(_)
-        | Effect::Reply { .. }
-        | Effect::Stream { .. }
-        | Effect::Log(_)
-        | Effect::Ready
-        | Effect::Halt(_) => format!("-> {effect:?}"),
-    }
-}
-
-fn show_frame(bytes: &bytes::Bytes) -> String {
-    match wire::decode(bytes.clone()) {
-        Some(wire::Frame::Raft(message)) => format!("{message:?}"),
-        Some(wire::Frame::Peer(message)) => format!("{message:?}"),
-        None => "(undecodable)".to_owned(),
-    }
+    TraceRecord::of_effect(effect).to_string()
 }
 
 // Earlier names, for programs that use them.

@@ -23,6 +23,7 @@ mod shrink;
 mod shrink_mutants;
 mod soak;
 mod twice;
+mod view;
 
 /// Result of a command: whether all checks passed, or the error that stopped the command.
 type CommandResult = Result<bool, String>;
@@ -67,6 +68,8 @@ enum Command {
         #[command(flatten)]
         files: OutputArgs,
     },
+    /// Writes a run, or two side by side, as an HTML page.
+    View(view::ViewArgs),
     /// Reduces a failing plan to the faults and operations that reproduce the failure.
     Shrink(shrink::ShrinkArgs),
     /// Checks a history of the simulator or of a real cluster.
@@ -132,6 +135,7 @@ pub fn main() -> ExitCode {
         | Command::Mutants(_)
         | Command::Hashes(_)
         | Command::Shrink(_)
+        | Command::View(_)
         | Command::Replay { .. } => run::catch_panics(),
     }
     let outcome = match command {
@@ -153,6 +157,7 @@ pub fn main() -> ExitCode {
             let command = format!("replay {}", plan.display());
             read_plan(&plan).and_then(|plan| replay::run_plan(plan, &command, &files, json))
         }
+        Command::View(args) => view::view(&args, json),
         Command::Shrink(args) => shrink::shrink(&args, json),
         Command::Check { history } => checkers::check(&history, json),
         Command::History(args) => checkers::write_history(&args, json),

@@ -26,7 +26,7 @@ use crate::{
     counters::Counters,
     observe::{
         Violation,
-        trace::{Trace, TraceMode},
+        trace::{Trace, TraceLog, TraceMode},
     },
     plan::Plan,
     world::{
@@ -73,6 +73,10 @@ pub struct Report {
     pub lines: Vec<String>,
     /// Hash after each step, if kept.
     pub marks: Vec<u64>,
+    /// All records of the trace, if kept.
+    pub log: TraceLog,
+    /// Violations that the history checkers found, with their operations.
+    pub history_violations: Vec<check::Violation>,
     /// History of client operations.
     pub history: History,
     /// Number of times the members reached the enabled mutant.
@@ -133,6 +137,7 @@ fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report
     let panicked = panicked.filter(|panic| unexpected.is_none() || world.env.ends_run(panic));
     let mut violation = world.env.violation().cloned().or(panicked);
     let history = build_history(&mut world);
+    let mut history_violations = Vec::new();
     if violation.is_none() {
         let options = check::CheckOptions {
             plain_ops_max: 0,
@@ -145,9 +150,11 @@ fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report
             "check: order found from what clients saw alone"
         });
         // Report the first violation. Report an undecided check only if there is no other.
-        let mut found = verdict.violations;
-        found.sort_by_key(|violation| violation.guarantee == check::Guarantee::Undecided);
-        let mut found: VecDeque<Violation> = found.iter().map(convert_violation).collect();
+        history_violations = verdict.violations;
+        history_violations
+            .sort_by_key(|violation| violation.guarantee == check::Guarantee::Undecided);
+        let mut found: VecDeque<Violation> =
+            history_violations.iter().map(convert_violation).collect();
         let target = found
             .iter()
             .position(|violation| world.env.ends_run(violation));
@@ -170,6 +177,8 @@ fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report
         counters: world.env.counters.clone(),
         lines: world.env.trace.take_lines(),
         marks: world.env.trace.take_marks(),
+        log: world.env.trace.take_log(),
+        history_violations,
         history,
         planted_reached: mutant::reached(),
     };

@@ -228,6 +228,9 @@ pub fn failure(plan: &Plan, report: &Report, command: &str) -> String {
             report.hash, rerun.hash
         );
     }
+    if let Some((_, arguments)) = command.split_once(' ') {
+        text += &format!("view:   cargo sim view {arguments}\n");
+    }
     text += &format!("replay: cargo sim {command} --trace trace.txt");
     text
 }

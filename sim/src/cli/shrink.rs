@@ -132,6 +132,7 @@ pub fn shrink(args: &ShrinkArgs, json: bool) -> CommandResult {
         println!("{line}");
     } else {
         print!("{}", message(&done));
+        println!("view:   cargo sim view {}", out.display());
         println!("replay: cargo sim replay {}", out.display());
     }
     Ok(holds)

@@ -133,6 +133,7 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
         println!("{}", totals.line(real));
         for failure in &totals.failures {
             let flag = if batch.recipes { " --recipes" } else { "" };
+            println!("view:   cargo sim view {}{flag}", failure.seed);
             println!("replay: cargo sim run {}{flag}", failure.seed);
         }
     }

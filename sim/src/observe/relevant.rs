@@ -4,8 +4,7 @@
 //! message does not name, if it names any. Lines of the world itself, which describe faults, are
 //! always kept.
 
-/// Text that marks a line as irrelevant for a failure.
-const ROUTINE_LINES: [&str; 4] = ["<- disk done ", "Heartbeat", "StateHash", "StreamCredit"];
+use fated_sim_engine::trace::ROUTINE_KINDS;
 
 /// Returns the last relevant lines for a message, at most `most`.
 pub fn relevant_lines<'a>(lines: &'a [String], message: &str, most: usize) -> Vec<&'a str> {
@@ -16,7 +15,7 @@ pub fn relevant_lines<'a>(lines: &'a [String], message: &str, most: usize) -> Ve
         match member {
             None | Some(0) => true,
             Some(member) if !named.is_empty() && !named.contains(&member) => false,
-            Some(_) => !ROUTINE_LINES.iter().any(|routine| line.contains(routine)),
+            Some(_) => !kind_of(line).is_some_and(|kind| ROUTINE_KINDS.contains(&kind)),
         }
     };
     let lines = lines.iter().rev().map(String::as_str);
@@ -25,8 +24,14 @@ pub fn relevant_lines<'a>(lines: &'a [String], message: &str, most: usize) -> Ve
     found
 }
 
+/// Returns the kind of the event or effect in a line.
+fn kind_of(line: &str) -> Option<&str> {
+    let words = line.split_whitespace();
+    words.skip_while(|word| !["<-", "->"].contains(word)).nth(1)
+}
+
 /// Returns the IDs of the members that a message names.
-fn mentioned_members(message: &str) -> Vec<u64> {
+pub fn mentioned_members(message: &str) -> Vec<u64> {
     let parts = message.split("MemberId(").skip(1);
     let ids = parts.filter_map(|rest| rest.split(')').next()?.parse().ok());
     ids.collect()
@@ -48,10 +53,10 @@ mod tests {
     #[test]
     fn lines_of_named_members_are_kept() {
         let lines = [
-            line(10, "<- frame Vote"),
-            line(11, "<- frame Append"),
+            line(10, "<- Vote"),
+            line(11, "<- Append"),
             line(0, "isolate"),
-            line(10, "<- disk done 7"),
+            line(10, "<- DiskDone ticket=7"),
             line(10, "killed"),
         ];
         let shown = relevant_lines(&lines, "MemberId(10) went from term 2 to 1", 9);

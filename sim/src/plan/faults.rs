@@ -100,6 +100,39 @@ pub enum FaultKind {
     MoveLeader { to: usize },
 }
 
+impl FaultKind {
+    /// Returns the affected member, if the fault affects a single one.
+    pub fn target(&self) -> Option<Target> {
+        match self {
+            Self::Kill { target }
+            | Self::PowerCut { target }
+            | Self::Pause { target }
+            | Self::Terminate { target }
+            | Self::Reset { target }
+            | Self::ResetSnapshot { target }
+            | Self::StalledDisk { target }
+            | Self::FullDisk { target }
+            | Self::Isolate { target, .. }
+            | Self::Firewall { target, .. }
+            | Self::SlowLinks { target, .. }
+            | Self::SlowDisk { target, .. }
+            | Self::DiskError { target, .. }
+            | Self::ClockJump { target, .. }
+            | Self::ClockRate { target, .. }
+            | Self::CrashAt { target, .. } => Some(*target),
+            Self::Rot { member }
+            | Self::Miswrite { member }
+            | Self::Misread { member }
+            | Self::LostDisk { member, .. }
+            | Self::WallJump { member, .. } => Some(Target::Member(*member)),
+            Self::PowerCutAll
+            | Self::Block { .. }
+            | Self::CrashFirst { .. }
+            | Self::MoveLeader { .. } => None,
+        }
+    }
+}
+
 /// Connections of a member that a firewall rejects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FirewallScope {

@@ -107,7 +107,7 @@ impl World {
         let digest = trace::digest_effect(&effect);
         env.trace.note(env.now(), at as u64, digest);
         if env.trace.has_lines() {
-            hosts.trace_line(env, at, &trace::show_effect(&effect));
+            hosts.trace_record(env, at, trace::TraceRecord::of_effect(&effect));
         }
         match effect {
             Effect::Disk { ticket, op } => hosts.execute_disk(env, at, ticket, op),

@@ -34,7 +34,7 @@ use crate::{
     device::store::{RunDirectory, Store},
     observe::{
         DiskImage, Observer,
-        trace::{self, MemberView},
+        trace::{self, MemberView, TraceRecord},
     },
     plan::Plan,
     world::{env::Environment, event::WorldEvent},
@@ -232,7 +232,7 @@ impl Hosts {
         }
         if env.trace.has_lines() {
             for event in &*events {
-                self.trace_line(env, at, &trace::show_event(event));
+                self.trace_record(env, at, TraceRecord::of_event(event));
             }
         }
         true
@@ -240,8 +240,14 @@ impl Hosts {
 
     /// Writes a trace line for a member.
     pub fn trace_line(&self, env: &mut Environment, at: usize, what: &str) {
+        self.trace_record(env, at, TraceRecord::note(what));
+    }
+
+    /// Adds a record about a member to the trace.
+    pub fn trace_record(&self, env: &mut Environment, at: usize, record: TraceRecord) {
         let member = &self.members[at];
-        env.trace.line(env.now(), member.id, &member.view, what);
+        env.trace
+            .record(env.now(), Some(at), member.id, &member.view, record);
     }
 
     /// Returns the observer of the cluster that a member belongs to.
@@ -294,7 +300,8 @@ impl Hosts {
         member.up = false;
         member.serving = false;
         member.is_leader = false;
-        member.view = MemberView::default();
+        let old = std::mem::take(&mut member.view);
+        env.trace.on_state(env.now(), at, &old, &member.view);
         member.inbox.clear();
         member.calls = CallTracker::default();
         member.granted = false;
@@ -339,7 +346,7 @@ impl Hosts {
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();
         member.leases = node.machine().lessor().len();
-        member.view = MemberView {
+        let view = MemberView {
             role: line.role,
             term: line.term,
             commit: line.commit,
@@ -347,6 +354,8 @@ impl Hosts {
             durable: line.durable,
             revision: line.revision,
         };
+        env.trace.on_state(env.now(), at, &member.view, &view);
+        member.view = view;
         let observer = self.observer_mut(at);
         observer.now = env.now();
         if let Err(violation) = observer.on_turn(node, &mut env.counters) {

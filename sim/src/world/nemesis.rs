@@ -70,7 +70,17 @@ impl Nemesis {
             "fault {number}: {:?} for {} ms",
             fault.kind, fault.for_ms
         ));
-        if let Some(undo) = self.inject(env, hosts, network, workload, operator, fault) {
+        // The target is resolved first, because the fault may end its leadership.
+        let target = fault.kind.target().filter(|_| env.trace.has_lines());
+        let slot = target.and_then(|target| resolve_target(hosts, target));
+        let undo = self.inject(env, hosts, network, workload, operator, fault);
+        if target.is_none() || slot.is_some() {
+            let lasts = undo.is_some() || matches!(fault.kind, FaultKind::StalledDisk { .. });
+            let end = env.now() + if lasts { fault.for_ms * 1_000_000 } else { 0 };
+            env.trace
+                .on_fault(slot, env.now(), end, &format!("{:?}", fault.kind));
+        }
+        if let Some(undo) = undo {
             self.active.insert(number, undo);
             env.schedule_after(fault.for_ms * 1_000_000, WorldEvent::FaultEnd(number));
         }
@@ -98,6 +108,7 @@ impl Nemesis {
         clients: &mut Clients,
     ) {
         env.end_fault_phase();
+        env.trace.end_faults(env.now());
         // Some members are now isolated or down, and a leader among them cannot transfer its
         // leadership.
         clients.shared.movers = 0;
@@ -247,7 +258,10 @@ impl Nemesis {
             .filter(|at| !core.contains(at) && hosts[*at].slot_state.may_run())
             .collect();
         for at in others {
-            match hosts[at].entropy.below(3) {
+            let choice = hosts[at].entropy.below(3);
+            let name = ["Kill", "Isolate", "SlowDisk"][choice as usize];
+            env.trace.on_fault(Some(at), env.now(), u64::MAX, name);
+            match choice {
                 0 => {
                     crash::kill(env, hosts, network, workload, at);
                     hosts[at].start_blocks += 1;
