@@ -3,14 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
-    kernel::{ApiError, Request, Response},
+    kernel::{ApiError, Request},
     raft::{Entry, EntryKind},
 };
-use fated_proto::{
-    etcdserverpb as rpc,
-    fated::command::{Command, LeaseRevoke, command},
-    mvccpb,
-};
+use fated_proto::fated::command::{Command, LeaseRevoke, command};
+use fated_record::convert::{delete, put, request, response, txn};
 use prost::Message;
 
 use crate::{
@@ -367,6 +364,10 @@ pub fn history(operations: &[ClientOperation], watches: &[h::WatchRecord]) -> h:
 }
 
 fn op(id: u64, operation: &ClientOperation) -> Option<h::Operation> {
+    // `work::streams` checks the chunks of a stream together.
+    if matches!(operation.request, Request::RangeChunk(_)) {
+        return None;
+    }
     let outcome = match (&operation.outcome, renewed(&operation.request)) {
         (CallOutcome::Open | CallOutcome::Unknown, _) => h::Outcome::Unknown,
         (CallOutcome::Refused, _) => return None,
@@ -401,247 +402,4 @@ fn renewed(request: &Request) -> Option<i64> {
         Request::LeaseKeepAlive(request) => Some(request.id),
         _ => None,
     }
-}
-
-fn request(request: &Request) -> Option<h::Request> {
-    Some(match request {
-        Request::Range(message) => h::Request::Range(range(message)),
-        Request::Put(message) => h::Request::Put(put(message)),
-        Request::DeleteRange(message) => h::Request::DeleteRange(delete(message)),
-        Request::Txn(message) => h::Request::Txn(txn(message)?),
-        Request::Compact(message) => h::Request::Compact(h::CompactRequest {
-            revision: message.revision,
-            physical: message.physical,
-        }),
-        Request::LeaseGrant(message) => h::Request::LeaseGrant(h::LeaseGrantRequest {
-            ttl: message.ttl,
-            id: message.id,
-        }),
-        Request::LeaseRevoke(message) => {
-            h::Request::LeaseRevoke(h::LeaseRequest { id: message.id })
-        }
-        Request::LeaseKeepAlive(message) => {
-            h::Request::LeaseKeepAlive(h::LeaseRequest { id: message.id })
-        }
-        Request::LeaseTimeToLive(message) => {
-            h::Request::LeaseTimeToLive(h::LeaseTimeToLiveRequest {
-                id: message.id,
-                keys: message.keys,
-            })
-        }
-        Request::LeaseLeases(_) => h::Request::LeaseLeases,
-        _ => return None,
-    })
-}
-
-fn range(message: &rpc::RangeRequest) -> h::RangeRequest {
-    h::RangeRequest {
-        key: text(&message.key),
-        range_end: text(&message.range_end),
-        limit: message.limit,
-        revision: message.revision,
-        sort_order: sort_order(message.sort_order()),
-        sort_target: sort_target(message.sort_target()),
-        serializable: message.serializable,
-        keys_only: message.keys_only,
-        count_only: message.count_only,
-        min_mod_revision: message.min_mod_revision,
-        max_mod_revision: message.max_mod_revision,
-        min_create_revision: message.min_create_revision,
-        max_create_revision: message.max_create_revision,
-    }
-}
-
-fn sort_order(order: rpc::range_request::SortOrder) -> h::SortOrder {
-    use rpc::range_request::SortOrder;
-    match order {
-        SortOrder::None => h::SortOrder::None,
-        SortOrder::Ascend => h::SortOrder::Ascend,
-        SortOrder::Descend => h::SortOrder::Descend,
-    }
-}
-
-fn sort_target(target: rpc::range_request::SortTarget) -> h::SortTarget {
-    use rpc::range_request::SortTarget;
-    match target {
-        SortTarget::Key => h::SortTarget::Key,
-        SortTarget::Version => h::SortTarget::Version,
-        SortTarget::Create => h::SortTarget::Create,
-        SortTarget::Mod => h::SortTarget::Mod,
-        SortTarget::Value => h::SortTarget::Value,
-    }
-}
-
-fn put(message: &rpc::PutRequest) -> h::PutRequest {
-    h::PutRequest {
-        key: text(&message.key),
-        value: text(&message.value),
-        lease: message.lease,
-        prev_kv: message.prev_kv,
-        ignore_value: message.ignore_value,
-        ignore_lease: message.ignore_lease,
-    }
-}
-
-fn delete(message: &rpc::DeleteRangeRequest) -> h::DeleteRangeRequest {
-    h::DeleteRangeRequest {
-        key: text(&message.key),
-        range_end: text(&message.range_end),
-        prev_kv: message.prev_kv,
-    }
-}
-
-fn txn(message: &rpc::TxnRequest) -> Option<h::TxnRequest> {
-    let list = |ops: &[rpc::RequestOp]| ops.iter().map(request_op).collect::<Option<Vec<_>>>();
-    Some(h::TxnRequest {
-        compare: message
-            .compare
-            .iter()
-            .map(compare)
-            .collect::<Option<Vec<_>>>()?,
-        success: list(&message.success)?,
-        failure: list(&message.failure)?,
-    })
-}
-
-fn request_op(op: &rpc::RequestOp) -> Option<h::Request> {
-    use rpc::request_op::Request;
-    Some(match op.request.as_ref()? {
-        Request::RequestRange(message) => h::Request::Range(range(message)),
-        Request::RequestPut(message) => h::Request::Put(put(message)),
-        Request::RequestDeleteRange(message) => h::Request::DeleteRange(delete(message)),
-        Request::RequestTxn(message) => h::Request::Txn(txn(message)?),
-    })
-}
-
-fn compare(message: &rpc::Compare) -> Option<h::Compare> {
-    use rpc::compare::{CompareResult, TargetUnion};
-    let result = match CompareResult::try_from(message.result).ok()? {
-        CompareResult::Equal => h::CompareResult::Equal,
-        CompareResult::Greater => h::CompareResult::Greater,
-        CompareResult::Less => h::CompareResult::Less,
-        CompareResult::NotEqual => h::CompareResult::NotEqual,
-    };
-    let target = match message.target_union.as_ref()? {
-        TargetUnion::Version(version) => h::CompareTarget::Version(*version),
-        TargetUnion::CreateRevision(revision) => h::CompareTarget::Create(*revision),
-        TargetUnion::ModRevision(revision) => h::CompareTarget::Mod(*revision),
-        TargetUnion::Value(value) => h::CompareTarget::Value(text(value)),
-        TargetUnion::Lease(lease) => h::CompareTarget::Lease(*lease),
-    };
-    Some(h::Compare {
-        key: text(&message.key),
-        range_end: text(&message.range_end),
-        result,
-        target,
-    })
-}
-
-fn response(response: &Response) -> Option<h::Response> {
-    let (header, reply) = match response {
-        Response::Range(message) => (&message.header, h::Reply::Range(range_reply(message))),
-        Response::Put(message) => (&message.header, h::Reply::Put(put_reply(message))),
-        Response::DeleteRange(message) => (
-            &message.header,
-            h::Reply::DeleteRange(delete_reply(message)),
-        ),
-        Response::Txn(message) => (&message.header, h::Reply::Txn(txn_reply(message)?)),
-        Response::Compact(message) => (&message.header, h::Reply::Compact),
-        Response::LeaseGrant(message) => (
-            &message.header,
-            h::Reply::LeaseGrant(h::LeaseReply {
-                id: message.id,
-                ttl: message.ttl,
-            }),
-        ),
-        Response::LeaseRevoke(message) => (&message.header, h::Reply::LeaseRevoke),
-        Response::LeaseKeepAlive(message) => (
-            &message.header,
-            h::Reply::LeaseKeepAlive(h::LeaseReply {
-                id: message.id,
-                ttl: message.ttl,
-            }),
-        ),
-        Response::LeaseTimeToLive(message) => (&message.header, time_to_live_reply(message)),
-        Response::LeaseLeases(message) => (
-            &message.header,
-            h::Reply::LeaseLeases(h::LeaseLeasesReply {
-                leases: message.leases.iter().map(|lease| lease.id).collect(),
-            }),
-        ),
-        _ => return None,
-    };
-    let header = header.as_ref().map(|header| h::Header {
-        revision: header.revision,
-        member_id: header.member_id,
-        raft_term: header.raft_term,
-    });
-    let header = header.unwrap_or_default();
-    Some(h::Response { header, reply })
-}
-
-fn time_to_live_reply(message: &rpc::LeaseTimeToLiveResponse) -> h::Reply {
-    h::Reply::LeaseTimeToLive(h::LeaseTimeToLiveReply {
-        id: message.id,
-        ttl: message.ttl,
-        granted_ttl: message.granted_ttl,
-        keys: message.keys.iter().map(|key| text(key)).collect(),
-    })
-}
-
-fn range_reply(message: &rpc::RangeResponse) -> h::RangeReply {
-    h::RangeReply {
-        kvs: message.kvs.iter().map(pair).collect(),
-        more: message.more,
-        count: message.count,
-    }
-}
-
-fn put_reply(message: &rpc::PutResponse) -> h::PutReply {
-    h::PutReply {
-        prev_kv: message.prev_kv.as_ref().map(pair),
-    }
-}
-
-fn delete_reply(message: &rpc::DeleteRangeResponse) -> h::DeleteRangeReply {
-    h::DeleteRangeReply {
-        deleted: message.deleted,
-        prev_kvs: message.prev_kvs.iter().map(pair).collect(),
-    }
-}
-
-fn txn_reply(message: &rpc::TxnResponse) -> Option<h::TxnReply> {
-    use rpc::response_op::Response;
-    let one = |op: &rpc::ResponseOp| {
-        Some(match op.response.as_ref()? {
-            Response::ResponseRange(message) => h::Reply::Range(range_reply(message)),
-            Response::ResponsePut(message) => h::Reply::Put(put_reply(message)),
-            Response::ResponseDeleteRange(message) => h::Reply::DeleteRange(delete_reply(message)),
-            Response::ResponseTxn(message) => h::Reply::Txn(txn_reply(message)?),
-        })
-    };
-    Some(h::TxnReply {
-        succeeded: message.succeeded,
-        responses: message
-            .responses
-            .iter()
-            .map(one)
-            .collect::<Option<Vec<_>>>()?,
-    })
-}
-
-/// Converts a key-value pair to the format of the history.
-pub fn pair(message: &mvccpb::KeyValue) -> h::KeyValue {
-    h::KeyValue {
-        key: text(&message.key),
-        create_revision: message.create_revision,
-        mod_revision: message.mod_revision,
-        version: message.version,
-        value: text(&message.value),
-        lease: message.lease,
-    }
-}
-
-fn text(bytes: &[u8]) -> h::Text {
-    h::Text::from(bytes)
 }

@@ -15,7 +15,7 @@ use fated_proto::etcdserverpb as rpc;
 use fated_proxy::ProxyEvent;
 
 use self::{
-    convert::{create_request, history_item, request},
+    convert::{create_request, request},
     keep_alives::KeepAliveStreams,
 };
 use crate::{
@@ -524,7 +524,8 @@ impl Watchers {
                 message,
             ));
         }
-        let item = history_item(&response, revision, watch.as_ref());
+        let create = watch.as_ref().map(|watch| (watch.sent_at, &watch.request));
+        let item = fated_record::convert::watch_item(&response, create);
         self.record_item(env, stream, number, item);
         let Some(watch) = watch.filter(|_| response.canceled) else {
             return;

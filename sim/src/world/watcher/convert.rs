@@ -1,15 +1,11 @@
-//! Converts watch requests and responses between the plan, the wire and the history.
+//! Converts watch requests between the plan, the wire and the history.
 
-use fated_proto::{etcdserverpb as rpc, mvccpb};
+use fated_proto::etcdserverpb as rpc;
 
-use super::SimWatch;
 use crate::{
     check::history as h,
     plan::watching::{WatchPlan, WatchScope},
-    world::{
-        record,
-        work::requests::{OBJECTS, name, prefix_range_end},
-    },
+    world::work::requests::{OBJECTS, name, prefix_range_end},
 };
 
 /// Builds a watch request that resumes at `next`, or else starts where the plan specifies.
@@ -52,47 +48,4 @@ pub(super) fn create_request(request: &h::WatchRequest) -> rpc::WatchCreateReque
         fragment: request.fragment,
         ..Default::default()
     }
-}
-
-pub(super) fn history_item(
-    response: &rpc::WatchResponse,
-    revision: i64,
-    watch: Option<&SimWatch>,
-) -> h::WatchItem {
-    if response.created {
-        return h::WatchItem::Created(h::WatchCreated {
-            call: watch.map_or(0, |watch| watch.sent_at),
-            watch_id: response.watch_id,
-            revision,
-            request: watch.map(|watch| watch.request.clone()).unwrap_or_default(),
-            canceled: response.canceled,
-            cancel_reason: response.cancel_reason.clone(),
-            compact_revision: response.compact_revision,
-        });
-    }
-    if response.canceled {
-        return h::WatchItem::Canceled(h::WatchCanceled {
-            watch_id: response.watch_id,
-            revision,
-            compact_revision: response.compact_revision,
-            cancel_reason: response.cancel_reason.clone(),
-        });
-    }
-    h::WatchItem::Response(h::WatchResponse {
-        watch_id: response.watch_id,
-        revision,
-        fragment: response.fragment,
-        events: response.events.iter().filter_map(event).collect(),
-    })
-}
-
-fn event(event: &mvccpb::Event) -> Option<h::WatchEvent> {
-    Some(h::WatchEvent {
-        kind: match event.r#type() {
-            mvccpb::event::EventType::Put => h::EventKind::Put,
-            mvccpb::event::EventType::Delete => h::EventKind::Delete,
-        },
-        kv: record::pair(event.kv.as_ref()?),
-        prev_kv: event.prev_kv.as_ref().map(record::pair),
-    })
 }
