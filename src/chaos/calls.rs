@@ -12,7 +12,7 @@ use fated_core::kernel::{
 use crate::{
     layout::MEMBER_NAMES,
     member::FaultContext,
-    requests::{CallClass, classify},
+    requests::{CallClass, classify, key_text},
     run::FaultId,
     schedule::{FaultKind, ScheduledFault, Trigger},
 };
@@ -64,6 +64,9 @@ impl CallFaults {
         if let CallClass::Renewal(lease) = class
             && let Some(fault) = blocking_fault(lease, cx)
         {
+            if let Some(key) = cx.lessor.keys(lease).next() {
+                tracked.text += &format!(" of {}", key_text(key));
+            }
             tracked.faults.push(fault);
             self.open.insert(call, tracked);
             self.timeouts.insert(call, cx.now.after(RENEWAL_TIMEOUT));

@@ -43,10 +43,10 @@ pub(crate) fn classify(request: &Request) -> Option<(CallClass, String)> {
         Request::Txn(txn) => (txn_class(txn)?, format!("txn {}", key_text(first_key(txn)))),
         Request::Compact(compact) => (Write, format!("compact {}", compact.revision)),
         Request::LeaseGrant(grant) => (Write, format!("lease grant {}", grant.ttl)),
-        Request::LeaseRevoke(lease) => (Write, format!("lease revoke {:x}", lease.id)),
-        Request::LeaseTimeToLive(lease) => (Read, format!("lease timetolive {:x}", lease.id)),
+        Request::LeaseRevoke(lease) => (Write, format!("lease revoke {}", lease.id)),
+        Request::LeaseTimeToLive(lease) => (Read, format!("lease timetolive {}", lease.id)),
         Request::LeaseKeepAlive(lease) => {
-            let text = format!("lease keep-alive {:x}", lease.id);
+            let text = format!("lease keep-alive {}", lease.id);
             (Renewal(LeaseId::new(lease.id)), text)
         }
         Request::RangeChunk(_)

@@ -94,7 +94,7 @@ fn print_faults(run: &ChaosRun) {
     }
     run.faults[omitted..].iter().for_each(print_fault);
     if run.skipped > 0 {
-        let reason = "another fault was active, or a lease could not expire within a minute";
+        let reason = "too close to another fault, or not applicable to the call";
         print_line(&format!("  {} skipped: {reason}", run.skipped));
     }
     for problem in &run.problems {
