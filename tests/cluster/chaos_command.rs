@@ -1,1 +1,299 @@
-//! `fated chaos`.
+//! Tests of `fated chaos` as a process. At `--rate 100`, the first call starts a fault.
+
+use std::{fs, net::TcpListener, process::Child, thread::JoinHandle, time::Duration};
+
+use fated::pb::etcdserverpb::RangeRequest;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use tonic::{Code, Request};
+
+use crate::support::{
+    Client, log::LogLines, permit::Permit, ports::free_port, server::command, wait_for,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+const CLEAN_VERDICT: &str = "store: no guarantee is broken";
+
+/// A running `fated chaos`. It is killed on drop.
+struct ChaosProcess {
+    child: Child,
+    lines: LogLines,
+    readers: Vec<JoinHandle<()>>,
+    temporary: TempDir,
+    _permit: Permit,
+}
+
+impl ChaosProcess {
+    /// Starts the process. `script` is one further argument.
+    fn start(flags: &str, script: Option<&str>) -> Self {
+        let (_permit, temporary) = (Permit::take(1), TempDir::new().unwrap());
+        let words = ["chaos"].into_iter().chain(flags.split(' ')).chain(script);
+        let mut child = command(&Vec::from_iter(words.map(String::from)))
+            .env("TMPDIR", temporary.path())
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+            .env("TOOL", env!("CARGO_BIN_EXE_fatedctl"))
+            .spawn()
+            .unwrap();
+        let lines = LogLines::default();
+        let output = lines.collect(child.stdout.take().unwrap());
+        let readers = vec![output, lines.collect(child.stderr.take().unwrap())];
+        Self {
+            child,
+            lines,
+            readers,
+            temporary,
+            _permit,
+        }
+    }
+
+    /// Starts the members without a command, and returns a client of each.
+    fn serve(faults: &str) -> (Self, Vec<Client>) {
+        let chaos = Self::start(&format!("--seed 1 --rate 100 --faults {faults}"), None);
+        let line = chaos.wait_line("export ETCD_ENDPOINTS=");
+        let urls = line.split_once('=').unwrap().1.split(',');
+        let clients = urls.map(|url| Client::new(url).with_timeout(TIMEOUT));
+        (chaos, clients.collect())
+    }
+
+    fn wait_line(&self, needle: &str) -> String {
+        let line = self.lines.wait(0, needle, TIMEOUT);
+        line.unwrap_or_else(|| panic!("no {needle:?}:\n{}", self.lines.whole()))
+    }
+
+    /// Checks the exit code, a part of the output and the cleanup. Returns the output.
+    fn assert_exit(mut self, code: i32, needle: &str) -> String {
+        let status = poll(|| self.child.try_wait().unwrap());
+        self.readers.drain(..).for_each(|it| it.join().unwrap());
+        let output = self.lines.whole();
+        assert_eq!(status.code(), Some(code), "{output}");
+        assert!(output.contains(needle), "no {needle:?}:\n{output}");
+        assert!(!output.contains("unplanned failure"), "{output}");
+        assert_eq!(fs::read_dir(&self.temporary).unwrap().count(), 0);
+        output
+    }
+
+    /// Sends Ctrl-C, checks the verdict and returns the output.
+    fn interrupt(self) -> String {
+        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
+        self.assert_exit(0, CLEAN_VERDICT)
+    }
+}
+
+impl Drop for ChaosProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[track_caller]
+fn poll<T>(condition: impl FnMut() -> Option<T>) -> T {
+    wait_for(TIMEOUT, condition).expect("the condition holds in time")
+}
+
+/// Returns true if the member has a key with this prefix. The local read starts no fault.
+fn has_key(client: &Client, key: &str) -> bool {
+    client.prefix(key, true).is_ok_and(|range| range.count > 0)
+}
+
+#[test]
+fn the_seed_determines_the_printed_schedule() {
+    let print = |seed| {
+        let words = ["chaos", "--seed", seed, "--print-schedule", "50"].map(String::from);
+        String::from_utf8(command(&words).output().unwrap().stdout).unwrap()
+    };
+    assert_eq!(print("7").lines().count(), 50);
+    assert_eq!(print("7"), print("7"));
+    assert_ne!(print("7"), print("8"));
+}
+
+/// Goal: each write has the printed fault, with etcd's text and the right effect on the store.
+#[test]
+fn writes_have_the_faults_of_the_printed_schedule() {
+    let faults = "timeout,too-many-requests";
+    let flags = format!("--seed 1 --rate 100 --faults {faults} --print-schedule");
+    let schedule = ChaosProcess::start(&flags, None).assert_exit(0, "write 1: ");
+    let (chaos, clients) = ChaosProcess::serve(faults);
+    let mut kinds = vec![
+        ("lost-response", "etcdserver: request timed out", true),
+        ("lost-request", "etcdserver: request timed out", false),
+        ("too-many-requests", "etcdserver: too many requests", false),
+    ];
+    for ordinal in 1..60 {
+        let key = format!("write {ordinal}: ");
+        let result = clients[0].put(key.clone(), "v");
+        let mut names = kinds.iter().map(|(name, ..)| format!("{key}{name}"));
+        if let Some(at) = names.position(|name| schedule.contains(&name)) {
+            let (name, text, is_applied) = kinds.remove(at);
+            assert_eq!(result.unwrap_err().message(), text);
+            let stored = poll(|| clients[0].get(key.clone()).ok());
+            assert_eq!(stored.is_some(), is_applied, "{name}");
+        }
+        if kinds.is_empty() {
+            break;
+        }
+    }
+    assert_eq!(kinds, []);
+    assert!(chaos.interrupt().contains("#1 put \"write 1: \""));
+}
+
+#[test]
+fn reads_fail_with_the_errors_of_etcd() {
+    let (chaos, clients) = ChaosProcess::serve("no-leader,unavailable");
+    for text in ["etcdserver: no leader", "etcdserver: leader changed"] {
+        let error = poll(|| {
+            let mut request = Request::new(RangeRequest {
+                key: "k".into(),
+                ..Default::default()
+            });
+            request
+                .metadata_mut()
+                .insert("hasleader", "true".parse().unwrap());
+            let result = clients[0].run(clients[0].kv().range(request));
+            result.err().filter(|error| error.message() == text)
+        });
+        assert_eq!(error.code(), Code::Unavailable);
+    }
+    chaos.interrupt();
+}
+
+#[test]
+fn a_reset_ends_an_applied_write_and_the_watch_of_its_connection() {
+    let (chaos, clients) = ChaosProcess::serve("connection");
+    let mut watch = clients[0].watch_prefix("other", 0).unwrap();
+    clients[0].put("k", "v").unwrap_err();
+    watch.next(TIMEOUT).unwrap().unwrap_err();
+    poll(|| has_key(&clients[0], "k").then_some(()));
+    chaos.interrupt();
+}
+
+#[test]
+fn faults_of_the_leader_cause_an_election_and_end() {
+    for fault in ["leader-kill", "leader-pause", "leader-isolate"] {
+        let (chaos, clients) = ChaosProcess::serve(fault);
+        let term = clients[0].status().unwrap().raft_term;
+        poll(|| {
+            clients[0]
+                .put("k", "v")
+                .ok()?
+                .header
+                .filter(|it| it.raft_term > term)
+        });
+        poll(|| clients.iter().all(|it| has_key(it, "k")).then_some(()));
+        assert!(chaos.interrupt().contains(&format!(": {fault} (")));
+    }
+}
+
+/// Method: lower bounds of the duration, which a slow machine cannot violate.
+#[test]
+fn faults_of_disks_delay_a_write_at_the_leader() {
+    for (fault, millis_min) in [("disk-slow", 100), ("disk-stall", 1000)] {
+        let (chaos, clients) = ChaosProcess::serve(fault);
+        let is_leader = |client: &&Client| {
+            let status = client.status().unwrap();
+            status.leader == status.header.unwrap().member_id
+        };
+        let leader = poll(|| clients.iter().find(is_leader));
+        let start = std::time::Instant::now();
+        poll(|| leader.put("k", "v").ok());
+        assert!(start.elapsed().as_millis() >= millis_min, "{fault}");
+        chaos.interrupt();
+    }
+}
+
+#[test]
+fn a_new_member_serves_the_data_at_the_same_url() {
+    let (chaos, clients) = ChaosProcess::serve("member");
+    let id = |client: &Client| Some(client.status().ok()?.header?.member_id);
+    let ids = || clients.iter().map(id).collect::<Option<Vec<_>>>();
+    let before = poll(ids);
+    poll(|| clients.iter().find_map(|client| client.put("k", "v").ok()));
+    poll(|| ids().filter(|ids| *ids != before));
+    poll(|| clients.iter().all(|it| has_key(it, "k")).then_some(()));
+    chaos.interrupt();
+}
+
+/// Goal: a lease expires despite renewals. The verdict shows that it does not expire early.
+#[test]
+fn a_renewed_lease_expires() {
+    let (chaos, clients) = ChaosProcess::serve("lease");
+    let lease = poll(|| clients[0].grant(2, 0).ok()).id;
+    poll(|| clients[0].keep_alive(lease).ok().filter(|it| it.ttl == 0));
+    chaos.interrupt();
+}
+
+#[test]
+fn watches_are_canceled_and_compacted() {
+    let (chaos, clients) = ChaosProcess::serve("watch");
+    let (client, mut error, mut compacted) = (&clients[0], None, None);
+    let (error, revision) = poll(|| {
+        let mut watch = client.watch_prefix("k", 0).ok()?;
+        client.put("k", "v").and(client.put("other", "v")).ok()?;
+        match watch.next(TIMEOUT).unwrap() {
+            Ok(response) if response.canceled => compacted = Some(response.compact_revision),
+            Ok(_) => {}
+            Err(status) => error = Some(status.code()),
+        }
+        error.zip(compacted)
+    });
+    assert_eq!(error, Code::Unavailable);
+    let old = RangeRequest {
+        key: "k".into(),
+        revision: revision - 1,
+        ..Default::default()
+    };
+    assert_eq!(client.range(old).unwrap_err().code(), Code::OutOfRange);
+    chaos.interrupt();
+}
+
+#[test]
+fn a_command_gets_tls_a_user_and_its_variables() {
+    let (files, port) = (TempDir::new().unwrap(), free_port());
+    let flags = format!(
+        "--faults none --tls --user ann:s3cret --port {port} --env A=url --env B=address \
+         --report {0}/page --history {0}/calls -- sh -c",
+        files.path().display()
+    );
+    let script = r#"echo "$A $B"; "$TOOL" --dial-timeout 60s --command-timeout 60s put k v || exit 9
+        unset ETCDCTL_USER; "$TOOL" --dial-timeout 60s --command-timeout 60s get k; exit 3"#;
+    let output = ChaosProcess::start(&flags, Some(script)).assert_exit(3, CLEAN_VERDICT);
+    let variables = format!("https://127.0.0.1:{port} 127.0.0.1:{port}");
+    for part in [
+        &variables,
+        "user name is empty",
+        "repeat: fated chaos --seed ",
+    ] {
+        assert!(output.contains(part), "no {part:?}:\n{output}");
+    }
+    let read = |name| fs::read_to_string(files.path().join(name)).unwrap();
+    assert!(read("calls").contains(r#"{"put":{"key":"k","value":"v"}}"#));
+    assert!(read("page").contains("<html"));
+    assert!(!(output + &read("calls")).contains("s3cret"));
+}
+
+#[test]
+fn exit_codes_are_those_of_a_shell() {
+    ChaosProcess::start("-- ./no-such-program", None).assert_exit(127, "cannot run");
+    let chaos = ChaosProcess::start("-- sh -c", Some("echo running; exec sleep 100"));
+    chaos.wait_line("running");
+    kill_process(Pid::from_child(&chaos.child), Signal::TERM).unwrap();
+    chaos.assert_exit(128 + 15, "store: no calls");
+}
+
+#[test]
+fn invalid_flags_are_rejected() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = format!("--port {}", taken.local_addr().unwrap().port());
+    for (flags, code, text) in [
+        ("--faults leader,fire", 2, "unknown fault \"fire\""),
+        ("--rate NaN", 2, "from 0.001 to 100"),
+        ("--env A=b", 2, "unknown form"),
+        ("--user :s3cret", 2, "NAME:PASSWORD"),
+        ("--port 5,5", 2, "different ports"),
+        ("--report no-such-folder/page", 125, "cannot write"),
+        (&taken, 125, "change --port"),
+    ] {
+        let output = ChaosProcess::start(flags, None).assert_exit(code, text);
+        assert!(!output.contains("s3cret"));
+    }
+}
