@@ -1,8 +1,10 @@
 //! Runs two workers in the simulator. The test fails unless `SCHEDULER_FENCED` is 1.
 
+use std::time::Duration;
+
 use fated_sim::{Cluster, FaultKind};
 use scheduler::{Commit, Scheduler};
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::sleep};
 
 const JOBS: [&str; 6] = ["backup", "billing", "cleanup", "export", "index", "mail"];
 
@@ -21,7 +23,8 @@ async fn a_job_runs_once(cluster: Cluster) -> Result<(), etcd_client::Error> {
     cluster.start_faults(FaultKind::ALL);
     workers.join_all().await;
     cluster.heal();
-    cluster.ready().await;
+    // An election may follow the end of a fault.
+    sleep(Duration::from_secs(5)).await;
 
     for job in JOBS {
         let count = scheduler.completions(job).await?;
