@@ -23,6 +23,9 @@ NOT_RUN = [
     ("docs/chaos.md", "fated chaos --seed 7 -- pytest", "it compiles for minutes; see tests/chaos/run"),
     ("docs/installing.md", "docker build -f deploy/Dockerfile", "there is no registry, and no Kubernetes"),
     ("docs/installing.md", "sudo apt-get install gcc-aarch64", "it builds for another processor for minutes"),
+    ("docs/simulated-tests.md", "[dev-dependencies]", "a part of a manifest"),
+    ("docs/simulated-tests.md", "[build]", "a part of a configuration of Cargo"),
+    ("docs/simulated-tests.md", "use fated_sim::", "Rust source; sim/test/run runs tests of this form"),
     ("docs/simulator.md", " step   virtual µs member", "an excerpt of a trace"),
     ("docs/verification.md", "cargo test --test fated -- silent_machines", "`cargo test` runs it"),
     (
