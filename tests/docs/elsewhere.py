@@ -93,7 +93,7 @@ def could_run(root, block):
         if "cargo" in words:
             command = words[words.index("cargo") + 1]
             assert command in CARGO | set(aliases), f"line {block.line}: there is no cargo {command}"
-            if command == "test" and "--" in words:
+            if command == "test" and "--" in words[words.index("cargo") :]:
                 assert is_test(root, words[-1]), f"line {block.line}: no test is named {words[-1]}"
             if command == "bench-server":
                 has_flags(root, block, words[words.index("bench-server") + 1 :])
