@@ -6,6 +6,7 @@ mod advisories;
 mod audit;
 mod behind;
 mod chaos;
+mod chaos_command;
 mod configured;
 mod failover;
 #[cfg(any(debug_assertions, feature = "failpoints"))]
@@ -23,6 +24,7 @@ mod probes;
 mod proxied;
 mod reader;
 mod recipes;
+mod record;
 mod restoring;
 mod rolling;
 mod single;
