@@ -55,10 +55,15 @@ pub fn text_of(path: &str) -> Option<String> {
     String::from_utf8(fs::read(root().join(path)).expect("a tracked file")).ok()
 }
 
+/// Returns true for a Rust file that is not generated.
+pub fn is_written_source(path: &str) -> bool {
+    path.ends_with(".rs") && !path.starts_with("proto/generated/")
+}
+
 /// Returns every Rust file below a directory.
 pub fn sources(under: &str) -> Vec<Source> {
     let (_, tests) = compiled();
-    let is_source = |path: &String| path.starts_with(under) && path.ends_with(".rs");
+    let is_source = |path: &String| path.starts_with(under) && is_written_source(path);
     tracked()
         .into_iter()
         .filter(is_source)
