@@ -106,6 +106,15 @@ impl Client {
 
     /// Sends a request and returns the response. The call has no deadline of its own.
     pub async fn call<Q: UnaryCall>(&self, request: Q) -> Result<Q::Response, Status> {
+        let response = self.call_with_metadata(request).await;
+        response.map(tonic::Response::into_inner)
+    }
+
+    /// Sends a request like [`Client::call`], and returns the response with its metadata.
+    pub async fn call_with_metadata<Q: UnaryCall>(
+        &self,
+        request: Q,
+    ) -> Result<tonic::Response<Q::Response>, Status> {
         self.check_size(&request)?;
         let mut retries_left = RETRIES_MAX;
         let mut outage = self.outage_report();
@@ -149,7 +158,7 @@ impl Client {
         &self,
         request: Q,
         token: Option<AsciiMetadataValue>,
-    ) -> Result<Q::Response, Status> {
+    ) -> Result<tonic::Response<Q::Response>, Status> {
         let path = PathAndQuery::from_static(Q::PATH);
         let codec = ProstCodec::<Q, Q::Response>::default();
         let response = self
@@ -157,9 +166,7 @@ impl Client {
             .await?
             .unary(with_token(request, token), path, codec)
             .await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(normalize_status)
+        response.map_err(normalize_status)
     }
 
     /// Identifies the token that a stream begins with, for [`Client::reauthenticate`].
@@ -191,7 +198,8 @@ impl Client {
             password: password.to_owned(),
         };
         for retries_left in (0..=RETRIES_MAX).rev() {
-            match self.attempt(request.clone(), None).await {
+            let response = self.attempt(request.clone(), None).await;
+            match response.map(tonic::Response::into_inner) {
                 Ok(AuthenticateResponse { token, .. }) => {
                     let token = to_header_value(&token).map_err(Status::internal)?;
                     self.credentials.set(Some(token));

@@ -512,6 +512,14 @@ def reasons(stderr):
     return "".join(kept)
 
 
+def without_build(stdout):
+    """Removes fated's own version, which fatedctl appends to the output of `endpoint status`."""
+    stdout = re.sub(r'(?m), fated \S+ \(\S+\)$|,"Fated":\{[^}]*\}|^"Fated(?:Version|Commit)" : .*\n', "", stdout)
+    if re.search(r"│ +BUILD +│\n", stdout):
+        stdout = re.sub(r"(?m)[┬┼┴│][^┬┼┴│\n]*([┐┤┘│])$", r"\1", stdout)
+    return stdout
+
+
 def reap_waiting(child, limit):
     """Waits for the child to exit. After the limit, ends it and returns a code that shows this."""
     try:
@@ -575,8 +583,10 @@ class Test:
 
     def report(self, out):
         parts = []
-        stderr = reasons(out.stderr) if self.runner.options.fatedctl else out.stderr
-        for mark, text in (("1", out.stdout), ("2", stderr)):
+        stdout, stderr = out.stdout, out.stderr
+        if self.runner.options.fatedctl:
+            stdout, stderr = without_build(stdout), reasons(stderr)
+        for mark, text in (("1", stdout), ("2", stderr)):
             if text:
                 # The mark identifies the stream. A missing newline at the end must also be visible.
                 parts.append(f"[{mark}]\n" + text + ("" if text.endswith("\n") else "<no newline>\n"))

@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MemberListRequest, RangeRequest,
-    StatusRequest,
+    StatusRequest, StatusResponse,
 };
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::{
     CommandContext,
@@ -179,6 +179,24 @@ fn print_failure(line: &str, failure: &Failure) {
     }
 }
 
+/// Version and commit of a server that runs fated.
+#[derive(Clone, Debug)]
+pub struct FatedBuild {
+    pub version: String,
+    pub commit: String,
+}
+
+/// Returns the status of a member. etcd and early versions of fated report no build.
+pub(super) async fn status_and_build(
+    client: &Client,
+) -> Result<(StatusResponse, Option<FatedBuild>), Status> {
+    let response = client.call_with_metadata(StatusRequest {}).await?;
+    let text = |name| Some(response.metadata().get(name)?.to_str().ok()?.to_owned());
+    let build = text("fated-version").zip(text("fated-commit"));
+    let build = build.map(|(version, commit)| FatedBuild { version, commit });
+    Ok((response.into_inner(), build))
+}
+
 async fn status(
     context: &CommandContext,
     login: &Login,
@@ -189,10 +207,14 @@ async fn status(
     for endpoint in endpoints {
         let attempt = async {
             let client = context.global.connect_endpoint(&endpoint, login).await?;
-            context.call(&client, StatusRequest {}).await
+            with_command_timeout(&context.global, &client, status_and_build(&client)).await
         };
         match attempt.await {
-            Ok(status) => list.push(EndpointStatus { endpoint, status }),
+            Ok((status, build)) => list.push(EndpointStatus {
+                endpoint,
+                status,
+                build: build.filter(|_| !context.is_etcdctl),
+            }),
             Err(failure) => {
                 let line = format!("Failed to get the status of endpoint {endpoint}");
                 print_failure(&line, &failure);

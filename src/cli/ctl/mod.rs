@@ -45,10 +45,11 @@ use fated_client::{Client, UnaryCall};
 use fated_core::kernel::redact::{redact, without_user_info};
 use fated_server::{config::ETCD_VERSION, startup::srv};
 
+pub(crate) use self::print::write_stdout;
 use self::{
     connect::with_command_timeout,
     global::Global,
-    print::{Printer, print_line, write_stdout},
+    print::{Printer, print_line},
 };
 use crate::{failure::Failure, flags, subcommands::CommandLine, utl};
 
@@ -128,6 +129,8 @@ struct CommandContext {
     printer: Printer,
     /// Whether `--command-timeout` is set on the command line.
     has_command_timeout: bool,
+    /// Whether the program runs under the name `etcdctl`, and so adds nothing to its output.
+    is_etcdctl: bool,
 }
 
 impl CommandContext {
@@ -210,11 +213,10 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
         }
         Some(CtlCommand::Options) => print_options(&plain),
         Some(CtlCommand::Version) => {
-            let package_version = env!("CARGO_PKG_VERSION");
             let version = if name == ETCDCTL_NAME {
                 ETCD_VERSION
             } else {
-                package_version
+                fated_server::config::FATED_VERSION
             };
             let api = ETCD_VERSION.rsplit_once('.').map_or("", |it| it.0);
             print_line(&format!("{name} version: {version}\nAPI version: {api}"))
@@ -231,6 +233,7 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
                 printer: Printer::new(&global)?,
                 has_command_timeout: matches.value_source("command_timeout")
                     == Some(ValueSource::CommandLine),
+                is_etcdctl: name == ETCDCTL_NAME,
                 global,
             };
             let runtime = tokio::runtime::Builder::new_current_thread()

@@ -388,8 +388,8 @@ fn version_text() -> String {
     format!(
         "etcd Version: {}\nfated Version: {}\nGit SHA: {}\nRust Version: {}\nOS/Arch: {}/{}\n",
         crate::config::ETCD_VERSION,
-        env!("CARGO_PKG_VERSION"),
-        option_env!("FATED_GIT_SHA").unwrap_or("unknown"),
+        crate::config::FATED_VERSION,
+        crate::config::FATED_COMMIT,
         env!("CARGO_PKG_RUST_VERSION"),
         std::env::consts::OS,
         std::env::consts::ARCH,

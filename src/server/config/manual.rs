@@ -51,7 +51,7 @@ fn command() -> Command {
         flags.map(|flag| arg(flag).help_heading(*group))
     });
     Command::new("fated")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(super::FATED_VERSION)
         .disable_version_flag(true)
         .disable_help_flag(true)
         .about(ABOUT)

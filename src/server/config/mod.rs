@@ -47,6 +47,10 @@ use crate::{
 
 /// Version of etcd with which this program is compatible.
 pub const ETCD_VERSION: &str = "3.7.1";
+/// Version of fated itself.
+pub const FATED_VERSION: &str = env!("FATED_BUILD_VERSION");
+/// Commit from which this program was built, or `unknown`.
+pub const FATED_COMMIT: &str = env!("FATED_BUILD_COMMIT");
 
 /// Interval between compactions in the mode `revision`.
 const REVISION_COMPACTION_INTERVAL: Duration = Duration::from_secs(300);

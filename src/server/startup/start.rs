@@ -289,7 +289,8 @@ fn summary(config: &ServerConfig) -> Vec<(&'static str, Value)> {
     let node = &config.node;
     vec![
         ("etcd-version", json!(config::ETCD_VERSION)),
-        ("fated-version", json!(env!("CARGO_PKG_VERSION"))),
+        ("fated-version", json!(config::FATED_VERSION)),
+        ("git-sha", json!(config::FATED_COMMIT)),
         ("name", json!(node.name)),
         ("data-dir", json!(config.data_dir)),
         ("wal-dir", json!(config.wal_dir)),

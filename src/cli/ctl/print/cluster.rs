@@ -204,6 +204,8 @@ fn list(parts: impl Iterator<Item = String>) -> String {
 pub struct EndpointStatus {
     pub endpoint: String,
     pub status: StatusResponse,
+    /// Printed after the fields of `etcdctl`, so that those keep their positions.
+    pub build: Option<crate::ctl::endpoint::FatedBuild>,
 }
 
 const STATUS_HEADERS: [&str; 16] = [
@@ -227,7 +229,7 @@ const STATUS_HEADERS: [&str; 16] = [
 
 impl EndpointStatus {
     fn row(&self) -> Vec<String> {
-        let Self { endpoint, status } = self;
+        let (endpoint, status) = (&self.endpoint, &self.status);
         let id = status.header.as_ref().map_or(0, |header| header.member_id);
         let size = |bytes: i64| size_text(u64::try_from(bytes).unwrap_or_default());
         let used = status
@@ -235,7 +237,7 @@ impl EndpointStatus {
             .saturating_mul(100)
             .checked_div(status.db_size);
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
-        vec![
+        let mut row = vec![
             endpoint.clone(),
             format!("{id:x}"),
             status.version.clone(),
@@ -252,7 +254,10 @@ impl EndpointStatus {
             status.errors.join(", "),
             downgrade.target_version,
             downgrade.enabled.to_string(),
-        ]
+        ];
+        let build = self.build.as_ref();
+        row.extend(build.map(|build| format!("fated {} ({})", build.version, build.commit)));
+        row
     }
 }
 
@@ -265,7 +270,12 @@ impl Printable for Vec<EndpointStatus> {
     }
 
     fn fields(&self, lines: &mut FieldLines) -> Option<()> {
-        for EndpointStatus { endpoint, status } in self {
+        for EndpointStatus {
+            endpoint,
+            status,
+            build,
+        } in self
+        {
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             lines.header(status.header.as_ref());
             lines.quote("Version", status.version.as_bytes());
@@ -284,6 +294,10 @@ impl Printable for Vec<EndpointStatus> {
                 downgrade.target_version.as_bytes(),
             );
             lines.add("DowngradeEnabled", downgrade.enabled);
+            if let Some(build) = build {
+                lines.quote("FatedVersion", build.version.as_bytes());
+                lines.quote("FatedCommit", build.commit.as_bytes());
+            }
             lines.blank_line();
         }
         Some(())
@@ -291,10 +305,19 @@ impl Printable for Vec<EndpointStatus> {
 
     fn json(&self, _: bool) -> Option<String> {
         Some(list(self.iter().map(
-            |EndpointStatus { endpoint, status }| {
+            |EndpointStatus {
+                 endpoint,
+                 status,
+                 build,
+             }| {
+                let build = build.as_ref().map_or(String::new(), |build| {
+                    let [version, commit] =
+                        [&build.version, &build.commit].map(|it| json::string(it));
+                    format!(",\"Fated\":{{\"version\":{version},\"commit\":{commit}}}")
+                });
                 let status = json::message("StatusResponse", status);
                 format!(
-                    "{{\"Endpoint\":{},\"Status\":{status}}}",
+                    "{{\"Endpoint\":{},\"Status\":{status}{build}}}",
                     json::string(endpoint)
                 )
             },
@@ -302,8 +325,15 @@ impl Printable for Vec<EndpointStatus> {
     }
 
     fn table(&self) -> Option<String> {
-        let rows: Vec<_> = self.iter().map(EndpointStatus::row).collect();
-        Some(table(&STATUS_HEADERS, &rows))
+        let mut headers = STATUS_HEADERS.to_vec();
+        if self.iter().any(|status| status.build.is_some()) {
+            headers.push("build");
+        }
+        let mut rows: Vec<_> = self.iter().map(EndpointStatus::row).collect();
+        for row in &mut rows {
+            row.resize(headers.len(), String::new());
+        }
+        Some(table(&headers, &rows))
     }
 }
 

@@ -17,7 +17,10 @@ use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Status};
 
 use super::{CoreService, GrpcResult, Stream, grpc_response, stream, wrap_if_invalid};
-use crate::api::{Handle, status};
+use crate::{
+    api::{Handle, status},
+    config::{FATED_COMMIT, FATED_VERSION},
+};
 
 /// Size in bytes of one message of a snapshot download.
 const MESSAGE_BYTES: usize = 32 * 1024;
@@ -34,7 +37,16 @@ impl Maintenance for CoreService {
     }
 
     async fn status(&self, incoming: Incoming<StatusRequest>) -> GrpcResult<StatusResponse> {
-        grpc_response!(self.call(incoming, Request::Status).await, Status)
+        let mut response = grpc_response!(self.call(incoming, Request::Status).await, Status)?;
+        // The message has only etcd's fields, so fated's own version is sent as metadata.
+        for (name, value) in [
+            ("fated-version", FATED_VERSION),
+            ("fated-commit", FATED_COMMIT),
+        ] {
+            let value = tonic::metadata::MetadataValue::from_static(value);
+            response.metadata_mut().insert(name, value);
+        }
+        Ok(response)
     }
 
     async fn defragment(

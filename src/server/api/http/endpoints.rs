@@ -20,7 +20,8 @@ pub fn reject_unless_get<B>(incoming: &Incoming<B>) -> Option<Page> {
     reject_method(&[Method::GET], incoming.method())
 }
 
-/// Serves `/version`: the versions of the server, the cluster and the storage.
+/// Serves `/version`: etcd's versions of the server, the cluster and the storage, and fated's own
+/// version and commit.
 pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
     if let Some(rejection) = reject_unless_get(incoming) {
         return rejection;
@@ -35,10 +36,12 @@ pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
         version => (version, version),
     };
     let body = format!(
-        r#"{{"etcdserver":{},"etcdcluster":{},"storage":{}}}"#,
+        r#"{{"etcdserver":{},"etcdcluster":{},"storage":{},"fated":{},"fatedcommit":{}}}"#,
         json!(handle.limits().version),
         json!(cluster),
         json!(storage),
+        json!(crate::config::FATED_VERSION),
+        json!(crate::config::FATED_COMMIT),
     );
     page(StatusCode::OK, "application/json", body)
 }

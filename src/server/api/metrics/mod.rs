@@ -95,6 +95,11 @@ impl ApiMetrics {
             Opts::new("etcd_server_version", "1 for the version of this server."),
             &["server_version"],
         );
+        let own_build = Opts::new("fated_build_info", "1 for the version and commit of fated.")
+            .const_label("version", crate::config::FATED_VERSION)
+            .const_label("commit", crate::config::FATED_COMMIT);
+        let own_build = prometheus::IntGauge::with_opts(own_build);
+        register(&registry, own_build.expect("valid metric and label names")).set(1);
         let shared = MetricsInner {
             rpcs: RpcMetrics::new(&registry, detail),
             watch: WatchMetrics::new(&registry),

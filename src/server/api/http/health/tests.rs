@@ -179,7 +179,13 @@ async fn a_missing_cluster_version_is_reported() {
     let request = Incoming::builder().uri("/version").body(()).unwrap();
     let page = crate::api::http::endpoints::version(&start(healthy()), &request).await;
     let body = page.into_body().collect().await.unwrap().to_bytes();
-    let text = r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"unknown"}"#;
+    let text = concat!(
+        r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"unknown","fated":""#,
+        env!("FATED_BUILD_VERSION"),
+        r#"","fatedcommit":""#,
+        env!("FATED_BUILD_COMMIT"),
+        r#""}"#
+    );
     assert_eq!(body, text);
 }
 

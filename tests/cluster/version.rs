@@ -1,0 +1,66 @@
+//! Goal: every place that reports a version shows fated's own version and commit.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    process::Command,
+    time::Duration,
+};
+
+use fated_server::config::{FATED_COMMIT, FATED_VERSION};
+use serde_json::Value;
+
+use crate::support::{Server, Tool};
+
+fn http_body(server: &Server, path: &str) -> String {
+    let endpoint = server.endpoint();
+    let mut socket = TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
+    write!(socket, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+}
+
+#[test]
+fn version_and_commit_are_shown_beside_those_of_etcd() {
+    let server = Server::single(&[]);
+    let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
+    let page = json(&http_body(&server, "/version"));
+    assert_eq!(
+        [&page["fated"], &page["fatedcommit"]],
+        [FATED_VERSION, FATED_COMMIT]
+    );
+    let line = json(&server.wait_log("fated-version", Duration::from_secs(60)));
+    assert_eq!(
+        [&line["fated-version"], &line["git-sha"]],
+        [FATED_VERSION, FATED_COMMIT]
+    );
+    let metric =
+        format!(r#"fated_build_info{{commit="{FATED_COMMIT}",version="{FATED_VERSION}"}} 1"#);
+    assert!(http_body(&server, "/metrics").contains(&metric));
+
+    let endpoint = server.endpoint();
+    let status = [
+        "endpoint",
+        "status",
+        "--command-timeout=15s",
+        "--endpoints",
+        &endpoint,
+    ];
+    let print = |format| Tool::run(&[&status[..], &["-w", format]].concat()).1;
+    let build = format!("fated {FATED_VERSION} ({FATED_COMMIT})");
+    assert!(
+        print("simple")
+            .trim_end()
+            .ends_with(&format!(", false, {build}"))
+    );
+    assert!(print("table").contains(&build));
+    assert!(print("fields").contains(&format!(r#""FatedVersion" : "{FATED_VERSION}""#)));
+    assert_eq!(json(&print("json"))[0]["Fated"]["commit"], FATED_COMMIT);
+
+    let directory = tempfile::tempdir().unwrap();
+    let etcdctl = directory.path().join("etcdctl");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_fatedctl"), &etcdctl).unwrap();
+    let output = Command::new(etcdctl).args(status).env_clear().output();
+    assert!(output.unwrap().stdout.ends_with(b", false\n"));
+}
