@@ -1,5 +1,6 @@
 //! Tests of the command line: output and exit codes.
 
+mod check;
 mod configured;
 mod damaged_keys;
 mod data_dir;

@@ -20,6 +20,7 @@ use fated_checker::Violation;
 use fated_checker::history::{
     Commit, History, Operation, Outcome, Record, Text, Time, WatchItem, WatchRecord, name_of,
 };
+use fated_checker::mistakes::Mistake;
 use serde::Serialize;
 use serde_json::json;
 
@@ -208,6 +209,16 @@ impl Timeline {
             ops: violation.ops.clone(),
             members: Vec::new(),
         });
+    }
+
+    /// Marks the violations of the checker and the mistakes of clients.
+    pub fn add_findings(&mut self, violations: &[Violation], mistakes: &[Mistake]) {
+        for violation in violations {
+            self.add_violation(violation);
+        }
+        for found in mistakes {
+            self.add_warning(found.kind.name(), &found.text, found.time, &found.ops);
+        }
     }
 
     /// Marks a violation that is not visible in the history, with the last steps of `members`.

@@ -60,12 +60,7 @@ pub(crate) fn summarize(
         let (start, end) = (fault.start.as_nanos(), fault.end.as_nanos());
         timeline.add_fault(fault.member, start, Some(end), fault.scheduled.kind.name());
     }
-    for violation in &verdict.violations {
-        timeline.add_violation(violation);
-    }
-    for found in &mistakes {
-        timeline.add_warning(found.kind.name(), &found.text, found.time, &found.ops);
-    }
+    timeline.add_findings(&verdict.violations, &mistakes);
     if run.messages > REPORT_MESSAGES_MAX {
         let shown = format!("the first {REPORT_MESSAGES_MAX} of {}", run.messages);
         timeline.add_fact("Raft messages", &shown);

@@ -1,6 +1,7 @@
 //! `fatedutl`: the commands and flags of `etcdutl`, and additional ones to inspect files.
 
 mod certificates;
+mod check;
 mod doctor;
 mod dump;
 mod export;
@@ -23,7 +24,7 @@ use clap::{
 };
 use clap_complete::Shell;
 use fated_core::kernel::redact::redact;
-use fated_server::config::{ETCD_VERSION, values::parse_duration};
+use fated_server::config::{ETCD_VERSION, FATED_VERSION, values::parse_duration};
 
 use self::offline::{MemberDirs, OfflineMember};
 use crate::{
@@ -70,6 +71,7 @@ enum Command {
     /// Defragments the storage of a member that does not run
     Defrag(MemberDirs),
     Migrate(Migrate),
+    Check(check::CheckCommand),
     Doctor(doctor::Doctor),
     Certificates(certificates::Certificates),
     Log(dump::Log),
@@ -216,6 +218,7 @@ pub fn main() -> ExitCode {
         Command::HashKv(hashkv) => hashkv.run(write_out, timeout).map(|text| print!("{text}")),
         Command::Defrag(dirs) => defragment(&dirs, timeout),
         Command::Migrate(migrate) => return exit_code(migrate.run(timeout)),
+        Command::Check(check) => return exit_code(check.run(write_out)),
         Command::Doctor(doctor) => doctor.run(timeout),
         Command::Certificates(certificates) => certificates.run(),
         Command::Log(log) => log.run(timeout),
@@ -229,7 +232,7 @@ pub fn main() -> ExitCode {
             .and_then(|()| fated_server::config::manual::write(&directory))
             .map_err(|error| format!("{}: {error}", directory.display())),
         Command::Version => {
-            println!("fatedutl version: {}", env!("CARGO_PKG_VERSION"));
+            println!("fatedutl version: {FATED_VERSION}");
             println!(
                 "API version: {}",
                 ETCD_VERSION.rsplit_once('.').map_or("", |it| it.0)
