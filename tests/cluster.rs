@@ -33,6 +33,8 @@ mod space;
 mod three;
 mod tls;
 mod tools;
+mod top;
 mod v2;
+mod version;
 mod watches;
 mod zombies;
