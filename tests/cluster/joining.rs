@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use super::members::assert_voters;
+use super::{members::assert_voters, tls::users::enable_users};
 use crate::support::{Cluster, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,6 +48,70 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     let line = lost.wait_log("cannot join", WAIT_TIMEOUT);
     assert!(line.contains("remove it first"), "{line}");
     assert_eq!(client.members().unwrap().members.len(), 3);
+}
+
+/// Goal: a member joins a cluster with authentication, but only as a user with the role `root`.
+#[test]
+fn joining_with_authentication_requires_root() {
+    let mut cluster = Cluster::builder(1).flag("--bcrypt-cost=4").start();
+    enable_users(&cluster.members[0].client()).unwrap();
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("password");
+    let mut spawn = |user: &str, password: &str| {
+        fs::write(&file, password).unwrap();
+        let mut server = cluster.joining_member();
+        if !user.is_empty() {
+            let flags = &mut server.plan_mut().flags;
+            flags.push(format!("--join-user={user}"));
+            flags.push(format!("--join-password-file={}", file.display()));
+        }
+        server.spawn();
+        server
+    };
+    for (user, password, reason) in [
+        ("", "", "user name is empty"),
+        ("root", "wrong", "authentication failed"),
+        ("ann", "secret of ann", "permission denied"),
+    ] {
+        let mut server = spawn(user, password);
+        assert!(!server.wait_exit(WAIT_TIMEOUT).success());
+        let line = server.wait_log("cannot join", WAIT_TIMEOUT);
+        assert!(line.contains(reason), "{line}");
+        assert!(line.contains("--join-password-file"), "{line}");
+    }
+    let server = spawn("root", "secret of root\n");
+    server.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+}
+
+/// Goal: initial members with `--join-fallback` do not found a second cluster while the first
+/// member is down, and join its cluster when it returns. Method: grows a cluster of one member by
+/// two members whose `--initial-cluster` names all three.
+#[test]
+fn initial_members_join_a_cluster_that_runs_without_them() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.members[0].client().put("before", "1").unwrap();
+    let mut late = [cluster.joining_member(), cluster.joining_member()];
+    let all = cluster.members.iter().chain(&late);
+    let all = all.map(|server| format!("{}={}", server.plan().name, server.plan().peer_url()));
+    let all = all.collect::<Vec<_>>().join(",");
+    cluster.members[0].kill();
+    for server in &mut late {
+        let plan = server.plan_mut();
+        let urls = plan.join.take().expect("the member joins");
+        plan.flags.push(format!("--join-fallback={urls}"));
+        plan.initial_cluster.clone_from(&all);
+        server.spawn();
+    }
+    for server in &late {
+        server.wait_log("no initial member responds", WAIT_TIMEOUT);
+    }
+    cluster.members[0].start();
+    for server in late {
+        server.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+        assert_eq!(server.client().get("before").unwrap(), Some("1".into()));
+        cluster.members.push(server);
+    }
+    assert_voters(&cluster, 3);
 }
 
 /// Goal: a conflicting name or URL is rejected with the remedy, and no member is added. A member

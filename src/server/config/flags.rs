@@ -146,6 +146,9 @@ table! {
         Supported, ClusterState, "initial-cluster-state", "new", "State of the cluster at the first start: new or existing.";
         Supported, Text, "initial-cluster-token", "etcd-cluster", "Token that distinguishes clusters whose members have the same URLs.";
         Supported, List, "join", "", "Client URLs of a running cluster to join. This member is added as a learner and promoted once it has caught up.";
+        Supported, List, "join-fallback", "", "Like --join, but beside --initial-cluster: a member without data joins if the cluster already runs without it. Only the member whose name sorts first starts while no other one responds.";
+        Supported, Text, "join-user", "", "User with the role root, for joining a cluster with authentication.";
+        Supported, File, "join-password-file", "", "File with the password of --join-user.";
         Supported, Bool, "pre-vote", "true", "Run Raft's pre-vote phase before each election.";
         Supported, Bool, "resend-writes", "true", "Resend writes after a change of leader. If false on one member, no member resends, and the log stays readable by versions before log format 4.";
         Supported, Bool, "strict-reconfig-check", "true", "Reject membership changes that could cause a loss of quorum.";

@@ -10,6 +10,7 @@ mod flags;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod gates;
+pub(crate) mod join;
 mod load;
 pub(crate) mod logging;
 pub(crate) mod redaction;
@@ -91,6 +92,8 @@ pub struct ServerConfig {
     pub cluster_state: ClusterState,
     /// Client URLs of a cluster to join. If empty, `initial_cluster` applies.
     pub join: Vec<Url>,
+    /// Condition and credentials for joining at these URLs.
+    pub(crate) join_options: join::JoinOptions,
     /// Token from which the ids of a new cluster are derived.
     pub token: String,
     /// Whether writes are synced to the disk.
@@ -122,7 +125,7 @@ impl ServerConfig {
             "existing" => ClusterState::Existing,
             other => return Err(format!("unexpected clusterState {other:?}")),
         };
-        let join = join_urls(args)?;
+        let join = join::join_urls(args)?;
         check_timing(args)?;
         let unadvertised =
             args.is_set("listen-client-urls") && !args.is_set("advertise-client-urls");
@@ -172,6 +175,7 @@ impl ServerConfig {
             initial_cluster,
             cluster_state,
             join,
+            join_options: join::JoinOptions::from_args(args)?,
             token: args.text("initial-cluster-token").to_owned(),
             fsync: !args.bool("unsafe-no-fsync"),
             settings,
@@ -181,40 +185,6 @@ impl ServerConfig {
 
 fn urls(args: &Args, name: &str) -> Result<Vec<Url>, String> {
     values::urls(args.text(name)).map_err(|reason| format!("--{name}: {reason}"))
-}
-
-/// Returns the URLs of `--join`. Rejects other flags that name members.
-fn join_urls(args: &Args) -> Result<Vec<Url>, String> {
-    if args.text("join").is_empty() {
-        return Ok(Vec::new());
-    }
-    if args.bool("force-new-cluster") {
-        let text = "--join and --force-new-cluster exclude each other: joining requires an empty \
-                    data directory, and forcing a cluster requires data; remove one of the two \
-                    flags";
-        return Err(text.to_owned());
-    }
-    let others = [
-        "initial-cluster",
-        "initial-cluster-state",
-        "discovery-srv",
-        "discovery-endpoints",
-    ];
-    for other in others {
-        if args.is_set(other) {
-            return Err(format!(
-                "--join and --{other} exclude each other: the member list is fetched from the \
-                 URLs of --join; remove one of the two flags"
-            ));
-        }
-    }
-    let join = urls(args, "join")?;
-    match join.iter().find(|url| !url.is_tcp()) {
-        None => Ok(join),
-        Some(url) => Err(format!(
-            "--join: {url}: unsupported scheme; use http:// or https://"
-        )),
-    }
 }
 
 fn advertised_urls(args: &Args, name: &str, form: &str) -> Result<Vec<Url>, String> {
@@ -333,7 +303,7 @@ fn node_config(
         pre_vote: args.bool("pre-vote"),
         strict_reconfig: args.bool("strict-reconfig-check"),
         force_new_cluster: args.bool("force-new-cluster"),
-        promote_itself: !args.text("join").is_empty(),
+        promote_itself: !args.text("join").is_empty() || !args.text("join-fallback").is_empty(),
         learners_max: learners_max(args)?,
         advance_ticks: args.bool("initial-election-tick-advance"),
         snapshot_count: or_default("snapshot-count", defaults.snapshot_count),
@@ -469,6 +439,18 @@ mod tests {
             (
                 &["--join=http://a:1", "--force-new-cluster"],
                 "--join and --force-new-cluster exclude each other",
+            ),
+            (
+                &["--join=http://a:1", "--join-fallback=http://a:1"],
+                "--join and --join-fallback exclude each other",
+            ),
+            (
+                &["--join-fallback=http://a:1"],
+                "--join-fallback requires --initial-cluster",
+            ),
+            (
+                &["--join=http://a:1", "--join-user=root"],
+                "both --join-user and --join-password-file must be set",
             ),
             (&["--join=a:1"], "--join: URL scheme must be"),
             (&["--join=unix:///s"], "use http:// or https://"),

@@ -11,12 +11,13 @@ use super::{
 
 /// Returns true if the value is or may contain a secret in any form.
 pub(crate) fn is_secret(flag: &Flag) -> bool {
-    const SECRET_FLAGS: [&str; 5] = [
+    const SECRET_FLAGS: [&str; 6] = [
         "auth-token",
         "discovery-password",
         "discovery-token",
         "discovery-user",
         "initial-cluster-token",
+        "join-user",
     ];
     SECRET_FLAGS.contains(&flag.name)
 }

@@ -118,12 +118,15 @@ pub(super) fn boot_locked(
             }
             let is_empty =
                 stored.first == EntryId::ZERO && stored.entries.is_empty() && !has_members(&store)?;
-            if is_empty && (config.cluster_state == ClusterState::Existing || has_join_urls(config))
-            {
+            let mut initial = node_config.initial_members.iter();
+            let has_joined = has_join_urls(config) && initial.all(|other| other.id != member);
+            if is_empty && (config.cluster_state == ClusterState::Existing || has_joined) {
                 refresh_peer_addresses(config, tls, access, &mut node_config, log)?;
             }
         }
-        None if has_join_urls(config) => add_self_to_cluster(config, tls, &mut node_config, log)?,
+        None if must_join(config, access, log)? => {
+            add_self_to_cluster(config, tls, &mut node_config, log)?;
+        }
         None => {
             let mut resolver = PeerUrlResolver::new(log);
             bootstrap_member(
@@ -292,11 +295,25 @@ fn has_join_urls(config: &ServerConfig) -> bool {
     !config.join.is_empty()
 }
 
+/// Returns true if a member without data must add itself to a running cluster.
+fn must_join(config: &ServerConfig, access: PeerAccess<'_>, log: &Log) -> Result<bool, Fault> {
+    if !config.join_options.is_fallback {
+        return Ok(has_join_urls(config));
+    }
+    let (cluster, initial) = configured_members(config, None).map_err(Fault::State)?;
+    let name = &config.node.name;
+    let local = initial.iter().find(|member| member.name == *name);
+    let local = local.expect("the local name was verified");
+    let cluster = (cluster, initial.as_slice());
+    Ok(join::is_founded_without(local, cluster, access, log))
+}
+
 /// Returns access to the members that `--join` names.
 fn members<'a>(config: &'a ServerConfig, tls: &'a LoadedTls) -> join::JoinEndpoints<'a> {
     join::JoinEndpoints {
         urls: &config.join,
         tls: tls.clients.as_ref(),
+        login: config.join_options.login.as_ref(),
     }
 }
 

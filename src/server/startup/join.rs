@@ -6,32 +6,43 @@
 //!
 //! Nothing else runs in this process yet, so these functions may block.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs, thread,
+    time::{Duration, Instant},
+};
 
 use fated_client::Connector;
 use fated_core::{
     kernel::{ApiError, ClusterId, Fault, MemberId},
     membership::Member,
+    node::InitialMember,
 };
 use fated_proto::etcdserverpb::{
-    Member as WireMember, MemberAddRequest, MemberListRequest, ResponseHeader,
-    cluster_client::ClusterClient,
+    AuthenticateRequest, Member as WireMember, MemberAddRequest, MemberListRequest, ResponseHeader,
+    auth_client::AuthClient, cluster_client::ClusterClient,
 };
 use fated_tls::Tls;
 use serde_json::json;
 use tonic::{
-    Code, Status,
+    Code, Request, Status,
+    metadata::AsciiMetadataValue,
     transport::{Channel, Endpoint},
 };
 
-use super::cluster_info::RunningCluster;
-use crate::{config::urls::Url, host::log::Log};
+use super::cluster_info::{self, PeerAccess, RunningCluster};
+use crate::{
+    config::{join::JoinLogin, redaction::redact_path, urls::Url},
+    host::log::Log,
+};
 
 /// Time without any response after which joining fails. The cluster may be starting, too.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a call, after which the next member is tried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a request to the other initial members. The first member waits this long if they are
+/// starting too.
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two rounds over all members.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which the same reason for waiting is logged again.
@@ -58,6 +69,24 @@ pub(crate) struct JoinEndpoints<'a> {
     pub urls: &'a [Url],
     /// TLS settings for members that use it.
     pub tls: Option<&'a Tls>,
+    /// Credentials for members that require them.
+    pub login: Option<&'a JoinLogin>,
+}
+
+/// Connection to a running member, with the token of the login if the cluster has issued one.
+struct JoinSession {
+    client: ClusterClient<Channel>,
+    token: Option<AsciiMetadataValue>,
+}
+
+impl JoinSession {
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
 }
 
 /// Result of an attempt to join.
@@ -71,6 +100,65 @@ enum JoinOutcome {
     Unreachable(String),
 }
 
+/// Reason why a member has not returned the list of members.
+enum MemberListError {
+    /// The credentials are missing or invalid.
+    Rejected(String),
+    Unreachable(String),
+}
+
+impl From<Status> for MemberListError {
+    fn from(status: Status) -> Self {
+        let reason = status.message();
+        let is_about_login = [
+            ApiError::UserEmpty,
+            ApiError::AuthFailed,
+            ApiError::NoPasswordUser,
+        ];
+        match is_about_login.iter().any(|error| error.text() == reason) {
+            true => Self::Rejected(login_error(reason)),
+            false => Self::Unreachable(reason.to_owned()),
+        }
+    }
+}
+
+fn login_error(reason: &str) -> String {
+    format!(
+        "cannot join: {reason}; set --join-user and --join-password-file to a user with the role \
+         root"
+    )
+}
+
+/// Returns true if the cluster runs without this initial member, which must then join it.
+///
+/// Waits until another initial member responds, unless the name of this one sorts first. New
+/// members that cannot reach a running first member therefore never found a second cluster.
+pub(crate) fn is_founded_without(
+    local: &InitialMember,
+    (cluster, initial): (ClusterId, &[InitialMember]),
+    access: PeerAccess<'_>,
+    log: &Log,
+) -> bool {
+    let others = initial.iter().filter(|member| member.id != local.id);
+    let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
+    let is_first = initial.iter().all(|member| member.name >= local.name);
+    let mut retry_log = JoinRetryLog::new(log);
+    loop {
+        match cluster_info::fetch(&urls, access, INQUIRY_TIMEOUT) {
+            Ok(running) => {
+                let is_expected =
+                    |member: &Member| member.id == local.id && member.client_urls.is_empty();
+                return running.cluster != cluster || !running.members.iter().any(is_expected);
+            }
+            Err(_) if is_first => return false,
+            Err(reasons) => {
+                retry_log.log_reason(&format!("no initial member responds ({reasons})"))
+            }
+        }
+        thread::sleep(RETRY_DELAY);
+    }
+}
+
 /// Has this process added to the cluster. Repeats the attempt until it succeeds or cannot succeed.
 pub(crate) fn join_cluster(
     members: JoinEndpoints<'_>,
@@ -81,7 +169,7 @@ pub(crate) fn join_cluster(
         let mut retry_log = JoinRetryLog::new(log);
         loop {
             for url in members.urls {
-                match try_join(url, members.tls, applicant).await {
+                match try_join(url, members, applicant).await {
                     JoinOutcome::Joined(slot) => return Ok(slot),
                     JoinOutcome::Rejected(reason) => return Err(Fault::State(reason)),
                     JoinOutcome::Busy(reason) => retry_log.on_rejection(&reason),
@@ -101,9 +189,12 @@ pub(crate) fn list_members(members: JoinEndpoints<'_>, log: &Log) -> Result<Runn
         let mut retry_log = JoinRetryLog::new(log);
         loop {
             for url in members.urls {
-                match member_list(url, members.tls).await {
+                match member_list(url, members).await {
                     Ok((_, running)) => return Ok(running),
-                    Err(reason) => retry_log.on_no_response(&format!("{url}: {reason}"))?,
+                    Err(MemberListError::Rejected(reason)) => return Err(Fault::State(reason)),
+                    Err(MemberListError::Unreachable(reason)) => {
+                        retry_log.on_no_response(&format!("{url}: {reason}"))?
+                    }
                 }
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -165,21 +256,26 @@ impl<'a> JoinRetryLog<'a> {
     }
 }
 
-async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &JoiningMember<'_>) -> JoinOutcome {
-    let (mut client, running) = match member_list(url, tls).await {
+async fn try_join(
+    url: &Url,
+    members: JoinEndpoints<'_>,
+    applicant: &JoiningMember<'_>,
+) -> JoinOutcome {
+    let (mut session, running) = match member_list(url, members).await {
         Ok(response) => response,
-        Err(reason) => return JoinOutcome::Unreachable(reason),
+        Err(MemberListError::Rejected(reason)) => return JoinOutcome::Rejected(reason),
+        Err(MemberListError::Unreachable(reason)) => return JoinOutcome::Unreachable(reason),
     };
     match find_slot(&running.members, applicant) {
         Err(reason) => return JoinOutcome::Rejected(reason),
         Ok(Some(member)) => return JoinOutcome::Joined(AssignedMembership { member, running }),
         Ok(None) => {}
     }
-    let request = MemberAddRequest {
+    let request = session.request(MemberAddRequest {
         peer_ur_ls: applicant.peer_urls.to_vec(),
         is_learner: true,
-    };
-    let added = match with_call_timeout(client.member_add(request)).await {
+    });
+    let added = match with_call_timeout(session.client.member_add(request)).await {
         Ok(added) => added,
         Err(status) => return classify_rejection(&status),
     };
@@ -194,25 +290,59 @@ async fn try_join(url: &Url, tls: Option<&Tls>, applicant: &JoiningMember<'_>) -
 
 async fn member_list(
     url: &Url,
-    tls: Option<&Tls>,
-) -> Result<(ClusterClient<Channel>, RunningCluster), String> {
+    members: JoinEndpoints<'_>,
+) -> Result<(JoinSession, RunningCluster), MemberListError> {
+    let channel = connect(url, members.tls).await;
+    let channel = channel.map_err(MemberListError::Unreachable)?;
+    let token = match members.login {
+        Some(login) => log_in(channel.clone(), login).await?,
+        None => None,
+    };
+    let client = ClusterClient::new(channel);
+    let mut session = JoinSession { client, token };
+    let request = session.request(MemberListRequest { linearizable: true });
+    let member_list = with_call_timeout(session.client.member_list(request)).await?;
+    match cluster_from_wire(member_list.header, member_list.members) {
+        Some(running) => Ok((session, running)),
+        None => Err(MemberListError::Unreachable(
+            "the member list is empty".to_owned(),
+        )),
+    }
+}
+
+async fn connect(url: &Url, tls: Option<&Tls>) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(url.to_string()).map_err(|error| error.to_string())?;
     let tls = tls.filter(|_| url.is_secure()).cloned();
-    let channel = Connector::new(CONNECT_TIMEOUT, tls)
+    Connector::new(CONNECT_TIMEOUT, tls)
         .connect(&endpoint)
         .await
         .map_err(|error| {
             // The text of the error itself is only "transport error".
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             cause.unwrap_or_else(|| error.to_string())
-        })?;
-    let mut client = ClusterClient::new(channel);
-    let request = MemberListRequest { linearizable: true };
-    let member_list = with_call_timeout(client.member_list(request)).await;
-    let member_list = member_list.map_err(|status| status.message().to_owned())?;
-    match cluster_from_wire(member_list.header, member_list.members) {
-        Some(running) => Ok((client, running)),
-        None => Err("the member list is empty".to_owned()),
+        })
+}
+
+/// Returns a token, or `None` if authentication is disabled.
+async fn log_in(
+    channel: Channel,
+    login: &JoinLogin,
+) -> Result<Option<AsciiMetadataValue>, MemberListError> {
+    let password = fs::read_to_string(&login.password_file).map_err(|error| {
+        let path = login.password_file.to_string_lossy();
+        MemberListError::Rejected(format!(
+            "cannot join: cannot read {}: {error}; correct --join-password-file",
+            redact_path(&path)
+        ))
+    })?;
+    let request = AuthenticateRequest {
+        name: login.user.clone(),
+        password: password.trim_end_matches(['\r', '\n']).to_owned(),
+    };
+    match with_call_timeout(AuthClient::new(channel).authenticate(request)).await {
+        Ok(response) => Ok(response.token.parse().ok()),
+        Err(status) if status.message() == ApiError::AuthNotEnabled.text() => Ok(None),
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -275,14 +405,14 @@ fn find_slot(
 /// Decides whether a rejected addition should be repeated.
 fn classify_rejection(status: &Status) -> JoinOutcome {
     let reason = status.message().to_owned();
+    // Users have changed since the login. The next attempt logs in again.
+    let is_outdated = [ApiError::UserEmpty, ApiError::AuthOldRevision];
     match status.code() {
+        _ if is_outdated.iter().any(|error| error.text() == reason) => JoinOutcome::Busy(reason),
         Code::InvalidArgument => JoinOutcome::Rejected(format!(
             "cannot join: {reason}; correct --initial-advertise-peer-urls"
         )),
-        Code::PermissionDenied | Code::Unauthenticated => JoinOutcome::Rejected(format!(
-            "cannot join: {reason}; add the member with an authorized client (etcdctl member add \
-             --learner), and start this one with --initial-cluster-state=existing"
-        )),
+        Code::PermissionDenied => JoinOutcome::Rejected(login_error(&reason)),
         Code::FailedPrecondition if reason.contains(&ApiError::TooManyLearners.to_string()) => {
             JoinOutcome::Busy(format!(
                 "{reason}: promote or remove one, or let the members run with a higher \
