@@ -34,6 +34,7 @@ mod three;
 mod tls;
 mod tools;
 mod top;
+mod unattended;
 mod v2;
 mod version;
 mod watches;

@@ -22,6 +22,7 @@ use tonic::Status;
 
 use super::{
     CommandContext,
+    accounts::ApplyAccounts,
     connect::with_command_timeout,
     kv::bytes,
     password,
@@ -32,7 +33,7 @@ use super::{
 };
 use crate::failure::Failure;
 
-const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 
 /// Enable or disable authentication
 #[derive(Subcommand, Clone, Debug)]
@@ -52,31 +53,33 @@ pub enum Auth {
         #[arg(hide = true)]
         words: Vec<String>,
     },
+    /// Creates and updates the users and roles of a file, and enables authentication
+    Apply(ApplyAccounts),
 }
 
 impl Auth {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
-        let (Self::Enable { words } | Self::Disable { words } | Self::Status { words }) = &self;
-        if !words.is_empty() {
-            let name = match self {
-                Self::Enable { .. } => "enable",
-                Self::Disable { .. } => "disable",
-                Self::Status { .. } => "status",
-            };
-            let text = format!("auth {name} command does not accept any arguments");
-            return Err(Failure::arguments(text));
-        }
-        let client = context.connect().await?;
+        let connect = async |name: &str, words: &[String]| {
+            if !words.is_empty() {
+                let text = format!("auth {name} command does not accept any arguments");
+                return Err(Failure::arguments(text));
+            }
+            context.connect().await
+        };
         match self {
-            Self::Enable { .. } => {
+            Self::Apply(apply) => apply.run(context).await,
+            Self::Enable { words } => {
+                let client = connect("enable", &words).await?;
                 with_command_timeout(&context.global, &client, enable(&client)).await?;
                 print_line("Authentication Enabled")
             }
-            Self::Disable { .. } => {
+            Self::Disable { words } => {
+                let client = connect("disable", &words).await?;
                 context.call(&client, AuthDisableRequest {}).await?;
                 print_line("Authentication Disabled")
             }
-            Self::Status { .. } => {
+            Self::Status { words } => {
+                let client = connect("status", &words).await?;
                 let response = context.call(&client, AuthStatusRequest {}).await?;
                 context.printer.print(&AuthStatusOutput(response))
             }

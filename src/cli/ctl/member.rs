@@ -11,6 +11,7 @@ use super::{
     CommandContext,
     kv::is_serializable,
     print::{Confirmation, MemberList, OutputFormat, print_line},
+    scaling::{DiscardData, DropMembers},
 };
 use crate::{failure::Failure, go};
 
@@ -37,6 +38,10 @@ pub enum Member {
         /// Id in hexadecimal
         member: Vec<String>,
     },
+    /// Removes the members on some hosts, if there are any
+    Drop(DropMembers),
+    /// Moves a data directory aside if its member was removed from the cluster
+    DiscardData(DiscardData),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -85,6 +90,8 @@ impl Member {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
             Self::Add(add) => add.run(context).await,
+            Self::Drop(command) => command.run(context).await,
+            Self::DiscardData(command) => command.run(context).await,
             Self::Remove { member } => {
                 let id = parse_member_id(&member)?;
                 let client = context.connect().await?;

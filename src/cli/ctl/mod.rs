@@ -5,7 +5,9 @@
 //! flags in `global`. `resumable_watch` survives the loss of connections, and `print` has
 //! the output formats.
 
+mod accounts;
 mod auth;
+mod backup;
 mod check;
 mod connect;
 mod endpoint;
@@ -22,6 +24,8 @@ mod range;
 mod record;
 mod relocation;
 mod resumable_watch;
+mod retry;
+mod scaling;
 mod session;
 mod snapshot;
 mod top;

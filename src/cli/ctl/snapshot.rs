@@ -12,7 +12,7 @@ use clap::Subcommand;
 use fated_client::Client;
 use fated_proto::etcdserverpb::SnapshotRequest;
 
-use super::{CommandContext, print::print_line};
+use super::{CommandContext, backup::Backup, print::print_line};
 use crate::{failure::Failure, go, progress};
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
@@ -27,6 +27,8 @@ pub enum Snapshot {
         /// File to write; an existing file is kept until the snapshot is complete
         filename: Vec<PathBuf>,
     },
+    /// Stores a snapshot in a directory under the current time, and deletes the oldest ones
+    Backup(Backup),
 }
 
 /// Temporary file, which is removed on drop.
@@ -40,7 +42,10 @@ impl Drop for PartialFile {
 
 impl Snapshot {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
-        let Self::Save { filename } = self;
+        let filename = match self {
+            Self::Save { filename } => filename,
+            Self::Backup(backup) => return backup.run(context).await,
+        };
         let [path] = &filename[..] else {
             return Err(Failure::arguments(
                 "snapshot save expects one argument <filename>",

@@ -7,7 +7,7 @@ mod dump;
 mod export;
 mod file;
 mod hashkv;
-mod offline;
+pub(crate) mod offline;
 mod restore;
 mod status;
 

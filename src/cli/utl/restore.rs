@@ -24,7 +24,7 @@ use fated_server::{
         metrics::Metrics,
         wal::{SegmentWorker, WalDir, WalWriter, create_private},
     },
-    startup::boot::derive_ids,
+    startup::{boot::derive_ids, data_dir::has_member},
 };
 
 use super::{
@@ -70,6 +70,9 @@ pub struct Restore {
     /// Marks the history before the raised revision as compacted. Required with --bump-revision.
     #[arg(long)]
     mark_compacted: bool,
+    /// Succeeds without a change if the data directory already holds a member.
+    #[arg(long)]
+    skip_existing: bool,
     /// Has no effect.
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
@@ -104,6 +107,10 @@ impl Restore {
         let identity = self.identity()?;
         let default_dir = PathBuf::from(format!("{}.etcd", self.name));
         let data_dir = self.data_dir.clone().unwrap_or(default_dir);
+        if self.skip_existing && has_member(&data_dir).map_err(|fault| fault.to_string())? {
+            eprintln!("not restored: {} holds a member", data_dir.display());
+            return Ok(());
+        }
         for (flag, directory) in [
             ("data-dir", Some(&data_dir)),
             ("wal-dir", self.wal_dir.as_ref()),

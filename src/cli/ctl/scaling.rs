@@ -1,0 +1,191 @@
+//! `member drop` and `member discard-data`: idempotent steps with which an orchestrator shrinks a
+//! cluster, and grows it again on the same volumes.
+//!
+//! Both act only on a linearizable list of members. Invariant: the data of a member is moved only
+//! if its own cluster no longer lists it.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Args;
+use fated_client::Client;
+use fated_proto::etcdserverpb::{
+    Member, MemberListRequest, MemberListResponse, MemberRemoveRequest,
+};
+use fated_server::startup::data_dir::has_member;
+use http::Uri;
+
+use super::{CommandContext, print::print_line, retry::RetryFlag};
+use crate::{
+    failure::Failure,
+    utl::offline::{MemberDirs, OfflineMember},
+};
+
+/// Time to wait for the lock of a data directory, which a stopping member may still hold.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Args, Clone, Debug)]
+pub struct DropMembers {
+    /// Hosts of the members' peer URLs, in the order of removal
+    #[arg(value_name = "HOST", required = true)]
+    hosts: Vec<String>,
+    /// Succeed without a cluster if none of the hosts has an address
+    #[arg(long)]
+    if_resolvable: bool,
+    #[command(flatten)]
+    retry: RetryFlag,
+}
+
+impl DropMembers {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
+        let login = context.global.login()?;
+        let attempt = async || {
+            let client = context.global.connect(&login).await?;
+            self.remove_all(context, &client).await
+        };
+        if self.if_resolvable && !self.is_any_host_resolvable().await {
+            if let Err(failure) = attempt().await {
+                let reason = failure.reason();
+                eprintln!("Warning: {reason}; ignored, because none of the hosts has an address");
+            }
+            return Ok(());
+        }
+        self.retry.run(attempt).await
+    }
+
+    async fn is_any_host_resolvable(&self) -> bool {
+        for host in &self.hosts {
+            if tokio::net::lookup_host((host.as_str(), 0)).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn remove_all(&self, context: &CommandContext, client: &Client) -> Result<(), Failure> {
+        let members = list_members(context, client).await?.members;
+        let is_dropped = |member: &Member| self.hosts.iter().any(|host| has_host(member, host));
+        let mut voters = members.iter().filter(|member| !member.is_learner);
+        if voters.all(is_dropped) {
+            return Err(Failure::error(
+                "no voter would remain in the cluster; name fewer hosts",
+            ));
+        }
+        for host in &self.hosts {
+            for member in members.iter().filter(|member| has_host(member, host)) {
+                let id = member.id;
+                context.call(client, MemberRemoveRequest { id }).await?;
+                print_line(&format!("Member {id:x} at {host} removed"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct DiscardData {
+    /// Data directory of a stopped member; it is renamed to DIR.removed
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Name of the member. Its data is not read while the cluster has a member of this name
+    #[arg(long)]
+    name: String,
+}
+
+impl DiscardData {
+    /// Keeps the data if the cluster does not respond, because it may need this member for its
+    /// quorum.
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
+        let shown = self.data_dir.display();
+        if !has_member(&self.data_dir).map_err(Failure::error)? {
+            return print_line(&format!("{shown} holds no member"));
+        }
+        let list = async { list_members(context, &context.connect().await?).await };
+        let reason = match list.await {
+            Ok(list) => self.reason_to_keep(&list),
+            Err(failure) => Some(failure.reason()),
+        };
+        if let Some(reason) = reason {
+            return print_line(&format!("Kept {shown}: {reason}"));
+        }
+        let target = set_aside(&self.data_dir)
+            .map_err(|error| Failure::error(format!("cannot rename {shown}: {error}")))?;
+        print_line(&format!(
+            "Moved {shown} to {}: its member was removed from the cluster",
+            target.display()
+        ))
+    }
+
+    fn reason_to_keep(&self, list: &MemberListResponse) -> Option<String> {
+        if list.members.iter().any(|member| member.name == self.name) {
+            return Some(format!("the cluster has a member {}", self.name));
+        }
+        let dirs = MemberDirs {
+            data_dir: self.data_dir.clone(),
+            wal_dir: None,
+        };
+        let stored = OfflineMember::open(&dirs, LOCK_TIMEOUT);
+        let (cluster, id) = match stored.map(|member| member.log) {
+            Ok(Some(log)) => log.header,
+            Ok(None) => return Some("it has no log".to_owned()),
+            Err(reason) => return Some(reason),
+        };
+        if list.header.map(|header| header.cluster_id) != Some(cluster.get()) {
+            return Some(format!(
+                "it belongs to another cluster, {:x}",
+                cluster.get()
+            ));
+        }
+        let is_listed = list.members.iter().any(|member| member.id == id.get());
+        is_listed.then(|| format!("the cluster has its member {:x}", id.get()))
+    }
+}
+
+async fn list_members(
+    context: &CommandContext,
+    client: &Client,
+) -> Result<MemberListResponse, Failure> {
+    let request = MemberListRequest { linearizable: true };
+    context.call(client, request).await
+}
+
+/// Returns true if a peer URL of the member has this host.
+fn has_host(member: &Member, host: &str) -> bool {
+    let urls = member.peer_ur_ls.iter();
+    let mut urls = urls.filter_map(|url| url.parse::<Uri>().ok());
+    urls.any(|url| {
+        let own = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        own.eq_ignore_ascii_case(host)
+    })
+}
+
+/// Renames a directory to `DIR.removed`, in place of an earlier one. Returns the new path.
+fn set_aside(directory: &Path) -> io::Result<PathBuf> {
+    let directory = directory.canonicalize()?;
+    let mut target = directory.clone().into_os_string();
+    target.push(".removed");
+    let target = PathBuf::from(target);
+    if target.exists() {
+        fs::remove_dir_all(&target)?;
+    }
+    fs::rename(&directory, &target)?;
+    Ok(target)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_match_completely() {
+        let member = Member {
+            peer_ur_ls: vec!["https://m1.peers:2380".into(), "http://[fd00::1]:1".into()],
+            ..Member::default()
+        };
+        assert!(has_host(&member, "M1.peers") && has_host(&member, "fd00::1"));
+        assert!(!has_host(&member, "m1") && !has_host(&member, "fd00::10"));
+    }
+}

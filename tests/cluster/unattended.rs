@@ -1,0 +1,153 @@
+//! Commands that jobs and timers run: `auth apply`, `snapshot backup`, `member drop` and
+//! `member discard-data`. `tests/deploy/run` also runs them in the pods of the Helm chart.
+
+use std::{fs, path::Path, time::Duration};
+
+use serde_json::{Value, json};
+
+use super::restoring::restore;
+use crate::support::{Cluster, Server, Tool};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn run(endpoint: &str, arguments: &[&str]) -> (i32, String) {
+    let global = ["--endpoints", endpoint, "--command-timeout=15s"];
+    Tool::run(&[&global, arguments].concat())
+}
+
+fn succeed(endpoint: &str, arguments: &[&str]) -> String {
+    let (code, output) = run(endpoint, arguments);
+    assert_eq!(code, 0, "{arguments:?}: {output}");
+    output
+}
+
+fn path_text(path: &Path) -> &str {
+    path.to_str().expect("temporary paths are text")
+}
+
+/// Goal: passwords, roles and permissions follow the file, and a second run changes nothing.
+#[test]
+fn users_and_roles_follow_their_file() {
+    let server = Server::single(&["--bcrypt-cost=4"]);
+    let endpoint = server.endpoint();
+    let home = tempfile::tempdir().unwrap();
+    for password in ["one", "two"] {
+        fs::write(home.path().join(password), password).unwrap();
+    }
+    let file = home.path().join("users.json");
+    let apply = |content: &Value, flags: &[&str]| {
+        fs::write(&file, content.to_string()).unwrap();
+        let command = ["auth", "apply", path_text(&file)];
+        run(&endpoint, &[&command, flags].concat())
+    };
+    let may_put = |user: &str, key: &str| run(&endpoint, &["--user", user, "put", key, "v"]).0 == 0;
+    let accounts = |password: &str, prefix: &str| {
+        json!({
+            "users": {
+                "root": {"passwordFile": password},
+                "ann": {"passwordFile": password, "roles": ["app"]},
+                "certified": {},
+            },
+            "roles": {"app": [{"access": "readwrite", "prefix": prefix}]},
+        })
+    };
+    succeed(&endpoint, &["user", "add", "root", "--no-password"]);
+    succeed(&endpoint, &["user", "add", "ann", "--no-password"]);
+    succeed(&endpoint, &["user", "add", "bob:bob"]);
+
+    let (code, output) = apply(&accounts("one", "a/"), &[]);
+    assert_eq!(code, 0, "{output}");
+    assert!(may_put("ann:one", "a/1") && !may_put("ann:one", "b/1"));
+    let status = succeed(&endpoint, &["--user=root:one", "auth", "status"]);
+    assert_eq!(apply(&accounts("one", "a/"), &[]).0, 0);
+    let after = succeed(&endpoint, &["--user=root:one", "auth", "status"]);
+    assert_eq!(after, status, "the revision of users and roles");
+    assert!(succeed(&endpoint, &["--user=root:one", "user", "list"]).contains("bob"));
+
+    let (code, output) = apply(&accounts("two", "b/"), &[]);
+    assert!(code != 0 && output.contains("--previous-password-file"));
+    let previous = home.path().join("one");
+    let flags = ["--prune", "--previous-password-file", path_text(&previous)];
+    let (code, output) = apply(&accounts("two", "b/"), &flags);
+    assert_eq!(code, 0, "{output}");
+    assert!(may_put("ann:two", "b/1") && !may_put("ann:two", "a/1"));
+    assert!(!may_put("ann:one", "b/1") && !may_put("root:one", "b/1"));
+    assert!(!succeed(&endpoint, &["--user=root:two", "user", "list"]).contains("bob"));
+}
+
+/// Goal: a backup deletes only the oldest snapshots, and only if it succeeds. Its link can be
+/// restored, and `--skip-existing` leaves a restored member alone.
+#[test]
+fn backups_keep_the_newest_snapshots() {
+    let mut server = Server::single(&[]);
+    let endpoint = server.endpoint();
+    server.client().put("key", "saved").unwrap();
+    let home = tempfile::tempdir().unwrap();
+    let names = [
+        "snapshot-20200101T000000Z.db",
+        "snapshot-20210101T000000Z.db",
+        "snapshot-mine.db",
+    ];
+    for name in names {
+        fs::write(home.path().join(name), "").unwrap();
+    }
+    let existing = || names.map(|name| home.path().join(name).exists());
+    let backup = ["snapshot", "backup", path_text(home.path()), "--keep=2"];
+    succeed(&endpoint, &backup);
+    assert_eq!(existing(), [false, true, true]);
+
+    server.kill();
+    let failing = [&backup[..], &["--keep=1", "--command-timeout=100ms"]].concat();
+    assert_ne!(run(&endpoint, &failing).0, 0);
+    assert_eq!(existing(), [false, true, true]);
+
+    fs::remove_dir_all(&server.plan().data_dir).unwrap();
+    for value in ["saved", "newer"] {
+        let latest = home.path().join("latest.db");
+        let output = restore(&latest, server.plan(), &["--skip-existing"]);
+        assert!(output.status.success(), "{output:?}");
+        server.start();
+        assert_eq!(server.client().get("key").unwrap(), Some(value.into()));
+        server.client().put("key", "newer").unwrap();
+        server.kill();
+    }
+}
+
+/// Goal: `member drop` removes members by host but never the last voter, and `member discard-data`
+/// moves only the data of a member that its own cluster has removed.
+#[test]
+fn only_the_data_of_a_dropped_member_is_discarded() {
+    let mut cluster = Cluster::builder(1).start();
+    let endpoint = cluster.members[0].endpoint();
+    let mut second = cluster.joining_member();
+    let plan = second.plan_mut();
+    let url = format!("http://localhost:{}", plan.peer_port);
+    let flag = format!("--initial-advertise-peer-urls={url}");
+    plan.flags.push(flag);
+    let directory = plan.data_dir.clone();
+    second.start();
+    second.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+    let command = ["member", "discard-data", "--name=m1", path_text(&directory)];
+    assert!(succeed(&endpoint, &command).contains("the cluster has a member m1"));
+
+    let (code, output) = run(&endpoint, &["member", "drop", "localhost", "127.0.0.1"]);
+    assert!(code != 0 && output.contains("no voter would remain"));
+    for _ in 0..2 {
+        let command = ["member", "drop", "localhost", "--retry-for=15s"];
+        succeed(&endpoint, &command);
+    }
+    let members = cluster.members[0].client().members().unwrap().members;
+    assert_eq!(members.len(), 1);
+    second.wait_exit(WAIT_TIMEOUT);
+
+    let mut other = cluster.joining_member();
+    other.plan_mut().join = None;
+    other.start();
+    assert!(succeed(&other.endpoint(), &command).contains("another cluster"));
+    other.kill();
+    let unreachable = [&command[..], &["--command-timeout=100ms"]].concat();
+    assert!(succeed(&other.endpoint(), &unreachable).contains("Kept"));
+    assert!(directory.exists());
+    assert!(succeed(&endpoint, &command).contains("Moved"));
+    assert!(!directory.exists() && directory.with_extension("removed").exists());
+}
