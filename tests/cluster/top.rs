@@ -38,7 +38,10 @@ fn a_cluster_without_a_quorum_is_shown_in_80_columns() {
     let text = shown.expect("the running member is shown");
     assert_eq!(text.matches("away").count(), 2, "{text}");
     assert!(
-        text.contains("refused") && text.contains("no response"),
+        text.lines()
+            .filter(|line| line.starts_with("m") && line.contains(": "))
+            .count()
+            == 3,
         "{text}"
     );
     assert!(

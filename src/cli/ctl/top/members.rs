@@ -117,7 +117,8 @@ impl MemberSampler {
         latest
     }
 
-    fn set_list(&mut self, list: Vec<Member>) {
+    fn set_list(&mut self, mut list: Vec<Member>) {
+        list.sort_by(|one, other| one.name.cmp(&other.name));
         let mut known = std::mem::take(&mut self.members);
         for member in list {
             let name = match member.name.is_empty() {
@@ -156,7 +157,10 @@ impl MonitoredMember {
         let client = match &self.client {
             Some(client) => client,
             None => {
-                let client = context.global.connect_endpoint(endpoint, login).await;
+                // The attempt ends before the limit of the sample, so that its cause is shown.
+                let mut global = context.global.clone();
+                global.command_timeout = global.dial_timeout / 2;
+                let client = global.connect_endpoint(endpoint, login).await;
                 self.client.insert(client.map_err(|error| error.reason())?)
             }
         };
