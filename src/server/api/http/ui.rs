@@ -1,6 +1,6 @@
-//! `/ui`: serves the web page that shows a cluster.
+//! `/ui`: serves the web page that shows and manages a cluster.
 //!
-//! The files are static and contain no data of the store. The page reads all data from the JSON
+//! The files are static and contain no data of the store. The page uses only the JSON
 //! gateway and `/metrics`, where the usual permissions apply. Invariants: only these scripts run,
 //! and stored data is never interpreted as markup. The scripts write text only, and the content
 //! security policy makes browsers reject everything else.
@@ -38,16 +38,32 @@ macro_rules! file {
 const HTML: &str = include_str!("ui/index.html");
 const FILES: &[File] = &[
     file!("style.css", "text/css; charset=utf-8"),
-    file!("main.js", "text/javascript; charset=utf-8"),
+    file!("views.css", "text/css; charset=utf-8"),
     file!("api.js", "text/javascript; charset=utf-8"),
+    file!("changes.js", "text/javascript; charset=utf-8"),
+    file!("dialog.js", "text/javascript; charset=utf-8"),
+    file!("diff.js", "text/javascript; charset=utf-8"),
+    file!("editor.js", "text/javascript; charset=utf-8"),
     file!("figures.js", "text/javascript; charset=utf-8"),
+    file!("formats.js", "text/javascript; charset=utf-8"),
     file!("history.js", "text/javascript; charset=utf-8"),
     file!("key.js", "text/javascript; charset=utf-8"),
     file!("keys.js", "text/javascript; charset=utf-8"),
+    file!("kubernetes.js", "text/javascript; charset=utf-8"),
     file!("leases.js", "text/javascript; charset=utf-8"),
+    file!("list.js", "text/javascript; charset=utf-8"),
+    file!("main.js", "text/javascript; charset=utf-8"),
+    file!("maintenance.js", "text/javascript; charset=utf-8"),
+    file!("members.js", "text/javascript; charset=utf-8"),
     file!("overview.js", "text/javascript; charset=utf-8"),
     file!("plot.js", "text/javascript; charset=utf-8"),
+    file!("protobuf.js", "text/javascript; charset=utf-8"),
+    file!("ranges.js", "text/javascript; charset=utf-8"),
+    file!("search.js", "text/javascript; charset=utf-8"),
     file!("show.js", "text/javascript; charset=utf-8"),
+    file!("store.js", "text/javascript; charset=utf-8"),
+    file!("tree.js", "text/javascript; charset=utf-8"),
+    file!("users.js", "text/javascript; charset=utf-8"),
     file!("value.js", "text/javascript; charset=utf-8"),
     file!("watches.js", "text/javascript; charset=utf-8"),
 ];

@@ -1,6 +1,8 @@
 // Calls the JSON gateway and holds the session. The token is kept in memory only and sent only in a
 // header to the server of this page.
 
+import { ALL_KEYS, fromWire, merge } from "./ranges.js";
+
 const base = new URL(".", location.href);
 let token = "";
 
@@ -25,15 +27,15 @@ export function address(path) {
 
 /** Makes a unary call. Returns the response or throws a `Refusal` with the server's message. */
 export async function call(path, body = {}, signal = undefined) {
-  const response = await post(path, body, signal);
+  const response = await post(path, [body], signal);
   const text = await response.text();
   return understood(response, text);
 }
 
 /** Makes a server-streaming call. Yields its messages, and reads no faster than the caller takes
  * them. */
-export async function* stream(path, body, signal) {
-  const response = await post(path, body, signal);
+export async function* stream(path, requests, signal) {
+  const response = await post(path, requests, signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   const held = [];
   for (;;) {
@@ -86,16 +88,18 @@ function result(text) {
 /** Returns a `Refusal`. Ends the session if the server rejected the token. */
 function refused(text, code) {
   if (token && /invalid auth token/.test(text)) logOut("Your login has ended.");
+  if (token && /revision of auth store is old/.test(text))
+    logOut("Your login has ended, because users or roles have changed.");
   return new Refusal(text, code);
 }
 
-async function post(path, body, signal) {
+async function post(path, messages, signal) {
   const headers = { "Content-Type": "application/json" };
-  if (token) headers.Authorization = token;
+  if (token && address(path).origin === base.origin) headers.Authorization = token;
   const request = {
     method: "POST",
     headers,
-    body: JSON.stringify(body),
+    body: messages.map((message) => JSON.stringify(message)).join("\n"),
     signal,
     cache: "no-store",
     redirect: "error",
@@ -123,49 +127,48 @@ function understood(response, text) {
 
 // Session.
 
-/** The logged-in user, if any, and a predicate for the keys that the user may write. */
-export const session = { user: "", may: () => false, ended: "", hasUsers: false };
+/** The logged-in user, if any, and the user's permissions. They only control what the page offers:
+ * the server checks each request. */
+export const session = { user: "", ended: "", hasUsers: false, ...anonymousRights(false) };
 const listeners = [];
 
-/** Registers a callback for each login and logout. */
+function anonymousRights(hasUsers) {
+  const ranges = hasUsers ? [] : ALL_KEYS;
+  return { isAdmin: !hasUsers, readable: ranges, writable: ranges };
+}
+
+/** Registers a callback for each change of the session. */
 export function onSession(listener) {
   listeners.push(listener);
 }
 
+/** Records whether authentication is enabled. A change ends the session. */
+export function setHasUsers(hasUsers) {
+  if (hasUsers === session.hasUsers) return;
+  session.hasUsers = hasUsers;
+  logOut();
+}
+
 export async function logIn(name, password) {
-  const answer = await call("v3/auth/authenticate", { name, password });
-  token = answer.token;
-  session.user = name;
-  session.ended = "";
-  try {
-    session.may = await rights(name);
-  } catch {
-    session.may = () => false; // without known permissions, the page offers no changes
-  }
+  token = (await call("v3/auth/authenticate", { name, password })).token;
+  // Without known permissions, the page offers no changes.
+  const rights = await readRights(name).catch(() => anonymousRights(true));
+  Object.assign(session, { user: name, ended: "", hasUsers: true, ...rights });
   listeners.forEach((listener) => listener());
 }
 
 export function logOut(reason = "") {
   token = "";
-  Object.assign(session, { user: "", may: () => false, ended: reason });
+  Object.assign(session, { user: "", ended: reason, ...anonymousRights(session.hasUsers) });
   listeners.forEach((listener) => listener());
 }
 
-/** Returns a function that returns true if the user may write a base64-encoded key. It only
- * controls what the page offers: the server checks each write. */
-async function rights(name) {
+async function readRights(name) {
   const { roles = [] } = await call("v3/auth/user/get", { name });
-  if (roles.includes("root")) return () => true;
-  const answers = await Promise.all(roles.map((role) => call("v3/auth/role/get", { role })));
-  const ranges = answers
-    .flatMap(({ perm = [] }) => perm)
-    .filter(({ permType }) => permType === "WRITE" || permType === "READWRITE")
-    .map(({ key = "", range_end: end = "" }) => [atob(key), atob(end)]);
-  // Binary strings compare in the order of their bytes.
-  return (key) => {
-    const wanted = atob(key);
-    return ranges.some(([from, end]) =>
-      end === "" ? wanted === from : wanted >= from && (end === "\0" || wanted < end),
-    );
-  };
+  if (roles.includes("root")) return { isAdmin: true, readable: ALL_KEYS, writable: ALL_KEYS };
+  const responses = await Promise.all(roles.map((role) => call("v3/auth/role/get", { role })));
+  const permissions = responses.flatMap(({ perm = [] }) => perm);
+  const except = (type) =>
+    merge(permissions.filter(({ permType = "READ" }) => permType !== type).map(fromWire));
+  return { isAdmin: false, readable: except("WRITE"), writable: except("READ") };
 }

@@ -1,7 +1,7 @@
 // Metrics of all members, read every two seconds and kept for ten minutes. Metrics need no token,
 // so none is sent to other members.
 
-import { address, call, onSession, session } from "./api.js";
+import { address, call, onSession, setHasUsers } from "./api.js";
 
 const EVERY_MS = 2000;
 const KEPT = 300;
@@ -11,6 +11,11 @@ const WINDOW = 5;
 const TIMEOUT_MS = 4000;
 const AGAIN_MS = 15_000;
 const LIST_MS = 60_000;
+/** Time after a change during which each reading includes the member list. This member may apply
+ * the change later than the leader. */
+const SETTLE_MS = 5000;
+/** Minimum time between two points of a plot. Rates over shorter times are erratic. */
+const POINT_MS = 1000;
 
 /** Current state of the cluster. The keys of `members` are member ids in hex. */
 export const cluster = {
@@ -23,7 +28,7 @@ export const cluster = {
   listedAt: 0,
 };
 const listeners = new Set();
-let ticks = 0;
+let [ticks, listings, newestListing, settledAt] = [0, 0, 0, 0];
 
 /** Registers a callback for each reading. Returns a function that removes it. */
 export function onFigures(listener) {
@@ -33,7 +38,7 @@ export function onFigures(listener) {
 }
 
 export function begin() {
-  onSession(() => (cluster.listedAt = 0)); // read the member list again with the new permissions
+  onSession(refreshMembers); // the permissions have changed
   const tick = async () => {
     if (document.visibilityState === "visible") {
       await read();
@@ -43,36 +48,47 @@ export function begin() {
   tick();
 }
 
+/** Reads all members now, for example after a change of the membership. */
+export function refreshMembers() {
+  cluster.listedAt = 0;
+  settledAt = Date.now() + SETTLE_MS;
+  newestListing = listings + 1;
+  return read();
+}
+
 async function read() {
   const first = ticks++ % 5 === 0;
-  const own = await reading(address("."), first);
+  const own = await reading(address("."), first || !cluster.members.get(cluster.here)?.health);
   cluster.reachable = own !== undefined;
   if (own) {
     cluster.here = own.id;
     keep(own.id, own, "");
   }
   if (isListOld()) await learnMembers();
-  tell();
+  notify();
   // Other members are read in the background, so that an unreachable one delays nothing.
   const others = [...cluster.members.values()].filter(
-    (member) => member.id !== cluster.here && !member.isAsked,
+    (member) => member.id !== cluster.here && !member.isBeingRead,
   );
-  const asked = others.map(async (member) => {
-    member.isAsked = true;
+  const reads = others.map(async (member) => {
+    member.isBeingRead = true;
     await readOther(member, first || !member.health);
-    member.isAsked = false;
+    member.isBeingRead = false;
   });
-  Promise.all(asked).then(tell);
+  Promise.all(reads).then(notify);
 }
 
-const tell = () => listeners.forEach((listener) => listener());
+const notify = () => listeners.forEach((listener) => listener());
 
 /** Returns true if the member list should be read again. It changes rarely, and each request adds a
  * line to the audit log. */
 function isListOld() {
   const known = total(cluster.members.get(cluster.here)?.latest, "etcd_network_known_peers");
+  const isStarting = (one) => one.peerURLs && !one.name && isConnected(one);
   return (
     known !== cluster.known ||
+    cluster.listedAt < settledAt ||
+    [...cluster.members.values()].some(isStarting) ||
     Date.now() - cluster.listedAt > (cluster.refusal ? AGAIN_MS : LIST_MS)
   );
 }
@@ -80,19 +96,27 @@ function isListOld() {
 async function learnMembers() {
   cluster.known = total(cluster.members.get(cluster.here)?.latest, "etcd_network_known_peers");
   cluster.listedAt = Date.now();
+  const listing = ++listings;
+  // Responses can arrive out of order, for example around a login.
+  const isOutdated = () => listing < (newestListing = Math.max(newestListing, listing));
   try {
-    session.hasUsers = Boolean((await call("v3/auth/status")).enabled);
+    const { enabled = false } = await call("v3/auth/status");
+    if (isOutdated()) return;
+    setHasUsers(enabled);
     const listed = (await call("v3/cluster/member/list")).members ?? [];
+    if (isOutdated()) return;
     cluster.refusal = undefined;
     // A proxy lists itself here, without an ID.
     const members = listed.filter(({ ID }) => ID);
     cluster.isBehindProxy = members.length < listed.length;
     const ids = members.map(({ ID }) => BigInt(ID).toString(16));
-    for (const [at, { name = "", clientURLs = [], isLearner = false }] of members.entries()) {
-      Object.assign(member(ids[at]), { name, urls: clientURLs, isLearner });
+    for (const [at, one] of members.entries()) {
+      const { name = "", clientURLs: urls = [], peerURLs = [], isLearner = false } = one;
+      Object.assign(member(ids[at]), { name, urls, peerURLs, isLearner });
     }
     forgetAllBut(ids);
   } catch (error) {
+    if (isOutdated()) return;
     cluster.refusal = error;
     // Data read during a session is not shown after it ends.
     if (error.needsLogin) forgetAllBut([]);
@@ -117,10 +141,27 @@ function member(id) {
   return cluster.members.get(id);
 }
 
-async function readOther(other, first) {
+/** Returns true if the member of this page has a connection to another member. */
+export function isConnected({ id }) {
   const here = cluster.members.get(cluster.here)?.latest;
-  const isLinked =
-    total(here, "etcd_network_active_peers", ({ Remote }) => Remote === other.id) === 1;
+  return total(here, "etcd_network_active_peers", ({ Remote }) => Remote === id) > 0;
+}
+
+/** Returns the ID of the leader, or "0" without one. */
+export const leaderId = () => cluster.members.get(cluster.here)?.raft?.lead ?? "0";
+
+/** Returns a URL with the host name of this page. Members on one machine often have a certificate
+ * for only one of its names. */
+function atPageHost(url) {
+  try {
+    return Object.assign(new URL(url), { hostname: location.hostname }).origin;
+  } catch {
+    return location.origin;
+  }
+}
+
+async function readOther(other, first) {
+  const isLinked = isConnected(other);
   // A member whose connection to this one has changed is read without waiting.
   if (Date.now() < other.silentUntil && isLinked === other.isLinked) return;
   other.isLinked = isLinked;
@@ -130,21 +171,26 @@ async function readOther(other, first) {
     // Behind a load balancer, several members may share an address.
     if (found) return keep(found.id, found, url);
   }
+  for (const url of other.urls.filter((one) => /^https?:/.test(one)).map(atPageHost)) {
+    if (url === location.origin || other.urls.includes(url)) continue;
+    const found = await reading(new URL(url), first);
+    if (found?.id === other.id) return keep(found.id, found, url);
+  }
   other.unread = whyUnread(other);
   other.latest = undefined;
   other.silentUntil = Date.now() + AGAIN_MS;
 }
 
 function whyUnread({ urls }) {
-  if (!urls.length) return "it has not told an address for clients yet";
+  if (!urls.length) return "it has not published a client URL yet";
   if (location.protocol === "https:" && urls.every((url) => url.startsWith("http:")))
-    return "browsers ask nothing without TLS from a page with TLS";
+    return "browsers send no requests without TLS from a page with TLS";
   return "this browser does not reach it, does not trust its certificate, or has none to show it";
 }
 
 /** Reads a member's metrics. Returns undefined if it does not respond. */
 async function reading(base, withHealth) {
-  const ask = async (path) => {
+  const get = async (path) => {
     const response = await fetch(new URL(path, base), {
       cache: "no-store",
       credentials: "same-origin",
@@ -153,10 +199,11 @@ async function reading(base, withHealth) {
     return response.text();
   };
   try {
-    const [metrics, variables, health] = await Promise.all([
-      ask("metrics"),
-      ask("debug/vars"),
-      withHealth ? ask("health") : undefined,
+    const [metrics, variables, health, version] = await Promise.all([
+      get("metrics"),
+      get("debug/vars"),
+      withHealth ? get("health") : undefined,
+      withHealth ? get("version") : undefined,
     ]);
     const figures = parse(metrics);
     const id = figures.get("etcd_server_id")?.[0].labels.server_id;
@@ -167,9 +214,21 @@ async function reading(base, withHealth) {
       figures,
       raft: JSON.parse(variables)["raft.status"],
       health: health && JSON.parse(health),
+      version: version && parseVersion(version),
     };
   } catch {
     return undefined;
+  }
+}
+
+/** Returns the version and commit of fated from `/version`. etcd and older members report none. */
+function parseVersion(text) {
+  try {
+    const { fated, fatedcommit } = JSON.parse(text);
+    if (!fated) return "";
+    return fatedcommit && fatedcommit !== "unknown" ? `${fated} (${fatedcommit})` : String(fated);
+  } catch {
+    return "";
   }
 }
 
@@ -178,8 +237,10 @@ function keep(id, found, url) {
   of.url = url;
   of.unread = "";
   of.health = found.health ?? of.health;
+  of.version = found.version ?? of.version;
   of.raft = found.raft ?? of.raft;
   of.latest = found.figures;
+  if (found.at - (of.readings.at(-1)?.at ?? 0) < POINT_MS) return;
   of.readings.push({ at: found.at, figures: found.figures });
   // Only the last readings are kept completely; of earlier ones, only the plotted values.
   const { readings } = of;

@@ -1,9 +1,10 @@
 // History of a key. Reads at older revisions find its versions, one read for each. If the key did
 // not exist for some time, a watch from the past finds the earlier versions.
 
-import { call, converse } from "./api.js";
+import { converse } from "./api.js";
 import { cluster, total } from "./figures.js";
-import { base64Of, button, complaint, count, h, size, table } from "./show.js";
+import { button, complaint, count, h, size, table } from "./show.js";
+import { readKey } from "./store.js";
 
 const STEPS = 20;
 /** Maximum number of bytes of history to read without asking the user. */
@@ -12,27 +13,18 @@ const READ_BYTES_MAX = 64 << 20;
 const BYTES_MAX = 64 << 20;
 const PROGRESS_MS = 250;
 
-/** Returns a key at a revision, and the response header. */
-export async function versionAt(key, revision, keysOnly = false) {
-  const { kvs = [], header } = await call("v3/kv/range", {
-    key: base64Of(key),
-    revision: revision || undefined,
-    keys_only: keysOnly,
-  });
-  return [kvs[0], header];
-}
-
-/** Lists the versions of a key, newest first. `kv` is the displayed version, if any. */
-export function history(place, key, kv, now, open) {
-  const past = new Past(key, open);
+/** Lists the versions of a key, newest first. `kv` is the displayed version, if any. The
+ * functions `open`, `compare` and `revert` of `actions` receive a revision. */
+export function history(place, key, kv, now, actions) {
+  const past = new Past(key, actions);
   place.replaceChildren(h("h3", {}, "History"), past.list, past.end);
   return past.attempt(async () => {
-    if (!kv) return past.before(String(BigInt(now) + 1n), "There is no trace of it");
-    const [latest] = await versionAt(key, undefined, true);
+    if (!kv) return past.before(String(BigInt(now) + 1n), "The key does not exist");
+    const [latest] = await readKey(key, undefined, true);
     if (latest?.create_revision === kv.create_revision) return past.backFrom(latest);
     const gone = await deletion(key, kv, now);
     past.rows.push({ revision: gone, what: "deleted" });
-    const [last] = await versionAt(key, String(BigInt(gone) - 1n), true);
+    const [last] = await readKey(key, String(BigInt(gone) - 1n), true);
     return past.backFrom(last);
   });
 }
@@ -40,11 +32,11 @@ export function history(place, key, kv, now, open) {
 class Past {
   rows = [];
   list = h("div", { class: "wide" });
-  end = h("p", { role: "status" });
+  end = h("p", { class: "quiet", role: "status" });
 
-  constructor(key, open) {
+  constructor(key, actions) {
     this.key = key;
-    this.open = open;
+    this.actions = actions;
   }
 
   async attempt(step) {
@@ -54,17 +46,24 @@ class Past {
     } catch (error) {
       this.end.replaceChildren(complaint(error));
     }
-    const columns = ["Revision", ">Version", "What happened"];
-    const cells = this.rows.map((row) => this.cells(row));
+    const columns = ["Revision", ">Version", "Event", ">Actions"];
+    const cells = this.rows.map((row, at) => this.cells(row, at));
     const versions = "Versions of the key, newest first";
-    if (cells.length) this.list.replaceChildren(table(versions, columns, cells, { class: "keys" }));
+    if (cells.length)
+      this.list.replaceChildren(table(versions, columns, cells, { class: "history" }));
   }
 
   /** Formats a version. Deletions have no link, because they have no value. */
-  cells({ revision, version, what }) {
-    if (!version) return [count(revision), "", what];
-    const name = button(count(revision), () => this.open(revision), { class: "key" });
-    return [name, count(version), version === "1" ? "created" : "changed"];
+  cells({ revision, version, what }, at) {
+    if (!version) return [count(revision), "", what, ""];
+    const { open, compare, revert } = this.actions;
+    const action = (text, run) => button(text, () => run(revision), { class: "small" });
+    const actions = [
+      version !== "1" && action("Changes", compare),
+      at > 0 && revert && action("Revert", revert),
+    ];
+    const name = button(count(revision), () => open(revision), { class: "key" });
+    return [name, count(version), version === "1" ? "created" : "changed", actions];
   }
 
   add({ mod_revision: revision, version }) {
@@ -82,7 +81,7 @@ class Past {
       this.add(found);
       if (found.version === "1") return this.created(found.create_revision);
       try {
-        [found] = await versionAt(this.key, String(BigInt(found.mod_revision) - 1n), true);
+        [found] = await readKey(this.key, String(BigInt(found.mod_revision) - 1n), true);
       } catch (error) {
         if (!error.isCompacted) throw error;
         this.end.replaceChildren("Earlier versions are gone: history was compacted.");
@@ -135,7 +134,7 @@ async function deletion(key, { mod_revision: seen, create_revision: created }, n
   let [there, gone] = [BigInt(seen), BigInt(now)];
   while (gone - there > 1n) {
     const middle = (there + gone) / 2n;
-    const [found] = await versionAt(key, String(middle), true);
+    const [found] = await readKey(key, String(middle), true);
     if (found?.create_revision === created) there = middle;
     else gone = middle;
   }
@@ -168,7 +167,7 @@ async function replay(key, until) {
   };
   for (let begun; begun !== start;) {
     begun = start;
-    const watch = { create_request: { key: base64Of(key), start_revision: start } };
+    const watch = { create_request: { key: btoa(key), start_revision: start } };
     try {
       await converse("v3/watch", watch, take);
     } finally {

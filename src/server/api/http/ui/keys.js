@@ -1,220 +1,203 @@
-// Browser for keys: reads one page of names at a time, never the whole store, and all pages at one
-// revision.
+// The view of keys: a tree, a list or search results on one side, and the selected key or folder on
+// the other. Its state is in the fragment of the URL, which browsers do not send to servers.
 
-import { call, session } from "./api.js";
+import { createKey, deletePrefix, transfer } from "./changes.js";
 import { keyView } from "./key.js";
+import { KeyList, PrefixSizes } from "./list.js";
+import { KeySearch } from "./search.js";
 import {
-  base64Of,
   button,
-  bytesOf,
-  complaint,
+  checkbox,
+  choice,
   count,
   field,
   h,
-  part,
+  keyFromText,
+  keyName,
+  keyToText,
+  labeled,
+  link,
   question,
-  shortly,
-  shown,
-  shownText,
-  size,
-  table,
-  typedBytes,
-  typedText,
 } from "./show.js";
+import { editableRanges, readKeys, readableRanges } from "./store.js";
+import { KeyTree } from "./tree.js";
 
-const PAGE = 100;
-const KEY_SHOWN = 300;
-const PREFIXES_SHOWN = 500;
-/** Number of count requests before the user must confirm to continue. */
-const PARTS_MAX = 500;
+const LAYOUTS = [
+  ["", "Tree", KeyTree],
+  ["list", "List", KeyList],
+  ["prefixes", "Sizes", PrefixSizes],
+];
+/** Parameters that determine the left side. `key` determines the right side. */
+const PANEL_PARAMETERS = ["prefix", "at", "view", "q", "in", "regex"];
 
-/** Returns the end of the range of all keys with a prefix. */
-export function endOf(prefix) {
-  const last = prefix.findLastIndex((byte) => byte !== 0xff);
-  if (last < 0) return new Uint8Array([0]);
-  const end = prefix.slice(0, last + 1);
-  end[last]++;
-  return end;
-}
+export const keys = (query) => new KeysView(query);
 
-/** Returns the request fields for the range of all keys with a prefix. */
-export function rangeOf(prefix) {
-  return {
-    key: base64Of(prefix.length ? prefix : new Uint8Array([0])),
-    range_end: base64Of(endOf(prefix)),
-  };
-}
+class KeysView {
+  browser = h("section", { class: "card browser", "aria-label": "Keys" });
+  detail = h("section", { class: "card detail", "aria-label": "The chosen key" });
+  split = h("div", { class: "split" }, this.browser, this.detail);
 
-const after = (key) => {
-  const next = new Uint8Array(key.length + 1);
-  next.set(key);
-  return next;
-};
+  constructor(query) {
+    this.fields = {
+      prefix: field("prefix", "", { placeholder: "all keys", "aria-keyshortcuts": "p" }),
+      q: field("search", "", { placeholder: "text to find", "aria-keyshortcuts": "/" }),
+      in: choice({ "": "Keys and values", keys: "Keys", values: "Values" }),
+      at: field("revision", "", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "now" }),
+    };
+    this.regex = checkbox("Regex");
+    this.regex.element.classList.add("search-option");
+    const form = question(
+      () => this.#submit(),
+      labeled("Prefix", this.fields.prefix, "grow"),
+      labeled("Search", this.fields.q, "grow"),
+      labeled("Search in", this.fields.in, "search-option"),
+      labeled("Revision", this.fields.at, "narrow"),
+      this.regex.element,
+      h("button", {}, "Show"),
+    );
+    this.element = h("div", { class: "keys-view" }, form, this.split);
+    this.change(query);
+  }
 
-/** View for `#keys?prefix=...&at=...&key=...`. The parameters are in the fragment, which browsers
- * do not send to servers. */
-export function keys(query) {
-  const prefix = typedBytes(query.get("prefix") ?? "");
-  const revision = atOf(query);
-  const prefixField = field("prefix", typedText(prefix));
-  const digits = { inputmode: "numeric", pattern: "[0-9]*", placeholder: "now", size: 10 };
-  const revisionField = field("revision", revision, digits);
-  const [list, detail] = [
-    h("section", { class: "list", "aria-label": "Keys" }),
-    h("section", { class: "detail", "aria-label": "The chosen key" }),
-  ];
-  const halves = h("div", {}, list, detail);
-  const isCounted = query.get("view") === "prefixes";
-  const page = { prefix, revision, chosen: undefined };
+  /** Shows the state of a URL. Selecting another key keeps the left side. */
+  change(query) {
+    const before = this.query;
+    this.query = query;
+    this.prefix = keyFromText(query.get("prefix") ?? "");
+    this.revision = /^0*[1-9]\d*$/.test(query.get("at") ?? "") ? query.get("at") : "";
+    this.key = query.get("key") ? keyFromText(query.get("key")) : undefined;
+    const isSame = (name) => (query.get(name) ?? "") === (before.get(name) ?? "");
+    if (!before || !PANEL_PARAMETERS.every(isSame)) this.#showPanel();
+    else if (this.key !== undefined) this.panel.reveal?.(this.key);
+    this.#showDetail();
+    return true;
+  }
 
-  /** Changes the address. If it stays the same, calls `again` to repeat the request. */
-  const go = (changes, again) => {
-    const asked = { prefix: prefixField.value, at: revisionField.value, ...changes };
-    const next = new URLSearchParams(Object.entries(asked).filter(([, value]) => value !== ""));
-    const before = location.hash;
-    location.hash = `keys?${next}`;
-    if (location.hash === before) again(next);
-  };
-  const choose = (next) => {
-    const chosen = next.has("key") ? typedBytes(next.get("key")) : undefined;
-    halves.className = chosen ? "split" : "";
-    detail.hidden = !chosen;
-    if (chosen) keyView(detail, chosen, revision);
-    page.chosen = chosen && base64Of(chosen);
-    for (const name of list.querySelectorAll("button.key")) mark(name, page.chosen);
-  };
-  page.open = (key) => go({ key: typedText(key) }, choose);
-  const inside = (inner) => go({ prefix: typedText(inner) }, choose);
-  const read = () => {
-    if (isCounted) countPrefixes(list, prefix, inside);
-    else showPage(list, Object.assign(page, { revision }), [prefix]);
-  };
-  const ask = () => {
-    go({}, choose);
-    const isSame = typedText(prefix) === prefixField.value && revision === revisionField.value;
-    if (isSame && !isCounted) read();
-  };
-  choose(query);
-  read();
-  const form = question(
-    ask,
-    h("label", { class: "grow" }, "Keys that begin with ", prefixField),
-    h("label", {}, "at revision ", revisionField),
-    h("button", { class: "main" }, "Show"),
-    button("Count by prefix", () => go({ view: "prefixes" }, read)),
-  );
-  /** Selecting another key of the same list keeps the list. */
-  const change = (next) => {
-    const isSame = (name) => (next.get(name) ?? "") === (query.get(name) ?? "");
-    const stays = ["prefix", "at", "view"].every(isSame);
-    if (stays) choose(next);
-    return stays;
-  };
-  return { element: h("div", {}, form, halves), leave() {}, change };
-}
+  leave() {
+    this.panel?.stop?.();
+  }
 
-const atOf = (query) => (/^\d+$/.test(query.get("at") ?? "") ? query.get("at") : "");
+  /** Changes parameters of the URL and shows the result. */
+  #go(changes) {
+    const entries = Object.entries({ ...Object.fromEntries(this.query), ...changes });
+    const query = new URLSearchParams(entries.filter(([, value]) => value));
+    if (String(query) !== String(this.query)) history.pushState(null, "", `#keys?${query}`);
+    this.change(query);
+  }
 
-function mark(name, chosen) {
-  if (name.value === chosen) name.setAttribute("aria-current", "true");
-  else name.removeAttribute("aria-current");
-}
+  #submit() {
+    const values = Object.entries(this.fields).map(([name, { value }]) => [name, value]);
+    const regex = this.regex.input.checked ? "1" : "";
+    const { panel } = this;
+    this.#go({ ...Object.fromEntries(values), regex, key: "" });
+    if (panel === this.panel) this.#showPanel();
+  }
 
-/** Shows a page. `starts` contains the first key of each page up to this one. */
-async function showPage(list, view, starts) {
-  list.setAttribute("aria-busy", "true");
-  try {
-    const start = starts.at(-1);
-    const answer = await call("v3/kv/range", {
-      key: base64Of(start.length ? start : new Uint8Array([0])),
-      range_end: base64Of(endOf(view.prefix)),
-      revision: view.revision || undefined,
-      keys_only: true,
-      limit: PAGE,
+  #showPanel() {
+    const { query, prefix, revision } = this;
+    for (const [name, input] of Object.entries(this.fields)) input.value = query.get(name) ?? "";
+    this.regex.input.checked = query.has("regex");
+    this.leave();
+    this.folder = prefix;
+    const layout = LAYOUTS.find(([name]) => name === query.get("view")) ?? LAYOUTS[0];
+    const Panel = query.get("q") ? KeySearch : layout[2];
+    this.panel = new Panel({
+      prefix,
+      revision,
+      text: query.get("q"),
+      scope: query.get("in"),
+      isRegex: query.has("regex"),
+      onKey: (key) => this.#go({ key: keyToText(key) }),
+      onPrefix: (inner) => this.#go({ prefix: keyToText(inner), view: "", key: "" }),
+      onFolder: (folder) => {
+        this.folder = folder;
+        this.#go({ key: "" });
+      },
     });
-    // Later pages are read at the same revision, so that no key is missing or appears twice.
-    view.revision ||= answer.header.revision;
-    list.replaceChildren(...listed(answer, view, starts, (to) => showPage(list, view, to)));
-  } catch (error) {
-    const hint = error.needsLogin && !session.user ? h("p", {}, "Log in to see keys.") : "";
-    list.replaceChildren(complaint(error), hint);
+    const hadFocus = this.browser.contains(document.activeElement);
+    const layouts = LAYOUTS.map(([view, name, type]) =>
+      button(name, () => this.#go({ view, q: "" }), { "aria-pressed": String(type === Panel) }),
+    );
+    const create = () => createKey(this.#newKeyPrefix(), (key) => this.#onChange(key));
+    const tools = h(
+      "div",
+      { class: "tools" },
+      h("div", { class: "segments", role: "group", "aria-label": "Layout" }, layouts),
+      h("span", { class: "grow" }),
+      button("Refresh", () => this.#onChange(this.key), { "aria-keyshortcuts": "r" }),
+      this.#mayEdit("") && button("New key", create, { class: "main", "aria-keyshortcuts": "n" }),
+    );
+    this.panel.element.classList.add("scroll");
+    this.browser.replaceChildren(tools, this.panel.element);
+    if (hadFocus) tools.querySelector("[aria-pressed=true]")?.focus();
+    this.panel.load(this.key);
   }
-  list.removeAttribute("aria-busy");
-}
 
-function listed({ kvs = [], count: behind = "0", more }, view, starts, turn) {
-  const first = (starts.length - 1) * PAGE;
-  const told = part(first, first + kvs.length, first + Number(behind), "key");
-  const turns = [
-    button("Previous", () => turn(starts.slice(0, -1)), { disabled: starts.length === 1 }),
-    button("Next", () => turn([...starts, after(bytesOf(kvs.at(-1).key))]), { disabled: !more }),
-  ];
-  const state = h("span", { class: "grow" }, `${told} at revision ${count(view.revision)}`);
-  const rows = kvs.map((kv) => {
-    const key = bytesOf(kv.key);
-    const open = () => view.open(key);
-    const name = button(shortly(key, KEY_SHOWN), open, { class: "key", value: kv.key });
-    mark(name, view.chosen);
-    const lease = kv.lease ? BigInt(kv.lease).toString(16) : "";
-    return [name, count(kv.version), count(kv.mod_revision), lease];
-  });
-  const columns = ["Key", ">Version", ">Modified at", "Lease"];
-  const bar = h("p", { class: "bar", role: "status" }, state, turns);
-  return [bar, rows.length ? table("Keys", columns, rows, { class: "keys" }) : ""];
-}
-
-/** Counts the keys below each slash, one part of the store per request. */
-async function countPrefixes(list, prefix, open) {
-  const found = [];
-  const show = (...state) => {
-    const bar = h("p", { class: "bar", role: "status" }, state);
-    list.replaceChildren(bar, counted(found, prefix, open));
-  };
-  const ask = async (from) => {
-    let next = from;
-    for (let asked = 0; asked < PARTS_MAX && next !== undefined; asked++) {
-      const request = { prefix: base64Of(prefix), from: next };
-      const { prefixes = [], next: rest } = await call("v3/inspect/prefixes", request);
-      prefixes.forEach((one) => add(found, one));
-      next = rest || undefined;
-      if (asked % 10 === 0) show("Counting …");
-    }
-    const told = part(0, found.length, found.length, "prefix", "es");
-    if (next === undefined) show(told);
-    else
-      show(
-        `${told}, and more. `,
-        button("Go on", () => ask(next)),
-      );
-  };
-  try {
-    await ask("");
-  } catch (error) {
-    list.replaceChildren(h("p", {}, "Keys cannot be counted: ", shownText(error.message)));
+  #mayEdit(prefix) {
+    return !this.revision && editableRanges(prefix).length > 0;
   }
-}
 
-/** Adds a count. A prefix may continue from the previous response. */
-function add(found, one) {
-  const prefix = one.prefix ?? "";
-  if (found.at(-1)?.prefix !== prefix)
-    found.push({ prefix, keys: 0, writes: 0, sampled_keys: 0, sampled_bytes: 0 });
-  const row = found.at(-1);
-  for (const name of ["keys", "writes", "sampled_keys", "sampled_bytes"])
-    row[name] += Number(one[name] ?? 0);
-}
+  /** Returns the folder of the selection, or the start of the user's range within it. */
+  #newKeyPrefix() {
+    const folder = this.key?.slice(0, this.key.lastIndexOf("/") + 1) ?? this.folder;
+    return editableRanges(folder)[0]?.[0] ?? folder;
+  }
 
-function counted(found, prefix, open) {
-  const most = found.toSorted((one, other) => other.keys - one.keys).slice(0, PREFIXES_SHOWN);
-  const rows = most.map((row) => {
-    const bytes = bytesOf(row.prefix);
-    const isInner = bytes.length > prefix.length;
-    const name = isInner
-      ? button(shown(bytes), () => open(bytes), { class: "key" })
-      : h("span", { class: "quiet" }, "keys without a further slash");
-    const bytesOfOne = row.sampled_bytes / Math.max(1, row.sampled_keys);
-    return [name, count(row.keys), count(row.writes), size(bytesOfOne * row.keys)];
-  });
-  const columns = ["Prefix", ">Keys", ">Writes", ">Size, estimated"];
-  return table("Prefixes with the most keys", columns, rows, { class: "keys" });
+  /** Reads both sides again after a write, and selects `key`. */
+  #onChange(key) {
+    const isOutside = key !== undefined && !key.startsWith(this.prefix);
+    this.#go({ key: key && keyToText(key), ...(isOutside && { prefix: "" }) });
+    if (!isOutside) this.panel.load(key);
+  }
+
+  #showDetail() {
+    const { key, revision } = this;
+    this.split.classList.toggle("has-key", key !== undefined);
+    this.panel.select(key);
+    if (key === undefined) return this.#showFolder();
+    const onClose = () => {
+      this.#go({ key: "" });
+      this.panel.focus();
+    };
+    keyView(this.detail, { key, revision, onClose, onChange: (next) => this.#onChange(next) });
+  }
+
+  #showFolder() {
+    const { folder, revision } = this;
+    const onChange = (next = this.prefix) => {
+      this.folder = next;
+      this.#onChange(undefined);
+    };
+    const move = (isRename) => () =>
+      transfer({ source: folder, isPrefix: true, isRename, onChange });
+    const size = h("span", { class: "quiet" });
+    const open = () => this.#go({ prefix: keyToText(folder) });
+    const up = () => this.#go({ prefix: keyToText(folder.replace(/[^/]*\/?$/, "")) });
+    const tools = [
+      folder !== this.prefix ? button("Open", open) : folder && button("Up", up),
+      link("Watch", "watches", { prefix: keyToText(folder) }, { class: "button" }),
+      // Beside search results, these would seem to apply to the matches only.
+      !this.query.get("q") &&
+        this.#mayEdit(folder) &&
+        [
+          folder && [button("Copy to", move(false)), button("Rename", move(true))],
+          button("Delete keys", () => deletePrefix(folder, onChange), { class: "danger" }),
+        ].flat(),
+    ];
+    const hint = "Select a key to see its value and history. Press ? for keyboard shortcuts.";
+    this.detail.replaceChildren(
+      h(
+        "div",
+        { class: "title" },
+        h("h2", { class: "grow" }, folder ? keyName(folder) : "All keys"),
+        size,
+      ),
+      h("div", { class: "tools folder" }, tools),
+      h("p", { class: "empty hint" }, hint),
+    );
+    readKeys(readableRanges(folder), { limit: 0, revision }).then(
+      ({ total }) => (size.textContent = `${count(total)} ${total === 1 ? "key" : "keys"}`),
+      () => {}, // the left side shows the error
+    );
+  }
 }

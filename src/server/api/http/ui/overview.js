@@ -1,9 +1,24 @@
 // Shows the members and their state.
 
-import { alarms, cluster, onFigures, total } from "./figures.js";
+import { alarms, cluster, isConnected, onFigures, total } from "./figures.js";
 import { plot } from "./plot.js";
-import { brief, complaint, count, duration, h, over, shownText, size, table } from "./show.js";
+import {
+  brief,
+  complaint,
+  count,
+  duration,
+  h,
+  link,
+  over,
+  shownText,
+  size,
+  table,
+} from "./show.js";
 
+export const REMEDIES = {
+  NOSPACE: "Its store has reached the quota: compact history or delete keys.",
+  CORRUPT: "Its data differ from those of the others: remove it and add it again.",
+};
 const COLORS = 7;
 const PLOTS = [
   ["reads", "Reads a second", brief],
@@ -33,7 +48,7 @@ export function overview() {
   const [summary, notes, places] = [
     h("div", { class: "figures" }),
     h("div"),
-    h("div", { class: "wide" }),
+    h("div", { class: "card wide" }),
   ];
   const plots = PLOTS.map(([key, title, format]) => [key, plot(title, format)]);
   const element = h(
@@ -78,17 +93,14 @@ function complaints() {
     );
   for (const { id, alarm } of alarms()) {
     const name = nameOf(cluster.members.get(id) ?? { id });
-    const remedy = {
-      NOSPACE: "Its store has reached the quota: compact history or delete keys.",
-      CORRUPT: "Its data differ from those of the others: remove it and add it anew.",
-    };
     notes.push(
       h(
         "p",
         { class: "bad", role: "alert" },
         `Alarm ${alarm}, member `,
         shownText(name),
-        `. ${remedy[alarm] ?? ""}`,
+        `. ${REMEDIES[alarm] ?? ""} `,
+        link("Manage alarms", "maintenance", {}),
       ),
     );
   }
@@ -97,7 +109,7 @@ function complaints() {
       h(
         "p",
         { class: "note" },
-        "This page comes from a proxy, which tells the figures of one member. See /ui of a member.",
+        "This page comes from a proxy, which reports the figures of one member.",
       ),
     );
   }
@@ -106,13 +118,19 @@ function complaints() {
       ? "Log in to see the other members."
       : "The members cannot be listed.";
     notes.push(
-      h("p", { class: "note" }, `${what} The server says: `, shownText(cluster.refusal.message)),
+      h(
+        "p",
+        { class: "note" },
+        `${what} The server returned: `,
+        shownText(cluster.refusal.message),
+      ),
     );
   }
   return notes;
 }
 
 const version = (member) => member.latest?.get("etcd_server_version")?.[0].labels.server_version;
+export const versionOf = ({ version }) => (version ? shownText(version) : "–");
 const leads = (member) => total(member.latest, "etcd_server_is_leader") === 1;
 
 function summed(members, read) {
@@ -145,6 +163,7 @@ function listed(members) {
     "Role",
     "Health",
     "Version",
+    "etcd API",
     ">Term",
     ">Applied index",
     ">Lag",
@@ -172,6 +191,7 @@ function listed(members) {
       name,
       roleOf(member),
       healthOf(health),
+      versionOf(member),
       version(member) ?? "",
       count(raft?.term ?? 0),
       count(applied),
@@ -182,7 +202,7 @@ function listed(members) {
       duration(Math.max(0, up)),
     ];
   });
-  return table("Members", columns, rows, { class: "members" });
+  return table("Members", columns, rows, { class: "stacked" });
 }
 
 /** Returns the highest index known to be committed when a member was read. Later entries do not
@@ -205,7 +225,7 @@ function roleOf({ latest }) {
 function healthOf(health) {
   if (!health) return h("span", { class: "quiet" }, "not known");
   return health.health === "true"
-    ? "healthy"
+    ? h("span", { class: "badge good" }, "healthy")
     : h("span", { class: "bad" }, shownText(health.reason || "not healthy"));
 }
 
@@ -213,12 +233,11 @@ function healthOf(health) {
 function unread(member) {
   const here = cluster.members.get(cluster.here);
   const of = (name, label) => total(here?.latest, name, (labels) => labels[label] === member.id);
-  const linked = of("etcd_network_active_peers", "Remote") > 0;
   const [taken, times] = ["sum", "count"].map((part) =>
     of(`etcd_network_peer_round_trip_time_seconds_${part}`, "To"),
   );
   const way = times ? `, ${duration(taken / times)} away` : "";
-  const seen = linked
+  const seen = isConnected(member)
     ? `connected to ${nameOf(here)}${way}`
     : h("span", { class: "bad" }, `not connected to ${here ? nameOf(here) : "this member"}`);
   const role = here?.raft?.lead === member.id ? "leader" : member.isLearner ? "learner" : "member";
@@ -235,7 +254,7 @@ function unread(member) {
       h(
         "span",
         { class: "quiet" },
-        `. Its own figures cannot be read: ${member.unread || "not asked yet"}.`,
+        `. Its own figures cannot be read: ${member.unread || "not read yet"}.`,
         links,
       ),
     ),

@@ -20,7 +20,7 @@ export function plot(title, format) {
   const values = h("ul", { class: "values" });
   const element = h(
     "section",
-    { class: "plot" },
+    { class: "card plot" },
     h("h2", {}, title),
     values,
     h("div", { class: "area" }, area, top),

@@ -20,7 +20,7 @@ function filled(element, properties, children) {
     else element.setAttribute(name, value === true ? "" : value);
   }
   element.append(
-    ...children.flat(2).filter((child) => child !== undefined && child !== null && child !== false),
+    ...children.flat(3).filter((child) => child !== undefined && child !== null && child !== false),
   );
   return element;
 }
@@ -49,11 +49,11 @@ export function button(text, onclick, properties = {}) {
   return h("button", { type: "button", onclick, ...properties }, text);
 }
 
-/** Creates a form in one row. `ask` is called when it is submitted. */
-export function question(ask, ...parts) {
+/** Creates a form in one row. */
+export function question(submit, ...parts) {
   const onsubmit = (event) => {
     event.preventDefault();
-    ask();
+    submit();
   };
   return h("form", { class: "bar", onsubmit }, ...parts);
 }
@@ -62,6 +62,59 @@ export function question(ask, ...parts) {
 export function field(id, value, properties = {}) {
   const plain = { autocapitalize: "none", autocomplete: "off", spellcheck: "false" };
   return h("input", { id, value, ...plain, ...properties });
+}
+
+export const secondsField = () =>
+  field(undefined, "60", { type: "number", min: 1, step: 1, required: true });
+
+/** Creates a selection from an object of values and their texts. */
+export const choice = (options) =>
+  h(
+    "select",
+    {},
+    Object.entries(options).map(([value, text]) => h("option", { value }, text)),
+  );
+
+let controls = 0;
+
+/** Puts a label above a control. */
+export function labeled(text, control, kind = "") {
+  control.id ||= `control-${controls++}`;
+  return h("div", { class: `field ${kind}` }, h("label", { for: control.id }, text), control);
+}
+
+export function checkbox(text, checked = false) {
+  const input = h("input", { type: "checkbox", checked });
+  return { input, element: h("label", { class: "check" }, input, text) };
+}
+
+/** Creates a link to a view of the page. */
+export const link = (content, view, parameters, properties = {}) =>
+  h("a", { href: `#${view}?${new URLSearchParams(parameters)}`, ...properties }, content);
+
+/** Creates a section with a heading and the buttons that belong to it. */
+export const card = (title, tools, ...content) =>
+  h(
+    "section",
+    { class: "card", "aria-label": title },
+    h("div", { class: "title" }, h("h2", { class: "grow" }, title), tools),
+    ...content,
+  );
+
+const ICONS = { chevron: "M6 3.5 10.5 8 6 12.5", key: "M4 2.5h5l3 3v8H4zM9 2.5v3h3" };
+
+export const icon = (name) =>
+  svg(
+    "svg",
+    { class: `icon ${name}`, viewBox: "0 0 16 16", "aria-hidden": "true" },
+    svg("path", { d: ICONS[name] }),
+  );
+
+/** Saves bytes as a file of the user. */
+export function download(parts, name) {
+  const url = URL.createObjectURL(new Blob(parts, { type: "application/octet-stream" }));
+  h("a", { href: url, download: name.replace(/[^\w.-]+/g, "_").slice(-100) || "value" }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
 }
 
 class Over {
@@ -78,6 +131,8 @@ const whole = new Intl.NumberFormat("en-US");
 /** Formats an integer, including large ones that JSON encodes as strings. */
 export const count = (value) =>
   whole.format(typeof value === "string" ? BigInt(value) : Math.round(value));
+
+export const quantity = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 
 /** Returns which part of a list is shown, such as "1 to 50 of 120 leases". */
 export function part(from, to, all, noun, plural = "s") {
@@ -115,8 +170,10 @@ export function duration(seconds) {
 
 // Bytes.
 
-export function bytesOf(base64 = "") {
-  const text = atob(base64);
+export const bytesOf = (base64 = "") => binaryToBytes(atob(base64));
+
+/** Converts a string with one character for each byte. */
+export function binaryToBytes(text) {
   const bytes = new Uint8Array(text.length);
   for (let at = 0; at < text.length; at++) bytes[at] = text.charCodeAt(at);
   return bytes;
@@ -133,7 +190,7 @@ export const hexOf = (bytes) =>
   Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 
 /** Parses the text notation for bytes: `\xNN` is any byte and `\\` a backslash. */
-export function typedBytes(text) {
+function typedBytes(text) {
   const parts = text.split(/(\\x[0-9a-fA-F]{2}|\\\\)/).map((part, at) => {
     if (at % 2 === 0) return new TextEncoder().encode(part);
     return part === "\\\\" ? [0x5c] : [parseInt(part.slice(2), 16)];
@@ -142,7 +199,7 @@ export function typedBytes(text) {
 }
 
 /** Returns the text notation for bytes, which `typedBytes` parses. */
-export function typedText(bytes) {
+function typedText(bytes) {
   return pieces(bytes, true)
     .map(({ text, bytes: hidden }) =>
       hidden
@@ -151,6 +208,9 @@ export function typedText(bytes) {
     )
     .join("");
 }
+
+export const keyFromText = (text) => atob(base64Of(typedBytes(text)));
+export const keyToText = (key) => typedText(binaryToBytes(key));
 
 /** Decodes UTF-8. Returns undefined if the bytes are not valid. */
 export function textOf(bytes) {
@@ -243,3 +303,19 @@ export function wholeCharacters(bytes, at) {
 /** Returns an element with the message of an error. */
 export const complaint = (error) =>
   h("p", { class: "bad", role: "alert" }, shownText(error.message ?? String(error)));
+
+/** Returns the message of an error. If a login would help, adds a hint that names `subject`. */
+export const failure = (error, subject) =>
+  h("div", {}, complaint(error), error.needsLogin && h("p", {}, `Log in to see ${subject}.`));
+
+/** Returns an element with at most `most` bytes of a key. */
+export const keyName = (key, most = 300) => shortly(binaryToBytes(key), most);
+
+/** Lists base64-encoded keys, which are the first of `total`. */
+export const keyList = (keys, total = keys.length) =>
+  h(
+    "ul",
+    { class: "plain preview", tabindex: "0", "aria-label": "Affected keys" },
+    keys.map((key) => h("li", {}, keyName(atob(key)))),
+    total > keys.length && h("li", { class: "quiet" }, `and ${count(total - keys.length)} more`),
+  );

@@ -73,7 +73,7 @@ async fn linked_files_are_served_with_an_etag() {
         .split(['"', '\''])
         .filter(|text| text.starts_with("ui/"));
     expected.extend(links.map(|link| format!("/{link}")));
-    assert_eq!(expected.len(), 3, "a page, a style and a script");
+    assert_eq!(expected.len(), 4, "a page, two styles and a script");
     let mut seen = 0;
     while let Some(path) = expected.get(seen).cloned() {
         seen += 1;

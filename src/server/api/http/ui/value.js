@@ -1,16 +1,35 @@
-// Shows a value as text, JSON, protobuf fields, hex or base64, one part at a time.
+// Shows a value as text, JSON, YAML, protobuf fields, hex or base64, one part at a time.
 
-import { base64Of, button, h, hexOf, shown, size, textOf, wholeCharacters } from "./show.js";
+import { formatJson, formatYaml, hexDump } from "./formats.js";
+import { decodeKubernetes, describeKubernetes } from "./kubernetes.js";
+import { decodeUnknown } from "./protobuf.js";
+import {
+  base64Of,
+  button,
+  download,
+  h,
+  hexOf,
+  shown,
+  shownText,
+  size,
+  textOf,
+  wholeCharacters,
+} from "./show.js";
 
 const FIRST_BYTES = 16 << 10;
 const MORE_BYTES = 128 << 10;
-/** Maximum size of formatted JSON. Longer results would use too much memory. */
-const FORMATTED_MAX = 16 << 20;
-const KUBERNETES = "6b387300"; // "k8s" and a zero byte
+const STRING = /"(?:[^"\\\n]|\\.)*"/.source;
+const YAML_NAME = /(?<=^[ -]{0,80})[\w/][^\s"]{0,300}(?=:(?: |$))/.source;
+const LITERAL = /(?<= )(?:-?\d[\d.eE+-]*|true|false|null)(?=,?$)/.source;
+/** Names, strings and other literals of formatted JSON and YAML, in this order of groups. */
+const TOKENS = new RegExp(`(${STRING}(?=:)|${YAML_NAME})|(${STRING})|(${LITERAL})`, "gm");
+/** Maximum length of a line with colors, which limits the time that `TOKENS` takes. */
+const COLORED_LINE_MAX = 2000;
 
 /** Returns an element with a value and buttons to change its format, copy it and save it. */
 export function valueView(bytes, name) {
-  const ways = waysOf(bytes);
+  const object = decodeKubernetes(bytes);
+  const ways = waysOf(bytes, object);
   const place = h("div", { class: "value" });
   const names = ways.map((way) => button(way.name, () => show(way)));
   const copy = button("Copy", () => copied(chosen.copy(), copy));
@@ -22,15 +41,22 @@ export function valueView(bytes, name) {
     place.replaceChildren(inParts(way));
   };
   show(ways[0]);
-  const group = { class: "tools", role: "group", "aria-label": "Ways to see the value" };
+  const group = { class: "segments", role: "group", "aria-label": "Format of the value" };
   const length = h("span", { class: "quiet grow" }, size(bytes.length));
-  const save = button("Save", () => saved(bytes, name));
-  return h("div", {}, kindOf(bytes), h("div", group, names, length, copy, save), place);
+  const save = button("Download", () => download([bytes], name));
+  const description = describeKubernetes(bytes, object);
+  return h(
+    "div",
+    {},
+    description && h("p", { class: "note" }, shownText(description)),
+    h("div", { class: "tools" }, h("div", group, names), length, copy, save),
+    place,
+  );
 }
 
 /** Returns the available formats. Each has a length, functions that cut and draw a part, and one
  * that returns the text to copy. */
-function waysOf(bytes) {
+function waysOf(bytes, object) {
   const text = textOf(bytes);
   const plain = {
     name: "Text",
@@ -45,7 +71,7 @@ function waysOf(bytes) {
     length: bytes.length,
     cut: (at) => at,
     copy: () => hexOf(bytes),
-    draw: (from, to) => dump(bytes.subarray(from, to), from),
+    draw: (from, to) => hexDump(bytes.subarray(from, to), from),
   };
   const base64 = {
     name: "Base64",
@@ -54,15 +80,35 @@ function waysOf(bytes) {
     copy: () => base64Of(bytes),
     draw: (from, to) => base64Of(bytes.subarray(from, to)),
   };
-  const json = text && formatted(text);
-  const fields = !json && fieldsOf(bytes);
+  const json = object ? JSON.stringify(object, undefined, 2) : text && formatJson(text);
+  const isBinary = text === undefined || /[\0-\x08\x0e-\x1a]/.test(text);
+  const fields = !object && isBinary && decodeUnknown(bytes);
   return [
+    object && written("YAML", formatYaml(object)),
     json && written("JSON", json),
-    fields && written("Fields", fields),
-    plain,
-    hex,
+    fields && written("Protobuf", formatYaml(fields).replace(/^([ -]*)"(\d+)":/gm, "$1$2:")),
+    ...(text === undefined ? [hex, plain] : [plain, hex]),
     base64,
   ].filter(Boolean);
+}
+
+/** Adds colors to the text nodes of an element. */
+function colored(element) {
+  for (const node of [...element.childNodes]) {
+    if (node.nodeType !== Node.TEXT_NODE) continue;
+    const parts = document.createDocumentFragment();
+    for (const line of node.data.split(/^/m)) {
+      let end = 0;
+      for (const match of line.length > COLORED_LINE_MAX ? [] : line.matchAll(TOKENS)) {
+        const kind = match[1] ? "token-name" : match[2] ? "token-string" : "token-literal";
+        parts.append(line.slice(end, match.index), h("span", { class: kind }, match[0]));
+        end = match.index + match[0].length;
+      }
+      parts.append(line.slice(end));
+    }
+    node.replaceWith(parts);
+  }
+  return element;
 }
 
 function written(name, text) {
@@ -72,12 +118,17 @@ function written(name, text) {
     length: bytes.length,
     cut: (at) => wholeCharacters(bytes, at),
     copy: () => text,
-    draw: (from, to) => shown(bytes.subarray(from, to), false),
+    draw: (from, to) => colored(shown(bytes.subarray(from, to), false)),
   };
 }
 
 function inParts(way) {
-  const body = h("pre", { tabindex: "0", "aria-label": `The value as ${way.name}` });
+  const body = h("pre", {
+    class: way.name.toLowerCase(),
+    tabindex: "0",
+    role: "group",
+    "aria-label": `The value as ${way.name}`,
+  });
   let end = 0;
   const more = button("", () => add(MORE_BYTES));
   const add = (bytes) => {
@@ -91,167 +142,6 @@ function inParts(way) {
   return h("div", {}, body, more);
 }
 
-function dump(bytes, from) {
-  const lines = [];
-  for (let at = 0; at < bytes.length; at += 16) {
-    const row = [...bytes.subarray(at, at + 16)];
-    const hex = row
-      .map((byte) => byte.toString(16).padStart(2, "0"))
-      .join(" ")
-      .padEnd(48);
-    const seen = row
-      .map((byte) => (byte > 0x1f && byte < 0x7f ? String.fromCharCode(byte) : "·"))
-      .join("");
-    lines.push(`${(from + at).toString(16).padStart(8, "0")}  ${hex} ${seen}\n`);
-  }
-  return lines.join("");
-}
-
-/** Formats JSON with one line for each member. Numbers and names keep their original notation. */
-export function formatted(text) {
-  if (!/^\s*[{[]/.test(text)) return undefined;
-  try {
-    JSON.parse(text);
-  } catch {
-    return undefined;
-  }
-  const parts = [];
-  let [depth, length, before] = [0, 0, ""];
-  const line = () => `\n${"  ".repeat(depth)}`;
-  for (const [token] of text.matchAll(/"(?:[^"\\]+|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g)) {
-    const opened = before === "{" || before === "[";
-    const closes = token === "}" || token === "]";
-    if (closes) depth--;
-    const gap = closes
-      ? opened
-        ? ""
-        : line()
-      : opened || before === ","
-        ? line()
-        : before === ":"
-          ? " "
-          : "";
-    if (token === "{" || token === "[") depth++;
-    parts.push(gap, token);
-    length += gap.length + token.length;
-    if (length > FORMATTED_MAX) return undefined;
-    before = token;
-  }
-  return parts.join("");
-}
-
-// Protobuf without a schema: shows field numbers, and values that look like text as text.
-
-function readVarint(bytes, at) {
-  let [value, shift] = [0n, 0n];
-  for (; at < bytes.length && shift < 70n; shift += 7n) {
-    const byte = bytes[at++];
-    value |= BigInt(byte & 0x7f) << shift;
-    if (byte < 0x80) return [value, at];
-  }
-  throw new RangeError("no varint");
-}
-
-/** Parses a message into [number, value] pairs. A value is a number or bytes. */
-function message(bytes) {
-  const fields = [];
-  for (let at = 0; at < bytes.length;) {
-    let tag, value, length;
-    [tag, at] = readVarint(bytes, at);
-    const kind = Number(tag & 7n);
-    if (tag < 8n || tag >> 3n > 0x1fffffffn) throw new RangeError("no field");
-    if (kind === 0) [value, at] = readVarint(bytes, at);
-    else {
-      if (kind === 2) [length, at] = readVarint(bytes, at);
-      else if (kind === 1 || kind === 5) length = kind === 1 ? 8n : 4n;
-      else throw new RangeError("no kind");
-      if (length > BigInt(bytes.length - at)) throw new RangeError("too short");
-      value = bytes.subarray(at, (at += Number(length)));
-      if (kind !== 2) value = littleEndian(value);
-    }
-    fields.push([Number(tag >> 3n), value]);
-  }
-  return fields;
-}
-
-const littleEndian = (bytes) =>
-  bytes.reduceRight((value, byte) => (value << 8n) | BigInt(byte), 0n);
-
-/** Parses a Kubernetes object into its kind, its name and the contained message. */
-function kubernetes(bytes) {
-  if (hexOf(bytes.subarray(0, 4)) !== KUBERNETES) return undefined;
-  const found = { kind: "", version: "", name: "", space: "" };
-  const one = (fields, number) =>
-    fields.find(([of, value]) => of === number && value instanceof Uint8Array)?.[1] ??
-    new Uint8Array();
-  const text = (fields, number) => textOf(one(fields, number)) ?? "";
-  try {
-    const outer = message(bytes.subarray(4));
-    const type = message(one(outer, 1));
-    Object.assign(found, { version: text(type, 1), kind: text(type, 2), object: one(outer, 2) });
-    const about = message(one(message(found.object), 1));
-    Object.assign(found, { name: text(about, 1), space: text(about, 3) });
-  } catch {
-    // Incomplete object: the fields parsed so far are returned.
-  }
-  return found;
-}
-
-function kindOf(bytes) {
-  const found = kubernetes(bytes);
-  if (!found) return undefined;
-  const parts = [found.version, found.kind, found.space && `in ${found.space}`, found.name].filter(
-    Boolean,
-  );
-  return h(
-    "p",
-    {},
-    "Kubernetes object in protobuf: ",
-    shown(new TextEncoder().encode(parts.join(" "))),
-  );
-}
-
-function fieldsOf(bytes) {
-  const object = kubernetes(bytes)?.object;
-  if (!object?.length || object.length > 1 << 21) return undefined;
-  const lines = [];
-  const write = (fields, depth) => {
-    for (const [number, value] of fields) {
-      const begin = `${"  ".repeat(depth)}${number}`;
-      if (typeof value === "bigint") lines.push(`${begin}: ${value}`);
-      else {
-        const text = textOf(value);
-        const inner =
-          depth < 30 &&
-          value.length &&
-          (text === undefined || /[\0-\x08\x0e-\x1f]/.test(text)) &&
-          parsed(value);
-        if (inner) {
-          lines.push(`${begin}:`);
-          write(inner, depth + 1);
-        } else
-          lines.push(
-            `${begin}: ${text === undefined ? `0x${hexOf(value)}` : JSON.stringify(text)}`,
-          );
-      }
-    }
-  };
-  const fields = parsed(object);
-  if (!fields) return undefined;
-  write(fields, 0);
-  return lines.join("\n");
-}
-
-function parsed(bytes) {
-  try {
-    return message(bytes);
-  } catch {
-    return undefined;
-  }
-}
-
-// Copy and save.
-
 async function copied(text, copy) {
   try {
     await navigator.clipboard.writeText(text);
@@ -259,17 +149,11 @@ async function copied(text, copy) {
     // The clipboard API requires a secure context. Without TLS, the older command still works.
     const area = h("textarea", { class: "aside", "aria-hidden": "true" });
     area.value = text;
-    document.body.append(area);
+    copy.after(area);
     area.select();
     document.execCommand("copy");
     area.remove();
   }
   copy.textContent = "Copied";
   setTimeout(() => (copy.textContent = "Copy"), 1500);
-}
-
-function saved(bytes, name) {
-  const url = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
-  h("a", { href: url, download: name.replace(/[^\w.-]+/g, "_").slice(-100) || "value" }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 10_000);
 }

@@ -1,34 +1,51 @@
 // Shows the number of watches of each member, how many are behind, and a live view of one prefix.
 
-import { session, stream } from "./api.js";
+import { stream } from "./api.js";
+import { openDialog } from "./dialog.js";
+import { differences } from "./diff.js";
 import { onFigures, total } from "./figures.js";
-import { rangeOf } from "./keys.js";
 import { nameOf, ordered } from "./overview.js";
+import { toWire } from "./ranges.js";
 import {
+  button,
   bytesOf,
+  card,
   complaint,
   count,
+  failure,
   field,
   h,
+  keyFromText,
+  keyName,
+  keyToText,
+  labeled,
+  link,
+  quantity,
   question,
   shortly,
-  shown,
   shownText,
   table,
-  typedBytes,
-  typedText,
 } from "./show.js";
+import { readKey, readableRanges } from "./store.js";
 
 const SHOWN = 200;
 /** Interval at which new events are drawn, which limits the work for busy prefixes. */
 const DRAW_MS = 250;
 const AGAIN_MS = 2000;
+/** gRPC status of a member that stops or has no leader. */
+const UNAVAILABLE = 14;
 
 export function watches(query) {
   const figures = h("div", { class: "wide" });
   const leave = onFigures(() => figures.replaceChildren(...counts()));
-  const prefix = field("watched", query.get("prefix") ?? "");
-  const [state, events] = [h("p", { role: "status" }), h("div", { class: "wide" })];
+  const prefix = field("watched", query.get("prefix") ?? "", {
+    placeholder: "all keys",
+    "aria-keyshortcuts": "p",
+  });
+  const [state, events] = [
+    h("div", { class: "quiet", role: "status" }),
+    h("div", { class: "wide" }),
+  ];
   const submit = h("button", { class: "main" }, "Watch");
   let running;
   const stop = () => {
@@ -44,21 +61,25 @@ export function watches(query) {
     running = new AbortController();
     submit.textContent = "Stop";
     try {
-      await follow(typedBytes(prefix.value), running.signal, state, events);
+      await follow(keyFromText(prefix.value), running.signal, state, events);
     } catch (error) {
       stop();
-      const hint = error.needsLogin && !session.user ? "Log in to watch keys." : "";
-      state.replaceChildren(complaint(error), hint);
+      state.replaceChildren(failure(error, "events"));
     }
     return undefined;
   };
-  const label = h("label", { class: "grow" }, "Watch keys that begin with ", prefix);
+  const label = labeled("Prefix", prefix, "grow");
   const form = question(toggle, label, submit);
   const leaveAll = () => {
     stop();
     leave();
   };
-  return { element: h("div", {}, figures, form, state, events), leave: leaveAll };
+  if (query.has("prefix")) toggle();
+  const cards = [
+    card("Live events", [], form, state, events),
+    card("Watches of all clients", [], figures),
+  ];
+  return { element: h("div", {}, cards), leave: leaveAll };
 }
 
 function counts() {
@@ -79,49 +100,59 @@ function counts() {
   });
   const behind =
     "A watch is behind while it reads history, because it began in the past or its client is slow.";
-  return [table("Watches of each member", columns, rows), h("p", { class: "quiet" }, behind)];
+  return [
+    table("Watches of each member", columns, rows, { class: "stacked" }),
+    h("p", { class: "quiet" }, behind),
+  ];
 }
 
-/** Shows events until aborted. After a lost connection, continues after the last received event. */
+/** Shows events until aborted, with one watch for each readable range. After a lost connection,
+ * each watch continues after its last event. */
 async function follow(prefix, signal, state, place) {
-  const latest = [];
-  let [seen, next, isNew] = [0, undefined, false];
+  const requests = readableRanges(prefix).map((range, at) => ({
+    create_request: { ...toWire(range), watch_id: at + 1 },
+  }));
+  const list = table(
+    "Events, newest first",
+    ["Revision", "Event", "Key", "Value", ">Actions"],
+    [],
+    {
+      class: "events stacked",
+    },
+  );
+  const [rows] = list.tBodies;
+  let [seen, pending] = [0, []];
+  place.replaceChildren();
   const draw = setInterval(() => {
-    if (!isNew) return;
-    isNew = false;
-    const rest = seen > SHOWN ? `, the last ${SHOWN} are here` : "";
-    state.textContent = `Watching. ${count(seen)} events${rest}.`;
-    place.replaceChildren(
-      table("Events, newest first", ["Revision", "What", "Key", "Value"], latest, {
-        class: "events",
-      }),
-    );
+    if (!pending.length) return;
+    const rest = seen > SHOWN ? `; the last ${SHOWN} are shown` : "";
+    state.textContent = `Watching. ${quantity(seen, "event")}${rest}.`;
+    rows.prepend(...pending.splice(0).reverse().map(row));
+    while (rows.children.length > SHOWN) rows.lastChild.remove();
+    if (!list.isConnected) place.append(list);
   }, DRAW_MS);
-  signal.addEventListener("abort", () => clearInterval(draw));
   try {
     while (!signal.aborted) {
       try {
-        const request = { create_request: { ...rangeOf(prefix), start_revision: next } };
-        for await (const answer of stream("v3/watch", request, signal)) {
-          if (answer.canceled)
-            throw new Error(
-              answer.cancel_reason ||
-                "The server ended the watch: what it should go on with was compacted.",
-            );
-          const from = count(next ?? answer.header.revision);
-          if (answer.created) state.textContent = `Watching from revision ${from} on.`;
-          const { events = [] } = answer;
+        for await (const response of stream("v3/watch", requests, signal)) {
+          const { events = [], header, canceled, cancel_reason: reason } = response;
+          if (canceled)
+            throw new Error(reason || "The watch has ended: its next revision was compacted.");
+          const request = requests[response.watch_id - 1].create_request;
+          const after = (revision) => String(BigInt(revision) + 1n);
+          if (response.created) {
+            request.start_revision ??= after(header.revision);
+            state.textContent = `Watching from revision ${count(request.start_revision)} on.`;
+          }
+          if (events.length) request.start_revision = after(events.at(-1).kv.mod_revision);
           seen += events.length;
-          latest.unshift(...events.slice(-SHOWN).reverse().map(row));
-          latest.length = Math.min(latest.length, SHOWN);
-          next = String(BigInt(answer.header.revision) + 1n);
-          isNew ||= events.length > 0;
+          pending = pending.concat(events).slice(-SHOWN);
         }
       } catch (error) {
         if (signal.aborted) return;
-        if (error.code || error.constructor === Error) throw error;
+        if ((error.code && error.code !== UNAVAILABLE) || error.constructor === Error) throw error;
       }
-      state.textContent = "The connection broke; trying again.";
+      state.textContent = "The connection was lost. Reconnecting …";
       await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
     }
   } finally {
@@ -136,13 +167,28 @@ function beginning(base64 = "") {
 }
 
 function row({ type = "PUT", kv }) {
-  const key = bytesOf(kv.key);
-  const link = `#keys?${new URLSearchParams({ key: typedText(key), at: kv.mod_revision })}`;
-  const what = type === "DELETE" ? "deleted" : kv.version === "1" ? "created" : "changed";
-  return [
-    count(kv.mod_revision),
-    what,
-    h("a", { href: link }, shown(key)),
+  const [key, revision] = [atob(kv.key), kv.mod_revision];
+  const event = type === "DELETE" ? "deleted" : kv.version === "1" ? "created" : "changed";
+  const cells = [
+    count(revision),
+    h("span", { class: `badge ${event}` }, event),
+    link(keyName(key), "keys", { key: keyToText(key) }),
     type === "DELETE" ? "" : beginning(kv.value),
+    event !== "created" && button("Changes", () => showChanges(key, revision), { class: "small" }),
   ];
+  return h(
+    "tr",
+    {},
+    cells.map((cell) => h("td", {}, cell)),
+  );
+}
+
+async function showChanges(key, revision) {
+  const revisions = [String(BigInt(revision) - 1n), revision];
+  const names = revisions.map((one) => `revision ${count(one)}`);
+  const content = await Promise.all(revisions.map((one) => readKey(key, one))).then(
+    ([[before], [after]]) => differences(bytesOf(before?.value), bytesOf(after?.value), names),
+    complaint,
+  );
+  openDialog({ title: keyName(key), content });
 }
