@@ -2,20 +2,26 @@
 """Tests /ui in a real browser, on three members with TLS, without and with authentication.
 
 Prints `ok NAME` or `FAIL NAME: reason` for each case. The last line is `N passed, M failed`, and the
-exit code is 1 if a case failed. With --pictures, a failure saves a screenshot in that directory.
+exit code is 1 if a case failed. A failure saves a screenshot in the directory of --pictures.
+
+A case is a public function of a module `*_cases.py` whose only parameter is `look`.
+It gets a freshly loaded page on member m1.
 """
 
 import argparse
 import contextlib
+import inspect
 import os
 import pathlib
+import re
 import shutil
 import signal
 import sys
 import tempfile
-import threading
 import time
 import traceback
+import urllib.parse
+import urllib.request
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
@@ -24,16 +30,30 @@ PYTHON = TOOLS / "venv" / "bin" / "python"
 if PYTHON.exists() and pathlib.Path(sys.prefix).resolve() != (TOOLS / "venv").resolve():
     os.execv(PYTHON, [str(PYTHON), __file__, *sys.argv[1:]])
 
-import cases
+import cluster_cases
+import key_cases
+import layout_cases
+import overview_cases
+import user_cases
+import value_cases
 from members import Load, Members, cluster
 from playwright.sync_api import Error, expect, sync_playwright
 
 # Members may respond slowly while other tests run.
-expect.set_options(timeout=10_000)
+WAIT_MS = 30_000
+expect.set_options(timeout=WAIT_MS)
 
-SOURCE = ROOT / "src" / "api" / "http" / "ui"
+SOURCE = ROOT / "src" / "server" / "api" / "http" / "ui"
 KINDS = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
-WAIT_MS = 10_000
+NAVIGATE = """view => new Promise((resolve) => {
+    history.replaceState(null, "", "#none");
+    addEventListener("hashchange", () => resolve(), { once: true });
+    location.hash = view;
+})"""
+DIALOG_ERRORS = """button => {
+    const alerts = button.closest("dialog[open]")?.querySelectorAll("[role=alert]");
+    return alerts && [...alerts].map((alert) => alert.textContent);
+}"""
 # Disables Chromium's own network requests.
 ARGUMENTS = [
     "--disable-background-networking",
@@ -47,17 +67,26 @@ ARGUMENTS = [
 class Look:
     """A browser page on one member, with its requests and errors."""
 
-    def __init__(self, browser, members, source=False, **options):
+    def __init__(self, browser, members, source=False, gallery=None, **options):
+        self.gallery = gallery
         self.members, self.requests, self.complaints = members, [], []
-        self.context = browser.new_context(ignore_https_errors=True, accept_downloads=True, **options)
+        self.context = browser.new_context(**{"ignore_https_errors": True, "accept_downloads": True, **options})
         self.page = self.context.new_page()
         self.page.set_default_timeout(WAIT_MS)
         self.page.on("request", self.requests.append)
         self.page.on("pageerror", lambda error: self.complaints.append(str(error)))
         self.page.on("console", self.on_console)
-        if source:
-            self.page.route(lambda url: "/ui" in url.split("#")[0][8:], self.from_source)
-        self.open(members.urls["m1"])
+        self.source = source
+        self.reset()
+
+    def reset(self):
+        """Loads the page again, which discards all its state."""
+        self.page.goto("about:blank")
+        self.page.unroute_all(behavior="ignoreErrors")
+        self.requests.clear()
+        if self.source:
+            self.page.route(re.compile(r":\d+/ui\b"), self.from_source)
+        self.open(self.members.urls["m1"])
 
     def open(self, address):
         self.page.goto(f"{address}/ui")
@@ -71,15 +100,22 @@ class Look:
         """Serves the files from the source tree, for development without building the server."""
         name = route.request.url.split("#")[0].split("/ui", 1)[1].lstrip("/") or "index.html"
         path = SOURCE / name
-        route.fulfill(body=path.read_bytes(), headers={"content-type": KINDS[path.suffix]})
+        headers = {"content-type": KINDS[path.suffix]}
+        if name == "index.html":
+            headers["content-security-policy"] = self.policy(route.request.url)
+        route.fulfill(body=path.read_bytes(), headers=headers)
+
+    def policy(self, url):
+        with urllib.request.urlopen(url, context=self.members.trusted) as response:
+            return response.headers["content-security-policy"]
 
     def go(self, view):
-        self.page.evaluate("view => { location.hash = view }", view)
+        """Opens a view, and returns when the page has handled the new URL."""
+        self.page.evaluate(NAVIGATE, view)
 
     def show(self, key, **options):
         """Opens a key by its URL, as a link does."""
-        names = {"key": typed(key), **options}
-        self.page.evaluate("names => { location.hash = `keys?${new URLSearchParams(names)}` }", names)
+        self.go(f"keys?{urllib.parse.urlencode({'key': typed(key), **options})}")
         expect(self.detail.locator("h3", has_text="History")).to_be_visible()
 
     def log_in(self, name, password):
@@ -89,6 +125,58 @@ class Look:
         dialog.get_by_label("Password").fill(password)
         dialog.get_by_role("button", name="Log in").click()
         return dialog
+
+    def enter(self, name, password):
+        """Logs in and waits for the session."""
+        expect(self.log_in(name, password)).to_be_hidden()
+
+    def press(self, name, within=None):
+        (within or self.page).get_by_role("button", name=name, exact=True).click()
+
+    def row(self, table, text):
+        return self.page.get_by_role("table", name=table).locator("tbody tr", has_text=text)
+
+    def value(self):
+        return self.detail.locator("pre").inner_text()
+
+    def differences(self):
+        """Returns the removed and added lines that the page shows."""
+        lines = self.page.get_by_role("group", name="Differences").locator(".removed, .added")
+        expect(lines.first).to_be_visible()
+        return lines.all_text_contents()
+
+    def send(self, action, fields):
+        """Fills the fields of the dialog by their labels and submits it. Returns its error, if any."""
+        for label, text in (fields or {}).items():
+            self.dialog.get_by_label(label, exact=True).fill(text)
+        button = self.dialog.get_by_role("button", name=action, exact=True).element_handle()
+        button.click()
+        self.page.wait_for_function("button => !button.ariaDisabled", arg=button)
+        errors = button.evaluate(DIALOG_ERRORS)
+        return None if errors is None else " ".join(errors) or "the dialog stays open"
+
+    def submit(self, action, fields=None):
+        error = self.send(action, fields)
+        assert error is None, error
+
+    def refused(self, action, reason, fields=None):
+        error = self.send(action, fields)
+        assert error and reason in error, f"expected {reason!r}, got {error!r}"
+
+    def submit_until_accepted(self, action, fields=None):
+        """Repeats a membership change, which the cluster rejects until its members are in contact."""
+        end = time.monotonic() + 90
+        while error := self.send(action, fields):
+            assert time.monotonic() < end, error
+            self.page.wait_for_timeout(500)
+
+    def picture(self, name):
+        if self.gallery:
+            self.page.screenshot(path=self.gallery / f"{name}.png")
+
+    @property
+    def dialog(self):
+        return self.page.get_by_role("dialog")
 
     @property
     def detail(self):
@@ -109,28 +197,34 @@ class Run:
     def __init__(self, options, browser, members):
         self.options, self.browser, self.members = options, browser, members
         self.passed, self.failed = 0, 0
+        # Page of the last case, if the next one can use it. A new page costs more than most cases.
+        self.spare = None
 
     def all(self, group):
         for case in group:
             if self.options.only and not any(part in case.__name__ for part in self.options.only):
                 continue
-            if self.options.source and getattr(case, "needs_server", False):
-                continue
             self.one(case)
 
     def one(self, case):
         name, began = case.__name__.replace("_", " "), time.monotonic()
-        look = None
+        look, settings = None, getattr(case, "options", {})
         try:
-            look = Look(self.browser, self.members, self.options.source, **getattr(case, "options", {}))
+            if self.spare and not settings:
+                look, self.spare = self.spare, None
+                look.reset()
+            else:
+                self.spare = self.spare and self.spare.close()
+                look = Look(self.browser, self.members, self.options.source, self.options.gallery, **settings)
             case(look)
-            wrong = [text for text in look.complaints if not self.options.source or "Content Security" not in text]
-            assert not wrong, f"the browser complains: {wrong}"
+            assert not look.complaints, f"the browser reports errors: {look.complaints}"
             print(f"ok {name} ({time.monotonic() - began:.1f} s)", flush=True)
             self.passed += 1
+            if not settings:
+                look, self.spare = None, look
         except (AssertionError, Error, cluster.Broken, OSError, ValueError, KeyError) as error:
             self.failed += 1
-            print(f"FAIL {name}: {error}", flush=True)
+            print(f"FAIL {name}: {error}", *(look.complaints if look else []), flush=True)
             if self.options.trace:
                 traceback.print_exc()
             self.picture(look, case.__name__)
@@ -145,6 +239,12 @@ class Run:
                 look.page.screenshot(path=self.options.pictures / f"{name}.png", full_page=True)
 
 
+def cases_of(*modules):
+    """Returns the cases of modules in the order of their definitions."""
+    functions = [item for module in modules for item in vars(module).values() if inspect.isfunction(item)]
+    return [one for one in functions if one.__name__[0] != "_" and [*inspect.signature(one).parameters] == ["look"]]
+
+
 def chromium():
     found = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
     if not found:
@@ -153,11 +253,15 @@ def chromium():
 
 
 def document(run):
-    """Creates the screenshot for the documentation: the overview after some minutes of load."""
-    look = Look(
-        run.browser, run.members, run.options.source, viewport={"width": 1280, "height": 610}, color_scheme="light"
-    )
-    look.page.wait_for_timeout(run.options.minutes * 60_000)
+    """Creates the screenshot for the documentation: the tree, and a key with its history."""
+    layout_cases.write_examples(run.members)
+    look = Look(run.browser, run.members, run.options.source, viewport={"width": 1280, "height": 760})
+    look.show(layout_cases.CONFIG, prefix="/")
+    for folder in ("services/", "flags/"):
+        look.page.get_by_role("tree").get_by_text(folder).click()
+    look.page.get_by_role("tree").get_by_text("production").click()
+    expect(look.detail).to_contain_text("there is nothing before that")
+    expect(look.page.locator("header")).to_contain_text("3 members, healthy")
     look.page.screenshot(path=run.options.document)
     look.close()
 
@@ -166,13 +270,13 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--subject", type=pathlib.Path, default=ROOT / "target" / "debug" / "fated")
     parser.add_argument("--only", action="append", help="cases with this in their name")
-    parser.add_argument("--keys", type=int, default=20_000, help="how many the store has at least")
+    parser.add_argument("--keys", type=int, default=100_000, help="number of keys in the largest folder")
     parser.add_argument("--source", action="store_true", help="take the page from the tree, not from the server")
     parser.add_argument(
         "--pictures", type=pathlib.Path, default=TOOLS / "pictures", help="folder for pictures of failures"
     )
     parser.add_argument("--document", type=pathlib.Path, help="write the picture of the documents, and run no case")
-    parser.add_argument("--minutes", type=float, default=4, help="how much load stands behind it")
+    parser.add_argument("--gallery", type=pathlib.Path, help="folder for pictures of all views: light, dark, phone")
     parser.add_argument("--trace", action="store_true", help="show where a case failed")
     return parser.parse_args()
 
@@ -187,24 +291,23 @@ def main():
         stack.callback(members.close)
         playwright = stack.enter_context(sync_playwright())
         more = ["--disable-features=LocalNetworkAccessChecks"] if options.source else []
+        more.append(f"--ignore-certificate-errors-spki-list={members.key_fingerprint()}")
         browser = playwright.chromium.launch(executable_path=chromium(), args=ARGUMENTS + more)
         stack.callback(browser.close)
         run = Run(options, browser, members)
         if options.document:
-            load = Load(members)
             document(run)
-            load.end()
             return 0
-        members.keys = options.keys
-        # The many keys are written while the first cases run.
-        members.filling = threading.Thread(target=cases.fill, args=(members,), daemon=True)
-        members.filling.start()
-        load = Load(members, reads=20, writes=10)
-        run.all(cases.WITHOUT_USERS)
+        load = Load(members, reads=4, writes=2)
+        # The first restarts members, and the second fills the store, which would slow the other cases.
+        last = [overview_cases.a_certificate_for_one_member_is_enough, key_cases.a_level_with_many_keys_comes_in_pages]
+        cases = cases_of(overview_cases, value_cases, key_cases, layout_cases, cluster_cases)
+        run.all(case for case in cases if case not in last)
         load.end()
-        members.filling.join()  # its requests are not authenticated
+        members.keys = options.keys
+        run.all(last)
         members.with_users()
-        run.all(cases.WITH_USERS)
+        run.all(cases_of(user_cases))
     print(f"{run.passed} passed, {run.failed} failed")
     return 1 if run.failed or not run.passed else 0
 

@@ -2,10 +2,12 @@
 
 import base64
 import contextlib
+import hashlib
 import http.client
 import json
 import math
 import pathlib
+import subprocess
 import sys
 import threading
 import time
@@ -15,10 +17,29 @@ sys.path.insert(0, str(HERE.parent / "clients" / "suites"))
 
 import cluster
 
+HOSTILE = '<img src=x onerror="window.pwned=1"><script>window.pwned=1</script>\'"&amp;'
+# Default of --max-txn-ops.
+TXN_OPERATIONS = 128
+
 
 def encoded(key):
     """Encodes text or bytes for the gateway."""
     return base64.b64encode(key.encode() if isinstance(key, str) else key).decode()
+
+
+def message(*fields):
+    """Encodes pairs of a field number and an integer, a text or bytes as protobuf."""
+
+    def varint(number):
+        return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + varint(number >> 7)
+
+    def field(number, value):
+        if isinstance(value, int):
+            return varint(number << 3) + varint(value)
+        value = value.encode() if isinstance(value, str) else value
+        return varint(number << 3 | 2) + varint(len(value)) + value
+
+    return b"".join(field(*pair) for pair in fields)
 
 
 class Members(cluster.Cluster):
@@ -34,12 +55,65 @@ class Members(cluster.Cluster):
     def with_users(self):
         super().turn_users_on(self.prefixes)
 
+    def ask(self, member, path, body, seconds=60):
+        return super().ask(member, path, body, seconds)
+
     def put(self, key, value, **options):
         body = {"key": encoded(key), "value": encoded(value), **options}
         return self.ask("m1", "kv/put", body)["header"]["revision"]
 
     def delete(self, key):
         return self.ask("m1", "kv/deleterange", {"key": encoded(key)})["header"]["revision"]
+
+    def put_all(self, pairs):
+        puts = [{"request_put": {"key": encoded(key), "value": encoded(value)}} for key, value in pairs.items()]
+        for first in range(0, len(puts), TXN_OPERATIONS):
+            self.ask("m1", "kv/txn", {"success": puts[first : first + TXN_OPERATIONS]})
+
+    def pair(self, key, member="m1", **options):
+        return self.ask(member, "kv/range", {"key": encoded(key), **options}).get("kvs", [None])[0]
+
+    def get(self, key, member="m1"):
+        pair = self.pair(key, member)
+        return pair and base64.b64decode(pair.get("value", ""))
+
+    def keys_of(self, prefix):
+        body = {"key": encoded(prefix), "range_end": encoded(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
+        return [base64.b64decode(pair["key"]).decode() for pair in self.ask("m1", "kv/range", body).get("kvs", [])]
+
+    def move_leader(self, target):
+        def has_moved():
+            leader = self.leader()
+            if leader and leader != target:
+                self.ask(leader, "maintenance/transfer-leadership", {"targetID": self.ids[target]})
+            return leader == target
+
+        self.until(f"{target} leads", has_moved)
+
+    def restart(self, name, *flags):
+        """Restarts a member with other values of some flags."""
+        process, names = self.members[name], {flag.split("=")[0] for flag in flags}
+        process.end()
+        process.argv = [*(word for word in process.argv if word.split("=")[0] not in names), *flags]
+        process.start()
+        self.until_all_answer()
+
+    @contextlib.contextmanager
+    def extra(self, name, url, flags):
+        """Runs a further server, which `ask` reaches by its name."""
+        argv = [self.binary, f"--listen-client-urls={url}", f"--advertise-client-urls={url}", *flags]
+        process = cluster.Process(self.directory, name, argv)
+        self.urls[name] = url
+        try:
+            yield
+        finally:
+            del self.urls[name]
+            process.end()
+
+    def key_fingerprint(self):
+        """Returns the hash by which Chromium identifies the key of the members' certificate."""
+        command = ["openssl", "pkey", "-in", "server.key", "-pubout", "-outform", "der"]
+        return encoded(hashlib.sha256(subprocess.check_output(command, cwd=self.directory)).digest())
 
     def port(self, member):
         return int(self.urls[member].rsplit(":", 1)[1])
