@@ -19,11 +19,17 @@ CAPABILITIES = (
     "-all,+chown,+dac_override,+fsetid,+fowner,+net_raw,+setgid,+setuid,+setfcap,+setpcap,"
     "+net_bind_service,+sys_chroot,+kill,+audit_write"
 )
+LOCAL_HOSTS = "127.0.0.1 localhost\n::1 localhost\n"
 
 
 def enter(network, *command):
     """Returns a command that runs another one in the named network namespace."""
     return ["nsenter", f"--net=/run/netns/{network}", "--", *command]
+
+
+def usable_at_once(address):
+    """Returns the arguments of `ip address add` that skip the detection of duplicate IPv6 addresses."""
+    return [address, "nodad"] if ":" in address else [address]
 
 
 def connect(network, interfaces):
@@ -35,7 +41,7 @@ def connect(network, interfaces):
         port = f"v{abs(hash((network, number))) % 10**9}"
         run("ip", "link", "add", port, "type", "veth", "peer", "name", f"eth{number}", "netns", network)
         run("ip", "link", "set", port, "master", bridge, "up")
-        run(*enter(network, "ip", "address", "add", address, "dev", f"eth{number}"))
+        run(*enter(network, "ip", "address", "add", *usable_at_once(address), "dev", f"eth{number}"))
         run(*enter(network, "ip", "link", "set", f"eth{number}", "up"))
         if number == 0:
             run(*enter(network, "ip", "route", "add", "default", "via", gateway))
@@ -64,7 +70,7 @@ class Container:
         for part in ("root", "upper", "work"):
             (self.folder / part).mkdir(exist_ok=True)
         names = self.folder / "hosts"
-        names.write_text("127.0.0.1 localhost\n::1 localhost\n" + self.hosts)
+        names.write_text(LOCAL_HOSTS + self.hosts)
         layers = f"lowerdir={self.image}/rootfs,upperdir={self.folder}/upper,workdir={self.folder}/work"
         lines = [
             "set -e",

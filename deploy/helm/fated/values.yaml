@@ -2,23 +2,86 @@
 image:
   repository: fated
   tag: ""
+  # For example sha256:0123...; takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Number of members. Additional members join automatically. Before you reduce the number, remove the last
-# members from the cluster: `kubectl exec fated-0 -- fatedctl member remove ID`.
+# Number of members. 0 stops all members and keeps their data.
 replicas: 3
 
-# Number of members that create the cluster. Do not change it after the installation.
+scaling:
+  # Whether the chart removes members from the cluster before their pods are deleted, and lets them join again
+  # on their old volumes. If false, run `fatedctl member remove ID` before you reduce `replicas`.
+  automatic: true
+
+# Only without automatic scaling: number of members that create the cluster. Do not change it after the
+# installation.
 initialMembers: 3
 
-# Numbers of members that lost their volume. Remove each from the cluster first; it then joins anew.
+# Only without automatic scaling: numbers of initial members that were removed from the cluster and must join it.
 replaced: []
 
 # Settings of all members, with the keys of etcd's configuration file.
 config:
   auto-compaction-mode: periodic
   auto-compaction-retention: 1h
+
+# Additions to the members' container and pod, in the form of Kubernetes. Members ignore ETCD_ variables, because
+# they read a configuration file: use `config` for settings.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+auth:
+  # Whether a job enables authentication, and creates and updates users and roles after each upgrade. Setting
+  # this to false later does not disable authentication.
+  enabled: false
+  # Existing secret with the password of root. To change the password, keep the old one under previous-KEY.
+  rootPassword:
+    secretName: ""
+    key: password
+  # Permissions by role, for example
+  #   app: [{access: readwrite, prefix: /app/}, {access: read, key: /a}, {access: read, key: /b, rangeEnd: /d}]
+  roles: {}
+  # Users by name, for example
+  #   app: {secretName: app, key: password, roles: [app]}
+  #   name-in-certificate: {noPassword: true, roles: [app]}
+  users: {}
+  # Whether the job deletes users and roles that are not listed here.
+  prune: false
+
+backup:
+  # Whether a job saves snapshots to a volume. `helm uninstall` and Argo CD keep that volume.
+  enabled: false
+  schedule: "0 */6 * * *"
+  # For example Europe/Paris. If empty, the time zone of Kubernetes's controller manager.
+  timeZone: ""
+  # Number of snapshots to keep. The volume needs space for one more.
+  keep: 8
+  # If empty, the chart creates a claim with the following settings.
+  existingClaim: ""
+  size: 20Gi
+  storageClassName: ""
+  accessModes: [ReadWriteOnce]
+
+restore:
+  # Snapshot from which the first member creates its data if its volume is empty, for example latest.db.
+  # Requires `replicas: 1`.
+  file: ""
+  # Claim with that file. If empty, the claim of `backup`.
+  claimName: ""
+  # Number added to the revision, so that clients that cache keys never observe a lower revision than before.
+  bumpRevision: 0
+
+networkPolicy:
+  # Whether to restrict connections to the members. Members and the chart's jobs always have access.
+  enabled: false
+  # Sources that may use the client port and the metrics port, as in `from` of a NetworkPolicy. The default for
+  # clients selects all pods of the namespace.
+  clients: [{podSelector: {}}]
+  metrics: []
 
 tls:
   enabled: true
@@ -45,6 +108,15 @@ persistence:
 service:
   type: ClusterIP
   annotations: {}
+  # Address families of both services, for example PreferDualStack and [IPv6, IPv4]. If empty, the defaults of the
+  # Kubernetes cluster. The first family cannot be changed after the installation.
+  ipFamilyPolicy: ""
+  ipFamilies: []
+
+# Settings of the pods of all jobs. They also use `nodeSelector` and `tolerations`.
+jobs:
+  resources: {}
+  podAnnotations: {}
 
 resources:
   requests:
@@ -72,3 +144,10 @@ priorityClassName: ""
 # Scheduling if there are fewer nodes than members. ScheduleAnyway places two members on one node, and both
 # fail with it. With DoNotSchedule a member waits for a node of its own.
 whenNodesAreShort: ScheduleAnyway
+
+zoneSpread:
+  # Whether to spread the members evenly over zones. All nodes must have the label `topologyKey`.
+  enabled: false
+  topologyKey: topology.kubernetes.io/zone
+  # A volume keeps its member in its first zone, so by default a member waits for a node in the right zone.
+  whenUnsatisfiable: DoNotSchedule

@@ -1,7 +1,7 @@
 // Renders a chart with Helm's own packages and decodes every object strictly: unknown and duplicate fields are
 // errors. Prints the objects as `helm template` does.
 //
-//	render CHART [NAME=VALUE ...]
+//	render [-revision N] [-reuse-values FILE] CHART [NAME=VALUE ...]
 //
 // It does not use Helm's command packages, which take four times as long to build.
 package main
@@ -9,6 +9,7 @@ package main
 import (
 	"bufio"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"os"
@@ -32,12 +33,18 @@ import (
 
 const namespace = "blue"
 
+var (
+	revision = flag.Int("revision", 1, "revision of the release; above 1 it is an upgrade")
+	reused   = flag.String("reuse-values", "", "values of the installed release, which replace those of the chart")
+)
+
 func main() {
-	if len(os.Args) < 2 {
-		fmt.Fprintln(os.Stderr, "usage: render CHART [NAME=VALUE ...]")
+	flag.Parse()
+	if flag.NArg() < 1 {
+		fmt.Fprintln(os.Stderr, "usage: render [-revision N] [-reuse-values FILE] CHART [NAME=VALUE ...]")
 		os.Exit(2)
 	}
-	if err := run(os.Args[1], os.Args[2:]); err != nil {
+	if err := run(flag.Arg(0), flag.Args()[1:]); err != nil {
 		fmt.Fprintln(os.Stderr, "error:", err)
 		os.Exit(1)
 	}
@@ -67,7 +74,14 @@ func render(path string, values map[string]any) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	release := common.ReleaseOptions{Name: "fated", Namespace: namespace, Revision: 1, IsInstall: true}
+	if *reused != "" {
+		if chart.Values, err = common.ReadValuesFile(*reused); err != nil {
+			return nil, err
+		}
+	}
+	release := common.ReleaseOptions{
+		Name: "fated", Namespace: namespace, Revision: *revision, IsInstall: *revision == 1, IsUpgrade: *revision > 1,
+	}
 	all, err := util.ToRenderValues(chart, values, release, common.DefaultCapabilities)
 	if err != nil {
 		return nil, err

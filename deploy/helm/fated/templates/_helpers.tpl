@@ -15,7 +15,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end }}
 
 {{- define "fated.image" -}}
-{{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- if .Values.image.digest }}
+{{- printf "%s@%s" .Values.image.repository .Values.image.digest }}
+{{- else }}
+{{- printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- end }}
 {{- end }}
 
 {{- define "fated.scheme" -}}
@@ -61,35 +65,35 @@ seccompProfile:
   type: RuntimeDefault
 {{- end }}
 
-{{/* Template of the pod that creates certificates. */}}
-{{- define "fated.certificates" -}}
-metadata:
-  labels:
-    app.kubernetes.io/name: fated-certificates
-    app.kubernetes.io/instance: {{ .Release.Name }}
-spec:
-  restartPolicy: OnFailure
-  serviceAccountName: {{ include "fated.name" . }}-certificates
-  securityContext: {{- include "fated.unprivileged" . | nindent 4 }}
-  {{- with .Values.imagePullSecrets }}
-  imagePullSecrets: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  containers:
-    - name: fatedutl
-      image: {{ include "fated.image" . }}
-      imagePullPolicy: {{ .Values.image.pullPolicy }}
-      command:
-        - fatedutl
-        - certificates
-        - --dir=/certificates
-        - --secret={{ include "fated.secret" . }}
-        {{- range include "fated.hosts" . | fromJsonArray }}
-        - {{ . | quote }}
-        {{- end }}
-      securityContext: {{- include "fated.confined" . | nindent 8 }}
-      volumeMounts:
-        - {name: certificates, mountPath: /certificates}
-  volumes:
-    - name: certificates
-      emptyDir: {medium: Memory}
+{{/* The values, completed by those that a release of an earlier chart lacks, as JSON. */}}
+{{- define "fated.values" -}}
+{{- $values := mergeOverwrite (.Files.Get "added-values.yaml" | fromYaml) (deepCopy .Values) }}
+{{- /* The image of the first release lacks the commands for automatic scaling. */}}
+{{- if and (eq .Values.image.tag "0.1.0") (ne .Chart.AppVersion "0.1.0") (not .Values.image.digest) }}
+{{- $_ := set $values.scaling "automatic" false }}
+{{- end }}
+{{- toJson $values }}
+{{- end }}
+
+{{/* Host name of a member. Takes a list of the root context and the member's number. */}}
+{{- define "fated.host" -}}
+{{ printf "%s-%d.%s" (include "fated.name" (first .)) (last .) (include "fated.peers" (first .)) }}
+{{- end }}
+
+{{- define "fated.clientUrl" -}}
+{{ printf "%s://%s:2379" (include "fated.scheme" .) (include "fated.clients" .) }}
+{{- end }}
+
+{{- define "fated.backupClaim" -}}
+{{ (include "fated.values" . | fromJson).backup.existingClaim | default (printf "%s-backups" (include "fated.name" .)) }}
+{{- end }}
+
+{{/* Address families of a service. */}}
+{{- define "fated.ipFamilies" -}}
+{{- with .Values.service.ipFamilyPolicy }}
+ipFamilyPolicy: {{ . }}
+{{- end }}
+{{- with .Values.service.ipFamilies }}
+ipFamilies: {{ toJson . }}
+{{- end }}
 {{- end }}

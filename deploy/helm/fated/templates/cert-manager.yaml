@@ -60,6 +60,7 @@ spec:
     {{- end }}
   ipAddresses:
     - 127.0.0.1
+    - "::1"
     {{- range include "fated.hosts" $ | fromJsonArray }}
     {{- if regexMatch $address . }}
     - {{ . | quote }}

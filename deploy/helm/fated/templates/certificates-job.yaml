@@ -35,12 +35,12 @@ subjects:
     name: {{ $name }}
     namespace: {{ .Release.Namespace }}
 ---
-# The members wait for the secret that this job creates. Jobs are immutable, so each revision of the
-# release has its own.
+# The members wait for the secret that this job creates. The template of a job is immutable, so the
+# name contains its hash.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}-{{ .Release.Revision }}
+  name: {{ $name }}-{{ include "fated.certificates" . | sha256sum | trunc 8 }}
   labels: {{- include "fated.labels" . | nindent 4 }}
 spec:
   backoffLimit: 10
@@ -50,7 +50,7 @@ spec:
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ $name }}
+  name: {{ $name | trunc 52 }}
   labels: {{- include "fated.labels" . | nindent 4 }}
 spec:
   schedule: "@monthly"

@@ -1,15 +1,20 @@
-{{- /* One configuration file for each member, mounted by the name of the pod. Members that create the cluster need
-other settings than those that join it, and the image has no shell to select them. Adding members does not change
-the files of existing ones. */}}
+{{- /* One configuration file for each member, mounted by the name of the pod, because the image has no shell that
+could write it. With automatic scaling, every member creates the cluster or joins the running one. A member with data
+ignores these settings. */}}
+{{- $values := include "fated.values" . | fromJson }}
 {{- $name := include "fated.name" . }}
 {{- $scheme := include "fated.scheme" . }}
-{{- $initial := list }}
-{{- range $number := until (int .Values.initialMembers) }}
-{{- $initial = append $initial (printf "%s-%d=%s://%s-%d.%s:2380" $name $number $scheme $name $number (include "fated.peers" $)) }}
-{{- end }}
+{{- $founders := max .Values.replicas 1 }}
 {{- $replaced := list }}
+{{- if not $values.scaling.automatic }}
+{{- $founders = int .Values.initialMembers }}
 {{- range .Values.replaced }}
 {{- $replaced = append $replaced (int .) }}
+{{- end }}
+{{- end }}
+{{- $initial := list }}
+{{- range $number := until (int $founders) }}
+{{- $initial = append $initial (printf "%s-%d=%s://%s:2380" $name $number $scheme (include "fated.host" (list $ $number))) }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap
@@ -17,20 +22,28 @@ metadata:
   name: {{ $name }}
   labels: {{- include "fated.labels" . | nindent 4 }}
 data:
-{{- range $number := until (int (max .Values.replicas .Values.initialMembers)) }}
+{{- range $number := until (int (max .Values.replicas $founders)) }}
   {{ $name }}-{{ $number }}.yaml: |
     name: {{ $name }}-{{ $number }}
     data-dir: /var/lib/etcd/data
-    {{- if or (ge $number (int $.Values.initialMembers)) (has $number $replaced) }}
-    join: {{ $scheme }}://{{ include "fated.clients" $ }}:2379
+    {{- if or (ge $number (int $founders)) (has $number $replaced) }}
+    join: {{ include "fated.clientUrl" $ }}
     {{- else }}
     initial-cluster: {{ join "," $initial }}
     initial-cluster-token: {{ $.Release.Namespace }}/{{ $.Release.Name }}
     {{- end }}
+    {{- if $values.scaling.automatic }}
+    join-fallback: {{ include "fated.clientUrl" $ }}
+    {{- end }}
+    {{- if $values.auth.enabled }}
+    join-user: root
+    join-password-file: /passwords/root
+    {{- end }}
+    # 0.0.0.0 includes all IPv6 addresses.
     listen-peer-urls: {{ $scheme }}://0.0.0.0:2380
-    initial-advertise-peer-urls: {{ $scheme }}://{{ $name }}-{{ $number }}.{{ include "fated.peers" $ }}:2380
+    initial-advertise-peer-urls: {{ $scheme }}://{{ include "fated.host" (list $ $number) }}:2380
     listen-client-urls: {{ $scheme }}://0.0.0.0:2379
-    advertise-client-urls: {{ $scheme }}://{{ $name }}-{{ $number }}.{{ include "fated.peers" $ }}:2379
+    advertise-client-urls: {{ $scheme }}://{{ include "fated.host" (list $ $number) }}:2379
     listen-metrics-urls: http://0.0.0.0:2381
     {{- if $.Values.tls.enabled }}
     client-transport-security:

@@ -8,6 +8,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- include "fated.ipFamilies" . | indent 2 }}
   selector: {{- include "fated.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 2379, targetPort: client}
@@ -21,6 +22,7 @@ metadata:
     app.kubernetes.io/component: peers
 spec:
   clusterIP: None
+  {{- include "fated.ipFamilies" . | indent 2 }}
   publishNotReadyAddresses: true
   selector: {{- include "fated.selector" . | nindent 4 }}
   ports:

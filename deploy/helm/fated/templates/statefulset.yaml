@@ -1,3 +1,4 @@
+{{- $values := include "fated.values" . | fromJson }}
 {{- $name := include "fated.name" . }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -19,6 +20,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
+        kubectl.kubernetes.io/default-container: fated
         # Members read their settings at startup. This hash restarts them when the settings change.
         fated/config: {{ toJson .Values.config | sha256sum | trunc 16 }}
         {{- with .Values.podAnnotations }}
@@ -27,18 +29,9 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
-      securityContext: {{- include "fated.unprivileged" . | nindent 8 }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "fated.pod" . | nindent 6 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with .Values.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
@@ -49,22 +42,75 @@ spec:
           whenUnsatisfiable: {{ .Values.whenNodesAreShort }}
           labelSelector:
             matchLabels: {{- include "fated.selector" . | nindent 14 }}
+        {{- if $values.zoneSpread.enabled }}
+        - maxSkew: 1
+          topologyKey: {{ $values.zoneSpread.topologyKey }}
+          whenUnsatisfiable: {{ $values.zoneSpread.whenUnsatisfiable }}
+          labelSelector:
+            matchLabels: {{- include "fated.selector" . | nindent 14 }}
+        {{- end }}
+      {{- if $values.restore.file }}
+      initContainers:
+        - name: restore
+          {{- include "fated.container" . | nindent 10 }}
+          {{- $url := printf "%s://%s:2380" (include "fated.scheme" .) (include "fated.host" (list . 0)) }}
+          command:
+            - fatedutl
+            - snapshot
+            - restore
+            - {{ printf "/backups/%s" $values.restore.file | quote }}
+            - --skip-existing
+            - --data-dir=/var/lib/etcd/data
+            - --name={{ $name }}-0
+            - --initial-cluster={{ $name }}-0={{ $url }}
+            - --initial-advertise-peer-urls={{ $url }}
+            - --initial-cluster-token={{ .Release.Namespace }}/{{ .Release.Name }}
+            {{- with int64 $values.restore.bumpRevision }}
+            - --bump-revision={{ . }}
+            - --mark-compacted
+            {{- end }}
+          {{- with .Values.resources }}
+          resources: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/etcd}
+            - {name: backups, mountPath: /backups, readOnly: true}
+      {{- else if $values.scaling.automatic }}
+      # This runs once for each pod and not at restarts of its member, so a member that was just removed does not
+      # join again before its pod is deleted.
+      initContainers:
+        - name: discard-data
+          {{- include "fated.container" . | nindent 10 }}
+          command: [fatedctl, member, discard-data, --name=$(POD_NAME), /var/lib/etcd/data]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- include "fated.clientEnv" (dict "root" . "endpoints" (include "fated.clientUrl" .)) | nindent 12 }}
+          {{- with .Values.resources }}
+          resources: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/etcd}
+            {{- if .Values.tls.enabled }}
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            {{- end }}
+      {{- end }}
       containers:
         - name: fated
-          image: {{ include "fated.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "fated.container" . | nindent 10 }}
           command: [fated, --config-file=/etc/fated/fated.yaml]
-          securityContext: {{- include "fated.confined" . | nindent 12 }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             # For `kubectl exec {{ $name }}-0 -- fatedctl`.
-            - {name: ETCDCTL_ENDPOINTS, value: "{{ include "fated.scheme" . }}://localhost:2379"}
-            {{- if .Values.tls.enabled }}
-            - {name: ETCDCTL_CACERT, value: /certificates/ca.crt}
-            - {name: ETCDCTL_CERT, value: /certificates/client.crt}
-            - {name: ETCDCTL_KEY, value: /certificates/client.key}
+            {{- $local := printf "%s://localhost:2379" (include "fated.scheme" .) }}
+            {{- include "fated.clientEnv" (dict "root" . "endpoints" $local) | nindent 12 }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.extraEnvFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -93,38 +139,42 @@ spec:
             {{- if .Values.tls.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
             {{- end }}
+            {{- if $values.auth.enabled }}
+            - {name: passwords, mountPath: /passwords, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ $name }}}
         {{- if .Values.tls.enabled }}
-        - name: certificates
+        {{- include "fated.certificatesVolume" (dict "root" . "kinds" (list "server" "peer" "client")) | nindent 8 }}
+        {{- end }}
+        {{- if $values.auth.enabled }}
+        - name: passwords
           projected:
-            # Readable for the group, which is the group of the members' user.
             defaultMode: 0440
             sources:
-              {{- if eq .Values.tls.source "cert-manager" }}
-              {{- range $kind := list "server" "peer" "client" }}
               - secret:
-                  name: {{ $name }}-{{ $kind }}
-                  items:
-                    - {key: tls.crt, path: {{ $kind }}.crt}
-                    - {key: tls.key, path: {{ $kind }}.key}
-                    {{- if eq $kind "server" }}
-                    - {key: ca.crt, path: ca.crt}
-                    {{- end }}
-              {{- end }}
-              {{- else }}
-              # All files except the private key of the CA.
-              - secret:
-                  name: {{ include "fated.secret" . }}
-                  items:
-                    {{- range $file := list "ca.crt" "server.crt" "server.key" "peer.crt" "peer.key" "client.crt" "client.key" }}
-                    - {key: {{ $file }}, path: {{ $file }}}
-                    {{- end }}
-              {{- end }}
+                  name: {{ quote $values.auth.rootPassword.secretName }}
+                  items: [{key: {{ quote $values.auth.rootPassword.key }}, path: root}]
         {{- end }}
+        {{- if $values.restore.file }}
+        - name: backups
+          persistentVolumeClaim:
+            claimName: {{ $values.restore.claimName | default (include "fated.backupClaim" .) | quote }}
+            readOnly: true
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  # These are immutable, so they have no labels with the version of the chart. Kubernetes adds the type if it is
+  # missing, which Argo CD shows as a difference with server-side apply.
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: {{- toYaml .Values.persistence.accessModes | nindent 10 }}
