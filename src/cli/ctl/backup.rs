@@ -45,7 +45,7 @@ impl Backup {
         delete_partial_files(directory).map_err(to_failure)?;
         let login = context.global.login()?;
         let attempt = async || {
-            let client = context.global.connect(&login).await?;
+            let client = context.global.connect_with_deadline(&login).await?;
             // A member without a quorum serves snapshots of old data. They must not replace others.
             let request = MemberListRequest { linearizable: true };
             context.call(&client, request).await?;

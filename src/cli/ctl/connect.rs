@@ -33,6 +33,16 @@ impl Global {
         })
     }
 
+    /// Connects and logs in, with `--command-timeout` for each of both steps. A login at a member
+    /// without a quorum is otherwise repeated for minutes.
+    pub async fn connect_with_deadline(&self, login: &Login) -> Result<Client, Failure> {
+        let limit = self.command_timeout.saturating_mul(2);
+        match tokio::time::timeout(limit, self.connect(login)).await {
+            Ok(result) => result,
+            Err(_) => Err(ClientError::Timeout.into()),
+        }
+    }
+
     /// Connects to the given endpoint instead of those of the flags.
     pub async fn connect_endpoint(&self, endpoint: &str, login: &Login) -> Result<Client, Failure> {
         let flags = Self {

@@ -43,7 +43,7 @@ impl DropMembers {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let attempt = async || {
-            let client = context.global.connect(&login).await?;
+            let client = context.global.connect_with_deadline(&login).await?;
             self.remove_all(context, &client).await
         };
         if self.if_resolvable && !self.is_any_host_resolvable().await {
@@ -103,7 +103,11 @@ impl DiscardData {
         if !has_member(&self.data_dir).map_err(Failure::error)? {
             return print_line(&format!("{shown} holds no member"));
         }
-        let list = async { list_members(context, &context.connect().await?).await };
+        let login = context.global.login()?;
+        let list = async {
+            let client = context.global.connect_with_deadline(&login).await?;
+            list_members(context, &client).await
+        };
         let reason = match list.await {
             Ok(list) => self.reason_to_keep(&list),
             Err(failure) => Some(failure.reason()),

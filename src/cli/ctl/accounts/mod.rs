@@ -108,7 +108,7 @@ impl<'a> AccountEditor<'a> {
             name: ROOT.to_owned(),
             password: password.to_owned(),
         };
-        let client = context.global.connect(&login).await?;
+        let client = context.global.connect_with_deadline(&login).await?;
         Ok(Self { context, client })
     }
 
