@@ -267,4 +267,10 @@ class Cluster:
         self.members[name] = Pod(self, name, template)
 
     def wait_until_ready(self, name):
-        self.wait(f"pod {name}", lambda: self.members[name].is_ready)
+        def is_ready():
+            # On a busy machine the init container may time out and keep old data. The page has this remedy.
+            if "permanently removed" in self.members[name].log():
+                self.replace_pod(name, self.members[name].template)
+            return self.members[name].is_ready
+
+        self.wait(f"pod {name}", is_ready)

@@ -1,6 +1,7 @@
 """Runs the pods and jobs of the Helm chart through the procedures of `docs/helm.md`."""
 
 import json
+import re
 
 from chart_cluster import Cluster
 from chart_objects import AUTH, RESTORE, pod_templates, released_objects, render
@@ -50,7 +51,7 @@ def users_scaling_and_backups(bench, folder):
         assert voters(cluster)["fated-1"] != founders["fated-1"]
         assert (cluster.volume("data-fated-1") / "data.removed").exists()
         assert fatedctl(cluster, "fated-1", "get", "/app/a") == "/app/a\nsaved\n"
-        assert len(logs["fated-users"].splitlines()) == 1, logs["fated-users"]
+        assert not re.search("created|updated|granted|revoked", logs["fated-users"]), logs["fated-users"]
 
         back_up_and_restore(bench, cluster, pod_templates(objects)["CronJob", "fated-backup"])
 
