@@ -10,6 +10,10 @@ import tomllib
 FOLLOWED_BY = {
     "examples/scheduler/": "tests/chaos/run",
     "examples/": "tests/recipes/run",
+    "docs/installing.md#From the archive": "tests/release/run",
+    "docs/installing.md#A server": "tests/release/run",
+    "docs/installing.md#A restored backup": "tests/release/run",
+    "docs/installing.md#Three members with TLS": "tests/release/run",
     "docs/installing.md#Docker Compose": "tests/deploy/run",
     "docs/installing.md#Debian and Ubuntu": "tests/deploy/run",
 }
@@ -25,7 +29,8 @@ NOT_RUN = [
     ("docs/helm.md", "helm upgrade", "there is no Kubernetes; tests/deploy/run renders and runs the values"),
     ("docs/helm.md", "kubectl ", "there is no Kubernetes"),
     ("docs/installing.md", "docker build -f deploy/Dockerfile", "there is no registry, and no Kubernetes"),
-    ("docs/installing.md", "sudo apt-get install gcc-aarch64", "it builds for another processor for minutes"),
+    ("docs/releasing.md", "sudo apt-get install", "it compiles for many minutes; see tests/release/run"),
+    ("docs/releasing.md", "git tag", "it publishes a release"),
     ("docs/simulated-tests.md", "[dev-dependencies]", "a part of a manifest"),
     ("docs/simulated-tests.md", "[build]", "a part of a configuration of Cargo"),
     ("docs/simulated-tests.md", "use fated_sim::", "Rust source; sim/test/run runs tests of this form"),
