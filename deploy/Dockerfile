@@ -1,6 +1,8 @@
 # Builds the image: `docker build -f deploy/Dockerfile -t fated .` in the root of the repository.
 # For another architecture add `--platform linux/arm64`, for both `docker buildx build --platform
 # linux/amd64,linux/arm64`. The compiler always runs natively.
+#
+# deploy/releasing/image.py writes the same image without a container engine. Change both together.
 
 FROM --platform=$BUILDPLATFORM rust:1-bookworm AS build
 ARG BUILDARCH TARGETARCH
@@ -25,10 +27,10 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target,id=fated-$TARGETARCH \
     case "$TARGETARCH" in amd64) cpu=x86_64 ;; arm64) cpu=aarch64 ;; esac \
-    && cargo build --release --locked --bins --target "$cpu-unknown-linux-gnu" \
+    && cargo build --profile dist --locked --bins --target "$cpu-unknown-linux-gnu" \
     && mkdir -p /out/bin \
     && for name in fated fatedctl fatedutl; do \
-        "$cpu-linux-gnu-strip" -o "/out/bin/$name" "target/$cpu-unknown-linux-gnu/release/$name" \
+        "$cpu-linux-gnu-strip" -o "/out/bin/$name" "target/$cpu-unknown-linux-gnu/dist/$name" \
         || exit 1; \
     done
 
