@@ -31,10 +31,13 @@ def linked_crates(cargo, environment, platform):
     """Returns the root package and its dependencies, without those that run only in the build or in tests."""
     locked = tomllib.loads((ROOT / "Cargo.lock").read_text())["package"]
     checksums = {(package["name"], package["version"]): package.get("checksum") for package in locked}
-    selection = ["--package", "fated", "--edges", "normal,no-proc-macro", "--target", platform.triple]
+    # As in the build, the features of all default members are unified.
+    selection = ["--edges", "normal,no-proc-macro", "--target", platform.triple]
     form = ["--prefix", "depth", "--format", "|{l}|{p}", "--color", "never"]
     crates, ancestors = {}, []
     for line in run(cargo, "tree", "--locked", *selection, *form, cwd=ROOT, env=environment).splitlines():
+        if not line:
+            continue
         depth, license, name, version = re.match(r"(\d+)\|(.*?)\|(\S+) v(\S+)", line).groups()
         # Old crates separate alternatives with a slash, which is not valid in an SPDX expression.
         crate = Crate(name, version, re.sub(r" */ *", " OR ", license), checksums[name, version])
@@ -43,7 +46,10 @@ def linked_crates(cargo, environment, platform):
         if ancestors:
             ancestors[-1].dependencies.add(crate.reference)
         ancestors.append(crate)
-    return list(crates.values())
+    linked = [next(crate for crate in crates.values() if crate.name == "fated")]
+    for crate in linked:
+        linked += [crates[name] for name in sorted(crate.dependencies) if crates[name] not in linked]
+    return linked
 
 
 def third_party_licenses(crates):
