@@ -11,6 +11,8 @@ from releasing import binaries
 
 VERSION = "1.2.3-rc.1"
 MANIFEST = """\
+[workspace]
+
 [package]
 name = "fated"
 version = "0.1.0"
