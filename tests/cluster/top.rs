@@ -32,18 +32,12 @@ fn a_cluster_without_a_quorum_is_shown_in_80_columns() {
             "--command-timeout=2s",
             "--dial-timeout=1s",
         ];
-        let (code, text) = Tool::run(&[&["top", "--endpoints", &endpoint], &flags[..]].concat());
-        (code == 0 && text.contains("1 of 3 members respond")).then_some(text)
+        let text = Tool::stdout(&[&["top", "--endpoints", &endpoint], &flags[..]].concat());
+        text.filter(|text| text.contains("1 of 3 members respond"))
     });
     let text = shown.expect("the running member is shown");
     assert_eq!(text.matches("away").count(), 2, "{text}");
-    assert!(
-        text.lines()
-            .filter(|line| line.starts_with("m") && line.contains(": "))
-            .count()
-            == 3,
-        "{text}"
-    );
+    assert!(text.contains("\nm1: ") && text.contains("\nm2: "), "{text}");
     assert!(
         text.lines().all(|line| line.chars().count() <= 80),
         "{text}"

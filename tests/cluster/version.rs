@@ -47,7 +47,7 @@ fn version_and_commit_are_shown_beside_those_of_etcd() {
         "--endpoints",
         &endpoint,
     ];
-    let print = |format| Tool::run(&[&status[..], &["-w", format]].concat()).1;
+    let print = |format| Tool::stdout(&[&status[..], &["-w", format]].concat()).unwrap();
     let build = format!("fated {FATED_VERSION} ({FATED_COMMIT})");
     assert!(
         print("simple")

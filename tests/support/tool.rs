@@ -50,6 +50,15 @@ impl Tool {
         (status.code().unwrap_or(-1), tool.printed())
     }
 
+    /// Runs the command until it exits. Returns its unchanged standard output if it succeeds.
+    pub fn stdout(arguments: &[&str]) -> Option<String> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
+        let output = command.args(arguments).env_clear().output();
+        let output = output.expect("the binary was built with this test");
+        let text = String::from_utf8(output.stdout).expect("the output is text");
+        output.status.success().then_some(text)
+    }
+
     /// Waits until a line with this text is printed.
     pub fn wait_line(&self, needle: &str, limit: Duration) -> String {
         let found = self.lines.wait(0, needle, limit);
