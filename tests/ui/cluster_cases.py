@@ -130,9 +130,15 @@ def a_member_is_added_promoted_and_removed(look):
         members.until("m4 votes", lambda: "isLearner" not in listed()["m4"])
         expect(look.page.get_by_text("4 voters. The quorum is 3")).to_be_visible()
         look.picture("members")
+        look.go("overview")
+        expect(look.row("Members", "m4")).to_contain_text("reload the page", timeout=60_000)
+        look.go("members")
         look.press("Remove", row)
         look.refused("Remove", "Type m4 to confirm", {"Type m4 to confirm": "m3"})
         look.submit_until_accepted("Remove", {"Type m4 to confirm": "m4"})
+    # The policy of the page lists only the ports that the members had when it was loaded.
+    look.page.goto("about:blank")
+    look.complaints[:] = [text for text in look.complaints if client not in text]
     assert sorted(listed()) == ["m1", "m2", "m3"]
 
 

@@ -77,6 +77,8 @@ every_view_fits_a_phone.options = {"viewport": {"width": 390, "height": 800}, "h
 def every_view_is_accessible_in_light_and_dark(look):
     look.page.evaluate(Axe().axe_script)
     for name in _visit_views(look):
+        if name in ("tree", "long"):  # the view "key" has the same elements
+            continue
         # All views share their colors, so the dark scheme needs only some.
         for scheme in ("dark", "light") if name in ("overview", "key", "watches", "dialog") else ("light",):
             look.page.emulate_media(color_scheme=scheme)

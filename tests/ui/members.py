@@ -66,9 +66,22 @@ class Members(cluster.Cluster):
         return self.ask("m1", "kv/deleterange", {"key": encoded(key)})["header"]["revision"]
 
     def put_all(self, pairs):
+        """Writes many keys over one connection, without authentication."""
         puts = [{"request_put": {"key": encoded(key), "value": encoded(value)}} for key, value in pairs.items()]
-        for first in range(0, len(puts), TXN_OPERATIONS):
-            self.ask("m1", "kv/txn", {"success": puts[first : first + TXN_OPERATIONS]})
+        connection = http.client.HTTPSConnection("127.0.0.1", self.port("m1"), timeout=60, context=self.trusted)
+
+        def write(body):
+            try:
+                connection.request("POST", "/v3/kv/txn", body)
+                return json.load(connection.getresponse()).get("succeeded")
+            except OSError:
+                connection.close()
+                raise
+
+        with contextlib.closing(connection):
+            for first in range(0, len(puts), TXN_OPERATIONS):
+                body = json.dumps({"success": puts[first : first + TXN_OPERATIONS]})
+                self.until("the keys are written", lambda body=body: write(body), seconds=120)
 
     def pair(self, key, member="m1", **options):
         return self.ask(member, "kv/range", {"key": encoded(key), **options}).get("kvs", [None])[0]

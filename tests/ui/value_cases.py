@@ -146,6 +146,24 @@ def a_prefix_is_watched_as_it_changes(look):
     expect(rows).to_have_count(3)
 
 
+def a_watch_continues_after_a_restart_of_its_member(look):
+    members = look.members
+    members.move_leader("m1")
+    look.open(members.urls["m3"])
+    look.go("watches?prefix=resumed/")
+    expect(look.page.get_by_text("Watching from revision")).to_be_visible()
+    members.put("resumed/before", "")
+    events = look.row("Events", "resumed/").get_by_role("link")
+    expect(events).to_have_count(1)
+    members.members["m3"].end()
+    try:
+        members.put("resumed/during", "")
+    finally:
+        members.members["m3"].start()
+        members.until_all_answer()
+    expect(events).to_have_text(["resumed/during", "resumed/before"])
+
+
 def kubernetes(version, kind, *fields):
     """Returns an object in the format in which the API server stores it."""
     return b"k8s\0" + message((1, message((1, version), (2, kind))), (2, message(*fields)))

@@ -214,7 +214,7 @@ table! {
         Supported, Text, "metrics", "basic", "Detail of metrics: basic, or extensive to add RPC latency histograms.";
         Ignored, Bool, "enable-pprof", "false", "Serve profiles of the Go runtime, which fated does not have.";
         Supported, Bool, "enable-grpc-gateway", "true", "Serve the JSON gateway.";
-        Supported, Bool, "enable-ui", "true", "Serve the page /ui, which shows the cluster in a browser; it needs the JSON gateway.";
+        Supported, Bool, "enable-ui", "true", "Serve the page /ui, which manages the cluster in a browser; it needs the JSON gateway.";
         Supported, Bool, "enable-v2", "false", "Serve etcd's v2 API at /v2/, on top of the same store.";
         Supported, Duration, "warning-apply-duration", "100ms", "Log a warning if a step of the event loop takes longer than this.";
         Supported, Duration, "warning-unary-request-duration", "300ms", "Log a warning if a unary request takes longer than this.";

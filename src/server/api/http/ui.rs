@@ -59,6 +59,7 @@ const FILES: &[File] = &[
     file!("plot.js", "text/javascript; charset=utf-8"),
     file!("protobuf.js", "text/javascript; charset=utf-8"),
     file!("ranges.js", "text/javascript; charset=utf-8"),
+    file!("schema.js", "text/javascript; charset=utf-8"),
     file!("search.js", "text/javascript; charset=utf-8"),
     file!("show.js", "text/javascript; charset=utf-8"),
     file!("store.js", "text/javascript; charset=utf-8"),

@@ -163,7 +163,10 @@ function atPageHost(url) {
 async function readOther(other, first) {
   const isLinked = isConnected(other);
   // A member whose connection to this one has changed is read without waiting.
-  if (Date.now() < other.silentUntil && isLinked === other.isLinked) return;
+  if (Date.now() < other.silentUntil && isLinked === other.isLinked) {
+    other.unread = whyUnread(other);
+    return;
+  }
   other.isLinked = isLinked;
   for (const url of other.urls) {
     if (!/^https?:/.test(url)) continue;
@@ -178,11 +181,18 @@ async function readOther(other, first) {
   }
   other.unread = whyUnread(other);
   other.latest = undefined;
-  other.silentUntil = Date.now() + AGAIN_MS;
+  if (other.urls.length) other.silentUntil = Date.now() + AGAIN_MS;
 }
+
+/** URLs that the content security policy has blocked. It lists the ports that the members had when
+ * the page was loaded. */
+const blocked = new Set();
+addEventListener("securitypolicyviolation", ({ blockedURI }) => blocked.add(blockedURI));
 
 function whyUnread({ urls }) {
   if (!urls.length) return "it has not published a client URL yet";
+  if (urls.some((url) => [...blocked].some((one) => one.startsWith(url))))
+    return "its port is new to this page; reload the page";
   if (location.protocol === "https:" && urls.every((url) => url.startsWith("http:")))
     return "browsers send no requests without TLS from a page with TLS";
   return "this browser does not reach it, does not trust its certificate, or has none to show it";
@@ -236,6 +246,7 @@ function keep(id, found, url) {
   const of = member(id);
   of.url = url;
   of.unread = "";
+  of.silentUntil = 0;
   of.health = found.health ?? of.health;
   of.version = found.version ?? of.version;
   of.raft = found.raft ?? of.raft;

@@ -40,7 +40,7 @@ class KeysView {
   constructor(query) {
     this.fields = {
       prefix: field("prefix", "", { placeholder: "all keys", "aria-keyshortcuts": "p" }),
-      q: field("search", "", { placeholder: "text to find", "aria-keyshortcuts": "/" }),
+      q: field("search", "", { placeholder: "any text", "aria-keyshortcuts": "/" }),
       in: choice({ "": "Keys and values", keys: "Keys", values: "Values" }),
       at: field("revision", "", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "now" }),
     };
