@@ -99,22 +99,25 @@ fn parse(mut rest: &[u8]) -> Result<RecordHeader<'_>, DecodeError> {
                 (header.key, rest) = behind.split_at(usize::from(*len));
                 continue;
             }
-            (0x10 | 0x18 | 0x20, _) if let Some((number, behind)) = short_varint(behind) => {
-                match tag {
-                    0x10 => header.created = number,
-                    0x18 => header.modified = number,
-                    _ => header.version = number,
+            (0x10 | 0x18 | 0x20, _) => {
+                if let Some((number, behind)) = short_varint(behind) {
+                    match tag {
+                        0x10 => header.created = number,
+                        0x18 => header.modified = number,
+                        _ => header.version = number,
+                    }
+                    rest = behind;
+                    continue;
                 }
-                rest = behind;
-                continue;
             }
-            (0x2a, _)
+            (0x2a, _) => {
                 if let Some((len, behind)) = short_varint(behind)
                     && let Ok(len) = usize::try_from(len)
-                    && let Some((_, behind)) = behind.split_at_checked(len) =>
-            {
-                rest = behind;
-                continue;
+                    && let Some((_, behind)) = behind.split_at_checked(len)
+                {
+                    rest = behind;
+                    continue;
+                }
             }
             (_, _) => {}
         }

@@ -222,17 +222,19 @@ impl Job for LeaseJob {
             self.pending_lease = Some(id);
             return JobAction::Send(grant(id, ttl));
         }
-        match self.step.take() {
-            Some(LeaseStep::Grant {
-                ttl,
-                naming: LeaseIdSource::Ending { pick },
-            }) if let Some((id, end)) = context.shared.leases.expiring(pick, context.now) => {
-                self.expiring = Some((id, end + REUSE_WINDOW_NANOS, ttl));
-                JobAction::Pause(end.saturating_sub(context.now + REUSE_LEAD_NANOS))
-            }
-            Some(step) => JobAction::Send(self.build_request(step, context)),
-            None => JobAction::Done,
+        let Some(step) = self.step.take() else {
+            return JobAction::Done;
+        };
+        if let LeaseStep::Grant {
+            ttl,
+            naming: LeaseIdSource::Ending { pick },
+        } = step
+            && let Some((id, end)) = context.shared.leases.expiring(pick, context.now)
+        {
+            self.expiring = Some((id, end + REUSE_WINDOW_NANOS, ttl));
+            return JobAction::Pause(end.saturating_sub(context.now + REUSE_LEAD_NANOS));
         }
+        JobAction::Send(self.build_request(step, context))
     }
 
     fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
