@@ -18,8 +18,8 @@
 {{- $_ := set $users $user $entry }}
 {{- end }}
 {{- $volume := dict "name" "users" "projected" (dict "defaultMode" 0440 "sources" $sources) }}
-{{- $mount := dict "name" "users" "mountPath" "/users" "readOnly" true }}
-{{- $arguments := list "auth" "apply" "/users/users.json" "--previous-password-file=/users/previous-root" "--retry-for=4m" (printf "--prune=%t" $auth.prune) }}
+{{- $mount := dict "name" "users" "mountPath" "/accounts" "readOnly" true }}
+{{- $arguments := list "auth" "apply" "/accounts/users.json" "--previous-password-file=/accounts/previous-root" "--retry-for=4m" (printf "--prune=%t" $auth.prune) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
