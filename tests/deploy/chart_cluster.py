@@ -175,8 +175,7 @@ class Cluster:
     def __exit__(self, *_):
         for pod in [*self.members.values(), *self.jobs]:
             if pod.running:
-                pod.running.process.kill()
-                pod.running.process.wait()
+                pod.running.kill()
             pod.delete()
         image.run("ip", "link", "delete", BRIDGE)
 

@@ -4,6 +4,7 @@ of `image.py`.
 Like a Docker container from its host, it is reachable from the network namespace in which this code runs.
 """
 
+import contextlib
 import os
 import pathlib
 import shlex
@@ -126,8 +127,15 @@ class Container:
         except subprocess.TimeoutExpired:
             with self.log.open("a") as log:
                 log.write("did not end in time, and was killed\n")
-            self.process.kill()
-            self.process.wait()
+            self.kill()
+
+    def kill(self):
+        """Kills the container. After a change of its user, the first process no longer ends with `unshare`."""
+        if self.process.poll() is None and (pid := self.first()) is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.process.kill()
+        self.process.wait()
 
     def remove(self):
         """Removes the network namespace, and all files outside the volumes."""
