@@ -1,7 +1,7 @@
 # Configures kubeadm to run fated instead of etcd on each control plane node.
 #
 # kubeadm pulls an image named `etcd` from this repository:
-#   docker tag fated registry.example.org/fated/etcd:0.1.0
+#   docker tag fated registry.example.org/fated/etcd:0.1.1
 # The tag must be a version number, which `kubeadm upgrade` compares with the next one.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
@@ -15,4 +15,4 @@ kind: ClusterConfiguration
 etcd:
   local:
     imageRepository: registry.example.org/fated
-    imageTag: 0.1.0
+    imageTag: 0.1.1

@@ -34,7 +34,7 @@ spec:
     - --snapshot-count=10000
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
-    image: registry.example.org/fated/etcd:0.1.0
+    image: registry.example.org/fated/etcd:0.1.1
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 8
