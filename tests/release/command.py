@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import sys
+import tomllib
 
 from checkout import ROOT, TARGET, run
 from files import PROGRAMS, check_checksums, sha256
@@ -20,7 +21,7 @@ cp "$STAND_INS/build" "$RUSTUP_HOME/toolchains/$3/bin/cargo"
 """,
     "build": """#!/bin/sh
 set -e
-[ "$1" = build ] || { echo '0|Apache-2.0|fated v0.1.0'; exit; }
+[ "$1" = build ] || { echo "0|Apache-2.0|fated v$CRATE_VERSION"; exit; }
 mkdir -p "$CARGO_TARGET_DIR/$3/dist"
 for name in fated fatedctl fatedutl; do
     sed "s/VERSION/${PRINTED_VERSION:-$FATED_VERSION}/; s/COMMIT/$FATED_COMMIT/" "$STAND_INS/program" \\
@@ -87,6 +88,8 @@ def check_macs_and_formula(checkout, build, scratch):
         (stand_ins / name).write_text(text)
         (stand_ins / name).chmod(0o755)
     mac = dict.fromkeys(("PYTHONPATH", "STAND_INS", "CARGO_TARGET_DIR"), str(stand_ins))
+    manifest = tomllib.loads((checkout.folder / "Cargo.toml").read_text())
+    mac["CRATE_VERSION"] = manifest["workspace"]["package"]["version"]
     mac["PATH"] = f"{stand_ins}:{os.environ['PATH']}"
     checkout.rejects(
         "'fated Version: 0.0.0' instead of", version, "--out", out, **mac, PRINTED_VERSION="0.0.0"
