@@ -144,6 +144,11 @@ pub struct SimMember {
 }
 
 impl SimMember {
+    /// Returns the events that the member has not processed yet.
+    pub fn queued_events(&self) -> impl Iterator<Item = &Event> {
+        self.inbox.iter()
+    }
+
     /// Tracks snapshot transfers by their log messages.
     pub fn on_log(&mut self, message: &str) {
         match message {

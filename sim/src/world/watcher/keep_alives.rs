@@ -85,6 +85,12 @@ impl KeepAliveStreams {
         let here = streams.filter(|(_, stream)| (stream.member, stream.boot) == (at, boot));
         let mut open = None;
         for (id, stream) in here {
+            // After a pause, the opening may wait behind more events than some turns can take.
+            let mut queued = hosts[at].queued_events();
+            if queued.any(|event| matches!(event, Event::LeaderRequired { stream } if stream == id))
+            {
+                continue;
+            }
             stream.overdue += 1;
             if stream.overdue > TURNS_MAX {
                 open = Some(*id);
