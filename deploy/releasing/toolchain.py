@@ -10,7 +10,16 @@ import shlex
 import shutil
 import sys
 
-from .common import CARGO_HOME, ROOT, TARGET, TOOLS, ReleaseError, install_once, log, run
+from .common import (
+    CARGO_HOME,
+    ROOT,
+    TARGET,
+    TOOLS,
+    ReleaseError,
+    install_once,
+    log,
+    run,
+)
 
 # conda-forge must have `rust` and `rust-std-aarch64-unknown-linux-gnu` in this version.
 RUST = "1.94.0"
