@@ -87,6 +87,9 @@ def open_terminal(root, folder):
         ["ip", "link", "set", "lo", "up"],
         ["mount", "-t", "proc", "proc", f"{root}/proc"],
         ["mount", "--rbind", "/dev", f"{root}/dev"],
+        # The logs may be in a private directory below /dev/shm, which the user of the root cannot enter.
+        ["mount", "-t", "tmpfs", "tmpfs", f"{root}/dev/shm"],
+        ["mkdir", "-p", f"{root}{logs}"],
         ["mount", "--bind", str(logs), f"{root}{logs}"],
         ["exec", *user, "-e", "-o", "pipefail"],
     ]
