@@ -87,7 +87,6 @@ FLAGS = {
 # Values that only one of the two accepts, with the reason.
 ONLY_ETCD = {
     ("auth-token", "simple,a=b"): "options belong to jwt",
-    ("auto-compaction-retention", "-1h"): "etcd then compacts without a pause, and no history is left",
     ("cipher-suites", "TLS_RSA_WITH_AES_128_CBC_SHA"): "recordings can be read once the key is lost",
     ("listen-metrics-urls", "http://127.0.0.1:"): "the port is missing, and etcd takes any",
 }
@@ -97,6 +96,10 @@ ONLY_FATED = {
     ("initial-cluster", ""): "an empty value means the default",
     ("log-outputs", ""): "an empty value means the default",
     ("v2-deprecation", "not-yet"): "files of etcd 3.5 have it",
+}
+# Values that fated refuses, and with which etcd is not started.
+HARMFUL = {
+    ("auto-compaction-retention", "-1h"): "etcd then compacts in a busy loop, and no history is left",
 }
 
 # Flags by the type that Go's JSON decoder accepts for them in a file.
@@ -224,9 +227,15 @@ def compare(binaries, home, starts, source, values):
 
 
 def outdated(binaries, home, name, value, expected):
-    """Returns a message if a known difference no longer exists."""
-    found = [bool(report) for report, _ in run(binaries, home, "flags", {name: value})]
-    return None if found == expected else f"--{name}={value!r} is no longer taken by one only; remove it from the list"
+    """Returns a message if the servers do not start as a known difference says. `expected` has an item for each
+    of the last binaries. A start can fail for other reasons, so it is tried three times."""
+    for _ in range(3):
+        runs = run(binaries[-len(expected):], home, "flags", {name: value})
+        found = [bool(report) for report, _ in runs]
+        if found == expected:
+            return None
+    outputs = "\n".join(output[-600:] for _, output in runs)
+    return f"--{name}={value!r}: starts are {found}, but the list says {expected}\n{outputs}"
 
 
 def run(binaries, home, source, values):
@@ -269,6 +278,7 @@ def main():
         with concurrent.futures.ThreadPoolExecutor(4) as pool:
             results = list(pool.map(lambda case: compare_again(binaries, home, *case), cases))
             known = [(*pair, [True, False]) for pair in ONLY_ETCD] + [(*pair, [False, True]) for pair in ONLY_FATED]
+            known += [(*pair, [False]) for pair in HARMFUL]
             for text in filter(None, pool.map(lambda case: outdated(binaries, home, *case), known)):
                 failed += 1
                 print(text)
