@@ -10,7 +10,7 @@ use std::{
 /// Number of last lines shown when a test fails.
 const TAIL_LINES: usize = 30;
 /// Marks the end of an output, which is also the end of its process.
-const END_MARKER: &str = "--- end ---";
+pub(super) const END_MARKER: &str = "--- end ---";
 /// Text in the first line of a panic message, and the number of lines shown of it.
 const PANIC: (&str, usize) = ("panicked at", 30);
 

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use super::{log::LogLines, wait_for};
+use super::{
+    log::{END_MARKER, LogLines},
+    wait_for,
+};
 
 /// Timeout for a command to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -96,9 +99,11 @@ impl Tool {
         status
     }
 
-    /// Returns the last lines of its output.
+    /// Returns the last lines of its output, without the end markers, whose position varies.
     pub fn printed(&self) -> String {
-        self.lines.tail()
+        self.lines
+            .tail()
+            .replace(&format!("    {END_MARKER}\n"), "")
     }
 }
 
