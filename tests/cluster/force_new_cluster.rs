@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{chaos::endpoints, load::Load, members::assert_voters};
-use crate::support::{Cluster, Random};
+use crate::support::{Cluster, Random, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -31,7 +31,7 @@ fn the_last_member_can_start_a_new_cluster() {
     let mut others = others.into_iter();
     let mut beside = others.next().expect("two others");
     beside.spawn();
-    beside.wait_log("restarting local member", WAIT_TIMEOUT);
+    wait_for(WAIT_TIMEOUT, || beside.client().status().ok()).expect("the member has booted");
     last.plan_mut().flags.push("--force-new-cluster".to_owned());
     last.spawn();
     assert!(!last.wait_exit(WAIT_TIMEOUT).success());

@@ -36,7 +36,7 @@ use crate::{
     size_text,
 };
 
-/// Timeout of a joining member for requests to the members of the running cluster.
+/// Timeout for requests to the members of a running cluster, which may be busy.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of an initial member for requests to members that may have founded the cluster before.
 /// Initial members that start together do not respond to each other, so each of them waits this
@@ -357,7 +357,7 @@ fn reject_running_peers(
     let view = View::new(store.clone())?;
     let cluster = Cluster::load(&view)?;
     for other in cluster.members().filter(|other| other.id != node.member) {
-        if let Ok(running) = cluster_info::fetch(&other.peer_urls, access, INITIAL_TIMEOUT)
+        if let Ok(running) = cluster_info::fetch(&other.peer_urls, access, JOIN_TIMEOUT)
             && running.cluster == node.cluster
         {
             return Err(Fault::State(format!(
