@@ -36,6 +36,12 @@ impl Stream {
         self.tls.get_mut().0.attach()
     }
 
+    /// Moves the socket to the current runtime, from the one on which it was accepted.
+    pub fn reattach(&mut self) -> io::Result<()> {
+        self.tls.get_mut().0.detach()?;
+        self.attach()
+    }
+
     /// Returns the underlying socket if it uses TCP.
     pub fn tcp(&self) -> Option<&TcpStream> {
         match self.tls.get_ref().0 {

@@ -1,5 +1,8 @@
 //! The API layer's interface to the core: calls and streams. Clones are cheap and usable from any
 //! thread.
+//!
+//! Each API thread has its own handle, with its own event queue, call table, ids and counters, so
+//! that a call writes no memory that another thread uses.
 
 use std::{
     collections::BTreeMap,
@@ -9,12 +12,10 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use fated_core::kernel::{
-    ApiError, CallId, Credentials, Event, Request, Response, StreamId, StreamItem,
-    effect::LogLevel, limits,
+    ApiError, CallId, Credentials, Event, Request, Response, StreamId, StreamItem, effect::LogLevel,
 };
 use fated_http2::{ResponseSink, StreamCloser};
 use fated_proto::etcdserverpb::WatchRequest;
@@ -25,7 +26,8 @@ use super::{
     drain::ClientDrain,
     http::v2,
     large::LargeReadPermits,
-    login::{Authenticator, Signer},
+    limits::ApiLimits,
+    login::Authenticator,
     metrics::ApiMetrics,
     slow::SlowLog,
     status,
@@ -37,75 +39,12 @@ use super::{
 /// Result of a call to the core.
 pub type CallResult = Result<Response, ApiError>;
 
-/// Limits that the API layer enforces, and its settings for connections.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ApiLimits {
-    /// `--max-request-bytes`.
-    pub request_bytes_max: usize,
-    /// `--max-txn-ops`.
-    pub txn_ops_max: usize,
-    /// `--max-concurrent-streams`.
-    pub streams_max: u32,
-    /// `--grpc-keepalive-min-time`. A client that pings more often is disconnected.
-    pub keepalive_min_time: Duration,
-    /// `--grpc-keepalive-interval`. `None` if the server sends no pings.
-    pub keepalive_interval: Option<Duration>,
-    /// `--grpc-keepalive-timeout`.
-    pub keepalive_timeout: Duration,
-    /// Maximum duration of a health probe.
-    pub health_timeout: Duration,
-    /// Version that `/version` reports.
-    pub version: String,
-    /// `--bcrypt-cost`.
-    pub bcrypt_cost: u32,
-    /// `--auth-token-ttl`.
-    pub token_time_to_live: Duration,
-    /// Signer of `--auth-token=jwt`. `None` for simple tokens.
-    pub signer: Option<Arc<Signer>>,
-    /// `--client-cert-auth`: whether client certificates authenticate users.
-    pub by_certificate: bool,
-    /// `--enable-grpc-gateway`.
-    pub gateway: bool,
-    /// `--enable-ui`.
-    pub ui: bool,
-    /// `--enable-v2`.
-    pub v2: bool,
-    /// `--cors`: origins whose pages may read responses. `*` allows all.
-    pub cors: Vec<String>,
-    /// `--host-whitelist`: host names accepted in plain HTTP requests. `*` allows all.
-    pub host_whitelist: Vec<String>,
-}
+/// Position of the number of the API thread in the ids of calls and streams.
+const THREAD_SHIFT: u32 = 56;
 
-impl Default for ApiLimits {
-    fn default() -> Self {
-        Self {
-            request_bytes_max: limits::REQUEST_BYTES_MAX,
-            txn_ops_max: limits::TXN_OPS_MAX,
-            streams_max: u32::MAX,
-            keepalive_min_time: Duration::from_secs(5),
-            keepalive_interval: Some(Duration::from_secs(2 * 60 * 60)),
-            keepalive_timeout: Duration::from_secs(20),
-            health_timeout: Duration::from_secs(7),
-            version: "3.7.1".to_owned(),
-            bcrypt_cost: 10,
-            token_time_to_live: Duration::from_secs(300),
-            signer: None,
-            by_certificate: false,
-            gateway: true,
-            ui: true,
-            v2: false,
-            cors: vec!["*".to_owned()],
-            host_whitelist: vec!["*".to_owned()],
-        }
-    }
-}
-
-impl ApiLimits {
-    /// Returns the storage version: the minor version followed by `.0`.
-    pub fn storage_version(&self) -> String {
-        let end = self.version.rfind('.').unwrap_or(self.version.len());
-        format!("{}.0", &self.version[..end])
-    }
+/// Returns the number of the API thread that has assigned the id of a call or a stream.
+pub(crate) fn thread_of(id: u64) -> usize {
+    (id >> THREAD_SHIFT) as usize
 }
 
 /// Connects the API layer to the core.
@@ -114,15 +53,22 @@ pub struct Handle {
     pub(super) shared: Arc<HandleInner>,
 }
 
+/// State of one API thread.
 #[derive(Debug)]
 pub(super) struct HandleInner {
-    limits: ApiLimits,
     events: mpsc::UnboundedSender<Event>,
     next_id: AtomicU64,
     table: Mutex<CallTable>,
-    ready: watch::Sender<bool>,
     instruments: ApiMetrics,
     large_reads: LargeReadPermits,
+    common: Arc<CommonState>,
+}
+
+/// State that all API threads share.
+#[derive(Debug)]
+struct CommonState {
+    limits: ApiLimits,
+    ready: watch::Sender<bool>,
     slow: OnceLock<SlowLog>,
     audit: OnceLock<Arc<AuditLog>>,
     has_origins: AtomicBool,
@@ -191,6 +137,18 @@ struct CallTable {
     shared: Option<Arc<SharedResponse>>,
 }
 
+impl CallTable {
+    fn open() -> Self {
+        Self {
+            open: true,
+            calls: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            registered_streams: BTreeMap::new(),
+            shared: None,
+        }
+    }
+}
+
 impl Handle {
     /// Creates a handle that sends requests to this event queue.
     pub fn new(events: mpsc::UnboundedSender<Event>, limits: ApiLimits) -> Self {
@@ -203,24 +161,12 @@ impl Handle {
         limits: ApiLimits,
         instruments: ApiMetrics,
     ) -> Self {
-        let table = CallTable {
-            open: true,
-            calls: BTreeMap::new(),
-            streams: BTreeMap::new(),
-            registered_streams: BTreeMap::new(),
-            shared: None,
-        };
-        let shared = HandleInner {
+        let common = CommonState {
             logins: Authenticator::new(limits.bcrypt_cost, limits.token_time_to_live)
                 .with_signer(limits.signer.clone())
                 .by_certificate(limits.by_certificate),
             limits,
-            events,
-            next_id: AtomicU64::new(1),
-            table: Mutex::new(table),
             ready: watch::Sender::new(false),
-            instruments,
-            large_reads: LargeReadPermits::default(),
             slow: OnceLock::new(),
             audit: OnceLock::new(),
             has_origins: AtomicBool::new(false),
@@ -229,14 +175,33 @@ impl Handle {
             v2: v2::V2State::default(),
             drain: ClientDrain::default(),
         };
-        Self {
-            shared: Arc::new(shared),
-        }
+        let shared = Arc::new(HandleInner {
+            events,
+            next_id: AtomicU64::new(1),
+            table: Mutex::new(CallTable::open()),
+            instruments,
+            large_reads: LargeReadPermits::default(),
+            common: Arc::new(common),
+        });
+        Self { shared }
+    }
+
+    /// Creates the handle of a further API thread, whose number is above 0.
+    pub(crate) fn for_thread(&self, thread: usize, events: mpsc::UnboundedSender<Event>) -> Self {
+        let shared = Arc::new(HandleInner {
+            events,
+            next_id: AtomicU64::new(((thread as u64) << THREAD_SHIFT) + 1),
+            table: Mutex::new(CallTable::open()),
+            instruments: self.shared.instruments.for_thread(),
+            large_reads: self.shared.large_reads.for_thread(),
+            common: Arc::clone(&self.shared.common),
+        });
+        Self { shared }
     }
 
     /// Returns the limits that the API layer enforces.
     pub fn limits(&self) -> &ApiLimits {
-        &self.shared.limits
+        &self.shared.common.limits
     }
 
     /// Returns the metrics of the API layer.
@@ -246,18 +211,18 @@ impl Handle {
 
     /// Returns the component that authenticates clients.
     pub fn logins(&self) -> &Authenticator {
-        &self.shared.logins
+        &self.shared.common.logins
     }
 
     /// Returns the state of the orderly stop.
     #[doc(hidden)]
     pub fn drain(&self) -> &ClientDrain {
-        &self.shared.drain
+        &self.shared.common.drain
     }
 
     /// Returns the state of the v2 API.
     pub(super) fn v2(&self) -> &v2::V2State {
-        &self.shared.v2
+        &self.shared.common.v2
     }
 
     /// Returns the limiter of concurrent large reads.
@@ -271,8 +236,13 @@ impl Handle {
         credentials: Credentials,
         request: Request,
     ) -> impl Future<Output = CallResult> + Send + 'static {
-        let started = self.shared.slow.get().and_then(|log| log.begin(&request));
-        let audit = self.shared.audit.get();
+        let started = self
+            .shared
+            .common
+            .slow
+            .get()
+            .and_then(|log| log.begin(&request));
+        let audit = self.shared.common.audit.get();
         let audited = audit.and_then(|audit| audit.begin(&credentials, &request));
         let span = trace::request_span(&request);
         let pending = self.start_pending_call(credentials, request);
@@ -282,7 +252,7 @@ impl Handle {
             };
             let result = call.wait().await;
             drop(span);
-            if let (Some(started), Some(log)) = (started, call.shared.slow.get()) {
+            if let (Some(started), Some(log)) = (started, call.shared.common.slow.get()) {
                 log.end(started, &result);
             }
             if let Some(started) = audited {
@@ -345,55 +315,59 @@ impl Handle {
 
     /// Reports slow requests to `log` from now on. Only the first call has an effect.
     pub fn set_slow_log(&self, log: SlowLog) {
-        let _ = self.shared.slow.set(log);
+        let _ = self.shared.common.slow.set(log);
     }
 
     /// Records calls in the audit log from now on. Only the first call has an effect. Entries for
     /// connections that are already open lack the address of the client.
     pub fn set_audit_log(&self, audit: Arc<AuditLog>) {
-        let _ = self.shared.audit.set(audit);
+        let _ = self.shared.common.audit.set(audit);
         self.enable_origins();
     }
 
     /// Sets `Credentials::origin` in the requests of connections that are opened from now on.
     #[doc(hidden)]
     pub fn enable_origins(&self) {
-        self.shared.has_origins.store(true, Ordering::Relaxed);
+        self.shared
+            .common
+            .has_origins
+            .store(true, Ordering::Relaxed);
     }
 
     /// Returns true if requests carry the origin of their connection.
     pub(super) fn has_origins(&self) -> bool {
-        self.shared.has_origins.load(Ordering::Relaxed)
+        self.shared.common.has_origins.load(Ordering::Relaxed)
     }
 
     /// Returns the audit log if it is enabled.
     pub fn audit(&self) -> Option<&Arc<AuditLog>> {
-        self.shared.audit.get()
+        self.shared.common.audit.get()
     }
 
     /// Calls `listener` when a client changes the log level. Only the first call has an effect.
     pub fn on_log_level_change(&self, listener: impl Fn(LogLevel) + Send + Sync + 'static) {
         let _ = self
             .shared
+            .common
             .log_level
             .set(LogLevelCallback(Box::new(listener)));
     }
 
     /// Changes the log level at the request of a client.
     pub fn set_log_level(&self, level: LogLevel) {
-        if let Some(LogLevelCallback(listener)) = self.shared.log_level.get() {
+        if let Some(LogLevelCallback(listener)) = self.shared.common.log_level.get() {
             listener(level);
         }
     }
 
     /// Makes this process a proxy in front of `members`. Only the first call has an effect.
     pub fn set_upstream(&self, members: Arc<dyn UpstreamMembers>) {
-        let _ = self.shared.upstream.set(members);
+        let _ = self.shared.common.upstream.set(members);
     }
 
     /// Returns the members behind this process if it is a proxy.
     pub fn upstream(&self) -> Option<&Arc<dyn UpstreamMembers>> {
-        self.shared.upstream.get()
+        self.shared.common.upstream.get()
     }
 
     /// Sends a request and discards the response.
@@ -440,12 +414,12 @@ impl Handle {
 
     /// Marks the member as ready to serve requests.
     pub fn set_ready(&self) {
-        self.shared.ready.send_replace(true);
+        self.shared.common.ready.send_replace(true);
     }
 
     /// Returns a receiver that is true while the member is ready to serve requests.
     pub fn readiness(&self) -> watch::Receiver<bool> {
-        self.shared.ready.subscribe()
+        self.shared.common.ready.subscribe()
     }
 
     /// Ends all calls and streams with `ApiError::Stopped` because the core has stopped. Later
@@ -469,7 +443,7 @@ impl Handle {
         for stream in registered_streams.into_values() {
             stream.end(ApiError::Stopped);
         }
-        self.shared.ready.send_replace(false);
+        self.shared.common.ready.send_replace(false);
     }
 
     fn start_pending_call(
@@ -526,7 +500,7 @@ impl HandleInner {
 
     /// Passes a request on a watch stream to the audit log.
     pub fn on_stream_request(&self, stream: StreamId, request: &WatchRequest) {
-        if let Some(audit) = self.audit.get() {
+        if let Some(audit) = self.common.audit.get() {
             audit.on_stream_request(stream, request);
         }
     }
@@ -552,7 +526,7 @@ impl HandleInner {
             }
             table.streams.insert(stream, Arc::clone(&queue));
         }
-        if let Some(audit) = self.audit.get() {
+        if let Some(audit) = self.common.audit.get() {
             audit.on_stream(stream, &credentials);
         }
         self.send_event(Event::StreamOpened {
@@ -565,7 +539,7 @@ impl HandleInner {
     /// Closes a watch stream from which no more items are taken.
     pub fn close_stream(&self, stream: StreamId) {
         if self.table().streams.remove(&stream).is_some() {
-            if let Some(audit) = self.audit.get() {
+            if let Some(audit) = self.common.audit.get() {
                 audit.on_stream_end(stream);
             }
             self.send_event(Event::StreamClosed { stream });

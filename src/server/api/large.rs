@@ -11,7 +11,10 @@
 use std::{
     future::Future,
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
     vec,
@@ -38,7 +41,26 @@ const RECORDS_PER_YIELD: usize = 100;
 pub struct LargeReadPermits {
     free: Arc<Semaphore>,
     pacer: Pacer,
-    unsent: Arc<watch::Sender<usize>>,
+    unsent: Arc<UnsentTotal>,
+}
+
+/// Number of bytes that all large responses still have to send.
+#[derive(Debug, Default)]
+struct UnsentTotal {
+    bytes: watch::Sender<usize>,
+    /// Whether `bytes` has reached `LARGE_READS_BYTES_MAX`. Each call reads this, without the lock
+    /// of `bytes`, which all threads would contend for.
+    is_over_limit: AtomicBool,
+}
+
+impl UnsentTotal {
+    fn update(&self, change: impl FnOnce(usize) -> usize) {
+        self.bytes.send_modify(|bytes| {
+            *bytes = change(*bytes);
+            let is_over_limit = *bytes >= limits::LARGE_READS_BYTES_MAX;
+            self.is_over_limit.store(is_over_limit, Ordering::Relaxed);
+        });
+    }
 }
 
 impl Default for LargeReadPermits {
@@ -46,7 +68,7 @@ impl Default for LargeReadPermits {
         Self {
             free: Arc::new(Semaphore::new(limits::LARGE_READS_MAX)),
             pacer: Pacer::default(),
-            unsent: Arc::new(watch::Sender::new(0)),
+            unsent: Arc::default(),
         }
     }
 }
@@ -55,12 +77,12 @@ impl Default for LargeReadPermits {
 #[derive(Debug)]
 struct UnsentBytes {
     bytes: usize,
-    all: Arc<watch::Sender<usize>>,
+    all: Arc<UnsentTotal>,
 }
 
 impl UnsentBytes {
-    fn new(bytes: usize, all: &Arc<watch::Sender<usize>>) -> Self {
-        all.send_modify(|all| *all += bytes);
+    fn new(bytes: usize, all: &Arc<UnsentTotal>) -> Self {
+        all.update(|all| all + bytes);
         let all = Arc::clone(all);
         Self { bytes, all }
     }
@@ -69,7 +91,7 @@ impl UnsentBytes {
     fn release(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.all.send_modify(|all| *all -= bytes);
+        self.all.update(|all| all - bytes);
     }
 }
 
@@ -83,6 +105,15 @@ impl Drop for UnsentBytes {
 pub type LargeReadPermit = OwnedSemaphorePermit;
 
 impl LargeReadPermits {
+    /// Returns the limiter for a further API thread. It shares the limits, and has its own pacer.
+    pub(super) fn for_thread(&self) -> Self {
+        Self {
+            free: Arc::clone(&self.free),
+            pacer: Pacer::default(),
+            unsent: Arc::clone(&self.unsent),
+        }
+    }
+
     /// Waits for a permit if the range may be large. Returns `None` for a small range, which needs
     /// no permit.
     pub async fn wait(&self, request: &RangeRequest) -> Result<Option<LargeReadPermit>, ApiError> {
@@ -92,7 +123,7 @@ impl LargeReadPermits {
     /// Returns true if the unsent large responses exceed `LARGE_READS_BYTES_MAX`. Each client may
     /// then have fewer unsent responses.
     pub fn is_over_byte_limit(&self) -> bool {
-        *self.unsent.borrow() >= limits::LARGE_READS_BYTES_MAX
+        self.unsent.is_over_limit.load(Ordering::Relaxed)
     }
 
     async fn acquire_within(
@@ -104,7 +135,7 @@ impl LargeReadPermits {
         if request.range_end.is_empty() || request.count_only || few {
             return Ok(None);
         }
-        let mut unsent = self.unsent.subscribe();
+        let mut unsent = self.unsent.bytes.subscribe();
         let permit = async {
             let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
             let is_below_limit = |unsent: &usize| *unsent < limits::LARGE_READS_BYTES_MAX;
@@ -344,7 +375,7 @@ mod tests {
         assert_eq!(RangeResponse::decode(&bytes[5..]).unwrap(), whole);
         drop(body);
         assert_eq!(
-            *permits.unsent.borrow(),
+            *permits.unsent.bytes.borrow(),
             0,
             "nothing is held of what was sent"
         );
@@ -396,7 +427,7 @@ mod tests {
         let large = permits
             .range(encode_in_parts(response(5000)).await, permit)
             .unwrap();
-        let bytes = *permits.unsent.borrow();
+        let bytes = *permits.unsent.bytes.borrow();
         assert!(bytes > 5000 * 150, "{bytes}");
         let rest = UnsentBytes::new(limits::LARGE_READS_BYTES_MAX - bytes, &permits.unsent);
         let soon = Duration::from_millis(20);
@@ -405,6 +436,6 @@ mod tests {
         drop(large);
         assert!(permits.wait(&expected).await.unwrap().is_some());
         drop(rest);
-        assert_eq!(*permits.unsent.borrow(), 0);
+        assert_eq!(*permits.unsent.bytes.borrow(), 0);
     }
 }

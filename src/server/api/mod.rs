@@ -14,8 +14,10 @@ pub(crate) mod grpc;
 pub(crate) mod handle;
 pub(crate) mod http;
 pub(crate) mod large;
+mod limits;
 mod lingering;
 mod pacer;
+pub(crate) mod placement;
 mod prefixed_socket;
 mod read_ahead;
 mod response_permits;
@@ -40,7 +42,8 @@ pub mod status;
 #[doc(hidden)]
 pub mod upstream;
 
-pub use handle::{ApiLimits, Handle};
+pub use handle::Handle;
+pub use limits::ApiLimits;
 
 pub use self::{
     http::{

@@ -38,6 +38,7 @@ use super::{
     grpc,
     http::router,
     lingering::{LingeringSocket, UnreadBodyFlag},
+    placement::{ConnectionPlacement, RuntimeSocket},
     prefixed_socket::PrefixedSocket,
     read_ahead::{run_while_connected, split_socket},
     response_permits::{self, ResponsePermits},
@@ -86,6 +87,8 @@ pub struct ClientService {
     deferred: http2::DeferredBytes,
     /// Permits for further connections. Without one, connections wait in the backlog of the socket.
     connection_permits: Arc<Semaphore>,
+    /// Distributes connections. `None` if there is one API thread.
+    placement: Option<Arc<ConnectionPlacement>>,
 }
 
 impl ClientService {
@@ -97,6 +100,15 @@ impl ClientService {
             is_secure: false,
             deferred: http2::DeferredBytes::default(),
             connection_permits: Arc::new(Semaphore::new(connections_max())),
+            placement: None,
+        }
+    }
+
+    /// Returns the same service with its connections distributed over several API threads.
+    pub(crate) fn with_placement(self, placement: ConnectionPlacement) -> Self {
+        Self {
+            placement: Some(Arc::new(placement)),
+            ..self
         }
     }
 
@@ -126,10 +138,11 @@ impl ClientService {
             let stop = stop.clone();
             match accepted {
                 Ok(ClientSocket::Tcp(socket, client)) => {
-                    permit.spawn(self.clone().connection(socket, Some(client), None, stop));
+                    self.clone()
+                        .spawn(permit, socket, (Some(client), None), stop);
                 }
                 Ok(ClientSocket::Unix(socket)) => {
-                    permit.spawn(self.clone().connection(socket, None, None, stop));
+                    self.clone().spawn(permit, socket, (None, None), stop);
                 }
                 Err(_) if *stop.borrow() => break,
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
@@ -170,14 +183,10 @@ impl ClientService {
             match transport {
                 Transport::Tls(stream) => {
                     service.is_secure = true;
-                    permit.spawn(service.connection(stream, from, certificate, stop));
+                    service.spawn(permit, stream, (from, certificate), stop);
                 }
-                Transport::Tcp(socket) => {
-                    permit.spawn(service.connection(socket, from, None, stop))
-                }
-                Transport::Unix(socket) => {
-                    permit.spawn(service.connection(socket, None, None, stop))
-                }
+                Transport::Tcp(socket) => service.spawn(permit, socket, (from, None), stop),
+                Transport::Unix(socket) => service.spawn(permit, socket, (None, None), stop),
             }
         }
         if let Some(path) = listener.path() {
@@ -201,9 +210,45 @@ impl ClientService {
         (ConnectionPermit(permit), accept(listener).await)
     }
 
+    /// Starts the task of a connection, on the API thread that the placement selects.
+    fn spawn<S: RuntimeSocket>(
+        mut self,
+        permit: ConnectionPermit,
+        socket: S,
+        (client, certificate): (Option<SocketAddr>, Option<Arc<ClientCertificate>>),
+        stop: watch::Receiver<bool>,
+    ) {
+        let Some(placement) = self.placement.take() else {
+            tokio::spawn(permit.during(self.connection(socket, client, certificate, stop)));
+            return;
+        };
+        // An orderly stop waits for the connection while it moves.
+        let hold = self.services.handle().drain().hold();
+        placement.spawn(socket, |socket, services| {
+            self.services = services;
+            let connection = self.held_connection(hold, socket, client, certificate, stop);
+            permit.during(connection)
+        });
+    }
+
     /// Serves one connection until it is closed.
     pub(super) async fn connection<S>(
         self,
+        socket: S,
+        client: Option<SocketAddr>,
+        certificate: Option<Arc<ClientCertificate>>,
+        stop: watch::Receiver<bool>,
+    ) where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let hold = self.services.handle().drain().hold();
+        let connection = self.held_connection(hold, socket, client, certificate, stop);
+        connection.await;
+    }
+
+    async fn held_connection<S>(
+        self,
+        hold: DrainHold,
         mut socket: S,
         client: Option<SocketAddr>,
         certificate: Option<Arc<ClientCertificate>>,
@@ -211,7 +256,6 @@ impl ClientService {
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let hold = self.services.handle().drain().hold();
         let initial_bytes = tokio::select! {
             read = tokio::time::timeout(HEADERS_TIMEOUT, read_preface(&mut socket)) => read,
             () = stop_notice_expired(&mut stop) => return,
@@ -335,11 +379,9 @@ async fn stop_notice_expired(stop: &mut watch::Receiver<bool>) {
 struct ConnectionPermit(Option<OwnedSemaphorePermit>);
 
 impl ConnectionPermit {
-    fn spawn(self, connection: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(async move {
-            let _permit = self.0;
-            connection.await;
-        });
+    async fn during(self, connection: impl Future<Output = ()>) {
+        let _permit = self.0;
+        connection.await;
     }
 }
 

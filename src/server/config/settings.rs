@@ -16,6 +16,8 @@ use crate::{
     host::log::LogOutput,
 };
 
+/// Maximum of `--api-threads`. The core limits the throughput with far fewer threads.
+const API_THREADS_MAX: u64 = 64;
 const SAMPLES_PER_MILLION_MAX: i64 = 1_000_000;
 /// Default of etcd, which a value of zero selects.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -108,6 +110,8 @@ pub struct ServerSettings {
     pub raft_read_timeout: Duration,
     /// `--raft-write-timeout`, at least five seconds.
     pub raft_write_timeout: Duration,
+    /// `--api-threads`. `None` if the number of cores determines it.
+    pub(crate) api_threads: Option<usize>,
     /// Whether `--data-dir` is unset, so that the directory is derived from the name.
     pub(crate) data_dir_is_default: bool,
     /// Log outputs and the configuration file, which may be inside the data directory.
@@ -133,6 +137,7 @@ impl ServerSettings {
         Ok(Self {
             data_dir_is_default: args.text("data-dir").is_empty(),
             configured_files: files.map(PathBuf::from).collect(),
+            api_threads: api_threads(args)?,
             gates: gates(args)?,
             auto_compaction: auto_compaction(args)?,
             http: http(args)?,
@@ -149,6 +154,17 @@ impl ServerSettings {
             raft_read_timeout: args.duration("raft-read-timeout").max(RAFT_TIMEOUT_MIN),
             raft_write_timeout: args.duration("raft-write-timeout").max(RAFT_TIMEOUT_MIN),
         })
+    }
+}
+
+fn api_threads(args: &Args) -> Result<Option<usize>, String> {
+    match args.unsigned("api-threads") {
+        0 => Ok(None),
+        threads @ 1..=API_THREADS_MAX => Ok(Some(threads as usize)),
+        threads => Err(format!(
+            "--api-threads={threads} is too large; set at most {API_THREADS_MAX}, or 0 for the \
+             default"
+        )),
     }
 }
 

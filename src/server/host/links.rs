@@ -93,6 +93,8 @@ pub struct Links {
 
 struct LinkRegistry {
     identity: LinkIdentity,
+    /// Runtime of all links. A step that dials may run on another thread.
+    runtime: tokio::runtime::Handle,
     /// TLS configuration for members with TLS, or `None` if there is none.
     tls: Option<Tls>,
     events: UnboundedSender<Event>,
@@ -127,10 +129,18 @@ struct Link {
 struct LinkFlowControl {
     /// Bytes queued for sending.
     queued: AtomicUsize,
+    /// Time at which `queued` rose from zero. `None` once the link's task has taken the frames.
+    queued_since: Mutex<Option<Instant>>,
     /// Number of frames dropped because the queue was full.
     dropped: AtomicU64,
     /// One permit for each byte that may still be received.
     credit: Semaphore,
+}
+
+impl LinkFlowControl {
+    fn queued_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.queued_since.lock().expect("the lock is not poisoned")
+    }
 }
 
 impl Links {
@@ -146,6 +156,7 @@ impl Links {
     ) -> Self {
         let registry = Arc::new(LinkRegistry {
             identity,
+            runtime: tokio::runtime::Handle::current(),
             tls,
             events,
             directory,
@@ -247,6 +258,7 @@ impl LinkRegistry {
         let (frames, queue) = unbounded_channel();
         let flow = Arc::new(LinkFlowControl {
             queued: AtomicUsize::new(0),
+            queued_since: Mutex::default(),
             dropped: AtomicU64::new(0),
             credit: Semaphore::new(RECEIVED_BYTES_MAX),
         });
@@ -257,7 +269,7 @@ impl LinkRegistry {
             metrics: metrics.clone(),
         };
         let mut table = self.table();
-        let running = tokio::spawn(task(channel));
+        let running = self.runtime.spawn(task(channel));
         let task = Some(running.abort_handle());
         let link = Link {
             task,
@@ -279,6 +291,9 @@ impl LinkRegistry {
             link.flow.dropped.fetch_add(1, Ordering::Relaxed);
             link.metrics.failures.inc();
             return;
+        }
+        if queued == 0 {
+            *link.flow.queued_since() = Some(Instant::now());
         }
         link.flow.queued.fetch_add(bytes.len(), Ordering::Relaxed);
         // Fails if the link's task has ended. Its `LinkDown` event is queued then.
@@ -580,6 +595,9 @@ async fn transmit<W: AsyncWrite + Unpin>(
     loop {
         if queue.recv_many(&mut frames, FRAMES_PER_WRITE_MAX).await == 0 {
             return "the link was closed locally".to_owned();
+        }
+        if let Some(since) = flow.queued_since().take() {
+            metrics.delay.record(since.elapsed());
         }
         let bytes: usize = frames.iter().map(Bytes::len).sum();
         if let Err(error) = write_frames(writer, &frames, &mut buffer).await {

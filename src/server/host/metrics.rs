@@ -19,6 +19,8 @@ use prometheus::{
     exponential_buckets,
 };
 
+use super::load::{LoadMetrics, MaxDuration};
+
 /// The metrics of the host.
 #[derive(Clone)]
 pub struct Metrics {
@@ -43,6 +45,7 @@ struct HostCollectors {
     sent: IntCounterVec,
     received: IntCounterVec,
     send_failures: IntCounterVec,
+    load: LoadMetrics,
 }
 
 impl fmt::Debug for Metrics {
@@ -100,6 +103,7 @@ pub(super) struct LinkMetrics {
     pub sent: IntCounter,
     pub received: IntCounter,
     pub failures: IntCounter,
+    pub delay: MaxDuration,
 }
 
 impl Metrics {
@@ -181,10 +185,16 @@ impl Metrics {
                 "Messages to another member that could not be sent.",
                 "To",
             ),
+            load: LoadMetrics::new(registry),
         };
         Self {
             collectors: Arc::new(collectors),
         }
+    }
+
+    /// Returns the metrics of busy times and delays.
+    pub(crate) fn load(&self) -> &LoadMetrics {
+        &self.collectors.load
     }
 
     /// Returns the metrics of links to and from a member.
@@ -195,6 +205,7 @@ impl Metrics {
             sent: counter(&self.collectors.sent),
             received: counter(&self.collectors.received),
             failures: counter(&self.collectors.send_failures),
+            delay: self.load().send_delay.clone(),
         }
     }
 
@@ -279,7 +290,12 @@ impl HostCollectors {
     }
 }
 
-fn histogram(registry: &Registry, name: &str, help: &str, scale: (f64, usize)) -> Histogram {
+pub(super) fn histogram(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    scale: (f64, usize),
+) -> Histogram {
     let buckets = exponential_buckets(scale.0, 2.0, scale.1);
     let options =
         HistogramOpts::new(name, help).buckets(buckets.expect("the bucket bounds increase"));
@@ -287,7 +303,7 @@ fn histogram(registry: &Registry, name: &str, help: &str, scale: (f64, usize)) -
     register(registry, collector.expect("the metric name is valid"))
 }
 
-fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
+pub(super) fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
     let registered = registry.register(Box::new(collector.clone()));
     registered.expect("each metric is registered once");
     collector

@@ -1,14 +1,17 @@
 //! The production host: clocks, files, sockets and signals in a tokio runtime.
 //!
-//! All inputs are events in one queue, which the event loop processes in order. Invariants: each
-//! disk ticket is reported exactly once. The frames of a link arrive in order between its `LinkUp`
-//! and its only `LinkDown`. This module does not interpret their content.
+//! With one API thread, all inputs are events in one queue, which the event loop processes in
+//! order. With several, `threads` passes their events to the host and runs the steps.
+//!
+//! Invariants: each disk ticket is reported exactly once. The frames of a link arrive in order
+//! between its `LinkUp` and its only `LinkDown`. This module does not interpret their content.
 
 mod direct_io;
 pub(crate) mod dns;
 mod inline_write;
 mod journal_log;
 pub mod links;
+pub(crate) mod load;
 pub mod log;
 pub mod metrics;
 mod repeat_limiter;
@@ -18,6 +21,7 @@ pub mod signal;
 pub(crate) mod socket;
 pub(crate) mod starting;
 pub mod supervisor;
+pub(crate) mod threads;
 mod time_slice;
 mod timer;
 mod wire;
@@ -34,7 +38,11 @@ pub mod reverse_dns;
 #[doc(hidden)]
 pub mod wal;
 
-use std::{io, time::Duration};
+use std::{
+    io,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
 
 use fated_core::{
     host::port::Host,
@@ -56,6 +64,7 @@ use self::{
     time_slice::TimeSlice,
     timer::DeadlineTimer,
 };
+use crate::api::handle::thread_of;
 
 /// Receives the responses to clients. Implemented by the API layer.
 pub trait ClientResponder: Send {
@@ -67,6 +76,22 @@ pub trait ClientResponder: Send {
 
     /// Reports that the member can serve requests.
     fn ready(&self);
+}
+
+/// An effect for a client.
+#[derive(Debug)]
+enum ClientOutput {
+    Reply(CallId, Result<Response, ApiError>),
+    Stream(StreamId, StreamItem),
+}
+
+impl ClientOutput {
+    fn deliver(self, responder: &dyn ClientResponder) {
+        match self {
+            Self::Reply(call, result) => responder.reply(call, result),
+            Self::Stream(stream, item) => responder.stream(stream, item),
+        }
+    }
 }
 
 /// Creates the event queue and returns both of its ends.
@@ -81,11 +106,17 @@ pub struct TokioHost {
     io_queues: IoQueues,
     links: Links,
     responder: Box<dyn ClientResponder>,
+    /// Output of the running step for each API thread. With one thread, this is empty, and
+    /// `responder` receives the output at once.
+    batches: Vec<Vec<ClientOutput>>,
     log: Log,
+    metrics: Metrics,
     /// Duration above which a step is logged.
     slow_step: Option<Duration>,
-    /// Start of the running step.
-    step_start: Option<std::time::Instant>,
+    /// Start of the running or the last step.
+    step_start: tokio::time::Instant,
+    /// Whether a step has begun and its duration has not been recorded.
+    is_stepping: bool,
     inline_writes: InlineWritePolicy,
     timer: DeadlineTimer,
     time_slice: TimeSlice,
@@ -106,12 +137,15 @@ impl TokioHost {
         Ok(Self {
             clock: Clock::start(),
             events,
-            io_queues: IoQueues::start(io_queues, &sender, metrics)?,
+            io_queues: IoQueues::start(metrics.load().timed(io_queues), &sender, metrics)?,
             links,
             responder,
+            batches: Vec::new(),
             log,
+            metrics: metrics.clone(),
             slow_step: None,
-            step_start: None,
+            step_start: tokio::time::Instant::now(),
+            is_stepping: false,
             inline_writes: InlineWritePolicy::default(),
             timer: DeadlineTimer::default(),
             time_slice: TimeSlice::start(),
@@ -156,9 +190,63 @@ impl TokioHost {
         }
     }
 
-    fn begin_step(&mut self, events: &[Event]) {
+    /// Appends up to `limit` events of the queue without waiting. The next one wakes `waker`.
+    fn take_events(&mut self, waker: &Waker, events: &mut Vec<Event>, limit: usize) {
+        let (end, mut cx) = (events.len() + limit, Context::from_waker(waker));
+        while events.len() < end {
+            match self
+                .events
+                .poll_recv_many(&mut cx, events, end - events.len())
+            {
+                Poll::Ready(0) | Poll::Pending => return,
+                Poll::Ready(_) => {}
+            }
+        }
+        waker.wake_by_ref();
+    }
+
+    /// Returns the time at which the next step or watchdog notification is due.
+    fn next_wake(&mut self, until: Option<Instant>) -> Option<tokio::time::Instant> {
+        let until = until.map(|at| self.clock.deadline(at));
+        let times = [until, self.watchdog.maybe_notify()];
+        times.into_iter().flatten().min()
+    }
+
+    /// Prepares a step. Returns false if none is needed, because there are no events and `until`
+    /// has not passed.
+    fn begin_step(&mut self, until: Option<Instant>, events: &[Event]) -> bool {
+        let now = tokio::time::Instant::now();
+        match until.map(|at| self.clock.deadline(at)) {
+            Some(at) if at <= now => {
+                // A deadline before the last step requests the next one immediately.
+                self.metrics.load().on_timer(now - at.max(self.step_start));
+            }
+            Some(_) | None if events.is_empty() => return false,
+            Some(_) | None => {}
+        }
+        for event in events {
+            self.links.on_handover(event);
+        }
         self.inline_writes.begin_step(events);
-        self.step_start = self.slow_step.map(|_| std::time::Instant::now());
+        (self.step_start, self.is_stepping) = (now, true);
+        true
+    }
+
+    /// Ends a step. Returns the completion of its log write if this thread has run it.
+    fn end_step(&mut self) -> Option<Event> {
+        if std::mem::take(&mut self.is_stepping) {
+            let duration = self.step_start.elapsed();
+            self.metrics.load().on_step(duration);
+            self.log_slow_step(duration);
+        }
+        self.run_deferred_write()
+    }
+
+    fn output(&mut self, id: u64, output: ClientOutput) {
+        match self.batches.get_mut(thread_of(id)) {
+            Some(batch) => batch.push(output),
+            None => output.deliver(&*self.responder),
+        }
     }
 
     /// Runs the deferred write on this thread if no events are waiting, or else submits it to its
@@ -175,15 +263,8 @@ impl TokioHost {
         Some(Event::DiskDone { ticket, outcome })
     }
 
-    fn log_slow_step(&mut self) {
-        let duration = self
-            .step_start
-            .take()
-            .map(|start_time| start_time.elapsed());
-        let (Some(duration), Some(limit)) = (duration, self.slow_step) else {
-            return;
-        };
-        if duration > limit {
+    fn log_slow_step(&self, duration: Duration) {
+        if let Some(limit) = self.slow_step.filter(|limit| duration > *limit) {
             let fields = [
                 ("took", json!(format!("{duration:?}"))),
                 ("expected-duration", json!(format!("{limit:?}"))),
@@ -206,10 +287,9 @@ impl Host for TokioHost {
     }
 
     async fn wait(&mut self, until: Option<Instant>, events: &mut Vec<Event>) {
-        self.log_slow_step();
-        if let Some(done) = self.run_deferred_write() {
+        if let Some(done) = self.end_step() {
             events.push(done);
-            self.begin_step(events);
+            self.begin_step(until, events);
             return;
         }
         // Yields once between two steps to the tasks of the API layer. They send responses and
@@ -224,10 +304,7 @@ impl Host for TokioHost {
         let limit = limits::EVENTS_PER_STEP_MAX.saturating_sub(first);
         assert!(limit > 0, "the event loop passed a full event list");
         self.receive(until, events, limit).await;
-        for event in &events[first..] {
-            self.links.on_handover(event);
-        }
-        self.begin_step(&events[first..]);
+        self.begin_step(until, &events[first..]);
     }
 
     fn execute(&mut self, effect: Effect) {
@@ -242,8 +319,12 @@ impl Host for TokioHost {
                 }
             }
             Effect::Link(op) => self.links.execute(op),
-            Effect::Reply { call, result } => self.responder.reply(call, result),
-            Effect::Stream { stream, item } => self.responder.stream(stream, item),
+            Effect::Reply { call, result } => {
+                self.output(call.get(), ClientOutput::Reply(call, result))
+            }
+            Effect::Stream { stream, item } => {
+                self.output(stream.get(), ClientOutput::Stream(stream, item));
+            }
             Effect::Log(line) => self.log.line(&line),
             Effect::Ready => self.responder.ready(),
             Effect::Halt(fault) => unreachable!("the event loop handles halts: {fault}"),

@@ -1,5 +1,6 @@
 //! Starts a member from its configuration, and stops it.
 
+mod api_layer;
 mod audit;
 pub mod boot;
 mod bootstrap;

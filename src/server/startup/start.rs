@@ -2,13 +2,11 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use fated_core::{
-    kernel::{ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem},
-    reactor,
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem,
 };
 use fated_net::ListenOptions;
 use fated_platform as platform;
-use fated_platform::failpoint;
 use fated_proto::etcdserverpb::MemberListRequest;
 use fated_tls::{BoundSocket, Tls};
 use prometheus::Registry;
@@ -17,11 +15,10 @@ use serde_json::{Value, json};
 use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 use super::{
+    api_layer::{self, ApiLayer},
     boot::{self, NodeResources},
     custom_loop::MemberParts,
-    data_dir,
-    failpoints::FailpointHost,
-    hash_check, listen, reporting,
+    data_dir, hash_check, listen, reporting,
 };
 use crate::{
     api::{
@@ -36,6 +33,7 @@ use crate::{
     host::{
         ClientResponder, TokioHost, events,
         links::{LinkIdentity, Links, MemberListSource},
+        load::LoadMonitor,
         log::Log,
         metrics::Metrics,
         socket::PeerListener,
@@ -172,29 +170,20 @@ async fn run_member(
         log.clone(),
         metrics.clone(),
     );
-    let responder = ApiResponder {
+    let responder = Box::new(ApiResponder {
         handle: handle.clone(),
         log: log.clone(),
         lifecycle,
         addresses: client_endpoints(config),
-    };
+    });
     let stop = watch::Sender::new(false);
     tokio::spawn(relay_signal(signals.1, handle.clone(), stop.clone()));
-    let service = ClientService::new(handle.clone());
-    let mut servers = JoinSet::new();
-    for (listener, traffic) in listeners.clients {
-        let service = service.with_traffic(traffic);
-        servers.spawn(service.serve(listener, stop.subscribe()));
-    }
-    let host = TokioHost::new(
-        queue,
-        io_queues,
-        links,
-        Box::new(responder),
-        log.clone(),
-        &metrics,
-    )
-    .map_err(|error| thread_error("the disk I/O threads", &error))?;
+    let threads = (custom_loop.as_ref()).map_or(api_layer::thread_count(&config.settings), |_| 1);
+    let (mut api, service, queue) = ApiLayer::start(threads, &handle, queue, &metrics)
+        .map_err(|error| thread_error("the API threads", &error))?;
+    let servers = serve_clients(service, listeners.clients, &stop);
+    let host = TokioHost::new(queue, io_queues, links, responder, log.clone(), &metrics)
+        .map_err(|error| thread_error("the disk I/O threads", &error))?;
     let mut host = host
         .with_slow_step_log(config.settings.slow_apply)
         .with_watchdog(supervisor.clone());
@@ -202,25 +191,38 @@ async fn run_member(
         let (node, host, handle) = (&mut node, &mut host, &handle);
         return Ok(run(MemberParts { node, host, handle }).await);
     }
-    let fault = match failpoint::ENABLED {
-        true => reactor::run(&mut node, &mut FailpointHost::new(&mut host)).await,
-        false => reactor::run(&mut node, &mut host).await,
-    };
+    let monitor = LoadMonitor::start(&metrics, log);
+    let (_node, mut host, fault) = api.run(node, host).await;
+    monitor.stop();
     supervisor.stopping();
-    handle.close();
+    api.close();
     stop.send_replace(true);
     host.close_links().await;
     // Each connection holds a receiver until it is closed.
     let drain = async {
-        while servers.join_next().await.is_some() {}
-        drop(service);
+        servers.join_all().await;
         stop.closed().await;
     };
     let _ = tokio::time::timeout(handle.drain().flush_timeout(), drain).await;
+    drop(api);
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);
     drop(lock);
     Ok(fault)
+}
+
+/// Starts a task for each listener, which accepts clients until `stop` is set.
+fn serve_clients(
+    service: ClientService,
+    listeners: Vec<(ClientListener, Traffic)>,
+    stop: &watch::Sender<bool>,
+) -> JoinSet<()> {
+    let serve = |(listener, traffic)| {
+        service
+            .with_traffic(traffic)
+            .serve(listener, stop.subscribe())
+    };
+    listeners.into_iter().map(serve).collect()
 }
 
 /// Starts the tasks of the v2 API if it is enabled.
@@ -307,6 +309,10 @@ fn summary(config: &ServerConfig) -> Vec<(&'static str, Value)> {
         ("quota-backend-bytes", json!(node.quota_bytes)),
         ("max-request-bytes", json!(node.request_bytes_max)),
         ("max-concurrent-streams", json!(config.api.streams_max)),
+        (
+            "api-threads",
+            json!(api_layer::thread_count(&config.settings)),
+        ),
         ("pre-vote", json!(node.pre_vote)),
         ("unsafe-no-fsync", json!(!config.fsync)),
     ]

@@ -1,4 +1,4 @@
-//! Merges the core's metrics into those of the Prometheus registry.
+//! Merges the metrics of the core and of further API threads into those of the Prometheus registry.
 //!
 //! Invariant: families are sorted by name. Counters that both the core and the host provide with
 //! the same labels are added.
@@ -30,6 +30,56 @@ pub(super) fn add_core(families: &mut Vec<MetricFamily>, core: &[Metric]) {
         }
     }
     families.extend(all.into_values());
+}
+
+/// Adds the values of a further API thread to the rows with the same name and labels.
+pub(super) fn add_thread(families: &mut Vec<MetricFamily>, thread: Vec<MetricFamily>) {
+    let labels = |row: &Row| -> Vec<String> {
+        let pairs = row.get_label().iter();
+        pairs.map(|pair| pair.value().to_owned()).collect()
+    };
+    for mut family in thread {
+        let Some(known) = families.iter_mut().find(|it| it.name() == family.name()) else {
+            families.push(family);
+            continue;
+        };
+        let kind = known.get_field_type();
+        let mut rows = BTreeMap::new();
+        for row in known.take_metric().into_iter().chain(family.take_metric()) {
+            match rows.entry(labels(&row)) {
+                Entry::Vacant(slot) => drop(slot.insert(row)),
+                Entry::Occupied(mut slot) => add_row(kind, slot.get_mut(), &row),
+            }
+        }
+        known.set_metric(rows.into_values().collect());
+    }
+}
+
+fn add_row(kind: MetricType, sum: &mut Row, row: &Row) {
+    match kind {
+        MetricType::COUNTER => {
+            let mut counter = Counter::default();
+            counter.set_value(sum.get_counter().get_value() + row.get_counter().get_value());
+            sum.set_counter(counter);
+        }
+        MetricType::GAUGE => {
+            let mut gauge = Gauge::default();
+            gauge.set_value(sum.get_gauge().get_value() + row.get_gauge().get_value());
+            sum.set_gauge(gauge);
+        }
+        MetricType::HISTOGRAM => {
+            let (mut total, added) = (sum.get_histogram().clone(), row.get_histogram());
+            let mut buckets = total.get_bucket().to_vec();
+            for (bucket, added) in buckets.iter_mut().zip(added.get_bucket()) {
+                bucket.set_cumulative_count(bucket.cumulative_count() + added.cumulative_count());
+            }
+            total.set_bucket(buckets);
+            total.set_sample_count(total.get_sample_count() + added.get_sample_count());
+            total.set_sample_sum(total.get_sample_sum() + added.get_sample_sum());
+            sum.set_histogram(total);
+        }
+        MetricType::SUMMARY | MetricType::UNTYPED => unreachable!("no thread has such a metric"),
+    }
 }
 
 /// Adds the file descriptor metrics under the additional names that etcd uses.
@@ -128,11 +178,7 @@ fn merge(family: &mut MetricFamily, row: Row) {
         .iter_mut()
         .find(|known| known.get_label() == row.get_label());
     match same {
-        Some(known) if counts => {
-            let mut sum = Counter::default();
-            sum.set_value(known.get_counter().get_value() + row.get_counter().get_value());
-            known.set_counter(sum);
-        }
+        Some(known) if counts => add_row(MetricType::COUNTER, known, &row),
         // Two gauges with equal name and labels would conflict. Keep the core's value.
         Some(known) => *known = row,
         None => rows.push(row),

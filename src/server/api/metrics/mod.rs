@@ -3,6 +3,9 @@
 //! The host and the API layer share a Prometheus registry. The core returns its metrics on request.
 //! If it does not respond, only its metrics are missing. Invariant: each metric name occurs once,
 //! even if several parts provide it.
+//!
+//! Each further API thread counts its calls and watch responses in a registry of its own. The page
+//! shows the sums.
 
 mod families;
 mod rpc;
@@ -10,7 +13,7 @@ mod watch;
 
 use std::{
     fmt,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
@@ -48,13 +51,16 @@ pub(crate) type DisconnectCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
 #[derive(Clone)]
 pub struct ApiMetrics {
     shared: Arc<MetricsInner>,
+    rpcs: RpcMetrics,
+    watch: WatchMetrics,
 }
 
 struct MetricsInner {
     registry: Registry,
+    /// Registries of the API threads after the first.
+    thread_registries: Mutex<Vec<Registry>>,
+    detail: MetricsLevel,
     stalled: WriteStallProbe,
-    rpcs: RpcMetrics,
-    watch: WatchMetrics,
     health: HealthMetrics,
     build: IntGaugeVec,
     disconnect_callback: OnceLock<DisconnectCallback>,
@@ -100,9 +106,11 @@ impl ApiMetrics {
             .const_label("commit", crate::config::FATED_COMMIT);
         let own_build = prometheus::IntGauge::with_opts(own_build);
         register(&registry, own_build.expect("valid metric and label names")).set(1);
+        let rpcs = RpcMetrics::new(&registry, detail);
+        let watch = WatchMetrics::new(&registry);
         let shared = MetricsInner {
-            rpcs: RpcMetrics::new(&registry, detail),
-            watch: WatchMetrics::new(&registry),
+            thread_registries: Mutex::default(),
+            detail,
             health: HealthMetrics::new(&registry),
             build: register(&registry, build.expect("valid metric and label names")),
             registry,
@@ -111,17 +119,36 @@ impl ApiMetrics {
         };
         Self {
             shared: Arc::new(shared),
+            rpcs,
+            watch,
         }
+    }
+
+    /// Creates the metrics of a further API thread.
+    pub(super) fn for_thread(&self) -> Self {
+        let registry = Registry::new();
+        let metrics = Self {
+            shared: Arc::clone(&self.shared),
+            rpcs: self.rpcs.for_thread(&registry, self.shared.detail),
+            watch: WatchMetrics::new(&registry),
+        };
+        self.thread_registries().push(registry);
+        metrics
+    }
+
+    fn thread_registries(&self) -> MutexGuard<'_, Vec<Registry>> {
+        let registries = self.shared.thread_registries.lock();
+        registries.expect("lock is not poisoned")
     }
 
     /// Returns the metrics of RPCs on the client port.
     pub(crate) fn rpcs(&self) -> &RpcMetrics {
-        &self.shared.rpcs
+        &self.rpcs
     }
 
     /// Returns the metrics of watch streams.
     pub(crate) fn watch(&self) -> &WatchMetrics {
-        &self.shared.watch
+        &self.watch
     }
 
     /// Returns the metrics of health checks.
@@ -171,6 +198,10 @@ impl ApiMetrics {
     /// Returns all metrics in text format. `core` contains the current metrics of the core.
     pub(crate) fn text(&self, core: &[Metric]) -> String {
         let mut families = self.shared.registry.gather();
+        let threads = self.thread_registries().clone();
+        for registry in threads {
+            families::add_thread(&mut families, registry.gather());
+        }
         families::add_descriptors(&mut families);
         families::add_core(&mut families, core);
         let mut out = Vec::new();

@@ -51,7 +51,8 @@ struct RpcCounters {
     clients: IntCounterVec,
     versions: Mutex<BTreeMap<String, [IntCounter; 2]>>,
     failures: IntCounterVec,
-    tracer: OnceLock<Tracer>,
+    /// Tracer of all API threads.
+    tracer: Arc<OnceLock<Tracer>>,
 }
 
 /// Metrics of one method.
@@ -77,6 +78,19 @@ struct ActiveCall {
 
 impl RpcMetrics {
     pub(super) fn new(registry: &Registry, detail: MetricsLevel) -> Self {
+        Self::with_tracer(registry, detail, Arc::default())
+    }
+
+    /// Creates the metrics of a further API thread in its registry.
+    pub(super) fn for_thread(&self, registry: &Registry, detail: MetricsLevel) -> Self {
+        Self::with_tracer(registry, detail, Arc::clone(&self.shared.tracer))
+    }
+
+    fn with_tracer(
+        registry: &Registry,
+        detail: MetricsLevel,
+        tracer: Arc<OnceLock<Tracer>>,
+    ) -> Self {
         let labels = ["grpc_type", "grpc_service", "grpc_method"];
         let vector = |name: &str, help: &str, labels: &[&str]| {
             let metric = IntCounterVec::new(Opts::new(name, help), labels);
@@ -144,7 +158,7 @@ impl RpcMetrics {
             ),
             versions: Mutex::default(),
             failures,
-            tracer: OnceLock::new(),
+            tracer,
         };
         Self {
             shared: Arc::new(shared),
