@@ -39,6 +39,17 @@ impl MetricsPage {
             .sum()
     }
 
+    /// Returns the increase since the page `before` of each series of a counter with at most one
+    /// label, together with the value of that label.
+    pub fn increases<'a>(&'a self, before: &Self, name: &'a str) -> Vec<(&'a str, f64)> {
+        let increase = |(labels, value): (&'a str, f64)| {
+            let old = before.series(name).find(|(known, _)| *known == labels);
+            let label = labels.split('"').nth(1).unwrap_or_default();
+            (label, (value - old.map_or(0.0, |(_, old)| old)).max(0.0))
+        };
+        self.series(name).map(increase).collect()
+    }
+
     /// Returns the lowest bound of a histogram that covers `share` of the observations since the
     /// page `before`. `None` if there are none, or if only the infinite bound does.
     pub fn quantile(&self, before: &Self, name: &str, share: f64) -> Option<f64> {

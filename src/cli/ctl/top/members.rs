@@ -30,6 +30,8 @@ pub(super) struct MemberLoad {
     /// 99th percentile of the log syncs since the previous sample, in seconds.
     pub fsync: Option<f64>,
     pub watchers: Option<f64>,
+    /// Busy share in percent of the core, then of each thread, with their names. Empty for etcd.
+    pub busy: Vec<(String, f64)>,
 }
 
 /// One member at one time.
@@ -188,6 +190,14 @@ impl MonitoredMember {
             };
             load.writes = rate(&["Put", "Txn", "DeleteRange"]);
             load.reads = rate(&["Range"]);
+            let core = metrics.increases(&previous, "fated_core_busy_seconds_total");
+            let core = core.into_iter().map(|(_, seconds)| ("core", seconds));
+            let threads = metrics.increases(&previous, "fated_thread_busy_seconds_total");
+            let busy = core.chain(threads).map(|(name, seconds)| {
+                let share = seconds / (at - then).as_secs_f64();
+                (name.to_owned(), 100.0 * share.min(1.0))
+            });
+            load.busy = busy.collect();
             load.fsync = metrics.quantile(&previous, "etcd_disk_wal_fsync_duration_seconds", 0.99);
         }
         self.metrics = Some((at, metrics));

@@ -12,7 +12,7 @@ use super::{
 /// Columns of members. The first nine fit into 80 characters.
 const MEMBER_HEADINGS: &[&str] = &[
     "MEMBER", "ROLE", "VERSION", "DB SIZE", "BEHIND", "WRITES/S", "READS/S", "SYNC P99", "WATCHES",
-    "LATENCY", "IN USE", "TERM", "APPLIED",
+    "LATENCY", "IN USE", "TERM", "APPLIED", "CORE", "API",
 ];
 const PREFIX_HEADINGS: &[&str] = &["PREFIX", "KEYS", "SIZE", "WRITES/S"];
 const KEYS_HELP: &str = "q quit  Tab table  ↑↓ scroll  ←→ sort  r reverse  Enter open  Bksp back";
@@ -23,6 +23,10 @@ const SYNC_LEVELS: [f64; 2] = [0.025, 0.5];
 const BEHIND_LEVELS: [f64; 2] = [1000.0, 5000.0];
 /// Percentages of the quota that are shown as high and as too high.
 const QUOTA_LEVELS: [f64; 2] = [80.0, 95.0];
+/// Busy shares in percent of the core or an API thread that are shown as high and as too high.
+const BUSY_LEVELS: [f64; 2] = [70.0, 90.0];
+/// Lines for the busy shares of the selected member. Two fit the threads of a large machine.
+const BUSY_LINES_MAX: usize = 2;
 
 /// Action that a key triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,14 +150,12 @@ impl TopScreen {
         lines.extend(self.member_table.layout(width, height / 3, focus));
         let selected = self.member_table.selected().filter(|_| focus);
         let is_selected = |it: &&MemberSample| selected.is_some_and(|(_, id)| id == member_id(it));
-        let detail = self
-            .members
-            .iter()
-            .find(is_selected)
-            .and_then(member_detail);
-        let detail = detail.unwrap_or_default();
+        let selected = self.members.iter().find(is_selected);
+        let detail = selected.and_then(member_detail).unwrap_or_default();
         lines.extend(self.problems(width).into_iter().take(height / 6));
         lines.push(ScreenLine::new(&detail, TextStyle::Faint, width));
+        let busy = selected.into_iter().flat_map(|it| busy_lines(it, width));
+        lines.extend(busy.take(BUSY_LINES_MAX));
         lines.push(self.keyspace_summary(width, !focus));
         // The heading of the table and the help take one line each.
         let rows = height.saturating_sub(lines.len() + 2);
@@ -172,6 +174,7 @@ impl TopScreen {
         lines.extend(self.problems(width));
         let details = self.members.iter().filter_map(member_detail);
         lines.extend(details.map(|text| ScreenLine::new(&text, TextStyle::Faint, width)));
+        lines.extend(self.members.iter().flat_map(|it| busy_lines(it, width)));
         lines.extend([ScreenLine::default(), self.keyspace_summary(width, false)]);
         if self.prefix_table.len() > 0 {
             lines.extend(self.prefix_table.layout(width, usize::MAX, false));
@@ -282,7 +285,35 @@ fn load_cells(load: &MemberLoad, newest: u64) -> Vec<TableCell> {
         TableCell::number(Some(status.db_size_in_use as f64), size),
         TableCell::number(Some(status.raft_term as f64), whole),
         TableCell::number(Some(status.raft_applied_index as f64), whole),
+        busiest(load, "core"),
+        busiest(load, "api-"),
     ]
+}
+
+/// Returns the highest busy share among the names with this prefix.
+fn busiest(load: &MemberLoad, prefix: &str) -> TableCell {
+    let named = load
+        .busy
+        .iter()
+        .filter(|(name, _)| name.starts_with(prefix));
+    let share = named.map(|(_, share)| *share).reduce(f64::max);
+    TableCell::number(share, |share| format!("{share:.0}%"))
+        .styled(level(share.unwrap_or_default(), BUSY_LEVELS))
+}
+
+/// Returns the busy shares of the core and of all threads, wrapped at `width`.
+fn busy_lines(member: &MemberSample, width: usize) -> Vec<ScreenLine> {
+    let mut lines: Vec<String> = Vec::new();
+    for (name, share) in member.load.iter().flat_map(|load| &load.busy) {
+        let item = format!("  {name} {share:.0}%");
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + item.len() <= width => *line += &item,
+            Some(_) => lines.push(item),
+            None => lines.push(format!("{} busy:{item}", member.name)),
+        }
+    }
+    let line = |text: &String| ScreenLine::new(text, TextStyle::Faint, width);
+    lines.iter().map(line).collect()
 }
 
 /// Returns the values of the columns that a narrow screen omits.

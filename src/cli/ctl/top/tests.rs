@@ -35,6 +35,11 @@ fn member(id: u64) -> MemberSample {
             reads: Some(150_000.0),
             fsync: Some(0.512),
             watchers: Some(100_000.0),
+            busy: ["core", "api-0", "api-1", "io-backend", "io-wal"]
+                .into_iter()
+                .zip([61.0, 45.2, 93.0, 8.0, 70.0])
+                .map(|(name, share)| (name.to_owned(), share))
+                .collect(),
             ..Default::default()
         }),
     }
@@ -101,6 +106,18 @@ fn large_figures_and_problems_fit_80_columns() {
     assert_eq!(style("GB"), TextStyle::Warning);
     assert_eq!(style("512.0 ms"), TextStyle::Bad);
     assert!(screen().plain(140).contains("APPLIED"));
+}
+
+#[test]
+fn busy_shares_are_wrapped_and_a_wide_screen_has_the_highest() {
+    let narrow = screen().plain(80);
+    let shares = "busy:  core 61%  api-0 45%  api-1 93%\n  io-backend 8%  io-wal 70%\n";
+    assert_eq!(narrow.matches(shares).count(), 2, "{narrow}");
+    let wide = screen().plain(200);
+    assert!(
+        wide.contains("CORE API\n") && wide.contains(" 61% 93%\n"),
+        "{wide}"
+    );
 }
 
 #[test]
