@@ -30,6 +30,7 @@ mod rolling;
 mod single;
 mod sockets;
 mod space;
+mod threads;
 mod three;
 mod tls;
 mod tools;

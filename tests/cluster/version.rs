@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::support::{Server, Tool};
 
-fn http_body(server: &Server, path: &str) -> String {
+pub fn http_body(server: &Server, path: &str) -> String {
     let endpoint = server.endpoint();
     let mut socket = TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
     write!(socket, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();

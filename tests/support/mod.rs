@@ -27,7 +27,7 @@ pub mod tool;
 pub use client::{Client, Watch};
 pub use cluster::Cluster;
 pub use random::Random;
-pub use server::Server;
+pub use server::{Server, api_threads};
 pub use tool::Tool;
 
 use std::{

@@ -298,6 +298,14 @@ impl Drop for Server {
     }
 }
 
+/// Returns the variable that gives members the API threads of `FATED_TEST_THREADS`, if that is set.
+pub fn api_threads() -> Option<(&'static str, String)> {
+    Some((
+        "ETCD_API_THREADS",
+        std::env::var("FATED_TEST_THREADS").ok()?,
+    ))
+}
+
 /// Returns a command for the binary with piped output and a clean environment.
 pub fn command(arguments: &[String]) -> Command {
     command_with_prefix(&[], arguments)
@@ -309,6 +317,9 @@ pub fn command_with_prefix(prefix: &[String], arguments: &[String]) -> Command {
     let mut words = prefix.iter().chain([&binary]).chain(arguments);
     let mut command = Command::new(words.next().expect("the command is not empty"));
     command.args(words).env_clear().env("RUST_BACKTRACE", "1");
+    if !arguments.iter().any(|it| it.starts_with("--api-threads")) {
+        command.envs(api_threads());
+    }
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -98,6 +98,7 @@ impl Server {
         };
         let child = command
             .env_clear()
+            .envs(crate::support::api_threads())
             .arg(format!("--name={}", plan.name))
             .arg(format!(
                 "--data-dir={}",
