@@ -1,10 +1,17 @@
 //! TLS and user credentials for servers that require them.
 
-use std::{path::PathBuf, pin::Pin, sync::Arc, sync::OnceLock};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    pin::Pin,
+    sync::Arc,
+    sync::OnceLock,
+};
 
 use clap::Args;
 use fated::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use http::HeaderValue;
+use tempfile::TempDir;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -43,21 +50,34 @@ pub type Socket = Pin<Box<dyn Transport>>;
 pub trait Transport: AsyncRead + AsyncWrite + Send {}
 impl<S: AsyncRead + AsyncWrite + Send> Transport for S {}
 
+/// Self-signed certificate for a server on loopback. Its files are removed on drop.
+pub struct ServerCertificate {
+    home: TempDir,
+}
+
+impl ServerCertificate {
+    /// Writes a certificate and its key below `directory`, and trusts it in later connections.
+    pub fn generate(directory: &Path) -> Result<Self, String> {
+        let home = TempDir::new_in(directory).map_err(text)?;
+        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).map_err(text)?;
+        let (cert, key) = (home.path().join("cert"), home.path().join("key"));
+        fs::write(&cert, made.cert.pem()).map_err(text)?;
+        fs::write(key, made.signing_key.serialize_pem()).map_err(text)?;
+        trust(&cert)?;
+        Ok(Self { home })
+    }
+
+    /// Returns the flags with which a server uses the certificate.
+    pub fn flags(&self) -> [String; 2] {
+        let path = |name| self.home.path().join(name);
+        ["cert", "key"].map(|name| format!("--{name}-file={}", path(name).display()))
+    }
+}
+
 /// Loads the CA and requests the token for all later connections.
 pub async fn init(options: &AccessOptions, endpoint: &str) -> Result<(), String> {
     if let Some(path) = &options.ca {
-        let mut authorities = RootCertStore::empty();
-        for authority in CertificateDer::pem_file_iter(path).map_err(text)? {
-            authorities.add(authority.map_err(text)?).map_err(text)?;
-        }
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        let mut config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(text)?
-            .with_root_certificates(authorities)
-            .with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        TLS.get_or_init(|| TlsConnector::from(Arc::new(config)));
+        trust(path)?;
     }
     if let Some((name, password)) = options
         .user
@@ -75,6 +95,23 @@ pub async fn init(options: &AccessOptions, endpoint: &str) -> Result<(), String>
         let token = HeaderValue::try_from(response.token).map_err(text)?;
         TOKEN.get_or_init(|| token);
     }
+    Ok(())
+}
+
+/// Loads the CA for all later connections. Only the first call of a process has an effect.
+fn trust(path: &Path) -> Result<(), String> {
+    let mut authorities = RootCertStore::empty();
+    for authority in CertificateDer::pem_file_iter(path).map_err(text)? {
+        authorities.add(authority.map_err(text)?).map_err(text)?;
+    }
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(text)?
+        .with_root_certificates(authorities)
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    TLS.get_or_init(|| TlsConnector::from(Arc::new(config)));
     Ok(())
 }
 

@@ -4,11 +4,7 @@
 //! machine with few cores it still competes with the server. Each server is measured alone first
 //! and then with the load.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{path::PathBuf, process::Stdio, time::Duration};
 
 use clap::{Args, Parser};
 use tokio::{
@@ -22,7 +18,7 @@ use crate::{
     fill, flood,
     puts::{self, Latencies, PutPlan},
     record::{Measurements, rounded},
-    server::{Cluster, Member, connect},
+    server::{Cluster, Launch, Member, connect},
     workload::value,
 };
 
@@ -67,8 +63,8 @@ pub struct Options {
 struct PhaseResult {
     latencies: Latencies,
     peak_mib: f64,
-    /// Processor time of the server, in hundredths of a second.
-    ticks: u64,
+    /// Processor time of the server, in seconds.
+    cpu_seconds: f64,
 }
 
 const COLUMNS: [&str; 10] = [
@@ -97,7 +93,8 @@ pub async fn run(options: &Options) -> Result<(), String> {
 async fn measure(options: &Options, at: usize) -> Result<(), String> {
     let binary = &options.server[at];
     let name = binary.file_name().unwrap_or_default().to_string_lossy();
-    let (idle, beside, message) = phases(options, binary).await?;
+    let launch = Launch::new(binary, &options.directory).with_flags(&options.server_flag);
+    let (idle, beside, message) = phases(options, &launch).await?;
     print_phase(&name, "single", options, &idle);
     print_phase(&name, "beside", options, &beside);
     let ratio = beside.latencies.millis(0.99) / idle.latencies.millis(0.99);
@@ -110,9 +107,9 @@ async fn measure(options: &Options, at: usize) -> Result<(), String> {
 /// Runs both phases of a server. Returns their results and the summary of the load process.
 async fn phases(
     options: &Options,
-    binary: &Path,
+    launch: &Launch,
 ) -> Result<(PhaseResult, PhaseResult, String), String> {
-    let cluster = Cluster::start(binary, &options.directory, 1, &options.server_flag).await?;
+    let cluster = Cluster::start(launch, 1).await?;
     let server = &cluster.members[0];
     let mut channels = Vec::new();
     for _ in 0..options.connections.max(1) {
@@ -129,11 +126,7 @@ async fn phases(
 }
 
 /// Returns the measurements of a server with the default load.
-pub async fn measurements(
-    binary: &Path,
-    directory: &Path,
-    seconds: u64,
-) -> Result<Measurements, String> {
+pub async fn measurements(launch: &Launch, seconds: u64) -> Result<Measurements, String> {
     /// Creates the options from the command-line defaults.
     #[derive(clap::Parser)]
     struct Defaults {
@@ -142,11 +135,10 @@ pub async fn measurements(
     }
     let defaults = Defaults::try_parse_from(["beside", "--server", "-"]).map_err(text)?;
     let options = Options {
-        directory: directory.to_owned(),
         seconds,
         ..defaults.options
     };
-    let (idle, beside, _) = phases(&options, binary).await?;
+    let (idle, beside, _) = phases(&options, launch).await?;
     let mut measurements = Measurements::new();
     let mut note =
         |name: &str, measurement| measurements.insert(name.to_owned(), rounded(measurement));
@@ -170,7 +162,7 @@ pub async fn measurements(
 fn print_phase(name: &str, phase: &str, options: &Options, seen: &PhaseResult) {
     let latencies = &seen.latencies;
     println!(
-        "| {name} | {phase} | {} | {} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} | {}% |",
+        "| {name} | {phase} | {} | {} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} | {:.0}% |",
         latencies.count(),
         latencies.failed,
         latencies.millis(0.5),
@@ -178,7 +170,7 @@ fn print_phase(name: &str, phase: &str, options: &Options, seen: &PhaseResult) {
         latencies.millis(0.999),
         latencies.longest(),
         seen.peak_mib,
-        seen.ticks / options.seconds.max(1),
+        100.0 * seen.cpu_seconds / options.seconds.max(1) as f64,
     );
 }
 
@@ -196,12 +188,12 @@ async fn phase(
     };
     puts::run(channels, plan_for(options.warm_up)).await;
     let plan = plan_for(options.seconds);
-    let before = server.ticks()?;
+    let before = server.cpu_seconds()?;
     let latencies = puts::run(channels, plan).await;
     Ok(PhaseResult {
         latencies,
         peak_mib: server.memory_mib("VmHWM:")?,
-        ticks: server.ticks()? - before,
+        cpu_seconds: server.cpu_seconds()? - before,
     })
 }
 

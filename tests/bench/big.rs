@@ -11,10 +11,7 @@ use crate::{
 const VALUE_BYTES: usize = 1024;
 
 /// Measures the small store and then the large one.
-pub async fn measure(
-    subject: &ServerUnderTest<'_>,
-    sizes: &RowSizes,
-) -> Result<Measurements, String> {
+pub async fn measure(subject: &ServerUnderTest, sizes: &RowSizes) -> Result<Measurements, String> {
     let small = measure_size(subject, sizes, sizes.small_mb).await?;
     let mut measurements = measure_size(subject, sizes, sizes.big_mb).await?;
     let extract = |measurements: &Measurements| {
@@ -33,7 +30,7 @@ pub async fn measure(
 }
 
 async fn measure_size(
-    subject: &ServerUnderTest<'_>,
+    subject: &ServerUnderTest,
     sizes: &RowSizes,
     megabytes: u64,
 ) -> Result<Measurements, String> {

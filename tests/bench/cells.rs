@@ -12,7 +12,7 @@ use crate::{
     beside, big, compaction, leases, many,
     record::{Measurements, rounded},
     rows::{Row, RowKind, ServerKind},
-    server::Cluster,
+    server::{Cluster, Launch},
     stolen::CpuTicks,
     workload::{self, Metrics, Workload, WorkloadSpec},
 };
@@ -23,47 +23,71 @@ const SYNCS: usize = 100;
 const SYNC_BYTES: usize = 512;
 /// Time for a new member to become idle.
 const IDLE: Duration = Duration::from_secs(3);
-/// Minimum duration of a phase with a load, in seconds.
-const BESIDE_SECONDS: u64 = 15;
 
 /// Sizes and durations of the rows.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RowSizes {
+    /// Lowers the defaults of all sizes and of --pairs, and includes the long rows
+    #[arg(long)]
+    pub small: bool,
     /// Measured seconds of each cell
-    #[arg(long, default_value_t = 5.0)]
+    #[arg(long, default_value_t = 5.0, default_value_if("small", "true", "2"))]
     pub seconds: f64,
     /// Number of keys of `many` and `many-puts`
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(
+        long,
+        default_value_t = 1_000_000,
+        default_value_if("small", "true", "100000")
+    )]
     pub keys: u64,
     /// Number of leases of `lease-held`
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(
+        long,
+        default_value_t = 1_000_000,
+        default_value_if("small", "true", "100000")
+    )]
     pub leases: u64,
     /// Number of leases of `lease-ending`
-    #[arg(long, default_value_t = 50_000)]
+    #[arg(
+        long,
+        default_value_t = 50_000,
+        default_value_if("small", "true", "10000")
+    )]
     pub leases_ending: u64,
     /// TTL of these leases in seconds. Granting all of them must take less
-    #[arg(long, default_value_t = 20)]
+    #[arg(long, default_value_t = 20, default_value_if("small", "true", "4"))]
     pub ending_seconds: i64,
     /// Number of revisions that `compaction` compacts
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(
+        long,
+        default_value_t = 1_000_000,
+        default_value_if("small", "true", "200000")
+    )]
     pub history: u64,
     /// Measured seconds of `steady`
-    #[arg(long, default_value_t = 600.0)]
+    #[arg(long, default_value_t = 600.0, default_value_if("small", "true", "5"))]
     pub steady_seconds: f64,
     /// Minimum measured seconds of a cell with 20 puts per second
-    #[arg(long, default_value_t = 15.0)]
+    #[arg(long, default_value_t = 15.0, default_value_if("small", "true", "3"))]
     pub latency_seconds: f64,
+    /// Minimum measured seconds of each half of `beside`
+    #[arg(long, default_value_t = 15, default_value_if("small", "true", "3"))]
+    pub beside_seconds: u64,
     /// Size of the large store of `big`, in megabytes
-    #[arg(long, default_value_t = 10_000)]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        default_value_if("small", "true", "200")
+    )]
     pub big_mb: u64,
     /// Size of the small store of `big`, in megabytes
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, default_value_t = 100, default_value_if("small", "true", "20"))]
     pub small_mb: u64,
     /// Puts per second of `big`
     #[arg(long, default_value_t = 1000)]
     pub big_rate: u64,
     /// Minimum measured seconds of each half of `big`. Filling the store takes longer
-    #[arg(long, default_value_t = 20.0)]
+    #[arg(long, default_value_t = 20.0, default_value_if("small", "true", "2"))]
     pub big_seconds: f64,
 }
 
@@ -76,13 +100,13 @@ impl RowSizes {
 }
 
 /// Server to measure, with its data directory.
-pub struct ServerUnderTest<'a> {
+#[derive(Clone)]
+pub struct ServerUnderTest {
     pub side: ServerKind,
-    pub binary: &'a Path,
-    pub directory: &'a Path,
+    pub launch: Launch,
 }
 
-impl ServerUnderTest<'_> {
+impl ServerUnderTest {
     /// Starts a cluster with a new data directory.
     pub async fn start(&self, members: usize) -> Result<Cluster, String> {
         self.start_with(members, &[]).await
@@ -91,9 +115,9 @@ impl ServerUnderTest<'_> {
     /// Starts a cluster with a new data directory and these flags.
     pub async fn start_with(&self, members: usize, flags: &[String]) -> Result<Cluster, String> {
         match self.side {
-            ServerKind::Null => Cluster::start_null(self.directory).await,
-            ServerKind::Etcd | ServerKind::Fated => {
-                Cluster::start(self.binary, self.directory, members, flags).await
+            ServerKind::Null => Cluster::start_null(&self.launch).await,
+            ServerKind::Etcd | ServerKind::Fated | ServerKind::Old => {
+                Cluster::start(&self.launch.clone().with_flags(flags), members).await
             }
         }
     }
@@ -108,11 +132,13 @@ impl Metrics for Cluster {
 /// Measures a cell.
 pub async fn measure(
     row: &Row,
-    subject: &ServerUnderTest<'_>,
+    subject: &ServerUnderTest,
     sizes: &RowSizes,
 ) -> Result<Measurements, String> {
     let (started_at, ticks) = (Instant::now(), CpuTicks::now());
-    let sync = sync_millis(subject.directory).map_err(|error| error.to_string())?;
+    let sync = sync_millis(&subject.launch.directory).map_err(|error| error.to_string())?;
+    let delay = row.sync_delay.unwrap_or_default().as_secs_f64() * 1000.0;
+    let sync = sync + delay;
     let mut measurements = match &row.kind {
         RowKind::Load(workload, spec) => {
             let spec = WorkloadSpec {
@@ -134,8 +160,8 @@ pub async fn measure(
         RowKind::LeasesEnding => leases::measure_expiry(subject, sizes).await?,
         RowKind::Compaction => compaction::measure(subject, sizes).await?,
         RowKind::Beside => {
-            let seconds = (sizes.seconds as u64).max(BESIDE_SECONDS);
-            beside::measurements(subject.binary, subject.directory, seconds).await?
+            let seconds = (sizes.seconds as u64).max(sizes.beside_seconds);
+            beside::measurements(&subject.launch, seconds).await?
         }
         RowKind::Big => big::measure(subject, sizes).await?,
         RowKind::Idle => idle(subject).await?,
@@ -145,6 +171,13 @@ pub async fn measure(
         .get("p50_ms")
         .and_then(serde_json::Value::as_f64)
     {
+        // Without a completed operation, the median is zero.
+        if p50 > 0.0 && p50 < delay {
+            return Err(format!(
+                "a put takes {p50} ms, less than the delay of {delay} ms: the server does not sync \
+                 its log with fsync or fdatasync"
+            ));
+        }
         measurements.insert("p50_less_sync_ms".into(), rounded(p50 - sync));
     }
     measurements.insert("wall_s".into(), rounded(started_at.elapsed().as_secs_f64()));
@@ -155,10 +188,12 @@ pub async fn measure(
 
 async fn load(
     row: &Row,
-    subject: &ServerUnderTest<'_>,
+    subject: &ServerUnderTest,
     workload: Workload,
     spec: &WorkloadSpec,
 ) -> Result<Measurements, String> {
+    let mut subject = subject.clone();
+    subject.launch.sync_delay = row.sync_delay;
     let cluster = match row.kind {
         // Ten minutes of puts exceed the default quota.
         RowKind::Steady => subject.start_with(row.members, &[large_quota()]).await?,
@@ -188,23 +223,26 @@ pub fn large_quota() -> String {
 }
 
 /// Estimates the seconds for one pair of a row that was never measured. Tends to overestimate.
-pub fn estimate_seconds(row: &Row, sizes: &RowSizes) -> f64 {
+pub fn estimate_seconds(row: &Row, sizes: &RowSizes, cells: usize) -> f64 {
+    // The formulas are for the row's own servers.
+    let scale = cells as f64 / row.sides().len() as f64;
     let cells = row.sides().len() as f64;
-    match row.kind {
-        RowKind::Load(workload, _) => cells * (seconds(workload, sizes) + 3.0),
-        RowKind::Many => cells * 15.0 + sizes.keys as f64 / 10_000.0,
-        RowKind::ManyPuts => sizes.keys as f64 / 10_000.0,
-        RowKind::LeasesHeld => sizes.leases as f64 / 10_000.0,
-        RowKind::LeasesEnding => sizes.ending_seconds as f64 + 10.0,
-        RowKind::Compaction => 2.0 * sizes.seconds + sizes.history as f64 / 20_000.0,
-        RowKind::Beside => 2.0 * sizes.seconds.max(BESIDE_SECONDS as f64) + 20.0,
-        RowKind::Steady => sizes.steady_seconds + 5.0,
-        RowKind::Big => 2.0 * sizes.big_phase_seconds() + sizes.big_mb as f64 / 20.0 + 20.0,
-        RowKind::Idle => cells * 5.0,
-    }
+    scale
+        * match row.kind {
+            RowKind::Load(workload, _) => cells * (seconds(workload, sizes) + 3.0),
+            RowKind::Many => cells * 15.0 + sizes.keys as f64 / 10_000.0,
+            RowKind::ManyPuts => sizes.keys as f64 / 10_000.0,
+            RowKind::LeasesHeld => sizes.leases as f64 / 10_000.0,
+            RowKind::LeasesEnding => sizes.ending_seconds as f64 + 10.0,
+            RowKind::Compaction => 2.0 * sizes.seconds + sizes.history as f64 / 20_000.0,
+            RowKind::Beside => 2.0 * sizes.seconds.max(sizes.beside_seconds as f64) + 20.0,
+            RowKind::Steady => sizes.steady_seconds + 5.0,
+            RowKind::Big => 2.0 * sizes.big_phase_seconds() + sizes.big_mb as f64 / 20.0 + 20.0,
+            RowKind::Idle => cells * 5.0,
+        }
 }
 
-async fn idle(subject: &ServerUnderTest<'_>) -> Result<Measurements, String> {
+async fn idle(subject: &ServerUnderTest) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     sleep(IDLE).await;
     let mut measurements = Measurements::new();

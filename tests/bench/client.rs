@@ -133,6 +133,29 @@ impl Conn {
         Ok(bytes)
     }
 
+    /// Returns the body of the response to a plain GET request.
+    pub async fn get(&mut self, path: &str) -> Result<String, String> {
+        let request = Request::get(format!("{}{path}", self.origin)).body(());
+        let request = request.map_err(text)?;
+        poll_fn(|cx| self.send.poll_ready(cx)).await.map_err(text)?;
+        let (response, send) = self.send.send_request(request, true).map_err(text)?;
+        let (prefix, body) = response.await.map_err(text)?.into_parts();
+        if !prefix.status.is_success() {
+            return Err(format!("status {}", prefix.status));
+        }
+        let mut body = ResponseBody {
+            send,
+            prefix: None,
+            body: Some(body),
+            status: None,
+        };
+        let mut bytes = Vec::new();
+        while let Some(chunk) = body.chunk().await? {
+            bytes.extend_from_slice(&chunk);
+        }
+        String::from_utf8(bytes).map_err(text)
+    }
+
     /// Opens a bidirectional stream and sends the first message.
     pub async fn stream<Q, A>(
         &mut self,

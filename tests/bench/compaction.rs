@@ -50,10 +50,7 @@ impl PutSample {
 }
 
 /// Measures the three phases.
-pub async fn measure(
-    subject: &ServerUnderTest<'_>,
-    sizes: &RowSizes,
-) -> Result<Measurements, String> {
+pub async fn measure(subject: &ServerUnderTest, sizes: &RowSizes) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), 10).await?;
     let mut admin_conns = workload::connections(&cluster.endpoints(), 1)

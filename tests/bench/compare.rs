@@ -1,11 +1,11 @@
-//! Compares fated with etcd and with a server that stores nothing.
+//! Compares fated with etcd and with a server that stores nothing, or with an older binary.
 //!
 //! Each row is measured in pairs: one run for each server in sequence, with new data directories
 //! and default flags. The verdict uses the median of the ratios within the pairs, because other
 //! load on the machine changes over minutes and is nearly the same within a pair.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -16,8 +16,10 @@ use crate::{
     cells::{self, RowSizes, ServerUnderTest},
     client::text,
     plot,
+    regression::{self, Change, RowChange},
     results::{Binaries, Binary, Results, measurement},
     rows::{self, Row, ServerKind},
+    server::Launch,
     table,
 };
 
@@ -29,6 +31,18 @@ pub struct Options {
     /// Binary of etcd
     #[arg(long)]
     etcd: Option<PathBuf>,
+    /// Older binary of fated. Compares the two binaries in every row, and writes no table or plots
+    #[arg(long, requires = "fated", conflicts_with_all = ["etcd", "with_etcd"])]
+    old: Option<PathBuf>,
+    /// Flag for all binaries. Can be repeated
+    #[arg(long, allow_hyphen_values = true)]
+    server_flag: Vec<String>,
+    /// Flag only for the binary of --fated. Can be repeated
+    #[arg(long, allow_hyphen_values = true)]
+    fated_flag: Vec<String>,
+    /// CPUs that the servers may use, such as 0,1 or 0-3
+    #[arg(long)]
+    server_cpus: Option<String>,
     /// Name of a row. Can be repeated. By default all rows except the long ones
     #[arg(long)]
     row: Vec<String>,
@@ -36,7 +50,7 @@ pub struct Options {
     #[arg(long)]
     list: bool,
     /// Number of pairs of each row, including those of earlier runs with the same binaries
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 5, default_value_if("small", "true", "3"))]
     pairs: usize,
     /// Also measures etcd in rows that have no comparison with it
     #[arg(long)]
@@ -74,7 +88,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         }
         return Ok(());
     }
-    let chosen = select_rows(&all, &options.row)?;
+    let chosen = select_rows(&all, options)?;
     let binaries = binaries(options)?;
     let mut results = Results::open(&options.results)?;
     let ends = options
@@ -82,6 +96,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         .map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let mut over = false;
     let mut failed = Vec::new();
+    let mut changes = Vec::new();
     for row in chosen {
         match measure(row, options, &binaries, &mut results, ends).await {
             Ok(whole) => over |= !whole,
@@ -91,13 +106,22 @@ pub async fn run(options: &Options) -> Result<(), String> {
                 failed.push(row.name);
             }
         }
+        if options.old.is_some() {
+            let pairs = results.pairs(row.name, &sides(row, options), &binaries);
+            changes.push(RowChange::new(row, &pairs));
+            continue;
+        }
         for line in table::verdicts(row, &results, &binaries) {
             println!("{line}");
         }
     }
-    let text_of_table = table::document(&all, &results, &binaries, &options.sizes);
-    std::fs::write(&options.table, text_of_table).map_err(text)?;
-    plot::write(&options.plots, &all, &results, &binaries)?;
+    if options.old.is_some() {
+        print_changes(&changes, options.pairs);
+    } else {
+        let text_of_table = table::document(&all, &results, &binaries, &options.sizes);
+        std::fs::write(&options.table, text_of_table).map_err(text)?;
+        plot::write(&options.plots, &all, &results, &binaries)?;
+    }
     if over {
         println!("the time is over; the same command goes on with what is left");
     }
@@ -107,9 +131,24 @@ pub async fn run(options: &Options) -> Result<(), String> {
     }
 }
 
-fn select_rows<'a>(all: &'a [Row], names: &[String]) -> Result<Vec<&'a Row>, String> {
+/// Prints the comparison with the old binary, and the flags that repeat its doubtful rows.
+fn print_changes(changes: &[RowChange], pairs: usize) {
+    println!("\n{}", regression::table(changes));
+    let doubtful = changes
+        .iter()
+        .filter(|row| row.change >= Some(Change::Unclear));
+    let flags: Vec<_> = doubtful.map(|row| format!("--row {}", row.name)).collect();
+    if !flags.is_empty() {
+        let (pairs, flags) = (pairs + 4, flags.join(" "));
+        println!("To add pairs to the rows that may be worse, use: --pairs {pairs} {flags}");
+    }
+}
+
+fn select_rows<'a>(all: &'a [Row], options: &Options) -> Result<Vec<&'a Row>, String> {
+    let names = &options.row;
     if names.is_empty() {
-        return Ok(all.iter().filter(|row| !row.long).collect());
+        let is_selected = |row: &&Row| !row.long || options.sizes.small;
+        return Ok(all.iter().filter(is_selected).collect());
     }
     let find = |name: &String| {
         let found = all.iter().find(|row| row.name == name);
@@ -119,19 +158,35 @@ fn select_rows<'a>(all: &'a [Row], names: &[String]) -> Result<Vec<&'a Row>, Str
 }
 
 fn binaries(options: &Options) -> Result<Binaries, String> {
+    let launch = |binary: &Path| {
+        let mut launch = Launch::new(binary, &options.directory);
+        launch.cpus.clone_from(&options.server_cpus);
+        launch
+    };
+    // Keeps the cells of quick comparisons out of the table of results.
+    let is_quick = options.old.is_some() || options.sizes.small;
+    let conditions = is_quick.then(|| format!("{:?} {:?}", options.sizes, options.directory));
+    let inspect = |launch| Binary::inspect(launch, conditions.as_ref());
     let this = std::env::current_exe().map_err(text)?;
-    let mut binaries = Binaries::from([(ServerKind::Null, Binary::inspect(&this)?)]);
-    if let Some(fated) = &options.fated {
-        binaries.insert(ServerKind::Fated, Binary::inspect(fated)?);
-    }
-    if let Some(etcd) = &options.etcd {
-        binaries.insert(ServerKind::Etcd, Binary::inspect(etcd)?);
+    let mut binaries = Binaries::from([(ServerKind::Null, inspect(launch(&this))?)]);
+    for (side, path, flags) in [
+        (ServerKind::Fated, &options.fated, &options.fated_flag[..]),
+        (ServerKind::Etcd, &options.etcd, &[]),
+        (ServerKind::Old, &options.old, &[]),
+    ] {
+        if let Some(path) = path {
+            let launch = launch(path).with_flags(&options.server_flag);
+            binaries.insert(side, inspect(launch.with_flags(flags))?);
+        }
     }
     Ok(binaries)
 }
 
 /// Returns the servers to measure for a row.
 fn sides(row: &Row, options: &Options) -> Vec<ServerKind> {
+    if options.old.is_some() {
+        return vec![ServerKind::Old, ServerKind::Fated];
+    }
     let mut sides = row.sides();
     if options.with_etcd && !sides.contains(&ServerKind::Etcd) {
         sides.insert(0, ServerKind::Etcd);
@@ -148,7 +203,8 @@ async fn measure(
     ends: Option<Instant>,
 ) -> Result<bool, String> {
     let sides = sides(row, options);
-    let mut duration = Duration::from_secs_f64(cells::estimate_seconds(row, &options.sizes));
+    let estimate = cells::estimate_seconds(row, &options.sizes, sides.len());
+    let mut duration = Duration::from_secs_f64(estimate);
     while results.pairs(row.name, &sides, binaries).len() < options.pairs {
         let earlier = results.pairs(row.name, &sides, binaries);
         if let Some(pair) = earlier.last() {
@@ -162,14 +218,18 @@ async fn measure(
             return Ok(false);
         }
         let pair = results.next_pair(row.name);
-        for side in &sides {
+        let mut order = sides.clone();
+        // Two binaries of fated differ little, so an effect of the order must not favor one.
+        if options.old.is_some() && pair.is_multiple_of(2) {
+            order.reverse();
+        }
+        for side in &order {
             let binary = binaries
                 .get(side)
                 .ok_or_else(|| format!("{} needs --{}", row.name, side.name()))?;
             let subject = ServerUnderTest {
                 side: *side,
-                binary: &binary.path,
-                directory: &options.directory,
+                launch: binary.launch.clone(),
             };
             let cell = cells::measure(row, &subject, &options.sizes).await;
             let cell = cell.map_err(|error| format!("{}: {error}", side.name()))?;

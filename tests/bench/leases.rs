@@ -61,10 +61,7 @@ where
 }
 
 /// Grants `count` leases and then lists them.
-pub async fn measure_grants(
-    subject: &ServerUnderTest<'_>,
-    count: u64,
-) -> Result<Measurements, String> {
+pub async fn measure_grants(subject: &ServerUnderTest, count: u64) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), CONNECTIONS).await?;
     let recorder = Arc::new(Recorder::new());
@@ -107,7 +104,7 @@ pub async fn measure_grants(
 /// The expected expiry is computed from the time at which the renewal was sent, so the delay is
 /// never underestimated.
 pub async fn measure_expiry(
-    subject: &ServerUnderTest<'_>,
+    subject: &ServerUnderTest,
     sizes: &RowSizes,
 ) -> Result<Measurements, String> {
     let (count, ttl) = (sizes.leases_ending, sizes.ending_seconds);

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     access,
-    server::{blocks_mib, cpu_ticks, memory_mib},
+    server::{blocks_mib, cpu_seconds, memory_mib},
     workload::{self, Metrics, Workload, WorkloadSpec},
 };
 
@@ -36,8 +36,7 @@ struct Processes<'a>(&'a [u32]);
 
 impl Metrics for Processes<'_> {
     fn cpu_seconds(&self) -> Result<f64, String> {
-        let ticks: Result<u64, String> = self.0.iter().map(|pid| cpu_ticks(*pid)).sum();
-        Ok(ticks? as f64 / 100.0)
+        self.0.iter().map(|pid| cpu_seconds(*pid)).sum()
     }
 }
 

@@ -14,21 +14,30 @@ mod client;
 mod compaction;
 mod compare;
 mod core;
+mod cores;
 mod events;
 mod fill;
 mod flood;
+mod generator;
+mod heartbeats;
 mod kubernetes;
 mod leases;
+#[cfg(target_os = "linux")]
+mod linux;
 mod load;
 mod many;
 mod methods;
 mod null;
 mod operation;
 mod plot;
+#[cfg(not(target_os = "linux"))]
+mod portable;
 mod puts;
 mod record;
+mod regression;
 mod results;
 mod rows;
+mod scrape;
 mod server;
 #[cfg(test)]
 mod smoke;
@@ -41,6 +50,11 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
+
+#[cfg(target_os = "linux")]
+use self::linux as system;
+#[cfg(not(target_os = "linux"))]
+use self::portable as system;
 
 #[derive(Parser)]
 #[command(about = "Measures a server under load", version)]
@@ -57,8 +71,12 @@ enum Command {
     Flood(flood::Options),
     /// Measures the core without gRPC
     Core(core::Options),
-    /// Compares fated with etcd and writes the table of results
-    Compare(compare::Options),
+    /// Compares fated with etcd and writes the table of results, or with an older binary
+    Compare(Box<compare::Options>),
+    /// Measures the rate and the time of each thread by number of cores, and computes it for more
+    Cores(cores::Options),
+    /// Checks that heartbeats are not late while the leader of three members is under full load
+    Heartbeats(heartbeats::Options),
     /// Runs one workload against running servers and prints one line of JSON
     Load(load::Options),
     /// Runs a server that responds immediately and stores nothing
@@ -93,6 +111,8 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Flood(options) => flood::run(options).await,
         Command::Core(options) => core::run(options).await,
         Command::Compare(options) => compare::run(options).await,
+        Command::Cores(options) => cores::run(options).await,
+        Command::Heartbeats(options) => heartbeats::run(options).await,
         Command::Load(options) => load::run(options).await,
         Command::Null(options) => null::run(options).await,
     }

@@ -39,7 +39,7 @@ const CONNECTIONS: usize = 10;
 const LAST_PUTS: u64 = 1000;
 
 /// Loads the keys in transactions and runs all measurements.
-pub async fn measure(subject: &ServerUnderTest<'_>, keys: u64) -> Result<Measurements, String> {
+pub async fn measure(subject: &ServerUnderTest, keys: u64) -> Result<Measurements, String> {
     let mut cluster = subject.start(1).await?;
     let mut conn = Conn::open(&cluster.members[0].endpoint).await?;
     let mut measurements = Measurements::new();
@@ -61,7 +61,7 @@ pub async fn measure(subject: &ServerUnderTest<'_>, keys: u64) -> Result<Measure
     note("loaded_rss_mib", member.memory_mib("VmRSS:")?);
     note("loaded_anon_mib", member.memory_mib("RssAnon:")?);
     note("disk_mib", cluster.disk_mib());
-    if subject.side == ServerKind::Fated {
+    if subject.side != ServerKind::Etcd {
         let (adds, seconds) = measure_range_stream(&mut conn, member, keys).await?;
         note("range_stream_adds_mib", adds);
         note("range_stream_s", seconds);
@@ -218,7 +218,7 @@ impl Drop for MemorySampler {
 }
 
 /// Loads the keys with single puts.
-pub async fn puts(subject: &ServerUnderTest<'_>, keys: u64) -> Result<Measurements, String> {
+pub async fn puts(subject: &ServerUnderTest, keys: u64) -> Result<Measurements, String> {
     let cluster = subject.start(1).await?;
     let conns = connections(&cluster.endpoints(), CONNECTIONS).await?;
     let recorder = Arc::new(Recorder::new());

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, hash_map::DefaultHasher},
     fs::{self, File},
-    hash::Hasher,
+    hash::{Hash, Hasher},
     io::Write,
     path::{Path, PathBuf},
     process::Command,
@@ -14,22 +14,27 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{client::text, record::Measurements, rows::ServerKind};
+use crate::{client::text, record::Measurements, rows::ServerKind, server::Launch};
 
-/// Binary of a server, identified by its content.
+/// Binary of a server, identified by its content and its settings.
 pub struct Binary {
-    pub path: PathBuf,
+    pub launch: Launch,
     pub version: String,
-    /// Hash of the content. Identifies the binary.
+    /// Hash of the content and of the conditions that differ from the defaults.
     pub hash: String,
 }
 
 impl Binary {
-    /// Reads the hash and the version of a binary.
-    pub fn inspect(path: &Path) -> Result<Self, String> {
+    /// Reads the hash and the version of a binary. Results are reused only with the same flags,
+    /// CPUs and `conditions`.
+    pub fn inspect(launch: Launch, conditions: Option<&String>) -> Result<Self, String> {
+        let path = &launch.binary;
         let bytes = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
         let mut hasher = DefaultHasher::new();
         hasher.write(&bytes);
+        for setting in launch.flags.iter().chain(&launch.cpus).chain(conditions) {
+            setting.hash(&mut hasher);
+        }
         let reported = Command::new(path).arg("--version").output().map_err(text)?;
         let reported = String::from_utf8_lossy(&reported.stdout).into_owned();
         // fated first prints the version of etcd that it is compatible with.
@@ -39,7 +44,7 @@ impl Binary {
         let first = reported.lines().next().unwrap_or("unknown");
         let first = first.strip_prefix("etcd Version: ").unwrap_or(first);
         Ok(Self {
-            path: path.to_owned(),
+            launch,
             version: own.unwrap_or(first).to_owned(),
             hash: format!("{:016x}", hasher.finish()),
         })

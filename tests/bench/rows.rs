@@ -3,6 +3,8 @@
 //! Targets are ratios to a server measured on the same machine at the same time, or absolute
 //! measurements of fated where the row specifies it.
 
+use std::time::Duration;
+
 use crate::workload::{Workload, WorkloadSpec};
 
 /// Server to measure.
@@ -11,6 +13,8 @@ pub enum ServerKind {
     Etcd,
     Fated,
     Null,
+    /// Earlier binary of fated.
+    Old,
 }
 
 impl ServerKind {
@@ -20,6 +24,7 @@ impl ServerKind {
             Self::Etcd => "etcd",
             Self::Fated => "fated",
             Self::Null => "null",
+            Self::Old => "old",
         }
     }
 }
@@ -95,6 +100,8 @@ pub struct Row {
     pub name: &'static str,
     pub description: &'static str,
     pub members: usize,
+    /// Time that is added to each sync of the server.
+    pub sync_delay: Option<Duration>,
     pub kind: RowKind,
     pub targets: Vec<Target>,
     /// Whether the row takes minutes. Such a row runs only if it is named.
@@ -175,6 +182,7 @@ fn row(name: &'static str, description: &'static str, kind: RowKind) -> Row {
         name,
         description,
         members: 1,
+        sync_delay: None,
         kind,
         targets: Vec::new(),
         long: false,
@@ -205,47 +213,20 @@ fn watch(name: &'static str, description: &'static str, workload: Workload, writ
     )
 }
 
+/// Returns a row for puts of one client on a slow disk. The sync takes most of the time of a put,
+/// so no server can have a much higher rate than another.
+fn slow_sync(name: &'static str, description: &'static str, delay_ms: u64) -> Row {
+    let row = Row {
+        sync_delay: Some(Duration::from_millis(delay_ms)),
+        ..load(name, description, Workload::Put, 1)
+    };
+    row.rate(1.0).cpu(0.5).p99(1.0)
+}
+
 /// Returns all rows.
 pub fn all() -> Vec<Row> {
     use Bound::{AtLeast, AtMost};
-    let mut rows = vec![
-        load("put-1", "put, 1 client", Workload::Put, 1)
-            .rate(1.4)
-            .cpu(0.5)
-            .p99(0.5)
-            // 0.35 ms on a disk with a sync time of 0.16 ms.
-            .own("p50_less_sync_ms", AtMost(0.19)),
-        load("put-100", "put, 100 clients", Workload::Put, 100)
-            .rate(2.5)
-            .null(0.65)
-            .cpu(0.35)
-            .p99(0.5),
-        load("put-1000", "put, 1,000 clients", Workload::Put, 1000)
-            .rate(1.6)
-            .null(0.75)
-            .cpu(0.35)
-            .p99(0.5),
-        load(
-            "put3-100",
-            "put, three members, 100 clients",
-            Workload::Put,
-            100,
-        )
-        .three_members()
-        .rate(2.5)
-        .cpu(0.35)
-        .p99(0.5),
-        load(
-            "put3-1000",
-            "put, three members, 1,000 clients",
-            Workload::Put,
-            1000,
-        )
-        .three_members()
-        .rate(2.5)
-        .cpu(0.35)
-        .p99(0.5),
-    ];
+    let mut rows = puts();
     rows.extend(ranges());
     rows.extend(mixes());
     rows.extend(watches());
@@ -315,6 +296,50 @@ pub fn all() -> Vec<Row> {
         .own("disk_mib", AtMost(20.0)),
     ]);
     rows
+}
+
+fn puts() -> Vec<Row> {
+    use Bound::AtMost;
+    vec![
+        load("put-1", "put, 1 client", Workload::Put, 1)
+            .rate(1.4)
+            .cpu(0.5)
+            .p99(0.5)
+            // 0.35 ms on a disk with a sync time of 0.16 ms.
+            .own("p50_less_sync_ms", AtMost(0.19)),
+        slow_sync("put-1-sync-1ms", "put, 1 client, syncs 1 ms slower", 1),
+        slow_sync("put-1-sync-10ms", "put, 1 client, syncs 10 ms slower", 10),
+        load("put-100", "put, 100 clients", Workload::Put, 100)
+            .rate(2.5)
+            .null(0.65)
+            .cpu(0.35)
+            .p99(0.5),
+        load("put-1000", "put, 1,000 clients", Workload::Put, 1000)
+            .rate(1.6)
+            .null(0.75)
+            .cpu(0.35)
+            .p99(0.5),
+        load(
+            "put3-100",
+            "put, three members, 100 clients",
+            Workload::Put,
+            100,
+        )
+        .three_members()
+        .rate(2.5)
+        .cpu(0.35)
+        .p99(0.5),
+        load(
+            "put3-1000",
+            "put, three members, 1,000 clients",
+            Workload::Put,
+            1000,
+        )
+        .three_members()
+        .rate(2.5)
+        .cpu(0.35)
+        .p99(0.5),
+    ]
 }
 
 fn ranges() -> Vec<Row> {

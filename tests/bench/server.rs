@@ -1,7 +1,6 @@
-//! Server processes: members on the loopback interface with new data directories and default flags.
+//! Server processes: members on the loopback interface with new data directories.
 
 use std::{
-    ffi::OsString,
     fs::{self, File},
     net::TcpListener,
     os::unix::fs::MetadataExt,
@@ -15,8 +14,10 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
+    access::ServerCertificate,
     client::{Conn, text},
     methods::{RANGE, get},
+    system,
 };
 
 /// Timeout for a server to become ready.
@@ -29,11 +30,58 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const WINDOW_BYTES: u32 = 1024 * 1024;
 /// Unit of `st_blocks` in bytes.
 const BLOCK_BYTES: u64 = 512;
+/// Start of the error on a system that cannot delay syncs.
+pub const NO_SYNC_DELAY: &str = "this system cannot delay syncs";
+
+/// Binary of a server and the conditions under which it runs.
+#[derive(Clone)]
+pub struct Launch {
+    pub binary: PathBuf,
+    /// Parent of the data directories.
+    pub directory: PathBuf,
+    pub flags: Vec<String>,
+    /// CPUs that the process may use, in the format of `taskset --cpu-list`.
+    pub cpus: Option<String>,
+    /// Time that is added to each sync.
+    pub sync_delay: Option<Duration>,
+    /// Scheme of the client URL.
+    scheme: &'static str,
+}
+
+impl Launch {
+    /// Creates a launch with default flags.
+    pub fn new(binary: &Path, directory: &Path) -> Self {
+        Self {
+            binary: binary.to_owned(),
+            directory: directory.to_owned(),
+            flags: Vec::new(),
+            cpus: None,
+            sync_delay: None,
+            scheme: "http",
+        }
+    }
+
+    /// Appends flags.
+    pub fn with_flags(mut self, flags: &[String]) -> Self {
+        self.flags.extend_from_slice(flags);
+        self
+    }
+
+    /// Enables TLS for clients if there is a certificate.
+    pub fn with_tls(mut self, certificate: Option<&ServerCertificate>) -> Self {
+        if let Some(certificate) = certificate {
+            self.scheme = "https";
+            self.flags.extend(certificate.flags());
+        }
+        self
+    }
+}
 
 /// A member. Its process is killed on drop.
 pub struct Member {
-    binary: PathBuf,
-    args: Vec<OsString>,
+    launch: Launch,
+    /// Arguments before the flags of `launch`.
+    args: Vec<String>,
     log: PathBuf,
     child: Option<Child>,
     pub endpoint: String,
@@ -47,18 +95,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts members with data directories below `directory` and waits until all are ready.
-    pub async fn start(
-        binary: &Path,
-        directory: &Path,
-        count: usize,
-        flags: &[String],
-    ) -> Result<Self, String> {
-        let home = TempDir::new_in(directory).map_err(text)?;
+    /// Starts members with new data directories and waits until all are ready.
+    pub async fn start(launch: &Launch, count: usize) -> Result<Self, String> {
+        let home = TempDir::new_in(&launch.directory).map_err(text)?;
         let mut urls = Vec::new();
-        for number in 1..=count {
-            let client = format!("http://127.0.0.1:{}", free_port()?);
-            let peer = format!("http://127.0.0.1:{}", free_port()?);
+        for (number, ports) in (1..).zip(free_ports(2 * count)?.chunks(2)) {
+            let client = format!("{}://127.0.0.1:{}", launch.scheme, ports[0]);
+            let peer = format!("http://127.0.0.1:{}", ports[1]);
             urls.push((format!("m{number}"), client, peer));
         }
         let pairs: Vec<_> = urls
@@ -69,7 +112,7 @@ impl Cluster {
         let mut members = Vec::new();
         for (name, client, peer) in &urls {
             let data = home.path().join(name);
-            let mut args = vec![
+            let args = vec![
                 format!("--name={name}"),
                 format!("--data-dir={}", data.display()),
                 format!("--listen-client-urls={client}"),
@@ -78,22 +121,20 @@ impl Cluster {
                 format!("--initial-advertise-peer-urls={peer}"),
                 format!("--initial-cluster={initial}"),
             ];
-            args.extend(flags.iter().cloned());
             let log = home.path().join(format!("{name}.log"));
-            members.push(Member::start(binary, args, (client, data, log))?);
+            members.push(Member::start(launch, args, (client, data, log))?);
         }
         Self::served(members, home).await
     }
 
-    /// Starts the null server, which stores nothing.
-    pub async fn start_null(directory: &Path) -> Result<Self, String> {
-        let home = TempDir::new_in(directory).map_err(text)?;
-        let this = std::env::current_exe().map_err(text)?;
-        let port = free_port()?;
+    /// Starts the null server, which stores nothing. The binary must be this program.
+    pub async fn start_null(launch: &Launch) -> Result<Self, String> {
+        let home = TempDir::new_in(&launch.directory).map_err(text)?;
+        let port = free_ports(1)?[0];
         let args = vec!["null".to_owned(), format!("--listen=127.0.0.1:{port}")];
         let client = format!("http://127.0.0.1:{port}");
         let (data, log) = (home.path().join("data"), home.path().join("log"));
-        let member = Member::start(&this, args, (&client, data, log))?;
+        let member = Member::start(launch, args, (&client, data, log))?;
         Self::served(vec![member], home).await
     }
 
@@ -117,8 +158,7 @@ impl Cluster {
 
     /// Returns the CPU time of all members in seconds.
     pub fn cpu_seconds(&self) -> Result<f64, String> {
-        let ticks: Result<u64, String> = self.members.iter().map(Member::ticks).sum();
-        Ok(ticks? as f64 / 100.0)
+        self.members.iter().map(Member::cpu_seconds).sum()
     }
 
     /// Returns the highest peak memory of any member since the last reset, in MiB.
@@ -138,13 +178,13 @@ impl Cluster {
 
 impl Member {
     fn start(
-        binary: &Path,
+        launch: &Launch,
         args: Vec<String>,
         (client, data, log): (&str, PathBuf, PathBuf),
     ) -> Result<Self, String> {
         let mut member = Self {
-            binary: binary.to_owned(),
-            args: args.into_iter().map(OsString::from).collect(),
+            launch: launch.clone(),
+            args,
             log,
             child: None,
             endpoint: client.to_owned(),
@@ -161,14 +201,28 @@ impl Member {
             .append(true)
             .open(&self.log)
             .map_err(text)?;
-        let child = Command::new(&self.binary)
+        let launch = &self.launch;
+        let mut command = match &launch.cpus {
+            // `taskset` replaces itself with the server, so the process id is that of the server.
+            Some(cpus) => {
+                let mut command = Command::new("taskset");
+                command.args(["--cpu-list", cpus]).arg(&launch.binary);
+                command
+            }
+            None => Command::new(&launch.binary),
+        };
+        command
             .args(&self.args)
+            .args(&launch.flags)
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(text)?)
-            .stderr(log)
-            .spawn();
-        let child =
-            child.map_err(|error| format!("cannot start {}: {error}", self.binary.display()))?;
+            .stderr(log);
+        let child = match launch.sync_delay {
+            Some(delay) => system::spawn_with_sync_delay(&mut command, delay),
+            None => command.spawn(),
+        };
+        let program = command.get_program().display();
+        let child = child.map_err(|error| format!("cannot start {program}: {error}"))?;
         self.child = Some(child);
         Ok(())
     }
@@ -190,7 +244,8 @@ impl Member {
             if ended.is_some() || probe.is_err() {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
                 let last: Vec<_> = log.lines().rev().take(5).collect();
-                return Err(format!("{} is not ready: {last:?}", self.binary.display()));
+                let binary = self.launch.binary.display();
+                return Err(format!("{binary} is not ready: {last:?}"));
             }
             sleep(READY_POLL_INTERVAL).await;
         }
@@ -228,9 +283,9 @@ impl Member {
         memory_mib(self.pid(), name)
     }
 
-    /// Returns the CPU time so far, in hundredths of a second.
-    pub fn ticks(&self) -> Result<u64, String> {
-        cpu_ticks(self.pid())
+    /// Returns the CPU time so far, in seconds.
+    pub fn cpu_seconds(&self) -> Result<f64, String> {
+        cpu_seconds(self.pid())
     }
 
     /// Returns the process id.
@@ -262,15 +317,11 @@ pub fn memory_mib(pid: u32, name: &str) -> Result<f64, String> {
         .ok_or_else(|| format!("no {name}"))
 }
 
-/// Returns the CPU time of a process so far, in hundredths of a second.
-pub fn cpu_ticks(pid: u32) -> Result<u64, String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(text)?;
-    // The process name in parentheses may contain any character. The fields after it are numbers.
-    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let field = |at: usize| fields.split_whitespace().nth(at)?.parse::<u64>().ok();
-    match (field(11), field(12)) {
-        (Some(user), Some(system)) => Ok(user + system),
-        _ => Err("no times".to_owned()),
+/// Returns the CPU time of a process so far, in seconds.
+pub fn cpu_seconds(pid: u32) -> Result<f64, String> {
+    match system::process_cpu_time(pid) {
+        Ok(time) => Ok(time.as_secs_f64()),
+        Err(error) => Err(format!("no processor time of process {pid}: {error}")),
     }
 }
 
@@ -307,8 +358,10 @@ pub async fn connect(endpoint: &str) -> Result<Channel, String> {
     endpoint.connect().await.map_err(text)
 }
 
-fn free_port() -> Result<u16, String> {
-    let listener = TcpListener::bind("127.0.0.1:0").map_err(text)?;
-    let address = listener.local_addr().map_err(text)?;
-    Ok(address.port())
+/// Returns unused ports. They differ, because all are bound at the same time.
+fn free_ports(count: usize) -> Result<Vec<u16>, String> {
+    let bind = |_| TcpListener::bind("127.0.0.1:0").map_err(text);
+    let listeners = (0..count).map(bind).collect::<Result<Vec<_>, _>>()?;
+    let port = |listener: &TcpListener| Ok(listener.local_addr().map_err(text)?.port());
+    listeners.iter().map(port).collect()
 }

@@ -9,10 +9,10 @@ use crate::{
     beside,
     cells::{self, RowSizes, ServerUnderTest},
     client::Conn,
-    null,
+    cores, heartbeats, null,
     results::measurement,
     rows::{self, RowKind, ServerKind},
-    server::Cluster,
+    server::{Cluster, Launch, NO_SYNC_DELAY},
     workload::{self, Workload, WorkloadSpec},
 };
 
@@ -33,6 +33,18 @@ fn fated() -> PathBuf {
     deps.parent()
         .expect("the directory has a parent")
         .join("fated")
+}
+
+fn launch() -> Launch {
+    Launch::new(&fated(), &std::env::temp_dir())
+}
+
+/// Parses the flags of a command, to which it adds the server binary.
+fn options<T: Args + FromArgMatches>(flags: &[&str]) -> T {
+    let fated = format!("--fated={}", fated().display());
+    let words = ["command", &fated].into_iter().chain(flags.iter().copied());
+    let command = T::augment_args(clap::Command::new("command"));
+    T::from_arg_matches(&command.get_matches_from(words)).expect("the flags are valid")
 }
 
 fn spec() -> WorkloadSpec {
@@ -67,8 +79,7 @@ fn sizes() -> RowSizes {
 /// Every workload completes operations without errors.
 #[tokio::test]
 async fn every_load_works() {
-    let directory = std::env::temp_dir();
-    let cluster = Cluster::start(&fated(), &directory, 1, &[])
+    let cluster = Cluster::start(&launch(), 1)
         .await
         .expect("the server starts");
     for workload in Workload::value_variants() {
@@ -88,11 +99,9 @@ async fn every_load_works() {
 
 /// Measures rows of these kinds and checks that they return the measurements of their targets.
 async fn assert_rows_are_measured(filter: impl Fn(&RowKind) -> bool) {
-    let (binary, directory) = (fated(), std::env::temp_dir());
     let subject = ServerUnderTest {
         side: ServerKind::Fated,
-        binary: &binary,
-        directory: &directory,
+        launch: launch(),
     };
     for row in rows::all().iter().filter(|row| filter(&row.kind)) {
         let done = cells::measure(row, &subject, &sizes()).await;
@@ -136,6 +145,61 @@ async fn long_rows_work() {
     .await;
 }
 
+/// Each put waits for a delayed sync. Load on the machine can only lower the rate.
+#[tokio::test]
+async fn delayed_syncs_delay_puts() {
+    let rows = rows::all();
+    let row = rows.iter().find(|row| row.name == "put-1-sync-10ms");
+    let row = row.expect("the row exists");
+    let subject = ServerUnderTest {
+        side: ServerKind::Fated,
+        launch: launch(),
+    };
+    let measurements = match cells::measure(row, &subject, &sizes()).await {
+        Err(error) if error.contains(NO_SYNC_DELAY) => return eprintln!("skipped: {error}"),
+        done => done.expect("the row is measured"),
+    };
+    assert_eq!(measurement(&measurements, "errors"), Some(0.0));
+    let rate = measurement(&measurements, "rate").expect("every load has a rate");
+    // The first put may have started before the measured time.
+    assert!(rate <= 100.0 + 1.0 / sizes().seconds, "{measurements:?}");
+}
+
+/// Both transports are measured, with the time of the main thread, and larger counts are computed.
+#[tokio::test]
+async fn cores_are_measured_and_computed() {
+    let options = options(&[
+        "--cores=1",
+        "--load=put",
+        "--clients-per-core=10",
+        "--seconds=0.3",
+        "--warm-up=0",
+    ]);
+    let tables = cores::measure(&options).await.expect("the load runs");
+    for expected in [
+        "| puts | fated | 1 |",
+        "| puts, TLS | fated | 1 |",
+        " main ",
+        "| puts, TLS | 1 | measured",
+        "| puts, TLS | 16 | computed |",
+    ] {
+        assert!(tables.contains(expected), "no {expected} in {tables}");
+    }
+}
+
+/// The leader receives load, and the metrics of all members are read. The verdict depends on the
+/// speed of the machine and is not checked.
+#[tokio::test]
+async fn heartbeats_are_measured() {
+    let options = options(&["--seconds=1", "--clients=4", "--keys=100"]);
+    let report = heartbeats::measure(&options).await.expect("the load runs");
+    assert!(report.operations > 0 && report.members.len() == 3);
+    for [_, after] in &report.members {
+        assert!(after.value("etcd_server_leader_changes_seen_total") >= Some(1.0));
+    }
+    assert_eq!(report.table().matches(", leader |").count(), 1);
+}
+
 /// Option names are unique.
 #[test]
 fn command_options_are_valid() {
@@ -145,8 +209,8 @@ fn command_options_are_valid() {
 /// The default options of `beside` are valid, and a missing server is reported.
 #[tokio::test]
 async fn beside_reports_a_missing_server() {
-    let (binary, directory) = (PathBuf::from("no-such-server"), std::env::temp_dir());
-    let result = beside::measurements(&binary, &directory, 1).await;
+    let launch = Launch::new("no-such-server".as_ref(), &std::env::temp_dir());
+    let result = beside::measurements(&launch, 1).await;
     let error = result.expect_err("there is no server");
     assert!(error.contains("cannot start no-such-server"), "{error}");
 }

@@ -60,7 +60,7 @@ fn ratio(target: &Target, pair: &CellPair) -> Option<f64> {
 }
 
 /// Returns the median of sorted measurements.
-fn median(sorted: &[f64]) -> f64 {
+pub fn median(sorted: &[f64]) -> f64 {
     let half = sorted.len() / 2;
     match sorted.len() % 2 {
         1 => sorted[half],
@@ -69,7 +69,7 @@ fn median(sorted: &[f64]) -> f64 {
 }
 
 /// Formats a measurement with about three significant digits.
-fn format_short(measurement: f64) -> String {
+pub fn format_short(measurement: f64) -> String {
     let size = measurement.abs();
     match size {
         100.0.. => format!("{measurement:.0}"),
@@ -77,6 +77,18 @@ fn format_short(measurement: f64) -> String {
         _ if size < 0.1 && size > 0.0 => format!("{measurement:.3}"),
         _ => format!("{measurement:.2}"),
     }
+}
+
+/// Formats a Markdown table.
+pub fn markdown<const N: usize>(
+    columns: [&str; N],
+    lines: impl Iterator<Item = [String; N]>,
+) -> String {
+    let mut text = format!("| {} |\n|{}\n", columns.join(" | "), " --- |".repeat(N));
+    for line in lines {
+        writeln!(text, "| {} |", line.join(" | ")).expect("writing to a String cannot fail");
+    }
+    text
 }
 
 fn format_bound(target: &Target) -> String {
@@ -139,6 +151,13 @@ pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &Ro
             "Version of {name}: {version}, binary {}.",
             binary.hash
         ));
+        if !binary.launch.flags.is_empty() {
+            let flags = binary.launch.flags.join(" ");
+            write_line(&format!("Additional flags of {name}: `{flags}`."));
+        }
+        if let Some(cpus) = &binary.launch.cpus {
+            write_line(&format!("CPUs of {name}: {cpus}."));
+        }
     }
     write_line(&format!(
         "Seconds that count in a cell: {}.\n",
@@ -287,7 +306,7 @@ fn write_extra_measurements(
 }
 
 /// Returns the CPU count, CPU model and memory of the machine.
-fn machine() -> String {
+pub fn machine() -> String {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let processors = read("/proc/cpuinfo");
     let model = processors

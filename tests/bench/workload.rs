@@ -22,7 +22,7 @@ use crate::{
     fill, kubernetes,
     operation::{Client, WorkloadState},
     record::{Measurements, Recorder, rounded},
-    server::cpu_ticks,
+    server::cpu_seconds,
     stolen, watching,
 };
 
@@ -157,24 +157,7 @@ pub async fn run(
     metrics: &impl Metrics,
 ) -> Result<Measurements, String> {
     let conns = connections(endpoints, spec.connections).await?;
-    match workload {
-        Workload::Range
-        | Workload::RangeSerializable
-        | Workload::RangeMany
-        | Workload::TxnMixed
-        | Workload::Mixed => fill::run(&conns[0], spec.keys, &value(spec.value_bytes)).await?,
-        Workload::Kubernetes => kubernetes::fill(&conns[0]).await?,
-        Workload::Put
-        | Workload::Connect
-        | Workload::TxnPut
-        | Workload::Cas
-        | Workload::Stm
-        | Workload::Lease
-        | Workload::Watch
-        | Workload::WatchMany
-        | Workload::WatchLatency
-        | Workload::WatchGet => {}
-    }
+    write_initial_keys(workload, spec, &conns[0]).await?;
     let recorder = Arc::new(Recorder::new());
     // Dropping a `JoinSet` aborts its tasks.
     let mut clients = JoinSet::new();
@@ -195,6 +178,33 @@ pub async fn run(
     drop(background);
     drained.map_err(|_| "clients wait for answers that do not come".to_owned())?;
     Ok(measurements)
+}
+
+/// Writes the keys that the workload reads.
+pub async fn write_initial_keys(
+    workload: Workload,
+    spec: &WorkloadSpec,
+    conn: &Conn,
+) -> Result<(), String> {
+    match workload {
+        Workload::Range
+        | Workload::RangeSerializable
+        | Workload::RangeMany
+        | Workload::TxnMixed
+        | Workload::Mixed => fill::run(conn, spec.keys, &value(spec.value_bytes)).await?,
+        Workload::Kubernetes => kubernetes::fill(conn).await?,
+        Workload::Put
+        | Workload::Connect
+        | Workload::TxnPut
+        | Workload::Cas
+        | Workload::Stm
+        | Workload::Lease
+        | Workload::Watch
+        | Workload::WatchMany
+        | Workload::WatchLatency
+        | Workload::WatchGet => {}
+    }
+    Ok(())
 }
 
 /// Starts the clients.
@@ -250,7 +260,7 @@ pub async fn measure_interval(
 
 /// Returns the CPU time of this process in seconds.
 fn own_cpu() -> f64 {
-    cpu_ticks(std::process::id()).unwrap_or(0) as f64 / 100.0
+    cpu_seconds(std::process::id()).unwrap_or(0.0)
 }
 
 /// Schedule of a client with a fixed rate.
@@ -272,6 +282,11 @@ impl RateSchedule {
         sleep_until(due.into()).await;
         Instant::now()
     }
+}
+
+/// Runs a client without a rate limit until the record is closed.
+pub async fn run_unpaced(client: Client, recorder: Arc<Recorder>) {
+    run_client(client, None, recorder).await;
 }
 
 /// Runs a client until the record is closed.
