@@ -13,7 +13,7 @@ use std::{
 
 use fated_core::kernel::{
     Digest, DiskError, DiskOp, DiskOutcome, Effect, Event, Instant, LinkOp, LogIndex, MemberId,
-    Response, StreamItem, Term, trace::TraceLine,
+    ReadOutcome, Response, StreamItem, Term, trace::TraceLine,
 };
 
 mod log;
@@ -301,6 +301,14 @@ fn digest_outcome(d: &mut Digest, outcome: &Result<DiskOutcome, DiskError>) {
             d.number(4);
             d.bytes(data);
         }
+        Ok(DiskOutcome::Read(outcome)) => {
+            d.number(7);
+            match &**outcome {
+                ReadOutcome::Records { encoded, .. } => d.bytes(encoded),
+                ReadOutcome::Sorted(response) => encoded(d, response),
+                hash => debug(d, hash),
+            }
+        }
         Err(error) => numbers(d, &[5, error.kind as u64]),
     }
 }
@@ -393,6 +401,8 @@ fn digest_op(d: &mut Digest, op: &DiskOp) {
         DiskOp::StageSeal { id } => numbers(d, &[11, id.get()]),
         DiskOp::StageInstall { id } => numbers(d, &[12, id.get()]),
         DiskOp::StageDrop { id } => numbers(d, &[13, id.get()]),
+        // The digest of its outcome covers the content.
+        DiskOp::Read { .. } => d.number(15),
     }
 }
 

@@ -19,6 +19,21 @@ use crate::{
     mvcc::{PartLimits, RangeQuery, RangeResult, RangeWalk, Store, WalkResult, WriteTxn},
 };
 
+/// The range that one chunk of a RangeStream reads.
+#[derive(Debug)]
+pub(crate) struct ChunkPlan {
+    /// Request for the keys of this chunk.
+    pub request: RangeRequest,
+    /// First key of the whole stream.
+    stream_key: Bytes,
+    /// Number of keys that the stream may still return. Zero or less for no limit.
+    stream_limit: i64,
+    /// Revision at which all chunks are read.
+    revision: i64,
+    /// Store revision when the chunk began.
+    current: i64,
+}
+
 /// Returns a header with only the revision. The responding member fills in the other fields.
 pub fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
@@ -114,6 +129,27 @@ impl<B: Backend> StateMachine<B> {
 
     /// Serves one chunk of a RangeStream. The first chunk pins the revision.
     pub fn range_chunk(&self, chunk: &RangeChunk) -> Result<RangeChunkResponse, ApplyError> {
+        let plan = self.plan_chunk(chunk);
+        if plan.request.count_only {
+            let mut response = self.range(&plan.request)?;
+            response.kvs.clear();
+            return Ok(RangeChunkResponse {
+                response,
+                revision: plan.revision,
+                last: true,
+            });
+        }
+        // Counting the whole range for every chunk would make a long stream quadratic.
+        let query = RangeQuery {
+            uncounted: true,
+            ..query(&plan.request, read_limit(&plan.request))
+        };
+        let records = self.store.range(&self.view, &query)?.kvs;
+        Ok(self.chunk_from_records(&plan, records))
+    }
+
+    /// Returns the range that a chunk reads from the current state.
+    pub(crate) fn plan_chunk(&self, chunk: &RangeChunk) -> ChunkPlan {
         let mut request = chunk.request.clone();
         // Chunks are ordered by key. The API layer rejects other orders. A sort target without an
         // order would sort only within each chunk and so yield a wrong start key for the next one.
@@ -128,51 +164,53 @@ impl<B: Backend> StateMachine<B> {
         if chunk.after.is_some() {
             request.revision = revision;
         }
-        if request.count_only {
-            let mut response = self.range(&request)?;
-            response.kvs.clear();
-            return Ok(RangeChunkResponse {
-                response,
-                revision,
-                last: true,
-            });
-        }
-        if let Some(after) = &chunk.after {
-            // The smallest key greater than the last one sent.
-            let mut next = Vec::with_capacity(after.len() + 1);
-            next.extend_from_slice(after);
-            next.push(0);
-            request.key = next.into();
-        }
-        // Counting the whole range for every chunk would make a long stream quadratic.
-        let whole = (chunk.request.key.clone(), request.range_end.clone());
-        let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
-        let requested_limit = request.limit;
-        request.limit = if requested_limit > 0 {
-            requested_limit.min(keys_max)
-        } else {
-            keys_max
-        };
-        let read = |query: &RangeQuery<'_>| {
-            let query = RangeQuery {
-                uncounted: true,
-                ..*query
+        if !request.count_only {
+            if let Some(after) = &chunk.after {
+                // The smallest key greater than the last one sent.
+                request.key = [&after[..], &[0]].concat().into();
+            }
+            let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
+            request.limit = if request.limit > 0 {
+                request.limit.min(keys_max)
+            } else {
+                keys_max
             };
-            Ok(self.store.range(&self.view, &query)?)
+        }
+        ChunkPlan {
+            request,
+            stream_key: chunk.request.key.clone(),
+            stream_limit: chunk.request.limit,
+            revision,
+            current,
+        }
+    }
+
+    /// Returns the response to a chunk from the records of its range. No compaction may have
+    /// removed records of its revision.
+    pub(crate) fn chunk_from_records(
+        &self,
+        plan: &ChunkPlan,
+        kvs: Vec<KeyValue>,
+    ) -> RangeChunkResponse {
+        let result = RangeResult {
+            count: kvs.len() as u64,
+            kvs,
+            revision: plan.current,
         };
-        let mut response = serve_range(&request, read)?;
+        let mut response = build_range_response(&plan.request, result);
         let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
-        let last = !response.more || (requested_limit > 0 && sent >= requested_limit);
+        let last = !response.more || (plan.stream_limit > 0 && sent >= plan.stream_limit);
         response.count = 0;
         if last {
-            let count = self.store.count(&whole.0, &whole.1, revision)?;
+            let (key, range_end) = (&plan.stream_key, &plan.request.range_end);
+            let count = self.store.count_at(key, range_end, plan.revision);
             response.count = i64::try_from(count).unwrap_or(i64::MAX);
         }
-        Ok(RangeChunkResponse {
+        RangeChunkResponse {
             response,
-            revision,
+            revision: plan.revision,
             last,
-        })
+        }
     }
 
     pub(super) fn compact(
@@ -335,7 +373,7 @@ fn read_limit(request: &RangeRequest) -> usize {
 }
 
 /// Filters, sorts, truncates and strips the records that were read.
-fn build_range_response(request: &RangeRequest, result: RangeResult) -> RangeResponse {
+pub(super) fn build_range_response(request: &RangeRequest, result: RangeResult) -> RangeResponse {
     let mut kvs = result.kvs;
     order::filter(&mut kvs, request);
     order::sort(&mut kvs, request);

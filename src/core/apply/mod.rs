@@ -22,11 +22,12 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod order;
 mod planted;
+pub(crate) mod reads;
 pub(crate) mod result;
 pub(crate) mod txn;
 mod writer;
 
-use std::{fmt, ops::ControlFlow, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 
@@ -477,18 +478,7 @@ impl<B: Backend> StateMachine<B> {
 
     /// Returns the CRC-32C of every bucket except `meta`, for the Hash call.
     pub fn hash_backend(&self) -> Result<u32, DiskError> {
-        let mut hash = 0;
-        for bucket in Bucket::ALL {
-            if bucket == Bucket::Meta {
-                continue;
-            }
-            hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
-            self.view.range(bucket, &[], None, &mut |key, value| {
-                hash = crc32c::crc32c_append(hash, key);
-                hash = crc32c::crc32c_append(hash, value);
-                ControlFlow::Continue(())
-            })?;
-        }
+        let (hash, _) = crate::mvcc::hash_buckets(&self.view)?;
         Ok(hash)
     }
 }

@@ -22,7 +22,7 @@ pub trait Backend: Clone + Send + 'static {
     type Snapshot: ReadSnapshot;
 
     /// Returns the state of the last completed commit. Never contains a part of a batch. Called by
-    /// the node.
+    /// the node and by the read workers.
     fn snapshot(&self) -> Result<Self::Snapshot, DiskError>;
 
     /// Applies a batch atomically and durably. Called on the backend queue only.

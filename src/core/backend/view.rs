@@ -129,6 +129,16 @@ impl<B: Backend> View<B> {
         (self.open.operations, self.open.bytes)
     }
 
+    /// Returns true if `cut` would return no batch.
+    pub(crate) fn is_open_batch_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Returns the value of a key if an uncommitted batch sets it.
+    pub(crate) fn uncommitted(&self, bucket: Bucket, key: &[u8]) -> Option<&Bytes> {
+        self.layers().find_map(|batch| batch.get(bucket, key))?
+    }
+
     /// Returns the number of uncommitted bytes held in memory.
     pub fn overlay_bytes(&self) -> usize {
         self.layers().map(|batch| batch.bytes).sum()

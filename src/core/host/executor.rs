@@ -1,8 +1,8 @@
 //! Runs the disk operations of the backend, for production threads and for the simulated disk.
 //!
-//! Clones share their state. One clone runs on the thread of the backend queue and one on that of
-//! the snapshot queue. A long read of a pinned snapshot locks only that snapshot, so the queues do
-//! not block each other.
+//! Clones share their state. One clone runs on the thread of the backend queue, one on that of the
+//! snapshot queue, and one on each read worker. A long read of a pinned snapshot locks only that
+//! snapshot, so the queues do not block each other.
 //!
 //! Invariant: `stage` is the decoder of the staged snapshot, from its `StageOpen` until it is
 //! sealed or dropped, or a write has failed. A staged snapshot with a failed write cannot be
@@ -17,6 +17,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    apply::reads,
     backend::{
         Backend,
         stream::{self, Decoder},
@@ -24,7 +25,7 @@ use crate::{
     kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, SnapshotId, StoreCursor},
 };
 
-/// Executes the operations of `IoQueue::Backend` and `IoQueue::Snapshot`.
+/// Executes the operations of `IoQueue::Backend`, `IoQueue::Snapshot` and `IoQueue::Read`.
 #[derive(Clone)]
 pub struct Executor<B: Backend> {
     backend: B,
@@ -85,6 +86,10 @@ impl<B: Backend> Executor<B> {
             DiskOp::StageDrop { id } => {
                 lock(&self.stage).take_if(|(staged, _)| staged == id);
                 self.backend.stage_drop(*id).map(|()| DiskOutcome::Done)
+            }
+            DiskOp::Read { read } => {
+                let outcome = reads::execute(&self.backend, read)?;
+                Ok(DiskOutcome::Read(Box::new(outcome)))
             }
         }
     }

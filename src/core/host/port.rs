@@ -5,12 +5,12 @@
 //! 1. `wait` returns when there is at least one event, or when `until` has passed. It delivers at
 //!    most `EVENTS_PER_STEP_MAX` events, in the order in which they occurred.
 //! 2. `execute` neither blocks nor fails. Every failure is reported as an event.
-//! 3. Disk operations of one queue run and complete in the order of `execute`. Each ticket is
-//!    returned exactly once, in `Event::DiskDone`. After a failure on `IoQueue::Wal`,
-//!    `IoQueue::Segments` or `IoQueue::Backend`, all waiting and later operations on that queue
-//!    fail without running: the member is about to halt, and running them without the failed
-//!    operation would leave a gap. A failed `Defragment` for lack of space is an exception, because
-//!    it changes nothing.
+//! 3. Disk operations of one queue run and complete in the order of `execute`, except on
+//!    `IoQueue::Read`, where any order is allowed. Each ticket is returned exactly once, in
+//!    `Event::DiskDone`. After a failure on `IoQueue::Wal`, `IoQueue::Segments` or
+//!    `IoQueue::Backend`, all waiting and later operations on that queue fail without running: the
+//!    member is about to halt, and running them without the failed operation would leave a gap. A
+//!    failed `Defragment` for lack of space is an exception, because it changes nothing.
 //! 4. Frames sent on one link arrive in order or not at all. A broken link is reported by one
 //!    `LinkDown`.
 //! 5. Items of one stream reach the client in order.

@@ -4,11 +4,11 @@ use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{SegmentId, SnapshotId, WriteBatch};
+use super::{ReadOp, ReadOutcome, SegmentId, SnapshotId, WriteBatch};
 
-/// An ordered queue of disk operations. The operations of one queue run and complete in the order
-/// of submission. Operations of different queues are unordered, so the core waits for a completion
-/// where it needs an order.
+/// A queue of disk operations. The operations of one queue run and complete in the order of
+/// submission, except on `Read`. Operations of different queues are unordered, so the core waits
+/// for a completion where it needs an order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum IoQueue {
     /// Appends to the log. Holds no slow operations, because they would delay the appends.
@@ -19,6 +19,9 @@ pub enum IoQueue {
     Backend,
     /// Reads pinned snapshots and writes received ones.
     Snapshot,
+    /// Reads large ranges and computes hashes. Its operations may run concurrently and complete in
+    /// any order.
+    Read,
 }
 
 /// A disk operation requested by the core.
@@ -68,6 +71,8 @@ pub enum DiskOp {
     StageInstall { id: SnapshotId },
     /// Discards a staged snapshot. Runs on `IoQueue::Snapshot`.
     StageDrop { id: SnapshotId },
+    /// Runs a read on the latest snapshot of the live backend. Runs on `IoQueue::Read`.
+    Read { read: Arc<ReadOp> },
 }
 
 impl DiskOp {
@@ -87,6 +92,7 @@ impl DiskOp {
             | Self::StageWrite { .. }
             | Self::StageSeal { .. }
             | Self::StageDrop { .. } => IoQueue::Snapshot,
+            Self::Read { .. } => IoQueue::Read,
         }
     }
 }
@@ -129,6 +135,8 @@ pub enum DiskOutcome {
         data: Bytes,
         next: Option<StoreCursor>,
     },
+    /// Result of `DiskOp::Read`.
+    Read(Box<ReadOutcome>),
 }
 
 /// Cause of a failed disk operation.

@@ -92,12 +92,13 @@ pub const RANGE_FIRST_KEYS: usize = 1000;
 /// sent without pacing.
 pub const RANGE_FIRST_BYTES: usize = 1024 * 1024;
 /// Keys in one part of a larger range. Parts of concurrent ranges are read in round-robin order.
-pub const RANGE_PART_KEYS: usize = 40;
-/// Calls and log entries that take about as long as one range part. A step reads one part, and one
-/// more for each such number of other calls and entries, so that neither kind starves.
+pub const RANGE_PART_KEYS: usize = 1000;
+/// Has no effect, because parts of ranges are read by workers.
+#[deprecated = "ranges are paced by `RANGE_PARTS_MAX` alone"]
 pub const CALLS_PER_RANGE_PART: usize = 4;
-/// Maximum number of range parts in one step.
-pub const RANGE_PARTS_MAX: usize = 32;
+/// Operations at the read workers from which on further parts of ranges wait. Two for each of at
+/// most four workers.
+pub const RANGE_PARTS_MAX: usize = 8;
 /// Bytes of keys and values after which a range part ends. Also the target size of a RangeStream
 /// chunk.
 pub const RANGE_PART_BYTES: usize = 256 * 1024;

@@ -18,6 +18,7 @@ mod identity;
 pub mod limits;
 pub mod metric;
 pub mod mutant;
+pub(crate) mod reads;
 pub(crate) mod request;
 mod service;
 pub mod store;
@@ -47,6 +48,7 @@ pub use id::{
     SnapshotId, StreamId, Term, Ticket, WatchId,
 };
 pub use identity::{Identity, TokenDigest};
+pub use reads::{ReadOp, ReadOutcome};
 pub use request::{Access, Load, RangeChunk, Request};
 pub use store::{Bucket, WriteBatch};
 pub use time::{Instant, WallTime};

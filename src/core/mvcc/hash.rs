@@ -19,6 +19,9 @@
 //!
 //! The hash is computed in slices. Writes between slices do not change the history up to the hashed
 //! revision. A new compaction does, so the hash is then restarted with the new compact revision.
+//! Compactions and offline tools use [`HashKv`]. Calls of clients use `workers`.
+
+pub(super) mod workers;
 
 use std::ops::ControlFlow;
 

@@ -16,6 +16,7 @@ use super::{
     planted,
     revision::{RecordKey, Revision},
 };
+pub use crate::kernel::reads::KeyMeta;
 use crate::mutant;
 
 const _: () = assert!(size_of::<KeyIndex>() == 24);
@@ -31,21 +32,6 @@ pub(super) type Dump = Vec<(RecordKey, Option<KeyMeta>)>;
 pub(super) struct CompactionWalk {
     pub target: i64,
     pub limit: i64,
-}
-
-/// Metadata of a key at a revision.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct KeyMeta {
-    /// Main revision of the put that created the key.
-    pub create: i64,
-    /// Main revision of its last put.
-    pub modified: i64,
-    /// Number of that put within its transaction.
-    pub sub: u32,
-    /// Number of puts since the key was created.
-    pub version: i64,
-    /// Whether that put attached the key to a lease. The record contains the lease id.
-    pub has_lease: bool,
 }
 
 /// History of one key.

@@ -40,12 +40,14 @@ pub use compact::{
     SliceResult,
 };
 pub use files::{compaction_of, compaction_record, outline};
+pub(crate) use hash::workers::{HashWalk, hash_buckets, hash_slice};
 pub use hash::{HashKv, HashResult};
 pub use history::{History, HistoryQuery};
 pub use key::KeyRange;
 pub use key_index::KeyMeta;
 pub use prefixes::{PrefixCount, PrefixQuery};
 pub use read::{RangeQuery, RangeResult, ReadError};
+pub(crate) use read_many::read_records;
 pub use revision::Revision;
 pub use store::Store;
 pub use walk::{PartLimits, RangeWalk, WalkResult};

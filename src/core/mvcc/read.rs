@@ -75,7 +75,12 @@ impl Store {
     /// revision.
     pub fn count(&self, key: &[u8], range_end: &[u8], revision: i64) -> Result<u64, ReadError> {
         let at = self.readable(revision, self.revision)?;
-        Ok(self.index.count(KeyRange::new(key, range_end), at))
+        Ok(self.count_at(key, range_end, at))
+    }
+
+    /// Returns the number of keys of a range at a revision whose records were not removed yet.
+    pub(crate) fn count_at(&self, key: &[u8], range_end: &[u8], at: i64) -> u64 {
+        self.index.count(KeyRange::new(key, range_end), at)
     }
 
     /// Reads one key at a revision. Zero or less selects the current revision.

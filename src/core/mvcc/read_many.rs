@@ -10,6 +10,7 @@
 
 use std::{cmp::Ordering, ops::ControlFlow};
 
+use bytes::Bytes;
 use fated_proto::mvccpb::KeyValue;
 use prost::encoding::{self, WireType};
 
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::{
     backend::{Backend, Bucket, View},
-    kernel::{DiskError, EncodedRange, order::compare},
+    kernel::{DiskError, EncodedRange, ReadOutcome, order::compare, reads::RecordsRead},
     mutant,
 };
 
@@ -86,6 +87,38 @@ pub(super) fn read<B: Backend>(
         parts.push(part.into());
     }
     Ok(EncodedRange::records(parts))
+}
+
+/// Reads the records of copied index entries. `view` has the committed state.
+pub(crate) fn read_records<B: Backend>(
+    mut view: View<B>,
+    read: &RecordsRead,
+) -> Result<ReadOutcome, DiskError> {
+    let entries = &*read.entries;
+    for (key, record) in &entries.uncommitted {
+        view.put(Bucket::Key, key.clone(), record.clone());
+    }
+    let mut start = 0;
+    let lookups = entries.metas.iter().map(|&(end, meta)| RecordLookup {
+        key: &entries.keys[std::mem::replace(&mut start, end)..end],
+        meta,
+    });
+    let lookups: Vec<RecordLookup<'_>> = lookups.collect();
+    let lookups = &lookups[read.skip..];
+    let (part, count) = match read.keys_only {
+        true => append_keys(&view, lookups, read.bytes_max)?,
+        false => append(lookups, &find(&view, lookups)?, read.bytes_max)?,
+    };
+    let encoded = Bytes::from(part);
+    let decoded = match read.decode {
+        true => EncodedRange::records(vec![encoded.clone()]),
+        false => Vec::new(),
+    };
+    Ok(ReadOutcome::Records {
+        count,
+        encoded,
+        decoded,
+    })
 }
 
 /// Encodes records as part of a response until it has `bytes_max` bytes. Returns the part and the

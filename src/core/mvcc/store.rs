@@ -153,7 +153,7 @@ impl Store {
 }
 
 /// Reads a revision that is stored in bucket `Meta` in the form of a record key.
-fn read_revision<B: Backend>(view: &View<B>, key: &[u8]) -> Result<i64, DiskError> {
+pub(super) fn read_revision<B: Backend>(view: &View<B>, key: &[u8]) -> Result<i64, DiskError> {
     match view.get(Bucket::Meta, key)? {
         Some(bytes) => compaction_of(&bytes),
         None => Ok(NEVER_COMPACTED),

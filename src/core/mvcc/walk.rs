@@ -10,12 +10,17 @@ use bytes::Bytes;
 
 use super::{
     key::KeyRange,
+    key_index::KeyMeta,
     planted,
     read::{RangeQuery, ReadError},
     read_many::{self, RecordLookup},
+    revision::RecordKey,
     store::Store,
 };
-use crate::backend::{Backend, View};
+use crate::{
+    backend::{Backend, Bucket, View},
+    kernel::reads::IndexEntries,
+};
 
 /// Limits of one part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -144,28 +149,9 @@ impl RangeWalk {
         view: &View<B>,
         part: PartLimits,
     ) -> Result<bool, ReadError> {
-        assert!(part.keys_max > 0, "the part limits must be positive");
-        let next = self.last.take().map(|mut last| {
-            last.push(0);
-            last
-        });
-        let range = KeyRange::new(next.as_deref().unwrap_or(&self.key), &self.range_end);
-        let left = match self.limit {
-            0 => usize::MAX,
-            limit => limit - self.records,
-        };
-        let (mut lookups, mut more) = (Vec::new(), false);
-        let at = planted::walk_revision(self.at, self.current, store.revision);
-        store.index.visit(range, at, |key, meta| {
-            if lookups.len() == left {
-                return ControlFlow::Break(());
-            }
-            if lookups.len() == part.keys_max {
-                more = true;
-                return ControlFlow::Break(());
-            }
+        let mut lookups = Vec::new();
+        let mut more = self.visit_next(store, part.keys_max, |key, meta| {
             lookups.push(RecordLookup { key, meta });
-            ControlFlow::Continue(())
         });
         let (bytes, taken) = match self.keys_only {
             true => read_many::append_keys(view, &lookups, part.bytes_max)?,
@@ -181,6 +167,86 @@ impl RangeWalk {
             self.parts.push(bytes.into());
         }
         Ok(more)
+    }
+
+    /// Returns true if the walk reads at most `keys` keys. Visits up to that many.
+    pub(crate) fn ends_within(&self, keys: usize, store: &Store) -> bool {
+        self.is_within(keys, store)
+            || (self.at != store.revision && !self.visit_next(store, keys, |_, _| {}))
+    }
+
+    /// Returns true if values are omitted.
+    pub(crate) fn is_keys_only(&self) -> bool {
+        self.keys_only
+    }
+
+    /// Copies the next entries of the index, and returns true if there are more. The backend must
+    /// contain all records up to the revision `committed`. The caller reads the records and passes
+    /// them to `append_parts`.
+    pub(crate) fn resolve<B: Backend>(
+        &mut self,
+        store: &Store,
+        view: &View<B>,
+        keys_max: usize,
+        committed: i64,
+    ) -> (IndexEntries, bool) {
+        let (mut entries, mut last) = (IndexEntries::default(), None);
+        entries
+            .metas
+            .reserve(keys_max.min(read_many::BATCH_RECORDS_MAX));
+        let more = self.visit_next(store, keys_max, |key, meta| {
+            last = Some(key);
+            entries.keys.extend_from_slice(key);
+            entries.metas.push((entries.keys.len(), meta));
+            if meta.modified > committed {
+                let stored = RecordKey::put(meta.revision()).encode();
+                if let Some(record) = view.uncommitted(Bucket::Key, stored.as_slice()) {
+                    entries
+                        .uncommitted
+                        .push((stored.to_bytes(), record.clone()));
+                }
+            }
+        });
+        self.last = last.map(<[u8]>::to_vec);
+        self.records += entries.metas.len();
+        (entries, more)
+    }
+
+    /// Appends encoded records of the entries that `resolve` has returned, in key order.
+    pub(crate) fn append_parts(&mut self, parts: Vec<Bytes>) {
+        self.bytes += parts.iter().map(Bytes::len).sum::<usize>();
+        self.parts.extend(parts);
+    }
+
+    /// Visits at most `keys_max` keys after the last one read. Returns true if there are more.
+    fn visit_next<'i>(
+        &self,
+        store: &'i Store,
+        keys_max: usize,
+        mut visit: impl FnMut(&'i [u8], KeyMeta),
+    ) -> bool {
+        assert!(keys_max > 0, "the part limits must be positive");
+        let next = self.last.as_deref().map(|last| [last, &[0]].concat());
+        let range = KeyRange::new(next.as_deref().unwrap_or(&self.key), &self.range_end);
+        let left = match self.limit {
+            0 => usize::MAX,
+            limit => limit - self.records,
+        };
+        let (mut visited, mut more) = (0, false);
+        let at = planted::walk_revision(self.at, self.current, store.revision);
+        store.index.visit(range, at, |key, meta| {
+            if visited == left {
+                return ControlFlow::Break(());
+            }
+            if visited == keys_max {
+                more = true;
+                return ControlFlow::Break(());
+            }
+            visited += 1;
+            visit(key, meta);
+            ControlFlow::Continue(())
+        });
+        more
     }
 
     /// Returns the result after the last part.

@@ -10,10 +10,12 @@
 
 pub mod compaction;
 mod defragmentation;
+mod hashes;
 mod maintenance;
 mod metrics;
 mod planted;
 mod ranges;
+mod reads;
 mod snapshots;
 pub mod waste;
 
@@ -22,11 +24,11 @@ use std::{
     time::Duration,
 };
 
-use fated_proto::etcdserverpb::{HashKvResponse, LeaseKeepAliveResponse, RangeRequest};
+use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
-    compaction::BatchRemovals, defragmentation::Defragmentation, metrics::ApplierMetrics,
-    ranges::RangeScheduler,
+    compaction::BatchRemovals, defragmentation::Defragmentation, hashes::HashQueue,
+    metrics::ApplierMetrics, ranges::RangeScheduler, reads::ReadsInFlight,
 };
 use super::{
     NodeConfig,
@@ -40,7 +42,7 @@ use super::{
     ticket::{TicketOwner, Tickets},
 };
 use crate::{
-    apply::{AppliedEntry, ApplyError, Notice, StateMachine, split_error},
+    apply::{AppliedEntry, Notice, StateMachine, split_error},
     backend::Backend,
     bound,
     kernel::{
@@ -49,12 +51,9 @@ use crate::{
     },
     lease::Renewal,
     mutant,
-    mvcc::HashKv,
     raft::{Entry, SnapshotMeta},
 };
 
-/// Number of revisions that HashKV reads per slice, so that other work can run in between.
-const HASH_SLICE: usize = 20_000;
 /// Returns true if a range can be large: it covers more than one key and returns records.
 fn may_be_large_range(request: &RangeRequest) -> bool {
     !request.range_end.is_empty() && !request.count_only
@@ -74,6 +73,8 @@ pub struct Applier<B: Backend> {
     commits: VecDeque<BatchCommit>,
     /// Number of batches committed since boot.
     batch_count: u64,
+    /// Revision up to which the backend is known to contain all records.
+    committed_revision: i64,
     removals: BatchRemovals,
     /// Latest time at which the open batch is committed.
     commit_at: Option<Instant>,
@@ -87,8 +88,9 @@ pub struct Applier<B: Backend> {
     compaction_at: Option<Instant>,
     /// Revision of a finished compaction, and number of the batch with its last deletions.
     compaction_done: Option<(i64, u64)>,
-    hashes: VecDeque<(CallId, Instant, HashKv)>,
+    hashes: HashQueue,
     ranges: RangeScheduler,
+    reads: ReadsInFlight,
     size: BackendSize,
     /// Index of the latest snapshot offered to the log.
     snapshot_at: LogIndex,
@@ -109,6 +111,8 @@ struct BatchCommit {
     meta: SnapshotMeta,
     /// Sequence number of the batch.
     cut: u64,
+    /// Revision of the store after the batch.
+    revision: i64,
     /// Number of bytes written by the batch.
     bytes: usize,
     started_at: Instant,
@@ -142,6 +146,10 @@ impl<B: Backend> Applier<B> {
             .store()
             .compaction_running()
             .then_some(Instant::ZERO);
+        let committed_revision = match machine.view().overlay_bytes() {
+            0 => machine.store().revision(),
+            _ => 0,
+        };
         Self {
             metrics: ApplierMetrics::new(&machine, config.slow_apply),
             machine,
@@ -160,6 +168,7 @@ impl<B: Backend> Applier<B> {
             },
             commits: VecDeque::new(),
             batch_count: 0,
+            committed_revision,
             removals: BatchRemovals::default(),
             commit_at: None,
             pending_reads: BTreeMap::new(),
@@ -168,7 +177,8 @@ impl<B: Backend> Applier<B> {
             defragmentation: Defragmentation::new(config.defragment),
             compaction_at,
             compaction_done: None,
-            hashes: VecDeque::new(),
+            hashes: HashQueue::default(),
+            reads: ReadsInFlight::default(),
             ranges: RangeScheduler::new(config.range_first, config.range_part),
             size,
             snapshot_at: applied,
@@ -221,6 +231,10 @@ impl<B: Backend> Applier<B> {
                 Ok(())
             }
             ApplierInput::Done { ticket, outcome } => self.on_done(ticket, outcome, cx),
+            ApplierInput::CallEnded { call } => {
+                self.on_call_ended(call, cx);
+                Ok(())
+            }
             ApplierInput::Reconfigure(validation) => {
                 let call = validation.call;
                 let rules = &self.settings.rules;
@@ -248,7 +262,6 @@ impl<B: Backend> Applier<B> {
         if let Some(last) = entries.last() {
             self.committed = self.committed.max(last.id.index);
         }
-        self.ranges.count_other_work(entries.len());
         if self.install.is_some() {
             self.deferred_entries.extend(entries);
             return Ok(());
@@ -362,7 +375,6 @@ impl<B: Backend> Applier<B> {
             self.pending_reads.entry(index).or_default().extend(calls);
             return Ok(());
         }
-        self.ranges.count_other_work(calls.len());
         for read in calls {
             self.read(read, cx)?;
         }
@@ -393,19 +405,9 @@ impl<B: Backend> Applier<B> {
         }
         let result = match request {
             Request::HashKv(request) => {
-                match split_error(
-                    self.machine
-                        .store()
-                        .hash_kv(request.revision)
-                        .map_err(ApplyError::from),
-                )? {
-                    Ok(hash) => {
-                        self.hashes.push_back((call, cx.now, hash));
-                        return Ok(());
-                    }
-                    Err(error) => Err(error),
-                }
+                return self.start_hash(call, Some(request.revision), cx.now, cx);
             }
+            Request::Hash(_) => return self.start_hash(call, None, cx.now, cx),
             Request::LeaseKeepAlive(request) => {
                 self.on_keep_alive(call, request.id, cx);
                 return Ok(());
@@ -425,6 +427,9 @@ impl<B: Backend> Applier<B> {
             Request::Range(request) if may_be_large_range(&request) => {
                 return self.start_range(call, identity, request, cx);
             }
+            Request::RangeChunk(chunk) if self.ranges.is_large_chunk(&chunk) => {
+                return self.start_chunk(call, identity, chunk, cx);
+            }
             request => {
                 let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));
                 let result = split_error(query::serve(&self.machine, request, cx.now))?;
@@ -433,33 +438,6 @@ impl<B: Backend> Applier<B> {
             }
         };
         cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
-        Ok(())
-    }
-
-    /// Runs the next slice of a HashKV request.
-    fn hash_slice(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        let Some((call, started_at, mut hash)) = self.hashes.pop_front() else {
-            return Ok(());
-        };
-        let step = hash.step(self.machine.store(), self.machine.view(), HASH_SLICE);
-        match split_error(step.map_err(ApplyError::from))? {
-            Ok(None) => self.hashes.push_back((call, started_at, hash)),
-            Err(error) => {
-                let result = Err(error);
-                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
-            }
-            Ok(Some(done)) => {
-                self.metrics.on_hashed(cx.now.since(started_at));
-                let response = HashKvResponse {
-                    header: crate::apply::kv::header(self.machine.store().revision()),
-                    hash: done.hash,
-                    compact_revision: done.compact_revision,
-                    hash_revision: done.hash_revision,
-                };
-                let result = Ok(Response::HashKv(response));
-                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
-            }
-        }
         Ok(())
     }
 
@@ -548,6 +526,7 @@ impl<B: Backend> Applier<B> {
                 ticket,
                 meta,
                 cut: self.batch_count,
+                revision: self.machine.store().revision(),
                 bytes: batch.bytes,
                 started_at: cx.now,
             });
@@ -564,6 +543,9 @@ impl<B: Backend> Applier<B> {
         outcome: Result<DiskOutcome, DiskError>,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
+        if self.reads.contains(ticket) {
+            return self.on_read_done(ticket, outcome, cx);
+        }
         if self.on_defragmentation_done(ticket, &outcome, cx)? {
             return Ok(());
         }
@@ -585,6 +567,7 @@ impl<B: Backend> Applier<B> {
             .expect("completion of an unknown commit");
         assert_eq!(commit.ticket, ticket, "commits complete in order");
         self.machine.committed()?;
+        self.committed_revision = commit.revision;
         self.removals
             .on_committed(cx.now.since(commit.started_at), cx.now);
         self.defragmentation.waste.on_written(commit.bytes);
@@ -636,9 +619,7 @@ impl<B: Backend> Applier<B> {
 
     /// Returns the time at which `on_deadline` is due.
     pub fn deadline(&self) -> Option<Instant> {
-        let reads = !self.ranges.is_empty() && self.install.is_none();
-        let busy = reads || !self.hashes.is_empty();
-        let busy = busy.then_some(Instant::ZERO);
+        let busy = self.can_continue_hash().then_some(Instant::ZERO);
         let commit_at = self
             .commit_at
             .filter(|_| self.commits.len() < COMMITS_INFLIGHT_MAX);
@@ -651,13 +632,11 @@ impl<B: Backend> Applier<B> {
             .min()
     }
 
-    /// Commits the open batch if it is due, and continues ranges, hashing, compaction and
-    /// defragmentation.
+    /// Commits the open batch if it is due, and continues hashing, compaction and defragmentation.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
         self.continue_defragmentation(cx);
         let outcome = self
-            .continue_ranges(cx)
-            .and_then(|()| self.hash_slice(cx))
+            .continue_hash(cx)
             .and_then(|()| self.compaction_slice(cx));
         if let Err(fault) = outcome {
             cx.emit(Effect::Halt(fault));
@@ -672,6 +651,7 @@ impl<B: Backend> Applier<B> {
 
     /// Asserts every invariant.
     pub fn check(&self) {
+        self.check_reads();
         assert!(
             self.pending_reads.keys().next().is_none_or(|index| {
                 *index > self.machine.applied_index() || self.install.is_some()

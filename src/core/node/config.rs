@@ -54,9 +54,9 @@ pub struct NodeConfig {
     /// `--snapshot-catchup-entries`: number of entries kept for slow members when the log is
     /// compacted.
     pub catchup_entries: u64,
-    /// Size of the first part of a range, if the range is known to have no more keys than that.
+    /// Size up to which a range is read in the step.
     pub range_first: PartLimits,
-    /// Size of all other parts of a range.
+    /// Size of the parts in which workers read larger ranges.
     pub range_part: PartLimits,
     /// Limits for the calls in flight.
     pub admission: AdmissionLimits,

@@ -51,7 +51,7 @@ use crate::{
     mutant,
     node::{
         NodeConfig,
-        mail::{ConsensusInput, FrontendInput, Mail, WatchesInput},
+        mail::{ApplierInput, ConsensusInput, FrontendInput, Mail, WatchesInput},
         pending::{PendingCalls, ResponseRecipient},
         writers::WriterTracking,
     },
@@ -132,7 +132,7 @@ impl Frontend {
                 credentials,
                 request,
             } => self.on_call(call, &credentials, request, cx),
-            FrontendInput::Cancel { call } => self.on_cancel(call),
+            FrontendInput::Cancel { call } => self.on_cancel(call, cx),
             FrontendInput::Answer { call, result } => self.on_answer(call, result, cx),
             FrontendInput::Applied {
                 request,
@@ -203,11 +203,12 @@ impl Frontend {
         }
     }
 
-    fn on_cancel(&mut self, call: CallId) {
+    fn on_cancel(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         if !mutant!("cancelled-call-keeps-its-room")
             && let Some(waiting) = self.remove_call(call)
         {
             self.metrics.on_cancelled(&waiting);
+            cx.send(Mail::Applier(ApplierInput::CallEnded { call }));
         }
     }
 

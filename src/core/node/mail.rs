@@ -312,6 +312,10 @@ pub enum ApplierInput {
         ticket: Ticket,
         outcome: Result<DiskOutcome, DiskError>,
     },
+    /// A call was cancelled or has expired, so its read need not continue.
+    CallEnded {
+        call: CallId,
+    },
     /// The reset that a renewal waited for is applied.
     FinishReset {
         call: CallId,

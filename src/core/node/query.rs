@@ -1,8 +1,8 @@
 //! Serves requests that need only the state machine: reads, lists and status.
 
 use fated_proto::etcdserverpb::{
-    AlarmMember, AlarmResponse, AlarmType, DowngradeInfo, HashResponse, LeaseLeasesResponse,
-    LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, StatusResponse,
+    AlarmMember, AlarmResponse, AlarmType, DowngradeInfo, LeaseLeasesResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, StatusResponse,
 };
 
 use super::mail::RaftStatus;
@@ -50,10 +50,6 @@ pub fn serve<B: Backend>(
             header: header(machine.store().revision()),
             alarms: machine.alarms().list(request.alarm),
         }),
-        Request::Hash(_) => Response::Hash(HashResponse {
-            header: header(machine.store().revision()),
-            hash: machine.hash_backend()?,
-        }),
         Request::Revision(request) => Response::Revision(machine.written(&request)?),
         Request::Prefixes(request) => Response::Prefixes(machine.prefixes(&request)?),
         Request::Auth(request) => Response::Auth(machine.read_auth(request)?),
@@ -75,6 +71,7 @@ pub fn serve<B: Backend>(
         | Request::MemberPromote(_)
         | Request::Status(_)
         | Request::Defragment(_)
+        | Request::Hash(_)
         | Request::HashKv(_)
         | Request::MoveLeader(_)
         | Request::Downgrade(_)

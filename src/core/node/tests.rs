@@ -63,6 +63,9 @@ struct TestCluster {
     busy_until: BTreeMap<usize, u64>,
     /// Time before which no operation on these I/O queues completes.
     stalled_until: BTreeMap<(usize, IoQueue), u64>,
+    /// If set, collects the operations of `IoQueue::Read` with their members instead of running
+    /// them.
+    held_reads: Option<Vec<(usize, Ticket, DiskOp)>>,
 }
 
 fn id_of(member: usize) -> MemberId {
@@ -114,6 +117,7 @@ impl TestCluster {
             defragmentation_nanos: 3 * DISK_NANOS,
             busy_until: BTreeMap::new(),
             stalled_until: BTreeMap::new(),
+            held_reads: None,
         };
         (0..size).for_each(|at| world.members.push(Member::new(id_of(at), None)));
         (0..size).for_each(|member| world.boot(member));
@@ -201,6 +205,9 @@ impl TestCluster {
     fn execute(&mut self, at: usize, effect: Effect) {
         match effect {
             Effect::Disk { ticket, op } => {
+                if let (IoQueue::Read, Some(held)) = (op.queue(), &mut self.held_reads) {
+                    return held.push((at, ticket, op));
+                }
                 let event = Event::DiskDone {
                     ticket,
                     outcome: self.disk(at, &op),
@@ -472,5 +479,6 @@ mod load;
 mod maintenance;
 mod members;
 mod newcomers;
+mod reads;
 mod stalls;
 mod wiring;

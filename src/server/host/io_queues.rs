@@ -1,8 +1,9 @@
 //! I/O queues. Each has its own thread, which runs the operations in order and reports each ticket
-//! exactly once.
+//! exactly once. The read queue has several threads, of which any idle one runs the next operation.
 
 use std::{
     fmt, io,
+    num::NonZero,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
@@ -16,13 +17,22 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::metrics::{DiskMeasurement, Metrics};
 
+/// Maximum number of read workers. The event loop copies the index entries for all of them.
+const READ_WORKERS_MAX: usize = 4;
+
 /// Runs the operations of an I/O queue on its thread.
 pub trait IoWorker: Send {
     /// Runs one operation to completion.
     fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError>;
+
+    /// Returns a further worker for `IoQueue::Read` on the same backend. Called on the worker of
+    /// the snapshot queue. If it returns `None`, that worker runs the reads itself.
+    fn read_worker(&self) -> Option<Box<dyn IoWorker>> {
+        None
+    }
 }
 
-/// The workers of the four I/O queues.
+/// The workers of the I/O queues.
 pub struct IoWorkers {
     /// Appends to the log.
     pub wal: Box<dyn IoWorker>,
@@ -30,7 +40,7 @@ pub struct IoWorkers {
     pub keep: Box<dyn IoWorker>,
     /// Commits to the live backend.
     pub backend: Box<dyn IoWorker>,
-    /// Reads and stages snapshots.
+    /// Reads and stages snapshots, and provides the read workers.
     pub snapshot: Box<dyn IoWorker>,
 }
 
@@ -41,6 +51,26 @@ pub(super) struct IoQueues {
     segments: IoQueueHandle,
     backend: IoQueueHandle,
     snapshot: IoQueueHandle,
+    reads: ReadWorkers,
+}
+
+/// Threads of `IoQueue::Read`. Dropping it waits for them, because a read of a cancelled call may
+/// still run and would keep the store open after the member has stopped.
+#[derive(Debug, Default)]
+struct ReadWorkers {
+    /// Common queue of the threads. `None` if there are none.
+    operations: Option<Sender<(Ticket, DiskOp)>>,
+    threads: Vec<thread::JoinHandle<()>>,
+}
+
+impl Drop for ReadWorkers {
+    fn drop(&mut self) {
+        self.operations = None;
+        for thread in self.threads.drain(..) {
+            // The thread has already reported its panic.
+            let _ = thread.join();
+        }
+    }
 }
 
 /// Handle to one running I/O queue.
@@ -67,7 +97,10 @@ impl IoQueues {
         metrics: &Metrics,
     ) -> io::Result<Self> {
         let start = |name, inner| start(name, inner, events.clone(), metrics.clone());
+        let cores = thread::available_parallelism().map_or(1, NonZero::get);
+        let readers = (0..read_worker_count(cores)).map_while(|_| workers.snapshot.read_worker());
         Ok(Self {
+            reads: start_read_workers(readers.collect(), events)?,
             wal: start("wal", workers.wal)?,
             segments: start("keep", workers.keep)?,
             backend: start("backend", workers.backend)?,
@@ -81,6 +114,13 @@ impl IoQueues {
             IoQueue::Segments => &self.segments,
             IoQueue::Backend => &self.backend,
             IoQueue::Snapshot => &self.snapshot,
+            IoQueue::Read => match &self.reads.operations {
+                Some(reads) => {
+                    let sent = reads.send((ticket, op));
+                    return sent.expect("the read workers run until the host is dropped");
+                }
+                None => &self.snapshot,
+            },
         };
         queue.submit(ticket, op);
     }
@@ -129,6 +169,7 @@ impl QueueWorker {
         // A defragmentation without space for its copy has not changed the store.
         if let Err(error) = &outcome
             && queue != IoQueue::Snapshot
+            && queue != IoQueue::Read
             && !(is_defragment && error.kind == DiskErrorKind::Full)
         {
             self.failure = Some(error.clone());
@@ -180,8 +221,46 @@ fn start(
     Ok(queue)
 }
 
-fn lock(worker: &Mutex<QueueWorker>) -> MutexGuard<'_, QueueWorker> {
-    worker.lock().expect("the lock is not poisoned")
+/// Returns the number of read workers. Half of the cores remain for the other threads.
+fn read_worker_count(cores: usize) -> usize {
+    (cores / 2).clamp(1, READ_WORKERS_MAX)
+}
+
+/// Starts a thread for each worker.
+fn start_read_workers(
+    workers: Vec<Box<dyn IoWorker>>,
+    events: &UnboundedSender<Event>,
+) -> io::Result<ReadWorkers> {
+    if workers.is_empty() {
+        return Ok(ReadWorkers::default());
+    }
+    let (operations, receiver) = channel::<(Ticket, DiskOp)>();
+    let receiver = Arc::new(Mutex::new(receiver));
+    let mut started = ReadWorkers {
+        operations: Some(operations),
+        threads: Vec::new(),
+    };
+    for (number, mut worker) in workers.into_iter().enumerate() {
+        let (receiver, events) = (Arc::clone(&receiver), events.clone());
+        // The lock is released before the operation runs.
+        let next = move || lock(&receiver).recv();
+        let thread = thread::Builder::new()
+            .name(format!("io-read-{number}"))
+            .spawn(move || {
+                while let Ok((ticket, op)) = next() {
+                    let outcome = worker.run(op);
+                    if events.send(Event::DiskDone { ticket, outcome }).is_err() {
+                        return; // the event loop has ended
+                    }
+                }
+            })?;
+        started.threads.push(thread);
+    }
+    Ok(started)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("the lock is not poisoned")
 }
 
 #[cfg(test)]
@@ -206,6 +285,49 @@ mod tests {
                 _ => Ok(DiskOutcome::Done),
             }
         }
+    }
+
+    /// A worker that fails each operation, but only once a second worker runs one too.
+    struct FailsInPairs(Arc<std::sync::Barrier>);
+
+    impl IoWorker for FailsInPairs {
+        fn run(&mut self, _op: DiskOp) -> Result<DiskOutcome, DiskError> {
+            self.0.wait();
+            Err(DiskError::new(DiskErrorKind::Corrupt, "removed"))
+        }
+    }
+
+    /// Goal: read workers run concurrently, continue after a failure, report each ticket once, and
+    /// end with their queue.
+    #[tokio::test]
+    async fn read_workers_run_concurrently() {
+        let barrier = Arc::new(std::sync::Barrier::new(2));
+        let worker = |_| Box::new(FailsInPairs(Arc::clone(&barrier))) as Box<dyn IoWorker>;
+        let (events, mut done) = unbounded_channel();
+        let workers = start_read_workers((0..2).map(worker).collect(), &events);
+        // A failed test must not wait for blocked workers.
+        let workers = std::mem::ManuallyDrop::new(workers.unwrap());
+        let queue = workers.operations.as_ref().expect("there are workers");
+        let submitted: Vec<Ticket> = (1..=6).map(Ticket::new).collect();
+        for ticket in &submitted {
+            let read = Arc::new(fated_core::kernel::ReadOp::HashBuckets);
+            queue.send((*ticket, DiskOp::Read { read })).unwrap();
+        }
+        let mut reported = Vec::new();
+        let collect = async {
+            while reported.len() < submitted.len()
+                && let Some(Event::DiskDone { ticket, .. }) = done.recv().await
+            {
+                reported.push(ticket);
+            }
+        };
+        let ended = tokio::time::timeout(std::time::Duration::from_secs(60), collect).await;
+        ended.expect("the workers run concurrently");
+        drop(std::mem::ManuallyDrop::into_inner(workers));
+        assert_eq!(Arc::strong_count(&barrier), 1, "a worker is still running");
+        reported.sort();
+        assert_eq!(reported, submitted);
+        assert_eq!([1, 2, 4, 8, 64].map(read_worker_count), [1, 1, 2, 4, 4]);
     }
 
     /// Goal: no operation runs after a failed one. Method: submit four operations of which the

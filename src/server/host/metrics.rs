@@ -92,7 +92,8 @@ impl DiskMeasurement {
             | DiskOp::StageOpen { .. }
             | DiskOp::StageWrite { .. }
             | DiskOp::StageInstall { .. }
-            | DiskOp::StageDrop { .. } => Self::Other,
+            | DiskOp::StageDrop { .. }
+            | DiskOp::Read { .. } => Self::Other,
         }
     }
 }

@@ -196,6 +196,11 @@ impl IoWorker for FailpointWorker {
         }
         Ok(outcome)
     }
+
+    /// Returns a worker without failpoints, because reads have none.
+    fn read_worker(&self) -> Option<Box<dyn IoWorker>> {
+        self.inner.read_worker()
+    }
 }
 
 type FailpointNames = (Vec<&'static str>, Vec<&'static str>);
@@ -224,7 +229,8 @@ fn disk_failpoints(op: &DiskOp) -> FailpointNames {
         | DiskOp::Defragment { .. }
         | DiskOp::StageOpen { .. }
         | DiskOp::StageWrite { .. }
-        | DiskOp::StageDrop { .. } => (vec![], vec![]),
+        | DiskOp::StageDrop { .. }
+        | DiskOp::Read { .. } => (vec![], vec![]),
     }
 }
 

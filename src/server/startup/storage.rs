@@ -43,4 +43,8 @@ where
     fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
         self.0.execute(&op)
     }
+
+    fn read_worker(&self) -> Option<Box<dyn IoWorker>> {
+        Some(Box::new(Self(self.0.clone())))
+    }
 }

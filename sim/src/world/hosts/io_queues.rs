@@ -1,9 +1,11 @@
-//! Simulates the disk I/O of a member. Each of four I/O queues executes one operation at a time, in
+//! Simulates the disk I/O of a member. Each of five I/O queues executes one operation at a time, in
 //! steps between which a crash may occur. The log is on the simulated disk. The backend is in
 //! memory, and its commits are atomic like transactions.
 //!
 //! Invariant: each ticket completes exactly once, in the order of its queue, unless the member
-//! crashes.
+//! crashes. The read queue has a random order instead, as with several workers.
+
+mod reads;
 
 use std::collections::VecDeque;
 
@@ -16,6 +18,7 @@ use fated_core::{
     wal::{parse_segment_name, segment_name, unfinished_name},
 };
 
+use self::reads::ReadObserver;
 use super::{Hosts, member::SimMember};
 use crate::{
     plan::faults::{CrashPoint, DiskFault},
@@ -33,6 +36,8 @@ pub struct IoQueueState {
     pub stalled_until: u64,
     /// End of the current step.
     pub busy_until: u64,
+    /// Used only by the read queue.
+    reads: ReadObserver,
 }
 
 impl IoQueueState {
@@ -77,11 +82,12 @@ impl IoStep {
 const STALL_POLL_NANOS: u64 = 100_000_000;
 
 /// I/O queues, in the order in which a crash interrupts them.
-pub const IO_QUEUES: [IoQueue; 4] = [
+pub const IO_QUEUES: [IoQueue; 5] = [
     IoQueue::Wal,
     IoQueue::Segments,
     IoQueue::Backend,
     IoQueue::Snapshot,
+    IoQueue::Read,
 ];
 
 impl Hosts {
@@ -89,6 +95,9 @@ impl Hosts {
     pub fn execute_disk(&mut self, env: &mut Environment, at: usize, ticket: Ticket, op: DiskOp) {
         let queue = op.queue();
         let state = self.members[at].io_queues.entry(queue).or_default();
+        if let DiskOp::Read { read } = &op {
+            reads::count_submission(read, &mut env.counters);
+        }
         state.queue.push_back((ticket, op));
         if state.work.is_none() {
             self.start_next(env, at, queue);
@@ -98,7 +107,11 @@ impl Hosts {
     fn start_next(&mut self, env: &mut Environment, at: usize, queue: IoQueue) {
         let member = &mut self.members[at];
         let state = member.io_queues.entry(queue).or_default();
-        let Some((ticket, op)) = state.queue.pop_front() else {
+        let position = match queue == IoQueue::Read && state.queue.len() > 1 {
+            true => reads::draw_position(state.queue.len(), &mut member.entropy, &mut env.counters),
+            false => 0,
+        };
+        let Some((ticket, op)) = state.queue.remove(position) else {
             return;
         };
         if let Some(error) = state.failed.clone() {
@@ -106,8 +119,9 @@ impl Hosts {
             self.deliver(env, at, Event::DiskDone { ticket, outcome });
             return self.start_next(env, at, queue);
         }
-        // A transaction becomes durable at some point between its start and its completion.
-        let backend = matches!(queue, IoQueue::Backend | IoQueue::Snapshot);
+        // A transaction becomes durable, and a read takes its snapshot, at some point between its
+        // start and its completion.
+        let backend = matches!(queue, IoQueue::Backend | IoQueue::Snapshot | IoQueue::Read);
         let early = backend && member.entropy.one_in(2);
         let fails = applicable_faults(&op);
         let fails = member
@@ -134,6 +148,12 @@ impl Hosts {
             .expect("the I/O queue is active");
         let quick = queue == IoQueue::Wal && state.work.as_ref().is_some_and(|work| work.step == 0);
         let base = if quick { plan.write_us } else { plan.sync_us };
+        let base = match queue == IoQueue::Read {
+            // Lets the installation overtake the read.
+            true if member.receives_snapshot => 8 * plan.sync_us,
+            true => reads::draw_micros(plan.write_us, plan.sync_us, &mut member.entropy),
+            false => base,
+        };
         let factor = 1 << member.entropy.below(4);
         let nanos = base * 1000 * factor + member.entropy.below(1000);
         let when = env.now() + nanos * member.disk_slowdown;
@@ -202,6 +222,7 @@ impl Hosts {
             }
             IoProgress::Done(outcome) => {
                 let ticket = work.ticket;
+                self.count_reads_beside(env, at, &work.op, &outcome);
                 match &outcome {
                     Ok(DiskOutcome::Defragmentation) => {
                         env.counters.hit("defragmentation: part done")
@@ -212,12 +233,15 @@ impl Hosts {
                             self.members[at].last_defragmentation = Some((env.now(), *size));
                         }
                     }
+                    Err(_) if queue == IoQueue::Read => {
+                        env.counters.hit("reads: records were gone")
+                    }
                     Ok(_) | Err(_) => {}
                 }
                 let failed = outcome
                     .as_ref()
                     .err()
-                    .filter(|_| queue != IoQueue::Snapshot);
+                    .filter(|_| queue != IoQueue::Snapshot && queue != IoQueue::Read);
                 if let Some(error) = failed {
                     let state = self.members[at].io_queues.get_mut(&queue);
                     state.expect("the I/O queue is active").failed = Some(error.clone());
@@ -315,6 +339,7 @@ impl Hosts {
                     IoQueue::Segments => "crash: inside segment keeping",
                     IoQueue::Backend => "crash: inside a backend operation",
                     IoQueue::Snapshot => "crash: inside a snapshot operation",
+                    IoQueue::Read => "crash: inside a read",
                 });
                 self.execute_io_step(env, at, &mut work);
             }
@@ -519,7 +544,7 @@ fn step_point(work: &ActiveIo, progress: &IoProgress) -> Option<CrashPoint> {
             IoProgress::Done(Ok(DiskOutcome::Defragmentation)) => CrashPoint::RewritePart,
             IoProgress::Done(_) | IoProgress::More => CrashPoint::Rewritten,
         },
-        DiskOp::SnapshotClose { .. } | DiskOp::RemoveReplaced => return None,
+        DiskOp::SnapshotClose { .. } | DiskOp::RemoveReplaced | DiskOp::Read { .. } => return None,
     })
 }
 

@@ -5,18 +5,40 @@ use fated_proto::mvccpb::event::EventType;
 use proptest::prelude::*;
 
 use super::{
-    super::{FINISHED_KEY, HashKv, HashResult, RAISED_KEY, ReadError, SCHEDULED_KEY, Store},
+    super::{
+        FINISHED_KEY, HashKv, HashResult, HashWalk, PartLimits, RAISED_KEY, ReadError,
+        SCHEDULED_KEY, Store, hash_slice,
+    },
     model::{Op, StoreModel},
     random::{StoreFixture, txn_strategy},
 };
 use crate::backend::{Backend, Bucket, Memory, View, WriteBatch};
 
-/// Computes a hash in slices of `slice` records.
+/// Computes a hash in slices of `slice` records. Asserts that workers compute the same.
 pub fn hash(store: &Store, view: &View<Memory>, revision: i64, slice: usize) -> HashResult {
     let mut hash: HashKv = store.hash_kv(revision).unwrap();
     loop {
         if let Some(result) = hash.step(store, view, slice).unwrap() {
+            assert_eq!(hash_on_workers(store, view, revision, slice), result);
             return result;
+        }
+    }
+}
+
+/// Computes a hash as the applier does with its workers, with one record in each slice.
+fn hash_on_workers(store: &Store, view: &View<Memory>, revision: i64, keys: usize) -> HashResult {
+    let part = PartLimits {
+        keys_max: keys,
+        bytes_max: 1,
+    };
+    let mut walk = HashWalk::new(store, revision, part).unwrap();
+    loop {
+        if let Some(result) = walk.refresh(store).unwrap() {
+            return result;
+        }
+        walk.list_part(store);
+        if !walk.is_listing() {
+            walk.on_slice(hash_slice(view, &walk.next_slice()).unwrap());
         }
     }
 }
@@ -307,6 +329,8 @@ proptest! {
                     }
                 });
                 prop_assert_eq!(answer, world.hash_of(revision));
+                let on_workers = hash_on_workers(&world.store, &world.view, revision, slice);
+                prop_assert_eq!(on_workers, answer);
             }
             if !world.slice(slice) {
                 break;

@@ -8,7 +8,7 @@
 //!
 //! Invariants: at most one defragmentation runs at a time. A snapshot to be installed waits for at
 //! most one part and then ends the defragmentation, because the snapshot replaces the file.
-//! Replaced files are removed once this actor no longer reads them.
+//! Replaced files are removed once this actor and the read workers no longer read them.
 
 use std::time::Duration;
 
@@ -205,6 +205,7 @@ impl<B: Backend> Applier<B> {
             self.size = size;
         }
         self.machine.refresh()?;
+        self.reads.on_file_replaced();
         self.remove_replaced(cx);
         self.report_load(cx);
         let started_at = self.defragmentation.run.as_ref().map(|run| run.started_at);

@@ -64,7 +64,6 @@ pub(super) struct ApplierMetrics {
 struct StepEvents {
     applies: Vec<(&'static str, bool, u64)>,
     reads: [u64; 2],
-    hashes: u64,
     slices: u64,
 }
 
@@ -170,7 +169,6 @@ impl ApplierMetrics {
         }
         if let Ok(response) = result {
             self.on_response(response);
-            self.step.hashes += u64::from(matches!(response, Response::Hash(_)));
         }
     }
 
@@ -179,8 +177,13 @@ impl ApplierMetrics {
     }
 
     /// Counts a HashKV request. Such a request takes several steps.
-    pub(super) fn on_hashed(&mut self, duration: Duration) {
+    pub(super) fn on_history_hashed(&mut self, duration: Duration) {
         self.revision_hashes.took(duration);
+    }
+
+    /// Counts a Hash request.
+    pub(super) fn on_buckets_hashed(&mut self, duration: Duration) {
+        self.hashes.took(duration);
     }
 
     /// Counts a slice of a compaction.
@@ -211,16 +214,10 @@ impl ApplierMetrics {
                 self.slow_applies += count;
             }
         }
-        let StepEvents {
-            reads,
-            hashes,
-            slices,
-            ..
-        } = std::mem::take(&mut self.step);
+        let StepEvents { reads, slices, .. } = std::mem::take(&mut self.step);
         for (success, histogram) in &mut self.reads {
             histogram.took_each(duration, reads[usize::from(*success)]);
         }
-        self.hashes.took_each(duration, hashes);
         self.index_pauses.took_each(duration, slices);
         self.store_pauses.took_each(duration, slices);
     }

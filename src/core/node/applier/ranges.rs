@@ -1,65 +1,102 @@
-//! Reads large ranges in parts and alternates between them, so that they block neither writes nor
-//! each other.
+//! Reads large ranges on the read workers, in parts, so that they block neither writes nor each
+//! other.
 //!
-//! Two operations are not divided and delay other work, as in etcd: a range within a transaction,
-//! because the whole transaction is served at one position of the log, and sorting a response.
+//! A step copies the next entries of the index, together with those of their records that are not
+//! committed yet. A worker reads, checks and encodes the records. Ranges alternate, and each has
+//! up to `PARTS_PER_RANGE_MAX` parts in progress. A worker also sorts and filters a large response.
+//!
+//! A range within a transaction is not divided and delays other work, as in etcd, because the whole
+//! transaction is served at one position of the log.
 //!
 //! Invariants: all parts of a range are read at the revision of the first one. A compaction does
 //! not remove records that a range in progress still reads. If the collected records exceed
-//! `RANGES_BYTES_MAX`, only the oldest range continues.
+//! `RANGES_BYTES_MAX`, only one range continues until it is complete.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, mem, sync::Arc};
 
-use fated_proto::etcdserverpb::RangeRequest;
+use bytes::Bytes;
+use fated_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 
 use super::{Applier, Mail};
 use crate::{
-    apply::split_error,
+    apply::{ApplyError, kv::ChunkPlan, order, split_error},
     backend::Backend,
     bound,
-    kernel::{CallId, Context, Fault, Identity},
+    kernel::{
+        ApiError, CallId, Context, DiskError, Fault, Identity, RangeChunk, ReadOp, ReadOutcome,
+        Response, Ticket,
+        reads::{IndexEntries, RangeSort, RecordsRead},
+    },
+    mutant,
     mvcc::{PartLimits, RangeWalk},
     node::mail::FrontendInput,
 };
 
+/// Number of parts of one range in progress. With two, a worker finds the next part waiting when it
+/// completes one.
+const PARTS_PER_RANGE_MAX: usize = 2;
+
 /// Ranges in progress.
 #[derive(Debug)]
 pub(super) struct RangeScheduler {
-    /// Size of the first part, if the range is known to have no more keys than that.
+    /// Size up to which a range is read in the step.
     first: PartLimits,
-    /// Size of all other parts.
+    /// Size of a part for the workers.
     part: PartLimits,
+    /// Tasks in the order in which they get their next part.
     tasks: VecDeque<RangeTask>,
-    /// Number of calls and entries handled since the last part was read.
-    other_work: usize,
 }
 
 #[derive(Debug)]
 struct RangeTask {
     call: CallId,
     identity: Identity,
-    request: RangeRequest,
+    kind: RangeKind,
     walk: RangeWalk,
+    /// Whether the index has entries that are in no part yet.
+    has_more: bool,
+    /// Parts in progress, in key order.
+    parts: VecDeque<RangePart>,
+    /// Maximum number of keys in the next part, estimated from the size of earlier records.
+    keys_max: usize,
+    /// Records of the completed parts of a chunk.
+    decoded: Vec<KeyValue>,
+    /// Operation that sorts the complete range.
+    sort: Option<Ticket>,
+}
+
+#[derive(Debug)]
+enum RangeKind {
+    Range(RangeRequest),
+    Chunk(Box<(RangeChunk, ChunkPlan)>),
+}
+
+/// Consecutive keys of a range. Large values need several operations.
+#[derive(Debug)]
+struct RangePart {
+    entries: Arc<IndexEntries>,
+    /// Number of entries whose records were read.
+    read: usize,
+    ticket: Option<Ticket>,
+    encoded: Vec<Bytes>,
+    decoded: Vec<KeyValue>,
 }
 
 impl RangeScheduler {
     pub fn new(first: PartLimits, part: PartLimits) -> Self {
         let tasks = VecDeque::new();
-        Self {
-            first,
-            part,
-            tasks,
-            other_work: 0,
-        }
+        Self { first, part, tasks }
     }
 
-    /// Counts calls or entries that were handled.
-    pub fn count_other_work(&mut self, other_work: usize) {
-        self.other_work = self.other_work.saturating_add(other_work);
+    pub fn part_limits(&self) -> PartLimits {
+        self.part
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.tasks.is_empty()
+    /// Returns true if a chunk of a RangeStream is read by the workers. Only a short first chunk is
+    /// not, so that a small stream needs no worker.
+    pub fn is_large_chunk(&self, chunk: &RangeChunk) -> bool {
+        let is_long = chunk.after.is_some() || chunk.keys_max > self.first.keys_max as u64;
+        is_long && !chunk.request.count_only
     }
 
     /// Returns true if a range in progress reads records that a compaction to this revision
@@ -69,8 +106,75 @@ impl RangeScheduler {
         self.tasks.iter().any(below)
     }
 
+    pub fn remove(&mut self, call: CallId) {
+        self.tasks.retain(|task| task.call != call);
+    }
+
+    /// Returns the tickets of all operations that ranges wait for.
+    pub fn tickets(&self) -> impl Iterator<Item = Ticket> {
+        self.tasks.iter().flat_map(RangeTask::tickets)
+    }
+
+    /// Returns true if only the first range may continue.
+    fn is_over_budget(&self) -> bool {
+        let bytes: usize = self.tasks.iter().map(RangeTask::bytes).sum();
+        bytes >= bound!(limits::RANGES_BYTES_MAX)
+    }
+
+    /// Returns the position of the task that gets the next operation.
+    fn next_task(&self) -> Option<usize> {
+        let position = self.tasks.iter().position(RangeTask::can_continue)?;
+        (position == 0 || !self.is_over_budget()).then_some(position)
+    }
+}
+
+impl RangeTask {
+    fn tickets(&self) -> impl Iterator<Item = Ticket> {
+        let parts = self.parts.iter().filter_map(|part| part.ticket);
+        parts.chain(self.sort)
+    }
+
     fn bytes(&self) -> usize {
-        self.tasks.iter().map(|task| task.walk.bytes()).sum()
+        let parts = self.parts.iter().flat_map(|part| &part.encoded);
+        self.walk.bytes() + parts.map(Bytes::len).sum::<usize>()
+    }
+
+    fn can_continue(&self) -> bool {
+        self.parts.iter().any(RangePart::needs_worker)
+            || (self.has_more && self.parts.len() < PARTS_PER_RANGE_MAX)
+    }
+
+    fn is_read(&self) -> bool {
+        !self.has_more && self.parts.is_empty()
+    }
+
+    fn request(&self) -> &RangeRequest {
+        match &self.kind {
+            RangeKind::Range(request) => request,
+            RangeKind::Chunk(chunk) => &chunk.0.request,
+        }
+    }
+
+    /// Appends the completed parts at the front to the result.
+    fn collect_parts(&mut self) {
+        while self.parts.front().is_some_and(RangePart::is_complete) {
+            let mut part = self.parts.pop_front().expect("checked above");
+            self.walk.append_parts(part.encoded);
+            match self.decoded.is_empty() {
+                true => self.decoded = part.decoded,
+                false => self.decoded.append(&mut part.decoded),
+            }
+        }
+    }
+}
+
+impl RangePart {
+    fn is_complete(&self) -> bool {
+        self.read == self.entries.metas.len()
+    }
+
+    fn needs_worker(&self) -> bool {
+        self.ticket.is_none() && !self.is_complete()
     }
 }
 
@@ -83,83 +187,237 @@ impl<B: Backend> Applier<B> {
         request: RangeRequest,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        match split_error(self.machine.range_walk(&request))? {
-            Ok(walk) => {
-                let first = self.ranges.first;
-                let part = match self.machine.walk_is_within(&walk, first.keys_max) {
-                    true => first,
-                    false => self.ranges.part,
-                };
-                let task = RangeTask {
-                    call,
-                    identity,
-                    request,
-                    walk,
-                };
-                self.range_part(task, part, cx)
+        let first = self.ranges.first;
+        let begin = || {
+            let mut walk = self.machine.range_walk(&request)?;
+            let has_more = !walk.ends_within(first.keys_max, self.machine.store())
+                || self.machine.continue_walk(&mut walk, first)?;
+            Ok::<_, ApplyError>((walk, has_more))
+        };
+        match split_error(begin())? {
+            Ok((walk, true)) => self.add_range(call, identity, RangeKind::Range(request), walk, cx),
+            Ok((walk, false)) => {
+                let response = self.machine.range_answer(&request, walk);
+                self.reply_to_range(call, Ok(response), cx);
             }
-            Err(error) => {
-                let result = Err(error);
-                self.metrics.on_read(&result, true);
-                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
-                Ok(())
-            }
-        }
-    }
-
-    /// Continues with the ranges in progress. The number of parts grows with the number of calls
-    /// and entries handled since the last time, and is at least one.
-    pub(super) fn continue_ranges(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        if self.install.is_some() {
-            return Ok(());
-        }
-        let other_work = std::mem::take(&mut self.ranges.other_work);
-        let parts = 1 + other_work / bound!(limits::CALLS_PER_RANGE_PART);
-        for _ in 0..parts.min(bound!(limits::RANGE_PARTS_MAX)) {
-            match self.ranges.tasks.pop_front() {
-                Some(task) => self.range_part(task, self.ranges.part, cx)?,
-                None => break,
-            }
+            Err(error) => self.reply_to_range(call, Err(error), cx),
         }
         Ok(())
     }
 
-    fn range_part(
+    /// Starts a chunk of a RangeStream for which `is_large_chunk` is true.
+    pub(super) fn start_chunk(
         &mut self,
-        mut task: RangeTask,
-        part: PartLimits,
+        call: CallId,
+        identity: Identity,
+        chunk: RangeChunk,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        let step = self.machine.continue_walk(&mut task.walk, part);
-        let result = match split_error(step)? {
-            Ok(true) => {
-                // If too much is collected, only the oldest range continues until it is complete.
-                let is_over_budget =
-                    self.ranges.bytes() + task.walk.bytes() >= bound!(limits::RANGES_BYTES_MAX);
-                match is_over_budget {
-                    true => self.ranges.tasks.push_front(task),
-                    false => self.ranges.tasks.push_back(task),
-                }
-                return Ok(());
+        let plan = self.machine.plan_chunk(&chunk);
+        match split_error(self.machine.range_walk(&plan.request))? {
+            Ok(walk) => {
+                let kind = RangeKind::Chunk(Box::new((chunk, plan)));
+                self.add_range(call, identity, kind, walk, cx);
             }
-            // Permissions may have changed since the range started.
-            Ok(false) => self
-                .machine
-                .admits_range(&task.identity, &task.request)
-                .map(|()| self.machine.range_answer(&task.request, task.walk)),
-            Err(error) => Err(error),
+            Err(error) => self.reply_to_range(call, Err(error), cx),
+        }
+        Ok(())
+    }
+
+    fn add_range(
+        &mut self,
+        call: CallId,
+        identity: Identity,
+        kind: RangeKind,
+        walk: RangeWalk,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        self.ranges.tasks.push_back(RangeTask {
+            call,
+            identity,
+            kind,
+            walk,
+            has_more: true,
+            parts: VecDeque::new(),
+            keys_max: self.ranges.part.keys_max,
+            decoded: Vec::new(),
+            sort: None,
+        });
+        self.continue_ranges(cx);
+    }
+
+    /// Gives parts to the workers until they have `RANGE_PARTS_MAX` operations.
+    pub(super) fn continue_ranges(&mut self, cx: &mut Context<'_, Mail>) {
+        while self.install.is_none()
+            && self.reads.len() < bound!(limits::RANGE_PARTS_MAX)
+            && let Some(position) = self.ranges.next_task()
+        {
+            let stays_first = self.ranges.is_over_budget();
+            let mut task = self.ranges.tasks.remove(position).expect("found above");
+            self.submit_part(&mut task, cx);
+            match self.finish_if_read(task, cx) {
+                Some(task) if stays_first => self.ranges.tasks.push_front(task),
+                Some(task) => self.ranges.tasks.push_back(task),
+                None => {}
+            }
+        }
+    }
+
+    /// Submits the rest of a part, or else the next part.
+    fn submit_part(&mut self, task: &mut RangeTask, cx: &mut Context<'_, Mail>) {
+        if !task.parts.iter().any(RangePart::needs_worker) {
+            let (store, view) = (self.machine.store(), self.machine.view());
+            let committed = match mutant!("range-snapshot-older-than-the-read-index") {
+                true => store.revision(),
+                false => self.committed_revision,
+            };
+            let (entries, has_more) = task.walk.resolve(store, view, task.keys_max, committed);
+            task.has_more = has_more;
+            task.parts.push_back(RangePart {
+                entries: Arc::new(entries),
+                read: 0,
+                ticket: None,
+                encoded: Vec::new(),
+                decoded: Vec::new(),
+            });
+            // The part is empty, and so complete, if the range has no keys.
+            task.collect_parts();
+        }
+        if let Some(part) = task.parts.iter_mut().find(|part| part.needs_worker()) {
+            let read = RecordsRead {
+                entries: Arc::clone(&part.entries),
+                skip: part.read,
+                keys_only: task.walk.is_keys_only(),
+                decode: matches!(task.kind, RangeKind::Chunk(_)),
+                bytes_max: self.ranges.part.bytes_max,
+            };
+            part.ticket = Some(self.submit_read(ReadOp::Records(read), cx));
+        }
+    }
+
+    /// Handles the result of an operation. Drops it if no range waits for it.
+    pub(super) fn on_range_read(
+        &mut self,
+        ticket: Ticket,
+        outcome: Result<ReadOutcome, DiskError>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let waits = |task: &RangeTask| task.tickets().any(|own| own == ticket);
+        let Some(position) = self.ranges.tasks.iter().rposition(waits) else {
+            return match mutant!("abandoned-read-halts-the-member") {
+                true => outcome.map(drop).map_err(Fault::from),
+                false => Ok(()),
+            };
         };
-        let call = task.call;
+        let mut task = self.ranges.tasks.remove(position).expect("found above");
+        match outcome? {
+            ReadOutcome::Records {
+                count,
+                encoded,
+                mut decoded,
+            } => {
+                task.keys_max = keys_per_part(self.ranges.part, count, encoded.len());
+                let mut parts = task.parts.iter_mut();
+                let part = parts.find(|part| part.ticket == Some(ticket));
+                let part = part.expect("records are the result of a part");
+                part.ticket = None;
+                part.read += count;
+                part.encoded.push(encoded);
+                match part.decoded.is_empty() {
+                    true => part.decoded = decoded,
+                    false => part.decoded.append(&mut decoded),
+                }
+                task.collect_parts();
+                if let Some(task) = self.finish_if_read(task, cx) {
+                    self.ranges.tasks.insert(position, task);
+                }
+            }
+            ReadOutcome::Sorted(response) => {
+                let permitted = self.machine.admits_range(&task.identity, task.request());
+                let result = permitted.map(|()| Response::Range(response));
+                self.reply_to_range(task.call, result, cx);
+            }
+            other => panic!("the host completed a range with {other:?}"),
+        }
+        Ok(())
+    }
+
+    /// Responds, or submits the sort, if all records are read. Returns the task unless it has
+    /// ended.
+    fn finish_if_read(
+        &mut self,
+        mut task: RangeTask,
+        cx: &mut Context<'_, Mail>,
+    ) -> Option<RangeTask> {
+        if !task.is_read() {
+            return Some(task);
+        }
+        // Permissions may have changed since the range started.
+        let permitted = self.machine.admits_range(&task.identity, task.request());
+        let result = match (permitted, &task.kind) {
+            (Err(error), _) => Err(error),
+            (Ok(()), RangeKind::Chunk(chunk)) => {
+                let machine = &self.machine;
+                let response = machine.chunk_from_records(&chunk.1, task.decoded);
+                Ok(Response::RangeChunk(response))
+            }
+            (Ok(()), RangeKind::Range(request)) if order::is_plain(request) => {
+                Ok(self.machine.range_answer(request, task.walk))
+            }
+            (Ok(()), RangeKind::Range(request)) => {
+                // The task keeps its walk, so that the records still count towards the budget.
+                let walked = task.walk.clone().finish(self.machine.store());
+                let sort = RangeSort {
+                    request: request.clone(),
+                    parts: walked.parts,
+                    count: walked.count,
+                    revision: walked.revision,
+                };
+                task.sort = Some(self.submit_read(ReadOp::Sort(sort), cx));
+                return Some(task);
+            }
+        };
+        self.reply_to_range(task.call, result, cx);
+        None
+    }
+
+    fn reply_to_range(
+        &mut self,
+        call: CallId,
+        result: Result<Response, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
         self.metrics.on_read(&result, true);
         cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
-        Ok(())
     }
 
     /// Restarts every range in progress, because the state was replaced.
     pub(super) fn restart_ranges(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        for task in std::mem::take(&mut self.ranges.tasks) {
-            self.start_range(task.call, task.identity, task.request, cx)?;
+        for task in mem::take(&mut self.ranges.tasks) {
+            let (call, identity) = (task.call, task.identity);
+            // The new state may have other permissions, and a small range is completed at once.
+            let request = match &task.kind {
+                RangeKind::Range(request) => request,
+                RangeKind::Chunk(chunk) => &chunk.0.request,
+            };
+            match (self.machine.admits_range(&identity, request), task.kind) {
+                (Err(error), _) => self.reply_to_range(call, Err(error), cx),
+                (Ok(()), RangeKind::Range(request)) => {
+                    self.start_range(call, identity, request, cx)?;
+                }
+                (Ok(()), RangeKind::Chunk(chunk)) => {
+                    self.start_chunk(call, identity, chunk.0, cx)?;
+                }
+            }
         }
         Ok(())
     }
+}
+
+/// Returns the number of keys whose records probably fit into one operation, if they resemble
+/// `records` earlier ones with a total size of `bytes`. Aims at three quarters of the limit, so
+/// that few parts need a second operation.
+fn keys_per_part(limits: PartLimits, records: usize, bytes: usize) -> usize {
+    let record_bytes = bytes.div_ceil(records).max(1);
+    (limits.bytes_max / 4 * 3 / record_bytes).clamp(1, limits.keys_max)
 }

@@ -56,6 +56,8 @@ impl<B: Backend> Applier<B> {
     pub(super) fn on_installed(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         let install = self.install.take().expect("checked by the caller");
         self.machine.reload()?;
+        self.committed_revision = self.machine.store().revision();
+        self.reads.on_file_replaced();
         self.remove_replaced(cx);
         self.defragmentation.waste.update(self.size, cx.now);
         let applied = self.machine.applied();
@@ -85,7 +87,7 @@ impl<B: Backend> Applier<B> {
         cx.send(Mail::Snapshots(SnapshotsInput::Installed {
             snapshot: install.id,
         }));
-        self.restart_ranges(cx)?;
+        self.restart_reads(cx)?;
         let revision = self.machine.store().revision();
         cx.send(Mail::Watches(WatchesInput::Installed { revision }));
         cx.send(Mail::Leases(LeasesInput::Installed));

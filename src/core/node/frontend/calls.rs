@@ -416,6 +416,7 @@ impl Frontend {
             Some(_) | None => ApiError::Timeout,
         };
         self.reply(call, Err(error), cx);
+        cx.send(Mail::Applier(ApplierInput::CallEnded { call }));
     }
 }
 

@@ -79,7 +79,7 @@ impl TestCluster {
     /// queue.
     pub(super) fn disk_nanos(&mut self, at: usize, op: &DiskOp) -> u64 {
         let usual = match op.queue() {
-            IoQueue::Wal => DISK_NANOS,
+            IoQueue::Wal | IoQueue::Read => DISK_NANOS,
             IoQueue::Segments | IoQueue::Backend | IoQueue::Snapshot => 3 * DISK_NANOS,
         };
         let is_defragmentation = matches!(op, DiskOp::Defragment { .. });

@@ -1,0 +1,147 @@
+//! Reads that are too long for a step, as disk operations of `IoQueue::Read`.
+//!
+//! A step takes from the index everything that a read needs. A worker then runs the read on the
+//! latest snapshot of the backend, which contains every commit that completed before the operation
+//! was emitted. Workers keep no state between operations, so any of them can run the next one.
+
+use std::{fmt, sync::Arc};
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    mvccpb::KeyValue,
+};
+
+/// Work for a read worker.
+#[derive(Debug)]
+pub enum ReadOp {
+    /// Reads and encodes records. The result is `ReadOutcome::Records`.
+    Records(RecordsRead),
+    /// Filters and sorts the records of a whole range. The result is `ReadOutcome::Sorted`.
+    Sort(RangeSort),
+    /// Continues a `HashKV` checksum. The result is `ReadOutcome::HistoryHash`.
+    HashHistory(HistoryHash),
+    /// Computes the checksum of the `Hash` call. The result is `ReadOutcome::BucketsHash`.
+    HashBuckets,
+}
+
+/// Result of a [`ReadOp`].
+#[derive(Clone, Debug)]
+pub enum ReadOutcome {
+    /// The first `count` of the requested records, at least one. `encoded` has the format of a part
+    /// of `EncodedRange`. `decoded` is empty unless it was requested.
+    Records {
+        count: usize,
+        encoded: Bytes,
+        decoded: Vec<KeyValue>,
+    },
+    /// The response to a range with filters or an order.
+    Sorted(RangeResponse),
+    /// The checksum after one more slice.
+    HistoryHash(HistoryHash),
+    /// The checksum of a state, and the revision of that state.
+    BucketsHash { hash: u32, revision: i64 },
+}
+
+/// Metadata of a key at a revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct KeyMeta {
+    /// Main revision of the put that created the key.
+    pub create: i64,
+    /// Main revision of its last put.
+    pub modified: i64,
+    /// Number of that put within its transaction.
+    pub sub: u32,
+    /// Number of puts since the key was created.
+    pub version: i64,
+    /// Whether that put attached the key to a lease. The record contains the lease id.
+    pub has_lease: bool,
+}
+
+/// Copy of consecutive entries of the index.
+#[derive(Default)]
+pub(crate) struct IndexEntries {
+    /// The keys, concatenated.
+    pub keys: Vec<u8>,
+    /// For each key, its end in `keys` and its metadata.
+    pub metas: Vec<(usize, KeyMeta)>,
+    /// Record keys and records of the entries that the backend may not contain yet.
+    pub uncommitted: Vec<(Bytes, Bytes)>,
+}
+
+/// Request for the records of index entries.
+#[derive(Debug)]
+pub struct RecordsRead {
+    pub(crate) entries: Arc<IndexEntries>,
+    /// Number of entries at the beginning that earlier operations have read.
+    pub(crate) skip: usize,
+    /// Whether to omit the values.
+    pub(crate) keys_only: bool,
+    /// Whether to return the records in decoded form too.
+    pub(crate) decode: bool,
+    /// Size of the encoded records in bytes after which the read ends.
+    pub(crate) bytes_max: usize,
+}
+
+/// All records of a range, with the request that selects and orders them.
+#[derive(Debug)]
+pub struct RangeSort {
+    pub(crate) request: RangeRequest,
+    /// Encoded records in key order, in the format of `EncodedRange`.
+    pub(crate) parts: Vec<Bytes>,
+    /// Number of keys in the range.
+    pub(crate) count: u64,
+    /// Revision for the header of the response.
+    pub(crate) revision: i64,
+}
+
+/// State of a `HashKV` checksum between two slices. Revisions are pairs of main and sub-revision.
+#[derive(Clone)]
+pub struct HistoryHash {
+    /// Last main revision that is hashed.
+    pub(crate) revision: i64,
+    /// Highest main revision whose records count only if they are listed in `kept`.
+    pub(crate) listed_up_to: i64,
+    /// Compact revision. Tombstones up to it do not count.
+    pub(crate) compacted: i64,
+    /// Revisions of the puts up to `listed_up_to` that count. The first slice joins the lists into
+    /// a single sorted one.
+    pub(crate) kept: Arc<Vec<Vec<(i64, u32)>>>,
+    /// Raised revision if it is not hashed yet.
+    pub(crate) raised: Option<i64>,
+    /// First revision of the next slice, or `None` after the last slice.
+    pub(crate) next: Option<(i64, u32)>,
+    pub(crate) sum: u32,
+    /// Number of records after which a slice ends.
+    pub(crate) records_max: usize,
+    /// Size of keys and values in bytes after which a slice ends.
+    pub(crate) bytes_max: usize,
+}
+
+impl fmt::Debug for IndexEntries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IndexEntries")
+            .field("keys", &self.metas.len())
+            .field("uncommitted", &self.uncommitted.len())
+            .finish()
+    }
+}
+
+impl fmt::Debug for HistoryHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryHash")
+            .field("revision", &self.revision)
+            .field("compacted", &self.compacted)
+            .field("next", &self.next)
+            .field("sum", &self.sum)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ReadOp {
+    /// Returns true if the read carries records that were not committed when it was emitted. For
+    /// observers.
+    pub fn has_uncommitted_records(&self) -> bool {
+        matches!(self, Self::Records(read) if !read.entries.uncommitted.is_empty())
+    }
+}

@@ -1,0 +1,243 @@
+//! Tests of the reads that workers run. The tests hold the operations back and run them later, so
+//! that other work overtakes them.
+
+use rpc::range_request::{SortOrder, SortTarget};
+
+use super::*;
+use crate::{
+    kernel::{AuthRequest, RangeChunk, ReadOp},
+    mvcc::PartLimits,
+};
+
+const KEYS: usize = 20;
+const SECOND: u64 = 1_000_000_000;
+
+/// Returns a cluster with `KEYS` keys, in which a range of more than three keys is large.
+fn filled(members: usize, config: NodeConfig) -> TestCluster {
+    let range_part = PartLimits {
+        keys_max: 3,
+        bytes_max: 30,
+    };
+    let config = NodeConfig {
+        range_first: range_part,
+        range_part,
+        ..config
+    };
+    let mut world = TestCluster::new(members, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.overwrite(0, "old");
+    world
+}
+
+fn all_keys() -> rpc::RangeRequest {
+    rpc::RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        serializable: true,
+        ..Default::default()
+    }
+}
+
+impl TestCluster {
+    fn overwrite(&mut self, at: usize, value: &str) {
+        for number in 0..KEYS {
+            self.put(at, &format!("k{number:02}"), value).unwrap();
+        }
+    }
+
+    fn state_machine(&self, at: usize) -> &crate::apply::StateMachine<Memory> {
+        self.members[at].node.as_ref().unwrap().machine()
+    }
+
+    fn compact_all(&mut self, at: usize, physical: bool) {
+        let revision = self.state_machine(at).store().revision();
+        let compact = rpc::CompactionRequest { revision, physical };
+        self.call(at, Request::Compact(compact)).unwrap();
+    }
+
+    /// Sends a request and runs until a worker would start to read.
+    fn send_and_hold(&mut self, at: usize, request: Request) -> CallId {
+        self.held_reads = Some(Vec::new());
+        let call = self.send(at, request);
+        let is_held = |world: &Self| !world.held_reads.as_ref().unwrap().is_empty();
+        self.run_until("a read", is_held);
+        call
+    }
+
+    /// Runs the held reads, the last one first. Returns the number of those that fail.
+    fn release_reads(&mut self) -> usize {
+        let mut failures = 0;
+        for (at, ticket, op) in self.held_reads.take().unwrap().into_iter().rev() {
+            let outcome = self.disk(at, &op);
+            failures += usize::from(outcome.is_err());
+            self.schedule(at, 1, Event::DiskDone { ticket, outcome });
+        }
+        failures
+    }
+
+    fn response(&mut self, call: CallId) -> Result<Response, ApiError> {
+        self.run_until("a response", |world| world.replies.contains_key(&call));
+        self.replies.remove(&call).unwrap().map(Response::joined)
+    }
+}
+
+/// Goal: each kind of range equals the one read in a step at its start, although it begins with
+/// uncommitted records and all keys are overwritten and compacted while it waits for a worker.
+#[test]
+fn a_range_keeps_its_revision() {
+    let requests = [
+        all_keys(),
+        rpc::RangeRequest {
+            limit: 7,
+            keys_only: true,
+            ..all_keys()
+        },
+        rpc::RangeRequest {
+            limit: 5,
+            sort_order: SortOrder::Descend as i32,
+            sort_target: SortTarget::Mod as i32,
+            ..all_keys()
+        },
+    ];
+    for request in requests {
+        let mut world = filled(1, NodeConfig::default());
+        let expected = world.state_machine(0).range(&request).unwrap();
+        let call = world.send_and_hold(0, Request::Range(request));
+        let first = &world.held_reads.as_ref().unwrap()[0].2;
+        assert!(matches!(first, DiskOp::Read { read } if read.has_uncommitted_records()));
+        world.overwrite(0, "new");
+        world.compact_all(0, false);
+        world.run_for(SECOND);
+        assert_eq!(world.release_reads(), 0);
+        let Ok(Response::Range(mut response)) = world.response(call) else {
+            panic!("the range has failed");
+        };
+        let revision = |range: &rpc::RangeResponse| range.header.unwrap().revision;
+        assert_eq!(revision(&response), revision(&expected));
+        response.header = expected.header;
+        assert_eq!(response, expected);
+        world.run_until("the compaction", |world| {
+            !world.state_machine(0).store().compaction_running()
+        });
+    }
+}
+
+/// Goal: the last chunk of a stream has its records and the count of the whole range, even if its
+/// revision is compacted while it is read.
+#[test]
+fn a_chunk_survives_a_compaction() {
+    let mut world = filled(1, NodeConfig::default());
+    let chunk = RangeChunk {
+        request: all_keys(),
+        after: Some("k04".into()),
+        keys_max: 100,
+    };
+    let call = world.send_and_hold(0, Request::RangeChunk(chunk));
+    world.overwrite(0, "new");
+    world.compact_all(0, false);
+    world.release_reads();
+    let Ok(Response::RangeChunk(chunk)) = world.response(call) else {
+        panic!("the chunk has failed");
+    };
+    let kvs = &chunk.response.kvs;
+    assert!(chunk.last && kvs.iter().all(|kv| kv.value == "old"));
+    assert_eq!((kvs.len(), chunk.response.count), (15, 20));
+}
+
+/// Goal: a cancelled range does not delay a compaction, and its failed reads are ignored.
+#[test]
+fn a_cancelled_range_releases_its_revision() {
+    let mut world = filled(1, NodeConfig::default());
+    world.run_for(SECOND);
+    let call = world.send_and_hold(0, Request::Range(all_keys()));
+    world.step(0, vec![Event::Cancel { call }]);
+    world.overwrite(0, "new");
+    world.compact_all(0, true);
+    assert!(world.release_reads() > 0);
+    world.run_for(SECOND);
+    assert!(!world.replies.contains_key(&call));
+    assert_eq!(world.get(0, "k00"), Some("new".into()));
+}
+
+/// Goal: a failed read of a range in progress halts the member.
+#[test]
+fn a_read_error_halts_the_member() {
+    use crate::kernel::{DiskError, DiskErrorKind};
+    let mut world = filled(1, NodeConfig::default());
+    world.send_and_hold(0, Request::Range(all_keys()));
+    let ticket = world.held_reads.take().unwrap()[0].1;
+    let outcome = Err(DiskError::new(DiskErrorKind::Io, "bad sector"));
+    world.step(0, vec![Event::DiskDone { ticket, outcome }]);
+    assert!(matches!(world.members[0].stopped, Some(Fault::Disk(_))));
+}
+
+/// Goal: a range whose caller loses its permission in the meantime returns no records.
+#[test]
+fn a_range_is_authorized_again_at_its_end() {
+    let mut world = filled(1, NodeConfig::default());
+    let call = world.send_and_hold(0, Request::Range(all_keys()));
+    let add = rpc::AuthUserAddRequest {
+        name: "root".into(),
+        options: Some(fated_proto::authpb::UserAddOptions { no_password: true }),
+        ..Default::default()
+    };
+    let grant = rpc::AuthUserGrantRoleRequest {
+        user: "root".into(),
+        role: "root".into(),
+    };
+    for request in [
+        AuthRequest::UserAdd(add),
+        AuthRequest::UserGrantRole(grant),
+        AuthRequest::Enable(rpc::AuthEnableRequest {}),
+    ] {
+        world.call(0, Request::Auth(request)).unwrap();
+    }
+    world.release_reads();
+    assert_eq!(world.response(call), Err(ApiError::UserEmpty));
+}
+
+/// Goal: a range whose records are replaced by a snapshot returns the new state as a whole.
+#[test]
+fn a_range_restarts_after_an_installation() {
+    let config = NodeConfig {
+        snapshot_count: 5,
+        catchup_entries: 0,
+        ..NodeConfig::default()
+    };
+    let mut world = filled(3, config);
+    world.run_for(SECOND);
+    let leader = world.leader().unwrap();
+    let behind = (leader + 1) % 3;
+    let call = world.send_and_hold(behind, Request::Range(all_keys()));
+    world.cut_off.insert(behind);
+    world.reset_links(leader, behind);
+    world.overwrite(leader, "new");
+    world.compact_all(leader, true);
+    world.run_for(SECOND / 2);
+    world.cut_off.clear();
+    world.run_until("the snapshot", |world| world.state_hashes().len() == 1);
+    assert!(world.release_reads() > 0);
+    let Ok(Response::Range(response)) = world.response(call) else {
+        panic!("the range has failed");
+    };
+    assert_eq!(response.kvs.len(), KEYS);
+    assert!(response.kvs.iter().all(|kv| kv.value == "new"));
+}
+
+/// Goal: `Hash` covers uncommitted writes, and its header has the revision of the hashed state.
+#[test]
+fn a_hash_waits_for_the_commit() {
+    let mut world = filled(1, NodeConfig::default());
+    let machine = world.state_machine(0);
+    assert!(machine.view().overlay_bytes() > 0);
+    let expected = (machine.hash_backend().unwrap(), machine.store().revision());
+    let call = world.send_and_hold(0, Request::Hash(rpc::HashRequest {}));
+    let first = &world.held_reads.as_ref().unwrap()[0].2;
+    assert!(matches!(first, DiskOp::Read { read } if matches!(**read, ReadOp::HashBuckets)));
+    world.put(0, "uncommitted", "x").unwrap();
+    world.release_reads();
+    let Ok(Response::Hash(response)) = world.response(call) else {
+        panic!("the hash has failed");
+    };
+    assert_eq!((response.hash, response.header.unwrap().revision), expected);
+}
