@@ -29,6 +29,7 @@ pub mod failover;
 pub mod members;
 pub mod pairs;
 pub mod proxies;
+pub mod reads;
 pub mod recipes;
 pub mod retries;
 pub mod silence;
@@ -75,6 +76,7 @@ pub const TABLES: &[(&str, &[PlantedBug])] = &[
     ("members", members::TABLE),
     ("state", state::TABLE),
     ("space", space::TABLE),
+    ("reads", reads::TABLE),
     ("pairs", pairs::TABLE),
     ("room", admission::TABLE),
     ("causes", causes::TABLE),

@@ -7,6 +7,7 @@
 
 mod failover;
 mod proxies;
+mod reads;
 pub mod recipes;
 mod silence;
 mod space;
@@ -626,6 +627,7 @@ pub fn all() -> Vec<RequiredCounter> {
         STATE,
         CHECKS,
         space::LINES,
+        reads::LINES,
         LIMITS,
         silence::LINES,
         stalls::LINES,

@@ -341,6 +341,7 @@ impl Hosts {
 
     /// Records the state of a member after its turn and passes it to the observer.
     pub fn observe_turn(&mut self, env: &mut Environment, at: usize, node: &Node<Store>) {
+        self.observe_reads(env, at, node);
         let line = node.trace(Instant::ZERO, String::new());
         let member = &mut self.members[at];
         member.is_leader = line.role == "leader";
