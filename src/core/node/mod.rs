@@ -20,6 +20,7 @@ pub(crate) mod consensus;
 mod early_streams;
 pub(crate) mod force_new_cluster;
 pub mod frontend;
+mod id_map;
 pub(crate) mod integrity;
 pub(crate) mod journal;
 mod leader_wait;
@@ -183,7 +184,10 @@ impl<B: Backend> Node<B> {
         }
         self.check_advisories(&mut cx);
         planted::unsync_earlier_writes(&mut outbox.effects);
-        effects.append(&mut outbox.effects);
+        match effects.is_empty() {
+            true => mem::swap(effects, &mut outbox.effects),
+            false => effects.append(&mut outbox.effects),
+        }
         self.entropy = entropy;
         self.outbox = outbox;
     }

@@ -2,11 +2,14 @@
 //! or its deadline.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     time::Duration,
 };
 
-use super::mail::{LocalRead, PeerRequest};
+use super::{
+    id_map::IdMap,
+    mail::{LocalRead, PeerRequest},
+};
 use crate::kernel::{CallId, Identity, Instant, LeaseId, MemberId, Request, RequestId};
 
 /// Bit that marks calls created by this node, to separate their ids from those of the host.
@@ -87,8 +90,8 @@ impl PendingCall {
 /// Table of waiting calls.
 #[derive(Debug)]
 pub struct PendingCalls {
-    calls: BTreeMap<CallId, PendingCall>,
-    requests: BTreeMap<RequestId, CallId>,
+    calls: IdMap<CallId, PendingCall>,
+    requests: IdMap<RequestId, CallId>,
     /// Calls forwarded by other members, with the numbers given there.
     peer_calls: BTreeSet<(MemberId, u64)>,
     /// Deadlines in order, because all calls have the same timeout.
@@ -98,21 +101,21 @@ pub struct PendingCalls {
     /// Total size of all proposals in bytes.
     bytes: usize,
     /// Identities of the callers that are authenticated.
-    identities: BTreeMap<CallId, Identity>,
+    identities: IdMap<CallId, Identity>,
 }
 
 impl PendingCalls {
     /// Creates an empty table. `call_timeout` is the timeout of its calls.
     pub fn new(call_timeout: Duration) -> Self {
         Self {
-            calls: BTreeMap::new(),
-            requests: BTreeMap::new(),
+            calls: IdMap::default(),
+            requests: IdMap::default(),
             peer_calls: BTreeSet::new(),
             deadlines: VecDeque::new(),
             call_timeout,
             internal_calls: 0,
             bytes: 0,
-            identities: BTreeMap::new(),
+            identities: IdMap::default(),
         }
     }
 
@@ -127,8 +130,8 @@ impl PendingCalls {
     /// Returns the identity of a caller. Calls of other members were already authorized there.
     pub fn identity(&self, call: CallId) -> Identity {
         let is_client_call = |state: &PendingCall| state.recipient == ResponseRecipient::Client;
-        match self.calls.get(&call).is_none_or(is_client_call) {
-            true => self.identities.get(&call).cloned().unwrap_or_default(),
+        match self.calls.get(call).is_none_or(is_client_call) {
+            true => self.identities.get(call).cloned().unwrap_or_default(),
             false => Identity::Member,
         }
     }
@@ -151,8 +154,8 @@ impl PendingCalls {
             self.peer_calls.insert((from, id));
         }
         self.bytes += state.bytes;
-        let previous = self.calls.insert(call, state);
-        assert!(previous.is_none(), "duplicate call id");
+        let is_new = self.calls.insert(call, state);
+        assert!(is_new, "duplicate call id");
         if has_deadline {
             self.deadlines
                 .push_back((now.after(self.call_timeout), call));
@@ -161,7 +164,7 @@ impl PendingCalls {
 
     /// Lets a waiting call wait for a proposal.
     pub fn assign(&mut self, call: CallId, request: RequestId) {
-        let state = self.calls.get_mut(&call).expect("the call still waits");
+        let state = self.calls.get_mut(call).expect("the call still waits");
         assert_eq!(state.kind, CallWait::Other, "a call waits for one proposal");
         state.kind = CallWait::Write(request);
         self.requests.insert(request, call);
@@ -170,8 +173,8 @@ impl PendingCalls {
     /// Detaches a call from a proposal that raft rejected and that is not retried. The call stays
     /// in the table.
     pub fn release(&mut self, request: RequestId) -> Option<CallId> {
-        let call = self.requests.remove(&request)?;
-        let state = self.calls.get_mut(&call).expect("the call still waits");
+        let call = self.requests.remove(request)?;
+        let state = self.calls.get_mut(call).expect("the call still waits");
         state.kind = CallWait::Other;
         Some(call)
     }
@@ -179,9 +182,9 @@ impl PendingCalls {
     /// Lets a call wait for another proposal, of `bytes` bytes, after the previous one failed. The
     /// deadline stays the same.
     pub fn reassign(&mut self, call: CallId, request: RequestId, bytes: usize) {
-        let state = self.calls.get_mut(&call).expect("the call still waits");
+        let state = self.calls.get_mut(call).expect("the call still waits");
         if let CallWait::Write(previous) = state.kind {
-            self.requests.remove(&previous);
+            self.requests.remove(previous);
         }
         state.kind = CallWait::Write(request);
         self.requests.insert(request, call);
@@ -191,7 +194,7 @@ impl PendingCalls {
 
     /// Starts to measure the duration of a call, unless it is already complete.
     pub fn start_timing(&mut self, call: CallId, kind: Option<&'static str>, now: Instant) {
-        if let Some(state) = self.calls.get_mut(&call) {
+        if let Some(state) = self.calls.get_mut(call) {
             state.timing = kind.map(|kind| (kind, now));
         }
     }
@@ -203,15 +206,19 @@ impl PendingCalls {
 
     /// Returns the calls that can be sent to another leader.
     pub fn leader_calls(&self) -> Vec<(CallId, ResponseRecipient, PeerRequest)> {
-        let calls = self.calls.iter();
-        calls
-            .filter_map(|(call, state)| Some((*call, state.recipient, state.leader_request?)))
-            .collect()
+        let calls = self
+            .calls
+            .sorted_ids(|state| state.leader_request.is_some());
+        let details = |call| {
+            let state = self.calls.get(call)?;
+            Some((call, state.recipient, state.leader_request?))
+        };
+        calls.into_iter().filter_map(details).collect()
     }
 
     /// Returns the leases for which a renewal waits.
     pub fn renewed(&self) -> BTreeSet<LeaseId> {
-        let forwarded = self.calls.values().filter_map(|state| state.leader_request);
+        let forwarded = self.states().filter_map(|state| state.leader_request);
         forwarded
             .filter_map(|request| match request {
                 PeerRequest::KeepAlive(request) => Some(LeaseId::new(request.id)),
@@ -233,7 +240,7 @@ impl PendingCalls {
 
     /// Returns the call that waits for a proposal.
     pub fn call_for_request(&self, request: RequestId) -> Option<CallId> {
-        self.requests.get(&request).copied()
+        self.requests.get(request).copied()
     }
 
     /// Returns true if a call forwarded by another member is already waiting.
@@ -243,31 +250,40 @@ impl PendingCalls {
 
     /// Returns true if a call is still waiting.
     pub fn contains(&self, call: CallId) -> bool {
-        self.calls.contains_key(&call)
+        self.calls.contains(call)
     }
 
     /// Returns the state of a waiting call.
     pub fn get_mut(&mut self, call: CallId) -> Option<&mut PendingCall> {
-        self.calls.get_mut(&call)
+        self.calls.get_mut(call)
     }
 
     /// Removes a call. Every call ends this way.
     pub fn remove(&mut self, call: CallId) -> Option<PendingCall> {
-        if !self.identities.is_empty() {
-            self.identities.remove(&call);
+        if self.identities.len() > 0 {
+            self.identities.remove(call);
         }
-        let state = self.calls.remove(&call)?;
+        let state = self.calls.remove(call)?;
         self.bytes -= state.bytes;
         if let CallWait::Write(request) = state.kind {
-            self.requests.remove(&request);
+            self.requests.remove(request);
         }
         if let ResponseRecipient::Peer(from, id) = state.recipient {
             self.peer_calls.remove(&(from, id));
         }
+        // Calls mostly end in order. Without this, the deadlines of a whole timeout would collect,
+        // and one step would have to discard them all.
+        while self
+            .deadlines
+            .front()
+            .is_some_and(|(_, first)| !self.calls.contains(*first))
+        {
+            self.deadlines.pop_front();
+        }
         Some(state)
     }
 
-    /// Returns the earliest deadline. It may belong to a call that has ended.
+    /// Returns the earliest deadline.
     pub fn deadline(&self) -> Option<Instant> {
         self.deadlines.front().map(|(deadline, _)| *deadline)
     }
@@ -275,7 +291,7 @@ impl PendingCalls {
     /// Returns the next expired call.
     pub fn next_expired(&mut self, now: Instant) -> Option<CallId> {
         while let Some((deadline, call)) = self.deadlines.front().copied() {
-            let has_ended = !self.calls.contains_key(&call);
+            let has_ended = !self.calls.contains(call);
             if deadline > now && !has_ended {
                 return None;
             }
@@ -290,15 +306,12 @@ impl PendingCalls {
     /// Returns the calls that wait for a physical compaction up to `revision`.
     pub fn compaction_waiters(&self, revision: i64) -> Vec<CallId> {
         self.calls
-            .iter()
-            .filter(|(_, state)| state.compaction.is_some_and(|target| target <= revision))
-            .map(|(call, _)| *call)
-            .collect()
+            .sorted_ids(|state| state.compaction.is_some_and(|target| target <= revision))
     }
 
     /// Returns every waiting call.
     pub fn all(&self) -> Vec<CallId> {
-        self.calls.keys().copied().collect()
+        self.calls.sorted_ids(|_| true)
     }
 
     /// Returns the total size of all pending proposals in bytes.
@@ -313,37 +326,38 @@ impl PendingCalls {
 
     /// Returns the number of calls whose response goes to `recipient`.
     pub fn count(&self, recipient: ResponseRecipient) -> usize {
-        let calls = self.calls.values();
+        let calls = self.states();
         calls.filter(|state| state.recipient == recipient).count()
+    }
+
+    fn states(&self) -> impl Iterator<Item = &PendingCall> {
+        self.calls.iter().map(|(_, state)| state)
     }
 
     /// Asserts every invariant.
     pub fn check(&self) {
-        let bytes: usize = self.calls.values().map(|state| state.bytes).sum();
+        let bytes: usize = self.states().map(|state| state.bytes).sum();
         assert_eq!(bytes, self.bytes, "bytes of proposals are counted once");
-        let forwarded = self
-            .calls
-            .values()
-            .filter_map(|state| match state.recipient {
-                ResponseRecipient::Peer(from, id) => Some((from, id)),
-                ResponseRecipient::Client
-                | ResponseRecipient::Promotion
-                | ResponseRecipient::Refusals => None,
-            });
+        let forwarded = self.states().filter_map(|state| match state.recipient {
+            ResponseRecipient::Peer(from, id) => Some((from, id)),
+            ResponseRecipient::Client
+            | ResponseRecipient::Promotion
+            | ResponseRecipient::Refusals => None,
+        });
         let forwarded: Vec<_> = forwarded.collect();
         assert_eq!(
             forwarded.len(),
             self.peer_calls.len(),
             "a forwarded call is pending twice"
         );
-        for (request, call) in &self.requests {
+        for (request, call) in self.requests.iter() {
             let state = self
                 .calls
-                .get(call)
+                .get(*call)
                 .expect("a request belongs to a waiting call");
             assert_eq!(
                 state.kind,
-                CallWait::Write(*request),
+                CallWait::Write(request),
                 "a request points to another call"
             );
         }

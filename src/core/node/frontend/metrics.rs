@@ -23,7 +23,8 @@ pub(super) struct FrontendMetrics {
     /// Number of times a leader appeared.
     leader_changes: u64,
     proposals_failed: u64,
-    durations: BTreeMap<(&'static str, bool), Histogram>,
+    /// Durations by label and success, sorted. Few labels are in use.
+    durations: Vec<((&'static str, bool), Histogram)>,
     promotions: u64,
     promotion_failures: BTreeMap<&'static str, u64>,
 }
@@ -48,9 +49,15 @@ impl FrontendMetrics {
             return;
         };
         if kind != PROMOTE_LABEL {
-            let histogram = self.durations.entry((kind, result.is_ok()));
-            let histogram = histogram.or_insert_with(|| Histogram::new(REQUEST_SCALE));
-            histogram.took(now.since(since));
+            let labels = (kind, result.is_ok());
+            let position = self.durations.iter().position(|(own, _)| *own == labels);
+            let position = position.unwrap_or_else(|| {
+                let position = self.durations.partition_point(|(own, _)| *own < labels);
+                let histogram = Histogram::new(REQUEST_SCALE);
+                self.durations.insert(position, (labels, histogram));
+                position
+            });
+            self.durations[position].1.took(now.since(since));
         } else if member.is_leader() {
             match result {
                 Ok(_) => self.promotions += 1,

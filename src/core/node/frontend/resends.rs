@@ -6,12 +6,13 @@
 //!
 //! Invariant: each proposal here belongs to a waiting call, so the limits of calls bound the table.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::proposer::Proposal;
 use crate::{
     kernel::{Instant, RequestId, Term},
     mutant,
+    node::id_map::IdMap,
 };
 
 /// Time from a link change to the resend. A reconnection changes up to four links, which share one
@@ -21,7 +22,7 @@ const LINK_DELAY: Duration = Duration::from_millis(50);
 /// Proposals with an envelope that are not applied yet.
 #[derive(Default, Debug)]
 pub(super) struct Resends {
-    proposals: BTreeMap<RequestId, OpenProposal>,
+    proposals: IdMap<RequestId, OpenProposal>,
     /// Current term of this member.
     term: Term,
     /// Time of the resend after a link change, and the first request that is not affected.
@@ -55,30 +56,30 @@ impl Resends {
 
     /// Removes a proposal that is applied or whose call has ended. Returns true if it was present.
     pub fn remove(&mut self, request: RequestId) -> bool {
-        self.proposals.remove(&request).is_some()
+        self.proposals.remove(request).is_some()
     }
 
     pub fn on_rejected(&mut self, request: RequestId) {
-        if let Some(open) = self.proposals.get_mut(&request) {
+        if let Some(open) = self.proposals.get_mut(request) {
             open.sent_in = None;
         }
     }
 
     pub fn on_retry(&mut self, request: RequestId) {
-        if let Some(open) = self.proposals.get_mut(&request) {
+        if let Some(open) = self.proposals.get_mut(request) {
             open.sent_in = Some(self.term);
         }
     }
 
     /// Returns true if an attempt before the latest one may still take effect.
     pub fn was_resent(&self, request: RequestId) -> bool {
-        let open = self.proposals.get(&request);
+        let open = self.proposals.get(request);
         open.is_some_and(|open| open.was_resent)
     }
 
     /// Schedules a resend of the current proposals.
     pub fn on_link_changed(&mut self, now: Instant) {
-        if let Some((last, _)) = self.proposals.last_key_value() {
+        if let Some(last) = self.requests().max() {
             let at = self.deadline().unwrap_or(now.after(LINK_DELAY));
             self.link_change = Some((at, last.next()));
         }
@@ -99,8 +100,9 @@ impl Resends {
 
     fn take(&mut self, may_be_lost: impl Fn(RequestId, Term) -> bool) -> Vec<Proposal> {
         let mut lost = Vec::new();
-        for (request, open) in &mut self.proposals {
-            if open.sent_in.is_some_and(|term| may_be_lost(*request, term)) {
+        for request in self.proposals.sorted_ids(|_| true) {
+            let open = self.proposals.get_mut(request).expect("the id was listed");
+            if open.sent_in.is_some_and(|term| may_be_lost(request, term)) {
                 (open.sent_in, open.was_resent) = (Some(self.term), true);
                 lost.push(open.proposal.clone());
             }
@@ -118,6 +120,6 @@ impl Resends {
     }
 
     pub fn requests(&self) -> impl Iterator<Item = RequestId> {
-        self.proposals.keys().copied()
+        self.proposals.iter().map(|(request, _)| request)
     }
 }
