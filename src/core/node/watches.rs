@@ -123,6 +123,7 @@ impl Watches {
             }
             WatchesInput::LeaderRequired { stream } => end_without_leader(stream, cx),
             WatchesInput::Revisions(revisions) => {
+                self.hub.set_shared_header(self.header());
                 for (revision, events) in revisions {
                     let outcome = self.hub.on_revision(revision, &events, store);
                     self.halt_on_error(outcome, cx);
@@ -162,16 +163,22 @@ impl Watches {
     fn send(&mut self, cx: &mut Context<'_, Mail>) {
         // The latest shared response, before and after its header was filled in.
         let mut shared: Option<(Arc<WatchResponse>, Arc<WatchResponse>)> = None;
-        for (stream, mut item) in self.hub.take_output() {
+        let own = self.header();
+        let header = |response: &WatchResponse| {
+            let revision = response.header.as_ref().map_or(0, |header| header.revision);
+            Some(ResponseHeader { revision, ..own })
+        };
+        for (stream, mut item) in self.hub.drain_output() {
             match &mut item {
-                StreamItem::Watch { response, .. } => response.header = self.header(response),
+                StreamItem::Watch { response, .. } => response.header = header(response),
+                StreamItem::Shared { response, .. } if response.header == header(response) => {}
                 StreamItem::Shared { response, .. } => match &shared {
                     Some((bare, filled)) if Arc::ptr_eq(bare, response) => {
                         *response = Arc::clone(filled);
                     }
                     Some(_) | None => {
                         let filled = Arc::new(WatchResponse {
-                            header: self.header(response),
+                            header: header(response),
                             ..(**response).clone()
                         });
                         let bare = std::mem::replace(response, Arc::clone(&filled));
@@ -184,14 +191,14 @@ impl Watches {
         }
     }
 
-    fn header(&self, response: &WatchResponse) -> Option<ResponseHeader> {
-        let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        Some(ResponseHeader {
+    /// Returns the header of responses, without a revision.
+    fn header(&self) -> ResponseHeader {
+        ResponseHeader {
             cluster_id: self.cluster.get(),
             member_id: self.member.get(),
-            revision,
+            revision: 0,
             raft_term: self.term.get(),
-        })
+        }
     }
 
     /// Returns the time at which `on_deadline` is due.

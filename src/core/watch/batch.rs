@@ -35,6 +35,8 @@ const EVENTS_TAG: u32 = 11;
 /// Events in revision order, with and without the previous value.
 #[derive(Debug)]
 pub(super) struct EventBatch {
+    /// Header for shared responses, except for its revision.
+    pub shared_header: rpc::ResponseHeader,
     items: Vec<BatchEvent>,
     shared: Option<CachedResponse>,
 }
@@ -75,6 +77,7 @@ impl EventBatch {
         Self {
             items,
             shared: None,
+            shared_header: rpc::ResponseHeader::default(),
         }
     }
 
@@ -126,6 +129,10 @@ impl EventBatch {
                 ..Default::default()
             };
             let bytes = bytes + response.encoded_len() + HEADER_FILL_BYTES;
+            response.header = Some(rpc::ResponseHeader {
+                revision,
+                ..self.shared_header
+            });
             response.events = events.into_iter().map(|(event, _)| event).collect();
             self.shared = Some(CachedResponse {
                 positions: positions.to_vec(),

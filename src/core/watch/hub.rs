@@ -34,6 +34,9 @@ use crate::{
 /// Minimum interval between progress notifications.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// Number of items for which the output always keeps its memory.
+const OUTPUT_ITEMS_KEPT: usize = 4096;
+
 /// Manages all watches of a member.
 #[derive(Debug)]
 pub struct Hub {
@@ -52,6 +55,8 @@ pub struct Hub {
     fell_behind: u64,
     set_back: u64,
     ticks: BTreeSet<(Instant, StreamId)>,
+    /// Header for shared responses, except for its revision.
+    shared_header: rpc::ResponseHeader,
 }
 
 /// Counters of the hub for metrics.
@@ -94,6 +99,7 @@ impl Hub {
             fell_behind: 0,
             set_back: 0,
             ticks: BTreeSet::new(),
+            shared_header: rpc::ResponseHeader::default(),
         }
     }
 
@@ -194,6 +200,7 @@ impl Hub {
             return Ok(());
         }
         let mut batch = EventBatch::new([(revision, events)].into_iter());
+        batch.shared_header = self.shared_header;
         let mut hits = Vec::new();
         for (position, item) in batch.items().iter().enumerate() {
             self.synced
@@ -316,6 +323,20 @@ impl Hub {
     #[must_use]
     pub fn take_output(&mut self) -> Vec<(StreamId, StreamItem)> {
         mem::take(&mut self.output.items)
+    }
+
+    /// Like `take_output`, but keeps the memory for the next items.
+    pub(crate) fn drain_output(&mut self) -> impl Iterator<Item = (StreamId, StreamItem)> {
+        // The memory of a rare burst is freed by the next, smaller output.
+        let items = &mut self.output.items;
+        items.shrink_to(OUTPUT_ITEMS_KEPT.max(2 * items.len()));
+        items.drain(..)
+    }
+
+    /// Sets the header of the responses that synced watches share, except for its revision. The
+    /// caller then need not replace the response of each watch.
+    pub(crate) fn set_shared_header(&mut self, header: rpc::ResponseHeader) {
+        self.shared_header = header;
     }
 
     /// Returns true if `catch_up` has work to do. Requests, credit and installed snapshots can
