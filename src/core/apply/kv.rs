@@ -373,7 +373,7 @@ fn read_limit(request: &RangeRequest) -> usize {
 }
 
 /// Filters, sorts, truncates and strips the records that were read.
-pub(super) fn build_range_response(request: &RangeRequest, result: RangeResult) -> RangeResponse {
+pub(crate) fn build_range_response(request: &RangeRequest, result: RangeResult) -> RangeResponse {
     let mut kvs = result.kvs;
     order::filter(&mut kvs, request);
     order::sort(&mut kvs, request);

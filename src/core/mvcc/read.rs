@@ -2,6 +2,7 @@
 
 use std::{fmt, ops::ControlFlow};
 
+use bytes::Bytes;
 use fated_proto::mvccpb::KeyValue;
 
 use super::{
@@ -9,7 +10,6 @@ use super::{
     key_index::KeyMeta,
     planted,
     read_many::{self, RecordLookup},
-    record,
     revision::RecordKey,
     store::Store,
 };
@@ -97,6 +97,31 @@ impl Store {
         }
     }
 
+    /// Reads the current records of single keys. Returns a list of at most one record for each key,
+    /// and `None` for each `None`.
+    pub(crate) fn get_many<B: Backend>(
+        &self,
+        view: &View<B>,
+        keys: &[Option<&[u8]>],
+    ) -> Result<Vec<Option<Vec<KeyValue>>>, DiskError> {
+        let mut lookups = Vec::with_capacity(keys.len());
+        let mut positions = Vec::with_capacity(keys.len());
+        for (position, key) in keys.iter().enumerate() {
+            if let Some(key) = key
+                && let Some(meta) = self.index.at(key, self.revision)
+            {
+                lookups.push(RecordLookup { key, meta });
+                positions.push(position);
+            }
+        }
+        let records = read_many::find(view, &lookups)?;
+        let mut results: Vec<_> = keys.iter().map(|key| key.map(|_| Vec::new())).collect();
+        for ((lookup, record), position) in lookups.iter().zip(records).zip(positions) {
+            results[position] = Some(vec![copy_record(lookup, record)?]);
+        }
+        Ok(results)
+    }
+
     /// Reads a range with `current` as the current revision. Within a write transaction that made
     /// changes, it is one above the store revision.
     pub(super) fn range_seen_at<B: Backend>(
@@ -116,6 +141,12 @@ impl Store {
             result.count = self
                 .index
                 .count(range, planted::count_revision(at, current));
+            return Ok(result);
+        }
+        if let (KeyRange::One(key), false) = (range, query.keys_only) {
+            if let Some(meta) = self.index.at(key, at) {
+                (result.kvs, result.count) = (vec![fetch(view, key, meta)?], 1);
+            }
             return Ok(result);
         }
         let limit = if query.limit == 0 {
@@ -171,11 +202,21 @@ pub(super) fn fetch<B: Backend>(
 ) -> Result<KeyValue, DiskError> {
     let revision = meta.revision();
     let stored = RecordKey::put(revision).encode();
-    let Some(bytes) = view.get(Bucket::Key, stored.as_slice())? else {
-        return Err(read_many::missing_record_error(revision));
-    };
-    RecordLookup { key, meta }.check(&bytes)?;
-    record::decode(bytes)
+    let lookup = RecordLookup { key, meta };
+    if let Some(record) = view.uncommitted(Bucket::Key, stored.as_slice()) {
+        let header = lookup.check(record)?;
+        return Ok(header.with_value(record.slice_ref(header.value)));
+    }
+    match view.find(Bucket::Key, stored.as_slice())? {
+        Some(record) => copy_record(&lookup, record),
+        None => Err(read_many::missing_record_error(revision)),
+    }
+}
+
+/// Checks a record and decodes it into memory of its own.
+fn copy_record(lookup: &RecordLookup<'_>, record: &[u8]) -> Result<KeyValue, DiskError> {
+    let header = lookup.check(record)?;
+    Ok(header.with_value(Bytes::copy_from_slice(header.value)))
 }
 
 impl From<DiskError> for ReadError {

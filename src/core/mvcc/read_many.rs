@@ -201,6 +201,13 @@ pub(super) fn find<'v, B: Backend>(
         .collect();
     order.sort_unstable();
     let mut found: Vec<&[u8]> = vec![&[]; order.len()];
+    // Single keys may be requested several times. Each revision is looked up once.
+    let mut repeats = Vec::new();
+    order.dedup_by(|later, first| {
+        let is_repeat = later.0 == first.0;
+        repeats.extend(is_repeat.then_some((later.1, first.1)));
+        is_repeat
+    });
     let mut rest = &order[..];
     while let Some(((revision, place), behind)) = rest.split_first() {
         let run = scan_length(rest);
@@ -213,6 +220,9 @@ pub(super) fn find<'v, B: Backend>(
             let scanned = walk(view, &rest[..run], &mut found)?;
             rest = &rest[scanned..];
         }
+    }
+    for (later, first) in repeats {
+        found[later] = found[first];
     }
     Ok(found)
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::kernel::DiskError;
 
-/// Record without its value, for the index and filters. The value is skipped and not copied.
+/// Fields of a record that borrow from it, for the index and filters. The value is not copied.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) struct RecordHeader<'a> {
     /// Key of the record.
@@ -27,6 +27,22 @@ pub(super) struct RecordHeader<'a> {
     pub version: i64,
     /// Id of the attached lease, or zero.
     pub lease: i64,
+    /// Value of the record. Empty in a tombstone.
+    pub value: &'a [u8],
+}
+
+impl RecordHeader<'_> {
+    /// Returns the record with a copy of its key and with `value`, which must equal its own.
+    pub fn with_value(&self, value: Bytes) -> KeyValue {
+        KeyValue {
+            key: Bytes::copy_from_slice(self.key),
+            create_revision: self.created,
+            mod_revision: self.modified,
+            version: self.version,
+            value,
+            lease: self.lease,
+        }
+    }
 }
 
 /// Size of a chunk in bytes.
@@ -84,7 +100,7 @@ pub(super) fn decode(record: Bytes) -> Result<KeyValue, DiskError> {
     KeyValue::decode(record).map_err(decode_error)
 }
 
-/// Decodes a record without its value.
+/// Decodes a record without a copy.
 pub(super) fn header(record: &[u8]) -> Result<RecordHeader<'_>, DiskError> {
     parse(writer::strip_writer(record)).map_err(decode_error)
 }
@@ -113,9 +129,9 @@ fn parse(mut rest: &[u8]) -> Result<RecordHeader<'_>, DecodeError> {
             (0x2a, _) => {
                 if let Some((len, behind)) = short_varint(behind)
                     && let Ok(len) = usize::try_from(len)
-                    && let Some((_, behind)) = behind.split_at_checked(len)
+                    && let Some(fields) = behind.split_at_checked(len)
                 {
-                    rest = behind;
+                    (header.value, rest) = fields;
                     continue;
                 }
             }
@@ -123,21 +139,23 @@ fn parse(mut rest: &[u8]) -> Result<RecordHeader<'_>, DecodeError> {
         }
         let (field, wire) = decode_key(&mut rest)?;
         match (field, wire) {
-            (1, WireType::LengthDelimited) => {
+            (1 | 5, WireType::LengthDelimited) => {
                 let len = decode_varint(&mut rest)?;
                 let whole = rest;
                 let at = usize::try_from(len)
                     .ok()
                     .filter(|len| *len <= whole.len())
                     .ok_or_else(invalid_record_error)?;
-                (header.key, rest) = whole.split_at(at);
+                match field {
+                    1 => (header.key, rest) = whole.split_at(at),
+                    _ => (header.value, rest) = whole.split_at(at),
+                }
             }
             (2, WireType::Varint) => header.created = decode_varint(&mut rest)? as i64,
             (3, WireType::Varint) => header.modified = decode_varint(&mut rest)? as i64,
             (4, WireType::Varint) => header.version = decode_varint(&mut rest)? as i64,
             (6, WireType::Varint) => header.lease = decode_varint(&mut rest)? as i64,
-            (1..=4 | 6, _) => return Err(invalid_record_error()),
-            (5, wire) if wire != WireType::LengthDelimited => return Err(invalid_record_error()),
+            (1..=6, _) => return Err(invalid_record_error()),
             _ => skip_field(wire, field, &mut rest, DecodeContext::default())?,
         }
     }
@@ -208,6 +226,7 @@ mod tests {
                 prop_assert_eq!(whole.mod_revision, quick.modified);
                 prop_assert_eq!(whole.version, quick.version);
                 prop_assert_eq!(whole.lease, quick.lease);
+                prop_assert_eq!(&whole.value[..], quick.value);
             }
         }
     }

@@ -14,6 +14,7 @@ mod hashes;
 mod maintenance;
 mod metrics;
 mod planted;
+mod point_reads;
 mod ranges;
 mod reads;
 mod snapshots;
@@ -375,19 +376,15 @@ impl<B: Backend> Applier<B> {
             self.pending_reads.entry(index).or_default().extend(calls);
             return Ok(());
         }
-        for read in calls {
-            self.read(read, cx)?;
-        }
-        Ok(())
+        self.read_all(calls, cx)
     }
 
     fn run_ready_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         while let Some(first) = self.pending_reads.first_entry()
             && *first.key() <= self.machine.applied_index()
         {
-            for read in first.remove() {
-                self.read(read, cx)?;
-            }
+            let reads = first.remove();
+            self.read_all(reads, cx)?;
         }
         Ok(())
     }

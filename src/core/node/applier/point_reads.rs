@@ -1,0 +1,76 @@
+//! Serves the reads of single keys that pass a read barrier together.
+//!
+//! All keys are looked up in the index first, then all records in revision order, and then all are
+//! copied. Each of these loops keeps its code and the upper pages of its tree in the cache.
+
+use fated_proto::etcdserverpb::RangeRequest;
+
+use super::{Applier, Mail};
+use crate::{
+    apply::kv::build_range_response,
+    backend::Backend,
+    kernel::{Context, Fault, Request, Response},
+    mvcc::RangeResult,
+    node::mail::{FrontendInput, LocalRead},
+};
+
+/// Number of reads from which on a common lookup saves more than its lists cost.
+const READS_MIN: usize = 4;
+
+impl<B: Backend> Applier<B> {
+    /// Serves reads whose index is applied.
+    pub(super) fn read_all(
+        &mut self,
+        mut reads: Vec<LocalRead>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        if reads.len() >= READS_MIN {
+            self.serve_point_reads(&mut reads, cx)?;
+        }
+        reads.into_iter().try_for_each(|read| self.read(read, cx))
+    }
+
+    /// Serves and removes the permitted reads of one key at the current revision.
+    fn serve_point_reads(
+        &mut self,
+        reads: &mut Vec<LocalRead>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let machine = &self.machine;
+        let keys = reads.iter().map(|read| {
+            let request = point_read(&read.request)?;
+            machine.admits(&read.identity, &read.request).ok()?;
+            Some(&request.key[..])
+        });
+        let keys: Vec<Option<&[u8]>> = keys.collect();
+        let mut results = machine.store().get_many(machine.view(), &keys)?.into_iter();
+        let revision = machine.store().revision();
+        reads.retain(|read| {
+            let (Some(kvs), Request::Range(request)) = (results.next().flatten(), &read.request)
+            else {
+                return true;
+            };
+            let count = kvs.len() as u64;
+            let found = RangeResult {
+                kvs,
+                count,
+                revision,
+            };
+            let result = Ok(Response::Range(build_range_response(request, found)));
+            self.metrics.on_read(&result, true);
+            let call = read.call;
+            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+            false
+        });
+        Ok(())
+    }
+}
+
+/// Returns the request if it reads the current record of one key.
+fn point_read(request: &Request) -> Option<&RangeRequest> {
+    let Request::Range(range) = request else {
+        return None;
+    };
+    let needs_record = !range.count_only && !range.keys_only;
+    (range.range_end.is_empty() && range.revision <= 0 && needs_record).then_some(range)
+}
