@@ -1,4 +1,7 @@
 //! Required counters of the reads that workers run beside the core.
+//!
+//! The counter `reads: beside an installation` is too rare in regular seeds to be required. The
+//! bias of the planted bug `abandoned-read-halts-the-member` makes it frequent.
 
 use super::CounterSpec;
 
@@ -44,11 +47,6 @@ pub const LINES: &[CounterSpec] = &[
         "reads: beside the removal of records",
         "a compaction removed records during a read",
         50,
-    ),
-    (
-        "reads: beside an installation",
-        "a snapshot was installed during a read",
-        1,
     ),
     (
         "reads: beside a defragmentation",
