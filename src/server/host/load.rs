@@ -4,6 +4,7 @@
 //! of its effects, whichever thread runs them, so that time also counts for that thread.
 
 use std::{
+    cell::Cell,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicU8, Ordering},
@@ -120,12 +121,19 @@ impl Collector for ApiThreadCollector {
 struct TimedWorker {
     inner: Box<dyn IoWorker>,
     busy: Counter,
+    all: CounterVec,
+    /// Number of read workers that this worker has provided.
+    read_workers: Cell<usize>,
 }
 
 impl TimedWorker {
     fn boxed(inner: Box<dyn IoWorker>, thread: &str, all: &CounterVec) -> Box<dyn IoWorker> {
-        let busy = all.with_label_values(&[thread]);
-        Box::new(Self { inner, busy })
+        Box::new(Self {
+            inner,
+            busy: all.with_label_values(&[thread]),
+            all: all.clone(),
+            read_workers: Cell::new(0),
+        })
     }
 }
 
@@ -135,6 +143,12 @@ impl IoWorker for TimedWorker {
         let outcome = self.inner.run(op);
         self.busy.inc_by(start.elapsed().as_secs_f64());
         outcome
+    }
+
+    fn read_worker(&self) -> Option<Box<dyn IoWorker>> {
+        let inner = self.inner.read_worker()?;
+        let number = self.read_workers.replace(self.read_workers.get() + 1);
+        Some(Self::boxed(inner, &format!("io-read-{number}"), &self.all))
     }
 }
 
