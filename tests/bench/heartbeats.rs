@@ -23,6 +23,7 @@ use crate::{
 };
 
 const DELAY_MAX: &str = "fated_heartbeat_delay_max_seconds";
+const SEND_DELAY_MAX: &str = "fated_peer_send_delay_max_seconds";
 const DELAYS: &str = "fated_heartbeat_delay_seconds";
 const LEADER_CHANGES: &str = "etcd_server_leader_changes_seen_total";
 const SEND_FAILURES: &str = "etcd_server_heartbeat_send_failures_total";
@@ -146,7 +147,10 @@ impl HeartbeatReport {
     fn violations(&self, limit_ms: f64) -> Vec<String> {
         let mut found = Vec::new();
         for (number, [before, after]) in (1..).zip(&self.members) {
-            match after.value(DELAY_MAX).map(|seconds| seconds * 1000.0) {
+            // A heartbeat waits for its step, and then for the task of its link.
+            let send_delay = after.value(SEND_DELAY_MAX).unwrap_or_default();
+            let delay = after.value(DELAY_MAX).map(|seconds| seconds + send_delay);
+            match delay.map(|seconds| seconds * 1000.0) {
                 None => found.push(format!("m{number} does not export {DELAY_MAX}")),
                 Some(millis) if millis > limit_ms => found.push(format!(
                     "m{number} was late by {millis:.1} ms, more than {limit_ms} ms"
@@ -179,6 +183,7 @@ impl HeartbeatReport {
                 Some(format!("m{}{role}", index + 1)),
                 millis(after.value(DELAY_MAX)),
                 millis(before.value(DELAY_MAX)),
+                millis(after.value(SEND_DELAY_MAX)),
                 count(&format!("{DELAYS}_count")),
                 bound(0.5),
                 bound(0.99),
@@ -192,6 +197,7 @@ impl HeartbeatReport {
             "member",
             "largest delay, ms",
             "before the load, ms",
+            "largest delay of a link, ms",
             "deadlines",
             "p50 at most, ms",
             "p99 at most, ms",
@@ -258,6 +264,11 @@ mod tests {
         assert_eq!(count(&report(scrape(0.001, 2, 0))), 1);
         assert_eq!(count(&report(scrape(0.001, 1, 1))), 1);
         assert_eq!(count(&report(Scrape::parse(""))), 3);
+        let mut slow_link = report(scrape(0.0, 1, 0));
+        slow_link.members[0][1] = Scrape::parse(&format!(
+            "{DELAY_MAX} 0.06\n{SEND_DELAY_MAX} 0.06\n{LEADER_CHANGES} 1\n{SEND_FAILURES} 0\n"
+        ));
+        assert_eq!(count(&slow_link), 1);
         good.failures.first = Some("timeout".to_owned());
         assert_eq!(count(&good), 1);
     }
