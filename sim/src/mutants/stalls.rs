@@ -1,4 +1,5 @@
-//! Planted bugs in members whose disk stalls, and in the responses of new members without data.
+//! Planted bugs in members whose disk stalls or is slow, and in the responses of new members
+//! without data.
 
 use fated_core::kernel::Entropy;
 
@@ -12,6 +13,8 @@ use crate::plan::{
     HostilePlan, Plan, draw,
     faults::{Fault, FaultKind, Target},
     membership::MembershipPlan,
+    overload::OverloadPlan,
+    script::{ClientAction, ClientStep},
 };
 
 const STAYED: Check = Holds("a leader that cannot write hands leadership over");
@@ -30,6 +33,15 @@ pub const TABLE: &[PlantedBug] = &[
             &[STAYED, ENDED, UNANSWERED],
         ),
         one_stall,
+    ),
+    biased(
+        planted(
+            "lagging-leader-stays",
+            "failing seed",
+            "A leader whose log falls ever further behind its commit index keeps its leadership.",
+            &[UNANSWERED],
+        ),
+        slow_leader,
     ),
     biased(
         planted(
@@ -123,6 +135,34 @@ fn one_stall(plan: &mut Plan) {
     (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (132, 660);
     let at_ms = entropy.between(8_000, 12_000);
     plan.faults.push(stall(at_ms, 25_000, Target::Leader));
+}
+
+/// Slows down the disk of the leader, so that it writes fewer entries than the clients send. No
+/// single write takes long enough to count as a stall.
+fn slow_leader(plan: &mut Plan) {
+    let mut entropy = base_cluster(plan, 3);
+    (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (100, 1_000);
+    (plan.disks.write_us, plan.disks.sync_us) = (10, 300);
+    plan.cluster.segment_bytes = 64 << 10;
+    plan.network.delay_us = plan.network.delay_us.min(2_000);
+    plan.network.jitter_us = plan.network.jitter_us.min(2_000);
+    plan.overload = OverloadPlan::default();
+    let bounds = &mut plan.overload.bounds;
+    bounds.insert("WAL_WRITE_BYTES_MAX".to_owned(), 1);
+    (plan.faults_ms, plan.timeout_ms) = (20_000, 500);
+    let mut put = |_| ClientStep {
+        wait_us: entropy.below(200_000),
+        what: ClientAction::Put { key: 1, bytes: 10 },
+    };
+    plan.clients = (0..4).map(|_| (0..200).map(&mut put).collect()).collect();
+    plan.faults.push(Fault {
+        at_ms: entropy.between(2_000, 5_000),
+        for_ms: 15_000,
+        kind: FaultKind::SlowDisk {
+            target: Target::Leader,
+            times: 150,
+        },
+    });
 }
 
 /// Stalls the disks of the leader and of another member.

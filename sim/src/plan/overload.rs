@@ -169,6 +169,13 @@ pub fn overload(plan: &mut Plan, entropy: &mut Entropy) {
         move_leaders(plan, &mut limits);
     }
     plan.overload.draw_limits(&mut limits);
+    let is_undisturbed = plan.overload.calm || plan.overload.movers > 0;
+    if is_undisturbed && plan.overload.bounds.contains_key("WAL_WRITE_BYTES_MAX") {
+        // A leader then syncs each entry of a burst separately, while followers may receive many in
+        // one append. A leader that falls behind this way transfers leadership, as it should. A
+        // hundred syncs must therefore take much less than an election timeout.
+        plan.disks.sync_us = plan.disks.sync_us.min(plan.cluster.election_ms);
+    }
     if plan.network.is_long() {
         // With one entry or chunk per round trip, replication would take longer than the run.
         let bounds = &mut plan.overload.bounds;

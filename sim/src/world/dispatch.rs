@@ -214,6 +214,7 @@ fn log_counter(message: &str) -> Option<&'static str> {
         "refused a damaged snapshot" => "snapshot: refused as damaged",
         "finished scheduled compaction" => "compaction: finished",
         "starting auto compaction" => "compaction: begun by the clock",
+        "the disk is too slow; looking for another leader" => "stall: leader fell behind",
         "raising alarm" => "space: alarm proposed",
         "clearing alarm" => "space: its end proposed",
         _ => return None,

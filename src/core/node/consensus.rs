@@ -7,6 +7,7 @@
 //! Output is taken once the mailbox is empty. All input of one step therefore results in one
 //! append, one message per peer and one write to the log.
 
+mod lag;
 mod stall;
 mod succession;
 
@@ -20,7 +21,7 @@ use fated_proto::{
     fated::command::{MembersSettled, command::Body},
 };
 
-use self::{stall::TransfereeSearch, succession::Succession};
+use self::{lag::LogLag, stall::TransfereeSearch, succession::Succession};
 use super::{
     NodeConfig, force_new_cluster,
     mail::{
@@ -61,8 +62,9 @@ pub struct Consensus {
     new_cluster: Option<Bytes>,
     /// Learner status last sent to the frontend.
     reported_learner: Option<bool>,
-    /// Search for a leadership transferee. Set while this leader's disk is stalled.
+    /// Search for a leadership transferee. Set while this leader's disk is stalled or too slow.
     search: Option<TransfereeSearch>,
+    lag: LogLag,
     succession: Succession,
 }
 
@@ -93,6 +95,7 @@ impl Consensus {
             new_cluster,
             reported_learner: None,
             search: None,
+            lag: LogLag::new(config.election / 2),
             succession: Succession::default(),
         }
     }
@@ -361,6 +364,7 @@ impl Consensus {
     pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
         self.propose_new_cluster();
         self.propose_members_settled();
+        self.update_lag(cx.now);
         self.continue_search(cx);
         if !self.raft.has_output() {
             return false;

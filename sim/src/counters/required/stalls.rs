@@ -10,6 +10,11 @@ pub const LINES: &[CounterSpec] = &[
         50,
     ),
     (
+        "stall: leader fell behind",
+        "a leader with a slow disk searched for a transferee",
+        10,
+    ),
+    (
         "stall: renewed through a member whose disk stands still",
         "a lease was renewed through a member that could not write",
         200,

@@ -6,7 +6,8 @@
 //! - No renewed lease expires.
 //! - No session waits longer for a renewal than the TTL of its lease, because the library would
 //!   give up. Grants are excluded: they may be lost on the way to the leader, and writes are not
-//!   retried.
+//!   retried. A leader with a slow disk may delay a late renewal beyond the TTL, but not for longer
+//!   than `slow_leader_delay`.
 //! - A leader that cannot write its log does not stay leader, and such a member does not campaign.
 //!
 //! Invariant: any other fault restarts the time limits, so that it is never attributed to the
@@ -67,6 +68,8 @@ pub struct Sessions {
     /// Time since which a member has been both stalled and leader.
     stalled_leader_since: BTreeMap<usize, u64>,
     campaigning: BTreeSet<usize>,
+    /// Latest time at which a leader had a slow disk.
+    slow_leader_at: Option<u64>,
 }
 
 /// Conditions whose change restarts the time limits.
@@ -274,6 +277,9 @@ impl Sessions {
         let now = env.now();
         for at in 0..hosts.len() {
             let member = &hosts[at];
+            if member.is_leader && member.disk_slowdown > 1 {
+                self.slow_leader_at = Some(now);
+            }
             if !is_stalled(env, hosts, at) {
                 self.log_stalled_since.remove(&at);
                 self.stalled_leader_since.remove(&at);
@@ -314,9 +320,13 @@ impl Sessions {
             session.renew(env, hosts);
             let renews = session.confirmations >= session.leases.len();
             let confirmed_at = session.confirmed_at.filter(|_| renews && !session.is_over);
+            let limit = match self.slow_leader_at > confirmed_at {
+                true => session.ttl.max(session.pause() + slow_leader_delay(env)),
+                false => session.ttl,
+            };
             if let (Some(confirmed), Some(since)) = (confirmed_at, since)
                 && session.ttl >= long_ttl(env).cast_unsigned() * SECOND
-                && env.now() > confirmed.max(since) + session.ttl
+                && env.now() > (confirmed + limit).max(since + session.ttl)
             {
                 let message = format!(
                     "m{} has confirmed no renewal since {confirmed}; pending call: {:?}",
@@ -442,6 +452,14 @@ fn long_ttl(env: &Environment) -> i64 {
     let elections = if env.plan.network.is_long() { 8 } else { 3 };
     let elections_ms = elections * env.plan.cluster.election_ms;
     LONG_SECONDS.max(elections_ms.div_ceil(1000).cast_signed())
+}
+
+/// Returns the time in nanoseconds for which a leader with a slow disk may delay a renewal. It may
+/// need almost an election timeout for an entry without losing its leadership, and a renewal waits
+/// for two: the read index, and the reset of its lease's checkpoint. The detection and the transfer
+/// take a few heartbeat intervals.
+fn slow_leader_delay(env: &Environment) -> u64 {
+    2 * election(env) + 3 * env.plan.cluster.heartbeat_ms * 1_000_000
 }
 
 fn election(env: &Environment) -> u64 {

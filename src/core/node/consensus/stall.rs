@@ -1,4 +1,4 @@
-//! Transfers leadership away from a member whose disk is stalled.
+//! Transfers leadership away from a member whose disk is stalled or too slow.
 //!
 //! A leader with a stalled disk still sends heartbeats, so no other member campaigns. Meanwhile all
 //! responses, reads and lease renewals that depend on its disk are blocked. After one election
@@ -10,6 +10,11 @@
 //! snapshot. Such a voter can still vote, so it counts towards the quorum. The same search starts
 //! if only the backend is stalled, once so many writes wait for it that this member rejects new
 //! ones.
+//!
+//! The search also starts if the log is written, but has been behind the commit index for an
+//! election timeout; see `lag`. Leadership then moves only if the quorum writes the empty entry
+//! before this member has written the entries that were committed when it was appended. If all
+//! disks are equally slow, the quorum has a longer backlog than that, and the leader stays.
 //!
 //! Writes and linearizable reads through the member with the stalled disk still wait for it after
 //! the transfer, because a member applies only entries that are durable in its own log.
@@ -53,13 +58,28 @@ pub struct DiskStalls {
     pub store_since: Option<Instant>,
 }
 
+/// Reason for a search.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SearchCause {
+    StalledLog,
+    StalledStore,
+    LaggingLog,
+}
+
+/// The entry that other members must have written.
+#[derive(Clone, Copy, Debug)]
+struct ProbeEntry {
+    term: Term,
+    index: LogIndex,
+    /// Commit index at the time at which the entry was appended.
+    committed: LogIndex,
+}
+
 /// A leader's search for a transferee.
 #[derive(Debug)]
 pub(super) struct TransfereeSearch {
-    /// Whether the log write is stalled, not only the backend.
-    log_stalled: bool,
-    /// The entry that other members must have written.
-    probe: Option<(Term, LogIndex)>,
+    cause: SearchCause,
+    probe: Option<ProbeEntry>,
     /// Transferee of the last attempt, which failed.
     last_transferee: Option<MemberId>,
     attempts: u32,
@@ -73,27 +93,55 @@ impl Consensus {
         let log_stalled = disk.log_since.is_some_and(is_overdue);
         self.raft
             .set_stalled(log_stalled && !mutant!("stalled-member-campaigns"));
-        if !log_stalled && !disk.store_since.is_some_and(is_overdue) {
+        let cause = if log_stalled {
+            SearchCause::StalledLog
+        } else if disk.store_since.is_some_and(is_overdue) {
+            SearchCause::StalledStore
+        } else if self.lagging_since().is_some_and(is_overdue) {
+            SearchCause::LaggingLog
+        } else {
             self.search = None;
             return;
-        }
+        };
         if !self.can_transfer_leadership() {
             return;
         }
         // An existing search keeps its pause. A member that regains leadership with a stalled disk
         // does not transfer it again at once.
         let search = self.search.get_or_insert_with(|| {
-            warn("the disk is stalled; looking for another leader", None, cx);
+            let message = match cause {
+                SearchCause::StalledLog | SearchCause::StalledStore => {
+                    "the disk is stalled; looking for another leader"
+                }
+                SearchCause::LaggingLog => "the disk is too slow; looking for another leader",
+            };
+            warn(message, None, cx);
             TransfereeSearch {
-                log_stalled,
+                cause,
                 probe: None,
                 last_transferee: None,
                 attempts: 0,
                 retry_at: cx.now,
             }
         });
-        search.log_stalled = log_stalled;
+        search.cause = cause;
         self.continue_search(cx);
+    }
+
+    /// Samples the commit index and the durable index of a leader.
+    pub(super) fn update_lag(&mut self, now: Instant) {
+        if self.raft.role() == Role::Leader && !mutant!("lagging-leader-stays") {
+            let durable = self.raft.durable().index;
+            self.lag.update(self.raft.committed(), durable, now);
+        } else {
+            self.lag.clear();
+        }
+    }
+
+    /// Returns the time since which the durable log of this leader has been behind its commit
+    /// index. `None` on other members.
+    pub fn lagging_since(&self) -> Option<Instant> {
+        self.lag.since()
     }
 
     fn can_transfer_leadership(&self) -> bool {
@@ -114,14 +162,25 @@ impl Consensus {
             return;
         }
         let term = self.raft.term();
-        let Some((_, probe)) = search.probe.filter(|(probe_term, _)| *probe_term == term) else {
+        let Some(entry) = search.probe.filter(|entry| entry.term == term) else {
             // After a rejection, the next tick proposes again.
             if self.raft.propose(Bytes::new()).is_ok() {
-                search.probe = Some((term, self.raft.last().index));
+                search.probe = Some(ProbeEntry {
+                    term,
+                    index: self.raft.last().index,
+                    committed: self.raft.committed(),
+                });
             }
             return;
         };
-        if search.log_stalled && self.raft.durable().index >= probe {
+        let (probe, durable) = (entry.index, self.raft.durable().index);
+        if search.cause == SearchCause::LaggingLog && durable >= entry.committed {
+            // The quorum is not much faster than this member, so a transfer would not help now.
+            search.probe = None;
+            search.retry_at = cx.now.after(self.heartbeat);
+            return;
+        }
+        if search.cause == SearchCause::StalledLog && durable >= probe {
             // The disk has written the entry, so the stall is over.
             self.search = None;
             return;
@@ -147,7 +206,7 @@ impl Consensus {
         let Some((to, _)) = best else { return };
         let pause = self.election.saturating_mul(2 << search.attempts);
         *search = TransfereeSearch {
-            log_stalled: search.log_stalled,
+            cause: search.cause,
             probe: None,
             last_transferee: Some(to),
             attempts: (search.attempts + 1).min(PAUSE_DOUBLINGS),

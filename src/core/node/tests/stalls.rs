@@ -1,4 +1,4 @@
-//! Tests of members with stalled disks.
+//! Tests of members with stalled or slow disks.
 
 use super::*;
 use crate::kernel::LeaseId;
@@ -15,6 +15,56 @@ impl TestCluster {
         for queue in io_queues {
             self.stalled_until.insert((at, *queue), self.now + nanos);
         }
+    }
+
+    /// Creates a cluster with segments that hold one put of `run_with_slow_disks` each.
+    fn with_small_segments(size: usize) -> Self {
+        let config = NodeConfig {
+            segment_bytes: 4 * 4096,
+            ..NodeConfig::default()
+        };
+        let mut world = Self::new(size, config);
+        world.run_until("ready", Self::all_ready);
+        world
+    }
+
+    /// Sends 20 puts per second through the member `via`. Each member in `slow` needs the given
+    /// nanoseconds to prepare a segment, which limits its throughput without a stall.
+    fn run_with_slow_disks(&mut self, via: usize, slow: &[(usize, u64)], nanos: u64) {
+        let end = self.now + nanos;
+        let value = "x".repeat(10_000);
+        let mut put_at = self.now;
+        while self.now < end {
+            for (at, delay) in slow {
+                self.stall(*at, &[IoQueue::Segments], *delay);
+            }
+            if put_at <= self.now {
+                put_at += SECOND / 20;
+                self.send(via, Request::Put(put("a", &value)));
+            }
+            // Bounds the time step, from whose start the delays are measured.
+            let call = CallId::new(u64::MAX);
+            if self
+                .queue
+                .keys()
+                .next()
+                .is_none_or(|(at, _)| *at > self.now + SECOND / 100)
+            {
+                self.schedule(via, SECOND / 100, Event::Cancel { call });
+            }
+            self.advance();
+        }
+    }
+
+    fn raft(&self, at: usize) -> &crate::raft::Raft {
+        self.members[at].node.as_ref().expect("running").raft()
+    }
+
+    fn count_logs(&self, text: &str) -> usize {
+        let lines = self.logs.iter();
+        lines
+            .filter(|(_, line)| line.message.contains(text))
+            .count()
     }
 
     fn has_lease(&self, id: i64) -> bool {
@@ -265,4 +315,64 @@ fn a_stalled_single_member_keeps_its_leases() {
     }
     world.run_for(10 * SECOND);
     assert!(!world.has_lease(1) && !world.has_lease(2), "nobody renews");
+}
+
+/// Goal: a leader whose disk completes every write quickly, but too few of them for the load,
+/// transfers leadership once. A renewal that waits for its log is answered by the next leader.
+#[test]
+fn a_leader_that_falls_behind_steps_down() {
+    let mut world = TestCluster::with_small_segments(3);
+    let grant = rpc::LeaseGrantRequest { ttl: 60, id: 1 };
+    world.call(0, Request::LeaseGrant(grant)).expect("granted");
+    let old = world.leader().expect("a leader");
+    let (other, term) = ((old + 1) % 3, world.raft(old).term());
+    let slow = [(old, SECOND * 3 / 10)];
+    world.run_with_slow_disks(other, &slow, SECOND);
+    let call = world.send(old, renewal(1));
+    world.run_with_slow_disks(other, &slow, SECOND);
+    assert_ne!(world.leader(), Some(old), "the slow member still leads");
+    let response = world.replies.get(&call);
+    assert!(matches!(response, Some(Ok(_))), "{response:?}");
+    world.run_with_slow_disks(other, &slow, 5 * SECOND);
+    assert_eq!(world.raft(other).term().get(), term.get() + 1);
+    assert_eq!(world.count_logs("the disk is too slow"), 1);
+    assert_eq!(world.count_logs("the disk is stalled"), 0);
+}
+
+/// Goal: a leader stays if no member would be much faster: alone, with equally slow disks, and if
+/// it falls behind followers that have a long backlog themselves.
+#[test]
+fn a_slow_leader_stays_among_slow_members() {
+    for (size, follower_ms, searches) in [(1, 0, false), (3, 300, false), (3, 240, true)] {
+        let mut world = TestCluster::with_small_segments(size);
+        let leader = world.leader().expect("a leader");
+        let term = world.raft(leader).term();
+        let delay_ms = |at| if at == leader { 300 } else { follower_ms };
+        let slow: Vec<_> = (0..size).map(|at| (at, delay_ms(at) * 1_000_000)).collect();
+        world.run_with_slow_disks(leader, &slow, 10 * SECOND);
+        let raft = world.raft(leader);
+        let backlog = raft.last().index.get() - raft.durable().index.get();
+        assert!(backlog > 100, "the disk is fast enough: {backlog}");
+        assert_eq!((world.leader(), raft.term()), (Some(leader), term));
+        assert_eq!(world.count_logs("the disk is too slow") > 0, searches);
+    }
+}
+
+/// Goal: a leader that is behind revokes no lease, because renewals may wait on their streams
+/// behind one that it has not confirmed. Method: the lease is due shortly before the transfer.
+#[test]
+fn a_leader_that_is_behind_keeps_its_leases() {
+    let mut world = TestCluster::with_small_segments(3);
+    let old = world.leader().expect("a leader");
+    let other = (old + 1) % 3;
+    let grant = rpc::LeaseGrantRequest { ttl: 2, id: 1 };
+    world
+        .call(old, Request::LeaseGrant(grant))
+        .expect("granted");
+    world.run_for(SECOND * 8 / 10);
+    world.run_with_slow_disks(other, &[(old, SECOND * 3 / 10)], 2 * SECOND);
+    assert_ne!(world.leader(), Some(old), "the slow member still leads");
+    let node = world.members[other].node.as_ref().expect("running");
+    assert!(node.machine().lessor().exists(LeaseId::new(1)));
+    world.run_until("the expiry", |world| !world.has_lease(1));
 }
