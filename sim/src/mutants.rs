@@ -23,6 +23,7 @@ use crate::{
 
 pub mod admission;
 pub mod causes;
+pub mod connections;
 pub mod consensus;
 pub mod domains;
 pub mod failover;
@@ -89,6 +90,7 @@ pub const TABLES: &[(&str, &[PlantedBug])] = &[
     ("recipes", recipes::TABLE),
     ("trees", trees::TABLE),
     ("failover", failover::TABLE),
+    ("connections", connections::TABLE),
 ];
 
 /// Iterates over all mutants.

@@ -4,6 +4,7 @@
 //! draws from a separate random stream, so that an additional draw in one part does not change the
 //! others.
 
+pub mod connections;
 pub mod failover;
 pub mod faults;
 pub mod membership;
@@ -21,6 +22,7 @@ pub use fated_sim_engine::draw;
 use serde::{Deserialize, Serialize};
 
 use self::{
+    connections::ConnectionPlan,
     failover::FailoverPlan,
     faults::{Fault, FaultKind},
     membership::MembershipPlan,
@@ -87,6 +89,9 @@ pub struct Plan {
     /// Clients and watchers that use a proxy.
     #[serde(default, skip_serializing_if = "ProxyPlan::is_nothing")]
     pub proxy: ProxyPlan,
+    /// Queues of client connections. Without them, events and responses are passed on at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connections: Option<ConnectionPlan>,
     /// Members of older versions, and whether the faults are a drill.
     #[serde(default)]
     pub failover: FailoverPlan,
@@ -324,10 +329,12 @@ impl Plan {
     pub fn draw(seed: u64) -> Self {
         let mut plan = Self::draw_base(seed);
         failover::extend(&mut plan, &mut Entropy::from_seed(seed).fork("failover"));
+        connections::extend(&mut plan);
         plan
     }
 
-    /// Generates a plan without drills, firewalls and old members, for callers that change it.
+    /// Generates a plan without drills, firewalls, old members and queues of connections, for
+    /// callers that change it.
     pub(crate) fn draw_base(seed: u64) -> Self {
         let root = Entropy::from_seed(seed).fork("plan");
         let mut cluster = ClusterPlan::draw(&mut root.fork("cluster"));
@@ -388,6 +395,7 @@ impl Plan {
             membership,
             overload: OverloadPlan::default(),
             proxy: ProxyPlan::default(),
+            connections: None,
             failover: FailoverPlan::default(),
             restore_majority: None,
             timeout_ms,

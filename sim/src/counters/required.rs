@@ -5,6 +5,7 @@
 //!
 //! Invariant: each name occurs once.
 
+mod connections;
 mod failover;
 mod proxies;
 mod reads;
@@ -635,6 +636,7 @@ pub fn all() -> Vec<RequiredCounter> {
         users::LINES,
         proxies::LINES,
         failover::LINES,
+        connections::LINES,
     ]
     .concat();
     let mut all = from_specs(&lines);

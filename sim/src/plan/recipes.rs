@@ -86,6 +86,7 @@ impl RecipeRole {
 pub fn draw(seed: u64) -> Plan {
     let mut plan = Plan::draw_base(seed);
     with_roles(&mut plan, &RecipeRole::ALL);
+    super::connections::extend(&mut plan);
     plan
 }
 

@@ -214,6 +214,12 @@ impl World {
             self.hosts[at].retired = true;
         }
         self.env.counters.hit("member halted by itself");
+        if matches!(fault, Fault::Stopped | Fault::Removed) {
+            let outputs = self.hosts.take_all_outputs(at);
+            let (env, hosts) = (&mut self.env, &mut self.hosts);
+            self.workload
+                .send_outputs(env, hosts, &mut self.network, at, outputs);
+        }
         crash::end_process(
             &mut self.env,
             &mut self.hosts,

@@ -16,7 +16,7 @@ use crate::{
     world::{
         env::Environment,
         event::{ClientEvent, ClientReply, WorldEvent},
-        hosts::Hosts,
+        hosts::{Hosts, connections::ConnectionId},
         network::Network,
         operation::{CallOutcome, ClientOperation, is_definite_failure},
         proxies::{ProxyHost, is_request_proxied},
@@ -34,6 +34,7 @@ const SHORT_PAUSE_NANOS: u64 = 10_000_000;
 
 mod background;
 mod gateway;
+mod replies;
 mod responses;
 mod space;
 mod steps;
@@ -241,7 +242,8 @@ impl Clients {
                     if proxied {
                         proxies.proxy_event(env, ProxyEvent::Client(Event::Cancel { call }));
                     } else if hosts[at].serving {
-                        hosts.deliver(env, at, Event::Cancel { call });
+                        let connection = ConnectionId::Client(operation.client);
+                        hosts.deliver_from(env, at, connection, Event::Cancel { call });
                     }
                     self.complete_call(env, hosts, network, proxies, call, ClientReply::Lost);
                 }
@@ -475,6 +477,7 @@ impl Clients {
         let operation = &self.history[*operation];
         let at = operation.member;
         let proxied = operation.proxied;
+        let connection = ConnectionId::Client(operation.client);
         let member = &hosts[at];
         if !proxied && !member.serving {
             if member.powered {
@@ -507,52 +510,13 @@ impl Clients {
             identity,
             ..Credentials::default()
         };
-        hosts.deliver(
-            env,
-            at,
-            Event::Call {
-                call,
-                credentials,
-                request,
-            },
-        );
-    }
-
-    /// Checks the response of a member and forwards it to the client.
-    pub fn on_reply(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        at: usize,
-        call: CallId,
-        result: Result<Response, ApiError>,
-    ) {
-        let result = result.map(Response::joined);
-        self.check_response(env, hosts, at, call, &result);
-        self.check_permission(at, call, &result);
-        self.quota_tracker.on_answered(call);
-        if result == Err(ApiError::NoSpace) {
-            self.on_no_space(env, at, call);
-        }
-        let opened = match &result {
-            Ok(Response::SnapshotOpened { id, .. }) => Some(*id),
-            Ok(_) | Err(_) => None,
+        let event = Event::Call {
+            call,
+            credentials,
+            request,
         };
-        let is_open = self.open.contains_key(&call);
-        if is_open && !network.loses_client() {
-            network.reply_to_client(env, call, ClientReply::Reply(result));
-            return;
-        }
-        // The API layer closes a snapshot that it cannot hand to the client.
-        if let Some(id) = opened {
-            hosts.call(env, at, Request::SnapshotClose { id });
-        }
-        if is_open {
-            env.counters.hit("client: answer lost");
-        } else {
-            hosts.store_response(call, result);
-        }
+        hosts.deliver_from(env, at, connection, event);
+        hosts.maybe_send_cancelled_call(env, at, connection);
     }
 
     /// Breaks the client connections of a stopped member, if its machine has power to reset them.

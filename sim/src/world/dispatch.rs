@@ -31,6 +31,17 @@ impl World {
                     hosts.deliver(env, at, event);
                 }
             }
+            WorldEvent::EventBatch { at, boot } => {
+                if hosts[at].boot == boot {
+                    hosts.deliver_event_batch(env, at);
+                }
+            }
+            WorldEvent::OutputBatch { at, boot } => {
+                if hosts[at].boot == boot {
+                    let batch = hosts.take_output_batch(env, at);
+                    workload.send_outputs(env, hosts, network, at, batch);
+                }
+            }
             WorldEvent::Wake { at, boot } => hosts.on_wake(env, at, boot),
             WorldEvent::Io { at, boot, queue } => self.on_io(at, boot, queue),
             WorldEvent::Dial(dial) => network.on_dial(env, hosts, dial),
@@ -123,7 +134,7 @@ impl World {
                 workload.route_reply(env, hosts, network, at, call, result);
             }
             Effect::Stream { stream, item } => {
-                workload.route_stream_item(env, hosts, network, stream, item)
+                workload.route_stream_item(env, hosts, network, at, stream, item)
             }
             Effect::Log(line) => {
                 hosts[at].on_log(&line.message);

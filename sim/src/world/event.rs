@@ -16,6 +16,10 @@ pub enum WorldEvent {
     Event { at: usize, boot: u64, event: Event },
     /// Call that is not part of the history. Dropped if the fault phase has ended by then.
     DirectCall { at: usize, boot: u64, event: Event },
+    /// Transfer of a batch of events from the client connections of a member to its core.
+    EventBatch { at: usize, boot: u64 },
+    /// Transfer of a batch of responses from the core of a member to its client connections.
+    OutputBatch { at: usize, boot: u64 },
     /// Timer that lets a member run if it is due.
     Wake { at: usize, boot: u64 },
     /// Progress of an I/O queue.

@@ -27,7 +27,7 @@ use crate::{
     world::{
         env::Environment,
         event::{ClientReply, ProxyHostEvent, WorldEvent},
-        hosts::Hosts,
+        hosts::{Hosts, connections::ConnectionId},
         network::Network,
         work::requests::round_trip,
     },
@@ -64,6 +64,8 @@ pub struct ProxyHost {
     opened: u64,
     /// Last arrival time for each watch, which keeps its items in order.
     last_arrival: BTreeMap<StreamId, u64>,
+    /// Last arrival time of an event at each member.
+    last_sent: BTreeMap<usize, u64>,
     /// Revision of the newest acknowledged write of each key.
     written: BTreeMap<Vec<u8>, i64>,
     /// Minimum revision that each pending read must return.
@@ -93,6 +95,7 @@ impl ProxyHost {
             watches: BTreeMap::new(),
             opened: 0,
             last_arrival: BTreeMap::new(),
+            last_sent: BTreeMap::new(),
             written: BTreeMap::new(),
             min_revision: BTreeMap::new(),
         }
@@ -157,7 +160,7 @@ impl ProxyHost {
                 *self.attempts.entry(ask).or_default() += 1;
                 let call = self.attempt_id(ask);
                 let request = round_trip(&request);
-                send_to_member(
+                self.send_to_member(
                     env,
                     network,
                     endpoint,
@@ -171,7 +174,7 @@ impl ProxyHost {
             ProxyEffect::GiveUp { ask } => {
                 if let Some(at) = self.pending.remove(&ask) {
                     let call = self.attempt_id(ask);
-                    send_to_member(env, network, at, Event::Cancel { call });
+                    self.send_to_member(env, network, at, Event::Cancel { call });
                 }
             }
             ProxyEffect::Watch {
@@ -187,7 +190,7 @@ impl ProxyHost {
             }
             ProxyEffect::Unwatch { source } => {
                 if let Some((at, stream)) = self.watches.remove(&source) {
-                    send_to_member(env, network, at, Event::StreamClosed { stream });
+                    self.send_to_member(env, network, at, Event::StreamClosed { stream });
                 }
             }
         }
@@ -224,23 +227,45 @@ impl ProxyHost {
         };
         let union = watch_request::RequestUnion::CreateRequest(create);
         for event in [opened, stream_item(stream, union)] {
-            let event = Box::new(event);
-            env.schedule_after(
-                delay,
-                WorldEvent::Proxy(ProxyHostEvent::ToMember { at, event }),
-            );
+            self.schedule_arrival(env, delay, at, event);
         }
     }
 
+    fn send_to_member(
+        &mut self,
+        env: &mut Environment,
+        network: &mut Network,
+        at: usize,
+        event: Event,
+    ) {
+        self.schedule_arrival(env, network.client_delay(), at, event);
+    }
+
+    /// Schedules the arrival of an event at a member. In plans with queues of connections, it does
+    /// not overtake earlier events.
+    fn schedule_arrival(&mut self, env: &mut Environment, delay: u64, at: usize, event: Event) {
+        let mut when = env.now() + delay;
+        if env.plan.connections.is_some() {
+            let last = self.last_sent.entry(at).or_default();
+            when = when.max(*last);
+            *last = when;
+        }
+        let event = Box::new(event);
+        env.schedule_at(
+            when,
+            WorldEvent::Proxy(ProxyHostEvent::ToMember { at, event }),
+        );
+    }
+
     fn send_proxy_stream_request(
-        &self,
+        &mut self,
         env: &mut Environment,
         network: &mut Network,
         source: StreamId,
         union: watch_request::RequestUnion,
     ) {
         if let Some((at, stream)) = self.watches.get(&source).copied() {
-            send_to_member(env, network, at, stream_item(stream, union));
+            self.send_to_member(env, network, at, stream_item(stream, union));
         }
     }
 
@@ -259,7 +284,7 @@ impl ProxyHost {
             return; // the connection broke before the event arrived
         }
         if hosts[at].serving {
-            return hosts.deliver(env, at, event);
+            return hosts.deliver_from(env, at, ConnectionId::Proxy, event);
         }
         let delay = match hosts[at].powered {
             true => network.client_delay(),
@@ -284,27 +309,20 @@ impl ProxyHost {
         }
     }
 
-    /// Forwards a response to the proxy. Returns false if the call is not from the proxy.
+    /// Forwards the response to one of its calls to the proxy.
     pub fn forward_response_to_proxy(
         &mut self,
         env: &mut Environment,
         network: &mut Network,
         call: CallId,
-        result: &Result<Response, ApiError>,
-    ) -> bool {
-        if call.get() < FIRST_ID {
-            return false;
-        }
+        result: Result<Response, ApiError>,
+    ) {
         let ask = request_id(call);
         if self.attempt_id(ask) == call && self.pending.remove(&ask).is_some() {
-            let outcome = result
-                .clone()
-                .map(Response::joined)
-                .map_err(UpstreamError::Said);
+            let outcome = result.map_err(UpstreamError::Said);
             let delay = network.client_delay();
             send_to_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
-        true
     }
 
     /// Forwards a stream item to the proxy. Returns false if the stream is not from the proxy.
@@ -326,7 +344,8 @@ impl ProxyHost {
         let (at, _) = self.watches[&source];
         let event = match item.clone().single() {
             StreamItem::Watch { response, bytes } => {
-                hosts.deliver(env, at, Event::StreamCredit { stream, bytes });
+                let credit = Event::StreamCredit { stream, bytes };
+                hosts.deliver_from(env, at, ConnectionId::Proxy, credit);
                 ProxyEvent::Watched { source, response }
             }
             StreamItem::End(error) => {
@@ -397,15 +416,6 @@ impl ProxyHost {
             false => network.reply_to_client(env, call, ClientReply::Reply(result)),
         }
     }
-}
-
-fn send_to_member(env: &mut Environment, network: &mut Network, at: usize, event: Event) {
-    let delay = network.client_delay();
-    let event = Box::new(event);
-    env.schedule_after(
-        delay,
-        WorldEvent::Proxy(ProxyHostEvent::ToMember { at, event }),
-    );
 }
 
 fn send_to_proxy(env: &mut Environment, delay: u64, event: ProxyEvent) {
@@ -483,6 +493,11 @@ fn stream_item(stream: StreamId, union: watch_request::RequestUnion) -> Event {
     let request_union = Some(union);
     let item = StreamRequest::Watch(WatchRequest { request_union });
     Event::StreamItem { stream, item }
+}
+
+/// Returns true if the proxy has sent this call to a member.
+pub fn is_proxy_call(call: CallId) -> bool {
+    call.get() >= FIRST_ID
 }
 
 /// Returns true if the client sends this request through the proxy.

@@ -26,7 +26,7 @@ use crate::{
         client::Clients,
         env::Environment,
         event::{WatcherEvent, WorldEvent},
-        hosts::Hosts,
+        hosts::{Hosts, connections::ConnectionId},
         network::Network,
         proxies::{ProxyHost, is_watcher_proxied},
     },
@@ -209,9 +209,10 @@ impl Watchers {
         number: usize,
         event: Event,
     ) {
+        let at = self.watchers[number].member;
         match is_watcher_proxied(&env.plan, number) {
             true => proxies.proxy_event(env, ProxyEvent::Client(event)),
-            false => hosts.deliver(env, self.watchers[number].member, event),
+            false => hosts.deliver_from(env, at, ConnectionId::Watcher(number), event),
         }
     }
 
@@ -436,35 +437,40 @@ impl Watchers {
         }
     }
 
-    /// Handles a stream item sent by a member. Items arrive in order and are read at the watcher's
-    /// speed.
+    /// Checks a stream item against the current state of the member that emits it.
+    pub fn check_stream_item(
+        &self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        clients: &mut Clients,
+        stream: StreamId,
+        item: &StreamItem,
+    ) {
+        let Some(&number) = self.open.get(&stream) else {
+            return;
+        };
+        let at = self.watchers[number].member;
+        self.check_leader_lost(env, hosts, number, at, item);
+        if let StreamItem::Watch { response, .. } = item
+            && let Some(header) = &response.header
+        {
+            clients.check_header(env, hosts, at, header);
+        }
+    }
+
+    /// Sends a stream item to its reader. Items arrive in order and are read at the reader's speed.
     pub fn on_stream_item(
         &mut self,
         env: &mut Environment,
-        hosts: &Hosts,
         network: &mut Network,
         clients: &mut Clients,
         stream: StreamId,
         item: StreamItem,
     ) {
-        // Convert a response shared by several streams into one for this stream.
-        let item = item.single();
         let Some(number) = self.open.get(&stream).copied() else {
-            return clients
-                .shared
-                .recipes
-                .on_recipe_stream(env, network, stream, item);
+            let recipes = &mut clients.shared.recipes;
+            return recipes.on_recipe_stream(env, network, stream, item);
         };
-        let proxied = is_watcher_proxied(&env.plan, number);
-        if !proxied {
-            self.check_leader_lost(env, hosts, number, self.watchers[number].member, &item);
-        }
-        if !proxied
-            && let StreamItem::Watch { response, .. } = &item
-            && let Some(header) = &response.header
-        {
-            clients.check_header(env, hosts, self.watchers[number].member, header);
-        }
         let delay = network.client_delay();
         let slow = self
             .entropy

@@ -11,9 +11,9 @@ use crate::{
         client::Clients,
         env::Environment,
         event::{ClientEvent, ProxyHostEvent, WatcherEvent},
-        hosts::Hosts,
+        hosts::{Hosts, connections::ConnectionOutput},
         network::Network,
-        proxies::ProxyHost,
+        proxies::{ProxyHost, is_proxy_call},
         watcher::Watchers,
     },
 };
@@ -67,7 +67,7 @@ impl Workload {
         item: ProxyHostEvent,
     ) {
         match item {
-            ProxyHostEvent::Turn => self.run_proxy(env, hosts, network),
+            ProxyHostEvent::Turn => self.run_proxy(env, network),
             ProxyHostEvent::ToMember { at, event } => self
                 .proxies
                 .deliver_from_proxy(env, hosts, network, at, *event),
@@ -75,14 +75,19 @@ impl Workload {
         }
     }
 
-    fn run_proxy(&mut self, env: &mut Environment, hosts: &Hosts, network: &mut Network) {
+    fn run_proxy(&mut self, env: &mut Environment, network: &mut Network) {
         let Some((effects, deadline)) = self.proxies.run_turn(env) else {
             return;
         };
         for effect in effects {
             if let ProxyEffect::Client(Effect::Stream { stream, item }) = effect {
-                self.watchers
-                    .on_stream_item(env, hosts, network, &mut self.clients, stream, item);
+                self.watchers.on_stream_item(
+                    env,
+                    network,
+                    &mut self.clients,
+                    stream,
+                    item.single(),
+                );
             } else {
                 self.proxies.execute_proxy(env, network, effect);
             }
@@ -92,7 +97,7 @@ impl Workload {
         }
     }
 
-    /// Passes the response of a member to its caller.
+    /// Checks the response of a member and passes it to the connection of its caller.
     pub fn route_reply(
         &mut self,
         env: &mut Environment,
@@ -102,30 +107,63 @@ impl Workload {
         call: CallId,
         result: Result<Response, ApiError>,
     ) {
-        if !self
-            .proxies
-            .forward_response_to_proxy(env, network, call, &result)
-        {
-            self.clients.on_reply(env, hosts, network, at, call, result);
+        let result = result.map(Response::joined);
+        if !is_proxy_call(call) {
+            self.clients.check_reply(env, hosts, at, call, &result);
         }
+        let unqueued = hosts.queue_output(env, at, ConnectionOutput::Reply { call, result });
+        self.send_outputs(env, hosts, network, at, unqueued);
     }
 
-    /// Passes a stream item of a member to its reader.
+    /// Checks a stream item of a member and passes it to the connection of its reader.
     pub fn route_stream_item(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
+        at: usize,
         stream: StreamId,
         item: StreamItem,
     ) {
-        if !self
-            .proxies
-            .forward_item_to_proxy(env, hosts, network, stream, &item)
-            && !self.watchers.on_keep_alive_item(env, stream, &item)
-        {
-            self.watchers
-                .on_stream_item(env, hosts, network, &mut self.clients, stream, item);
+        if self.watchers.on_keep_alive_item(env, stream, &item) {
+            return;
+        }
+        // Convert a response shared by several streams into one for this stream.
+        let item = item.single();
+        self.watchers
+            .check_stream_item(env, hosts, &mut self.clients, stream, &item);
+        let unqueued = hosts.queue_output(env, at, ConnectionOutput::Stream { stream, item });
+        self.send_outputs(env, hosts, network, at, unqueued);
+    }
+
+    /// Sends outputs of a member over the network.
+    pub fn send_outputs(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        at: usize,
+        outputs: impl IntoIterator<Item = ConnectionOutput>,
+    ) {
+        let Self {
+            clients,
+            watchers,
+            proxies,
+        } = self;
+        for output in outputs {
+            match output {
+                ConnectionOutput::Reply { call, result } if is_proxy_call(call) => {
+                    proxies.forward_response_to_proxy(env, network, call, result)
+                }
+                ConnectionOutput::Reply { call, result } => {
+                    clients.send_reply(env, hosts, network, at, call, result)
+                }
+                ConnectionOutput::Stream { stream, item } => {
+                    if !proxies.forward_item_to_proxy(env, hosts, network, stream, &item) {
+                        watchers.on_stream_item(env, network, clients, stream, item);
+                    }
+                }
+            }
         }
     }
 

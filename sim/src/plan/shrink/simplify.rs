@@ -125,6 +125,7 @@ const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
         let clocks = plan.clocks.iter_mut().chain(&mut plan.membership.clocks);
         clocks.for_each(|clock| (clock.rate_ppm, clock.offset_ms) = (0, 0));
     },
+    |plan| plan.connections = None,
     |plan| plan.disks.lmdb = false,
     |plan| plan.disks.failed_sync_reverts = false,
     |plan| plan.disks.write_us = plan.disks.write_us.min(10),

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use fated_core::{
     backend::ReadSnapshot,
-    kernel::{CallId, Request},
+    kernel::{CallId, Event, Request},
     node::Node,
 };
 use fated_proto::etcdserverpb::AlarmType;
@@ -18,7 +18,11 @@ use super::Clients;
 use crate::{
     device::store::Store,
     observe::Violation,
-    world::{env::Environment, hosts::Hosts, quota::cost},
+    world::{
+        env::Environment,
+        hosts::{Hosts, member::SimMember},
+        quota::cost,
+    },
 };
 
 /// Margin for bytes that admission does not account for yet. Deletions take some space until they
@@ -59,10 +63,15 @@ impl QuotaTracker {
     fn admitted_over_quota(
         &mut self,
         at: usize,
-        boot: u64,
+        member: &SimMember,
         live: Option<u64>,
         quota: u64,
     ) -> Option<(u64, u64)> {
+        let boot = member.boot;
+        let is_queued = |id: CallId| {
+            let mut events = member.queued_events();
+            events.any(|event| matches!(event, Event::Call { call, .. } if *call == id))
+        };
         let (incarnation, known) = self.known.entry(at).or_insert((boot, [None; 2]));
         if *incarnation != boot {
             (*incarnation, *known) = (boot, [None; 2]);
@@ -71,7 +80,7 @@ impl QuotaTracker {
         *known = [known[1], live];
         let (pending, others) = std::mem::take(&mut self.pending)
             .into_iter()
-            .partition::<Vec<_>, _>(|(pending, _, _)| *pending == at);
+            .partition::<Vec<_>, _>(|(pending, call, _)| *pending == at && !is_queued(*call));
         self.pending = others;
         let [Some(one), Some(two), Some(three)] = minimum else {
             return None;
@@ -120,7 +129,7 @@ impl Clients {
         let live = live_bytes(node);
         let in_flight = node.machine().view().in_flight();
         let member = &mut hosts[at];
-        let (before, boot) = (member.space, member.boot);
+        let before = member.space;
         // The backend may have completed operations that it has not reported yet. Until all are
         // reported, the size known to the member may be as high as before the first of them.
         let known = match in_flight {
@@ -148,7 +157,7 @@ impl Clients {
         let exact = (in_flight == 0).then_some(live);
         if let Some((live, cost)) = self
             .quota_tracker
-            .admitted_over_quota(at, boot, exact, quota)
+            .admitted_over_quota(at, member, exact, quota)
         {
             let message = format!("m{at} with {live} live bytes of {quota} took {cost} more");
             env.fail(Violation::new(QUOTA_IS_ENFORCED, message));

@@ -2,13 +2,14 @@
 //!
 //! Invariants:
 //! - A call counts from its arrival at the member until it is answered or cancelled.
+//! - No call stays in flight after its cancellation has arrived.
 //! - A call is rejected only if the limit for its kind was reached at that moment.
 //! - The number of calls in flight never exceeds the limits.
 //!
 //! A member admits the calls of a turn before it does anything else. Admission therefore depends on
 //! the calls in flight after the previous turn, and on the earlier calls of the same turn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
     kernel::{CallId, Event, Request, Signal},
@@ -24,6 +25,7 @@ use crate::{device::store::Store, observe::Violation, world::env::Environment};
 const LIMITS: &str = "a call is refused only where a limit is reached";
 const VITAL_CALLS_HAVE_OWN_LIMIT: &str = "what keeps leases alive has a limit of its own";
 const CALL_COUNT_IS_EXACT: &str = "a call counts until it ends and no longer";
+const CANCELLED_CALLS_END: &str = "a cancelled call leaves nothing behind";
 const CALLS_STAY_WITHIN_LIMITS: &str = "no more calls are in flight than the limits allow";
 
 /// Maximum size of an encoded command without its request, in bytes.
@@ -48,6 +50,8 @@ pub struct CallTracker {
     open: BTreeMap<CallId, CallClass>,
     /// Calls that arrived in the current turn, in order.
     arrived: Vec<(CallId, CallClass)>,
+    /// Calls whose cancellation arrived while they were not open.
+    cancelled: BTreeSet<CallId>,
     /// Load after the previous turn. `None` during the first one.
     before: Option<InflightLoad>,
     /// Calls that were open at the termination signal.
@@ -66,7 +70,8 @@ impl CallTracker {
                     self.arrived.push((*call, kind));
                 }
                 Event::Cancel { call } => {
-                    self.open.remove(call);
+                    let was_open = self.open.remove(call).is_some();
+                    self.cancelled.extend((!was_open).then_some(*call));
                 }
                 Event::Signal(Signal::Terminate) => {
                     self.open_at_stop = Some(self.open.keys().copied().collect());
@@ -169,6 +174,16 @@ impl Hosts {
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
             env.fail(Violation::new(CALL_COUNT_IS_EXACT, message));
+        }
+        // Without queues of connections, the events of the proxy arrive in any order.
+        let mut arrived = calls.arrived.iter().map(|(call, _)| call);
+        let is_left =
+            |call: &&CallId| calls.cancelled.contains(call) && calls.open.contains_key(call);
+        if env.plan.connections.is_some()
+            && let Some(call) = arrived.find(is_left)
+        {
+            let message = format!("m{at} still holds the cancelled call {call}: {crowd:?}");
+            env.fail(Violation::new(CANCELLED_CALLS_END, message));
         }
         if others > limits.calls_max + crowd.refused {
             let message = format!("m{at} has taken {others} calls with {limits:?}");

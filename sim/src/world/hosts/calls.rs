@@ -73,7 +73,7 @@ impl Hosts {
         call
     }
 
-    fn make_call(&mut self, request: Request) -> (CallId, Event) {
+    pub(super) fn make_call(&mut self, request: Request) -> (CallId, Event) {
         self.direct_calls.count += 1;
         let call = CallId::new(FIRST_DIRECT_CALL + self.direct_calls.count);
         let event = Event::Call {

@@ -12,7 +12,7 @@ use fated_core::{
     node::InitialMember,
 };
 
-use super::{admission::CallTracker, io_queues::IoQueueState};
+use super::{admission::CallTracker, connections::Connections, io_queues::IoQueueState};
 use crate::{
     device::{
         clock::Clock,
@@ -134,6 +134,7 @@ pub struct SimMember {
     pub calls: CallTracker,
     /// Time of the last defragmentation, and the size of the store then.
     pub last_defragmentation: Option<(u64, BackendSize)>,
+    pub(super) connections: Connections,
     pub(super) inbox: VecDeque<Event>,
     pub(super) busy_until: u64,
     /// Deadline of its next timer, by its own clock.
@@ -146,7 +147,7 @@ pub struct SimMember {
 impl SimMember {
     /// Returns the events that the member has not processed yet.
     pub fn queued_events(&self) -> impl Iterator<Item = &Event> {
-        self.inbox.iter()
+        self.inbox.iter().chain(self.connections.queued_events())
     }
 
     /// Tracks snapshot transfers by their log messages.
@@ -264,6 +265,7 @@ pub(super) fn new_member(
         space: (false, 0),
         calls: CallTracker::default(),
         last_defragmentation: None,
+        connections: Connections::new(root.fork(&format!("connections {at}"))),
         inbox: VecDeque::new(),
         busy_until: 0,
         until: None,

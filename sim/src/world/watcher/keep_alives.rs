@@ -9,7 +9,10 @@ use fated_core::kernel::{Event, StreamId, StreamItem};
 
 use crate::{
     observe::Violation,
-    world::{env::Environment, hosts::Hosts},
+    world::{
+        env::Environment,
+        hosts::{Hosts, connections::ConnectionId},
+    },
 };
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.
@@ -45,7 +48,8 @@ impl KeepAliveStreams {
             overdue: 0,
         };
         self.0.insert(stream, opened);
-        hosts.deliver(env, member, Event::LeaderRequired { stream });
+        let event = Event::LeaderRequired { stream };
+        hosts.deliver_from(env, member, ConnectionId::Stream(stream), event);
     }
 
     /// Closes the keep-alive stream of a watcher.
@@ -57,7 +61,8 @@ impl KeepAliveStreams {
     ) {
         let stream = StreamId::new(FIRST_STREAM_ID + watched.get());
         if let Some(closed) = self.0.remove(&stream) {
-            hosts.deliver(env, closed.member, Event::StreamClosed { stream });
+            let event = Event::StreamClosed { stream };
+            hosts.deliver_from(env, closed.member, ConnectionId::Stream(stream), event);
         }
     }
 

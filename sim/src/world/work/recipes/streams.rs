@@ -7,7 +7,11 @@ use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem, Str
 use fated_proto::etcdserverpb as rpc;
 
 use super::facts::{Create, RecipeState};
-use crate::world::{env::Environment, hosts::Hosts, network::Network};
+use crate::world::{
+    env::Environment,
+    hosts::{Hosts, connections::ConnectionId},
+    network::Network,
+};
 
 /// First stream ID. Does not overlap with the IDs of watchers.
 const FIRST_STREAM_ID: u64 = 1 << 40;
@@ -80,12 +84,14 @@ impl RecipeState {
                 }
                 StreamOp::Credit { stream, bytes } => {
                     if let Some(at) = self.member_of(stream) {
-                        hosts.deliver(env, at, Event::StreamCredit { stream, bytes });
+                        let event = Event::StreamCredit { stream, bytes };
+                        hosts.deliver_from(env, at, ConnectionId::Stream(stream), event);
                     }
                 }
                 StreamOp::Close { stream } => {
                     if let Some(at) = self.member_of(stream) {
-                        hosts.deliver(env, at, Event::StreamClosed { stream });
+                        let event = Event::StreamClosed { stream };
+                        hosts.deliver_from(env, at, ConnectionId::Stream(stream), event);
                     }
                     self.streams.remove(&stream);
                 }
@@ -125,9 +131,11 @@ impl RecipeState {
             ..Credentials::default()
         };
         env.counters.hit("recipe: watch opened");
-        hosts.deliver(
+        let connection = ConnectionId::Stream(stream);
+        hosts.deliver_from(
             env,
             at,
+            connection,
             Event::StreamOpened {
                 stream,
                 credentials,
@@ -136,7 +144,7 @@ impl RecipeState {
         let union = rpc::watch_request::RequestUnion::CreateRequest(create);
         let request_union = Some(union);
         let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
-        hosts.deliver(env, at, Event::StreamItem { stream, item });
+        hosts.deliver_from(env, at, connection, Event::StreamItem { stream, item });
     }
 
     /// Queues an item that a member sends on a stream of a recipe.

@@ -1,0 +1,56 @@
+//! Takes the replies of members to clients. They are checked in the turn that emits them, and sent
+//! when they leave the queue of their connection.
+
+use fated_core::kernel::{ApiError, CallId, Request, Response};
+
+use super::Clients;
+use crate::world::{env::Environment, event::ClientReply, hosts::Hosts, network::Network};
+
+impl Clients {
+    /// Checks the reply of a member against its current state.
+    pub fn check_reply(
+        &mut self,
+        env: &mut Environment,
+        hosts: &Hosts,
+        at: usize,
+        call: CallId,
+        result: &Result<Response, ApiError>,
+    ) {
+        self.check_response(env, hosts, at, call, result);
+        self.check_permission(at, call, result);
+        self.quota_tracker.on_answered(call);
+        if *result == Err(ApiError::NoSpace) {
+            self.on_no_space(env, at, call);
+        }
+    }
+
+    /// Sends the reply of a member to the client.
+    pub fn send_reply(
+        &self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        at: usize,
+        call: CallId,
+        result: Result<Response, ApiError>,
+    ) {
+        let opened = match &result {
+            Ok(Response::SnapshotOpened { id, .. }) => Some(*id),
+            Ok(_) | Err(_) => None,
+        };
+        let is_open = self.open.contains_key(&call);
+        if is_open && !network.loses_client() {
+            network.reply_to_client(env, call, ClientReply::Reply(result));
+            return;
+        }
+        // The API layer closes a snapshot that it cannot hand to the client.
+        if let Some(id) = opened {
+            hosts.call(env, at, Request::SnapshotClose { id });
+        }
+        if is_open {
+            env.counters.hit("client: answer lost");
+        } else {
+            hosts.store_response(call, result);
+        }
+    }
+}
