@@ -367,6 +367,9 @@ pub fn short_leases(plan: &mut Plan) {
 pub fn quick_restarts(plan: &mut Plan) {
     short_leases(plan);
     (plan.network.delay_us, plan.network.jitter_us) = (500, 500);
+    // The leader's writes outlast a restart, but rarely put it so far behind that it steps down.
+    (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (60, 660);
+    plan.disks.sync_us = 400;
     inject_frequent_faults(plan, 300, 30, |members, entropy| FaultKind::Kill {
         target: Target::Member(draw::index(members, entropy)),
     });
