@@ -14,10 +14,10 @@ pub struct ConnectionPlan {
     pub cancelled_ppm: u64,
 }
 
-/// Adds queues to half of the plans.
+/// Adds queues to a quarter of the plans. They make a run about a sixth slower.
 pub(super) fn extend(plan: &mut Plan) {
     let entropy = &mut Entropy::from_seed(plan.seed).fork("connections");
-    if entropy.one_in(2) {
+    if entropy.one_in(4) {
         // A request waits for few batches, so the time limits of the checks still apply.
         let delay_us_max = (plan.cluster.heartbeat_ms * 100).min(5_000);
         plan.connections = Some(ConnectionPlan {
