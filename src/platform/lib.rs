@@ -20,4 +20,6 @@ use portable as system;
 
 pub use system::{UNCACHED, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
-pub use system::{lock_memory, platform_signals, process_metrics, set_tcp_timeout};
+pub use system::{
+    lock_memory, lower_thread_priority, platform_signals, process_metrics, set_tcp_timeout,
+};

@@ -37,6 +37,13 @@ pub fn platform_signals() -> impl Iterator<Item = i32> {
     std::iter::once(30).chain(34..=64)
 }
 
+/// Makes the scheduler prefer the other threads of the process to the calling one.
+#[cfg(feature = "process")]
+pub fn lower_thread_priority() {
+    // On Linux, this affects only the calling thread. A failure leaves the priority unchanged.
+    let _ = rustix::process::nice(5);
+}
+
 /// Locks all current and future pages in memory once they have been accessed.
 #[cfg(feature = "process")]
 pub fn lock_memory() -> io::Result<()> {

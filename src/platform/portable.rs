@@ -30,6 +30,10 @@ pub fn platform_signals() -> impl Iterator<Item = i32> {
     std::iter::empty()
 }
 
+/// Does nothing, because other systems change the priority of the whole process.
+#[cfg(feature = "process")]
+pub fn lower_thread_priority() {}
+
 /// Fails: there is no portable function to lock all memory.
 #[cfg(feature = "process")]
 pub fn lock_memory() -> io::Result<()> {

@@ -247,6 +247,8 @@ fn start_read_workers(
         let thread = thread::Builder::new()
             .name(format!("io-read-{number}"))
             .spawn(move || {
+                // Writes and small reads go first if the cores are busy.
+                fated_platform::lower_thread_priority();
                 while let Ok((ticket, op)) = next() {
                     let outcome = worker.run(op);
                     if events.send(Event::DiskDone { ticket, outcome }).is_err() {
