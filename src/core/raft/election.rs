@@ -358,6 +358,10 @@ impl Raft {
         let result = quorum::vote(&self.conf, |id| self.votes.get(&id).copied());
         match (self.role, result) {
             (_, VoteResult::Pending) => {}
+            // The new term would not become durable, so no other member would receive it.
+            (Role::PreCandidate, VoteResult::Won) if self.stalled => {
+                self.become_follower(self.term, None);
+            }
             (Role::PreCandidate, VoteResult::Won) => self.request_votes(Campaign::Timeout),
             (Role::Candidate, VoteResult::Won) => self.become_leader(),
             (Role::PreCandidate | Role::Candidate, VoteResult::Lost) => {

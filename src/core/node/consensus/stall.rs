@@ -87,12 +87,23 @@ pub(super) struct TransfereeSearch {
 }
 
 impl Consensus {
+    /// Prevents a campaign in the next tick if the log write is stalled. The election timer can
+    /// expire one tick before a full timeout has passed. A candidate whose term is not durable by
+    /// then would enter a second term that no other member receives, and would ignore the leader
+    /// that they elect.
+    pub(super) fn update_campaign_stall(&mut self, disk: DiskStalls, now: Instant) {
+        let limit = self.election.saturating_sub(self.heartbeat);
+        let is_stalled = disk
+            .log_since
+            .is_some_and(|since| now.since(since) >= limit);
+        self.raft
+            .set_stalled(is_stalled && !mutant!("stalled-member-campaigns"));
+    }
+
     /// Checks at each tick whether the disk is stalled, and starts or ends the search.
     pub(super) fn check_disk_stall(&mut self, disk: DiskStalls, cx: &mut Context<'_, Mail>) {
         let is_overdue = |since| cx.now.since(since) >= self.election;
         let log_stalled = disk.log_since.is_some_and(is_overdue);
-        self.raft
-            .set_stalled(log_stalled && !mutant!("stalled-member-campaigns"));
         let cause = if log_stalled {
             SearchCause::StalledLog
         } else if disk.store_since.is_some_and(is_overdue) {
