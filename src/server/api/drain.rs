@@ -116,6 +116,9 @@ pub async fn relay_signal(
     };
     let drain = handle.drain();
     let started_at = *drain.started_at.get_or_init(Instant::now);
+    // The runtime of another thread may have received the signal. This one first polls its
+    // sockets, so that the listeners accept the connections that arrived before it.
+    tokio::task::yield_now().await;
     stop.send_replace(true);
     loop {
         // The first pause lets the listeners accept the connections in their backlog.
