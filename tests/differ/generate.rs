@@ -305,19 +305,6 @@ fn watch(world: &mut GeneratorState) -> ApiRequest {
         let request_union = Some(union);
         ApiRequest::Watch(number, WatchRequest { request_union })
     };
-    // Not every request to cancel or for progress has a response. An invalid watch is requested
-    // next, because its error shows that the request before it was processed.
-    let fence = RequestUnion::CreateRequest(match world.ordered {
-        false => WatchCreateRequest {
-            key: bytes::Bytes::from_static(b"b"),
-            range_end: bytes::Bytes::from_static(b"a"),
-            ..Default::default()
-        },
-        true => WatchCreateRequest {
-            start_revision: -1,
-            ..Default::default()
-        },
-    });
     match world.random.below(10) {
         0..=5 if watches.len() < WATCHES_MAX => {
             // Waits until the watch exists, because the next write must be visible to it on both
@@ -333,6 +320,19 @@ fn watch(world: &mut GeneratorState) -> ApiRequest {
                 false => world.random.up_to(6),
             };
             let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
+            // Not every cancel request has a response. An invalid watch is requested next, because
+            // its error shows that the cancel request was processed.
+            let fence = RequestUnion::CreateRequest(match world.ordered {
+                false => WatchCreateRequest {
+                    key: bytes::Bytes::from_static(b"b"),
+                    range_end: bytes::Bytes::from_static(b"a"),
+                    ..Default::default()
+                },
+                true => WatchCreateRequest {
+                    start_revision: -1,
+                    ..Default::default()
+                },
+            });
             world.queue.extend([
                 watch_request(cancel),
                 watch_request(fence),
@@ -342,13 +342,11 @@ fn watch(world: &mut GeneratorState) -> ApiRequest {
         }
         8 => {
             // Requests progress when no events are pending, so that both servers report the same
-            // revision.
+            // revision. A busy server needs the longer wait to process it before the next write.
             let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-            world.queue.extend([
-                watch_request(progress),
-                watch_request(fence),
-                ApiRequest::Settle,
-            ]);
+            world
+                .queue
+                .extend([watch_request(progress), ApiRequest::SettleBehind]);
             ApiRequest::Settle
         }
         _ => ApiRequest::Settle,
