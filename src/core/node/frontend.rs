@@ -262,6 +262,7 @@ impl Frontend {
         }
         if role.leader.is_some() {
             self.metrics.on_new_leader();
+            self.proposer.resends.on_leader_found(cx.now);
             self.retry_rejected_proposals(cx);
             // In this order, so that calls that waited for a leader are not sent twice.
             self.resend_all(cx);

@@ -1,8 +1,8 @@
 //! Keeps the proposals of waiting calls, and selects those that may be lost for another attempt.
 //!
 //! A proposal is resent once an entry of a later term than its own is applied, and shortly after
-//! the link to the leader has changed. A slow cluster alone causes no resend. The state machine
-//! skips duplicates.
+//! the link to the leader has changed or the same leader has returned. A slow cluster alone causes
+//! no resend. The state machine skips duplicates.
 //!
 //! Invariant: each proposal here belongs to a waiting call, so the limits of calls bound the table.
 
@@ -82,6 +82,15 @@ impl Resends {
         if let Some(last) = self.requests().max() {
             let at = self.deadline().unwrap_or(now.after(LINK_DELAY));
             self.link_change = Some((at, last.next()));
+        }
+    }
+
+    /// Schedules a resend if the leader of this term was sent proposals before it was lost. Link
+    /// changes are ignored without a leader, and no later term causes the resend.
+    pub fn on_leader_found(&mut self, now: Instant) {
+        let in_this_term = |open: &OpenProposal| open.sent_in == Some(self.term);
+        if self.proposals.iter().any(|(_, open)| in_this_term(open)) {
+            self.on_link_changed(now);
         }
     }
 

@@ -98,6 +98,22 @@ fn reset_links_lose_no_write_and_cause_no_election() {
 }
 
 #[test]
+fn a_write_is_resent_to_a_leader_that_returns_in_the_same_term() {
+    let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
+    let term = world.running(leader).raft().term();
+    world.cut_off.insert(follower);
+    world.reset_links(leader, follower);
+    world.run_exactly(10 * MILLISECOND);
+    let call = world.send(follower, Request::Put(put("k", "v")));
+    world.run_exactly(2500 * MILLISECOND);
+    assert_eq!(world.running(follower).raft().leader(), None);
+    world.cut_off.clear();
+    world.await_reply(call).expect("the write succeeds");
+    assert_eq!(world.running(follower).machine().store().revision(), 2);
+    assert_eq!(world.running(follower).raft().term(), term);
+}
+
+#[test]
 fn one_member_without_resends_keeps_envelopes_out_of_the_log() {
     let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
     for resends_writes in [false, true] {
