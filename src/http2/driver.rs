@@ -33,8 +33,9 @@ const READ_BYTES: usize = 64 * 1024;
 const LINGER: Duration = Duration::from_secs(1);
 /// The same time after an orderly stop that the client has acknowledged.
 const STOP_LINGER: Duration = Duration::from_millis(50);
-/// Maximum number of reads while waiting for a disconnected client to close the connection.
-const LINGER_READS: usize = 256;
+/// Maximum number of bytes discarded while waiting for a disconnected client to close the
+/// connection.
+const LINGER_BYTES: usize = 16 << 20;
 
 thread_local! {
     /// Read buffer shared by all connections of a thread, so that idle connections need none.
@@ -159,11 +160,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             let until = Instant::now() + self.close_timeout;
             // If a socket is closed with unread data, the kernel resets the connection and the
             // client may lose the GOAWAY.
-            for _ in 0..LINGER_READS {
+            let mut discarded = 0;
+            while discarded < LINGER_BYTES && Instant::now() <= until {
                 let unread = poll_fn(|cx| poll_discard(&mut socket, cx));
-                let read = tokio::time::timeout(linger, unread).await;
-                if !matches!(read, Ok(ControlFlow::Continue(()))) || Instant::now() > until {
-                    break;
+                match tokio::time::timeout(linger, unread).await {
+                    Ok(ControlFlow::Continue(bytes)) => discarded += bytes,
+                    Ok(ControlFlow::Break(())) | Err(_) => break,
                 }
                 // More data may follow, but other tasks run first.
                 tokio::task::yield_now().await;
@@ -223,7 +225,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             return Poll::Ready(Err(ConnectionLost));
         }
         // A client that has closed its sending side may still read.
-        if let Poll::Ready(ControlFlow::Continue(())) = poll_discard(&mut self.socket, cx) {
+        if let Poll::Ready(ControlFlow::Continue(_)) = poll_discard(&mut self.socket, cx) {
             // More data may follow, but other tasks run first.
             cx.waker().wake_by_ref();
         }
@@ -288,17 +290,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
     }
 }
 
-/// Reads and discards data. Returns `Break` when the connection is closed.
+/// Reads and discards data. Returns the number of bytes, or `Break` when the connection is closed.
 fn poll_discard(
     socket: &mut (impl AsyncRead + Unpin),
     cx: &mut Context<'_>,
-) -> Poll<ControlFlow<()>> {
+) -> Poll<ControlFlow<(), usize>> {
     READ_BUFFER.with_borrow_mut(|buffer| {
         let mut buf = ReadBuf::new(buffer);
         let read = ready!(Pin::new(socket).poll_read(cx, &mut buf));
         match read.is_err() || buf.filled().is_empty() {
             true => Poll::Ready(ControlFlow::Break(())),
-            false => Poll::Ready(ControlFlow::Continue(())),
+            false => Poll::Ready(ControlFlow::Continue(buf.filled().len())),
         }
     })
 }

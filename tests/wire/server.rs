@@ -55,6 +55,8 @@ pub struct MemberPlan {
     initial_cluster: String,
     /// Maximum number of open files. `None` keeps the limit of the system.
     pub files_max: Option<u32>,
+    /// Additional flags.
+    pub flags: Vec<&'static str>,
 }
 
 impl Server {
@@ -110,6 +112,7 @@ impl Server {
             .arg(format!("--initial-advertise-peer-urls={peer}"))
             .arg(format!("--initial-cluster={}", plan.initial_cluster))
             .args(["--heartbeat-interval=50", "--election-timeout=500"])
+            .args(&plan.flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -273,6 +276,7 @@ impl MemberPlan {
                 peer_port: port(at * 2),
                 initial_cluster: initial_cluster.clone(),
                 files_max: None,
+                flags: Vec::new(),
             })
             .collect()
     }

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::{
     raw::{Connection, framed},
-    server::Server,
+    server::{MemberPlan, Server},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +30,8 @@ const CLIENTS: u64 = 8;
 const CLIENT_MAX: u64 = 25 * MIB;
 /// Number of calls with more response data than the socket buffers hold.
 const FIRST_CALLS: u32 = 300;
+/// Number of calls in one write of a client that never reads. Divides `FIRST_CALLS`.
+const CALLS_PER_WRITE: u32 = 20;
 /// Maximum number of responses that the server prepares for a client that does not read.
 const RESPONSES_MAX: u64 = 64;
 
@@ -152,7 +154,11 @@ async fn clients_that_read_late_get_every_response() {
 /// requests values of which the total would exceed the memory of a machine.
 #[tokio::test]
 async fn clients_that_never_read_are_disconnected() {
-    let mut server = Server::start_own().await;
+    let mut plan = MemberPlan::for_cluster(1).remove(0);
+    // The server waits this long for a client to read the reason.
+    plan.flags.push("--grpc-keepalive-timeout=5m");
+    let mut server = Server::spawn(&plan);
+    server.wait_ready().await;
     for bytes in [100_000, 1_400_000] {
         put_large(&server, bytes).await;
         let before = server.memory_bytes();
@@ -181,15 +187,17 @@ async fn clients_that_never_read_are_disconnected() {
 
 async fn send_requests_without_reading(mut socket: TcpStream) -> TcpStream {
     // About 50 bytes each, twice the server's limit in total.
-    for at in 0..70_000 {
-        if at == FIRST_CALLS {
+    for first in (0..70_000).step_by(CALLS_PER_WRITE as usize) {
+        if first == FIRST_CALLS {
             // Waits until the server has detected that the client does not read.
             let first = tokio::time::timeout(TIMEOUT, socket.readable()).await;
             first.expect("a response").expect("the stream is open");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let call = call(at * 2 + 1, "/etcdserverpb.KV/Range", &range("large"));
-        if write(&mut socket, &call).await.is_err() {
+        let calls: Vec<u8> = (first..first + CALLS_PER_WRITE)
+            .flat_map(|at| call(at * 2 + 1, "/etcdserverpb.KV/Range", &range("large")))
+            .collect();
+        if write(&mut socket, &calls).await.is_err() {
             break; // the server has closed the connection
         }
     }

@@ -148,6 +148,22 @@ async fn a_client_that_never_reads_is_disconnected() {
     raw.disconnect().await;
 }
 
+/// Goal: a disconnected client can finish many small writes and then read the reason. Method: the
+/// server reads each write separately, and the pipe rejects writes once the server has closed it.
+#[tokio::test]
+async fn small_writes_do_not_use_up_the_wait_for_a_disconnected_client() {
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&open(2, "/", true)).await; // even stream IDs are reserved for the server
+    for _ in 0..5000 {
+        let ping = frame(PING, 0, 0, b"anythin?");
+        let written = tokio::io::AsyncWriteExt::write_all(&mut raw.socket, &ping).await;
+        written.expect("the server still reads");
+        tokio::task::yield_now().await;
+    }
+    while raw.receive().await.kind != GOAWAY {}
+    raw.disconnect().await;
+}
+
 /// Goal: the server does not wait forever for a client to read the final GOAWAY, even if the client
 /// keeps sending.
 #[tokio::test]
