@@ -7,6 +7,9 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{CallResult, PollOutcome, Runner};
 
+/// Time for all members to apply a membership change of a healed cluster, in nanoseconds.
+const SETTLE_NANOS: u64 = 5_000_000_000;
+
 impl Runner {
     /// Compares the `HashKV` hashes of the whole history.
     pub(super) async fn compare_hashes(&self) {
@@ -25,16 +28,17 @@ impl Runner {
     /// Checks that every voter returns the applied member list, for both linearizable and local
     /// requests.
     pub(super) async fn compare_members(&self) {
-        for linearizable in [true, false] {
-            let request = Request::MemberList(rpc::MemberListRequest { linearizable });
-            let Some(responses) = self.request_from_voters(&request).await else {
+        loop {
+            let applied = self.applied_members();
+            let Some(responses) = self.request_member_lists().await else {
                 let message = "no response to MemberList".to_owned();
                 return self.fail("a healed cluster serves", message);
             };
-            let world = self.shared.world();
-            let cluster = world.hosts.membership();
-            let applied: Vec<_> = cluster.members().map(|member| member.to_wire()).collect();
-            drop(world);
+            // A learner may request its own promotion at any time, but only once.
+            if self.applied_members() != applied {
+                self.run_until(SETTLE_NANOS, |_| false).await;
+                continue;
+            }
             let agrees = |response: &CallResult| match response {
                 Ok(Response::MemberList(list)) => list.members == applied,
                 _ => false,
@@ -43,7 +47,24 @@ impl Runner {
                 let message = format!("expected {applied:?}, but a member returned {other:?}");
                 self.fail("every member lists the members that were applied", message);
             }
+            return;
         }
+    }
+
+    fn applied_members(&self) -> Vec<rpc::Member> {
+        let world = self.shared.world();
+        let members = world.hosts.membership().members();
+        members.map(|member| member.to_wire()).collect()
+    }
+
+    /// Returns the responses of all voters to a linearizable and then to a local `MemberList`.
+    async fn request_member_lists(&self) -> Option<Vec<CallResult>> {
+        let mut responses = Vec::new();
+        for linearizable in [true, false] {
+            let request = Request::MemberList(rpc::MemberListRequest { linearizable });
+            responses.extend(self.request_from_voters(&request).await?);
+        }
+        Some(responses)
     }
 
     /// Compares the `Hash` responses of all voters, to detect records that a finished compaction

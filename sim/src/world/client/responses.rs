@@ -27,6 +27,9 @@ const TTL: &str = "a lease is as long as it was asked for and may be";
 const HEALTHY_CLUSTER_RESPONDS: &str = "a healthy cluster answers";
 /// Maximum duration of a backup, in nanoseconds.
 const BACKUP_NANOS_MAX: u64 = 15_000_000_000;
+/// Smallest part of a read with which `HashKV` must be answered in time. With smaller parts, each
+/// record needs its own disk operation, and a few queued hashes take seconds.
+const TIMELY_PART_BYTES_MIN: usize = 128;
 /// Failure text for a request without a response.
 pub(super) const UNANSWERED: &str = "no answer in time";
 
@@ -421,6 +424,10 @@ impl Clients {
         // A physical compaction is answered only after all earlier compactions have finished.
         if matches!(self.pending_request(call), Some(Request::Compact(compact)) if compact.physical)
         {
+            return;
+        }
+        let is_hash = matches!(self.pending_request(call), Some(Request::HashKv(_)));
+        if is_hash && what == UNANSWERED && env.plan.overload.part_bytes < TIMELY_PART_BYTES_MIN {
             return;
         }
         if let Some(operation) = self.open.get(&call) {
