@@ -9,7 +9,8 @@
 //! - A revision that was raised by a restore counts as a record without key and value.
 //!
 //! In the exceptional case of the first rule, etcd's result depends on the progress of the
-//! compaction. Here, a record that the compaction will remove never counts.
+//! compaction, and on whether the hashed revision was compacted. Here, a record that the compaction
+//! will remove never counts, and the others always count.
 //!
 //! A compaction hashes its own revision before it removes records, using the previous compact
 //! revision. The latest of these hashes are kept. So the `HashKV` value of a revision does not

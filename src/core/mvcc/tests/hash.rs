@@ -244,6 +244,23 @@ fn a_compaction_changes_nothing_about_its_own_revision() {
     }
 }
 
+// Goal: the hash also stays the same if the compacted revision deleted the last key. etcd's hash
+// changes here, so that members at different points of the compaction appear to differ.
+#[test]
+fn a_compaction_keeps_the_hash_of_a_revision_without_keys() {
+    let mut world = StoreFixture::new();
+    etcd_puts(&mut world, 0, 8);
+    world.compact(5);
+    while world.slice(5) {}
+    world.txn(&[Op::Delete("a".into(), "zz".into())]);
+    let at = world.model.revision();
+    let before = hash(&world.store, &world.view, at, 2);
+    assert_eq!(before, naive_hash(&world.model, at));
+    world.compact(at);
+    while world.slice(2) {}
+    assert_eq!(hash(&world.store, &world.view, at, 2), before);
+}
+
 // Goal: a compaction does not hash a long history. `HashKV` then uses the new compact revision.
 #[test]
 fn a_long_history_is_hashed_under_its_own_compaction() {
