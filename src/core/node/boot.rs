@@ -85,6 +85,7 @@ impl<B: Backend> Node<B> {
             raft.force_new_cluster();
         }
         let (first_request, first_forward) = random_first_ids(&entropy);
+        let peers = Peers::new(config.member).with_random_pings(&entropy);
         let entropy = entropy.fork("node");
         let integrity = integrity(&raft, &machine);
         let watches = Watches::new(config, &machine);
@@ -95,7 +96,7 @@ impl<B: Backend> Node<B> {
             frontend.hold();
         }
         frontend.set_startup_state(startup_state(config.member, &machine));
-        let peers = Peers::new(config.member).with_election(config.election);
+        let peers = peers.with_election(config.election);
         let peers = peers.with_process(config, raft.term());
         Ok(Self {
             member: config.member,

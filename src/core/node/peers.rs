@@ -76,6 +76,7 @@ pub struct Peers {
     check_interval: Duration,
     check_at: Option<Instant>,
     check_count: u64,
+    /// Number of the last `Ping`.
     pings: u64,
     /// Feature level that this member reports.
     level: u32,

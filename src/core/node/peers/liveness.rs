@@ -20,7 +20,7 @@ use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
 
 use super::{LinkState, Peer, Peers};
 use crate::{
-    kernel::{Context, Instant, MemberId, Term},
+    kernel::{Context, Entropy, Instant, MemberId, Term},
     mutant,
     node::{
         NodeConfig,
@@ -175,6 +175,14 @@ impl Peers {
             start_term,
             ..self
         }
+    }
+
+    /// Starts the numbers of `Ping`s at a random value, so that a late `Pong` for an earlier
+    /// process of this member confirms no link and measures no clock.
+    #[must_use]
+    pub(in crate::node) fn with_random_pings(self, entropy: &Entropy) -> Self {
+        let pings = entropy.fork("pings").next_u64() >> 1;
+        Self { pings, ..self }
     }
 
     fn members_below_level(&self, level_min: u32) -> impl Iterator<Item = MemberId> {
