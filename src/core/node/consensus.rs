@@ -126,6 +126,14 @@ impl Consensus {
     pub fn start(&mut self, advance_ticks: u32, cx: &mut Context<'_, Mail>) {
         self.next_tick = cx.now.after(self.heartbeat);
         self.report_learner_role(cx);
+        // Raft reports only changes, and responses need the stored term before the first one.
+        let role = RoleChange {
+            role: self.raft.role(),
+            term: self.raft.term(),
+            leader: self.raft.leader(),
+        };
+        cx.send(Mail::Frontend(FrontendInput::Role(role)));
+        cx.send(Mail::Watches(WatchesInput::Role(role)));
         for _ in 0..advance_ticks {
             self.raft.tick();
         }

@@ -24,6 +24,24 @@ fn one_member_restarts_without_data_loss() {
 }
 
 #[test]
+fn a_restarted_member_without_a_leader_reports_its_stored_term() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let Ok(Response::Put(put)) = world.put(0, "a", "1") else {
+        panic!("the put failed");
+    };
+    world.run_for(1_000_000_000);
+    (0..3).for_each(|at| world.kill(at));
+    world.boot(0);
+    let request = Request::LeaseLeases(rpc::LeaseLeasesRequest {});
+    let Ok(Response::LeaseLeases(leases)) = world.call(0, request) else {
+        panic!("the leases were not listed");
+    };
+    let term = |header: Option<rpc::ResponseHeader>| header.map(|header| header.raft_term);
+    assert_eq!(term(leases.header), term(put.header));
+}
+
+#[test]
 fn three_members_tolerate_any_single_failure() {
     let mut world = TestCluster::new(3, NodeConfig::default());
     world.run_until("ready", TestCluster::all_ready);
