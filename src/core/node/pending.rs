@@ -65,8 +65,8 @@ pub struct PendingCall {
     pub auto_id: Option<AutoIdGrant>,
     /// Metric label and arrival time, if the duration of the call is counted.
     pub timing: Option<(&'static str, Instant)>,
-    /// Idempotent request that only a leader can serve. It is sent to the next leader if this one
-    /// cannot reply.
+    /// Request that only a leader can serve. It is sent to the next leader if this one cannot
+    /// reply.
     pub leader_request: Option<PeerRequest>,
 }
 

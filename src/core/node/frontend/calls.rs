@@ -355,7 +355,7 @@ impl Frontend {
         }
         match outcome.and_then(|change| self.proposer.propose_change(change, cx)) {
             Ok(receipt) => self.pending.assign(call, receipt.request),
-            Err(error) => self.reply(call, Err(error), cx),
+            Err(error) => self.on_answer(call, Err(error), cx),
         }
     }
 

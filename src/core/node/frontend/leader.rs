@@ -40,9 +40,7 @@ impl Frontend {
     /// itself leader cannot confirm a renewal this way. A leader that has not applied a grant yet
     /// does not report its lease as missing.
     fn serve_as_leader(&mut self, call: CallId, request: PeerRequest) {
-        if is_idempotent(&request)
-            && let Some(waiting) = self.pending.get_mut(call)
-        {
+        if let Some(waiting) = self.pending.get_mut(call) {
             waiting.leader_request = Some(request);
         }
         let action = match request {
@@ -98,7 +96,9 @@ impl Frontend {
     /// member, for example if its disk is stalled. Calls forwarded by other members fail with
     /// `NotLeader`, and those members contact the next leader.
     pub(super) fn forward_pending_leader_calls(&mut self, cx: &mut Context<'_, Mail>) {
-        for (call, recipient, request) in self.pending.leader_calls() {
+        let calls = self.pending.leader_calls().into_iter();
+        // A promotion may be in the log already. If not, its validation forwards it.
+        for (call, recipient, request) in calls.filter(|(.., request)| is_idempotent(request)) {
             match recipient {
                 ResponseRecipient::Client
                 | ResponseRecipient::Promotion
@@ -124,12 +124,12 @@ impl Frontend {
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        let lost_leadership = matches!(result, Err(ApiError::NotLeader | ApiError::LeaderChanged));
         let waiting = self.pending.get_mut(call);
         let retry = waiting.and_then(|waiting| Some((waiting.recipient, waiting.leader_request?)));
         match retry {
             Some((ResponseRecipient::Client | ResponseRecipient::Promotion, request))
-                if lost_leadership && !mutant!("deposed-leader-keeps-its-calls") =>
+                if is_for_next_leader(&request, &result)
+                    && !mutant!("deposed-leader-keeps-its-calls") =>
             {
                 self.forwarder.wait_for_leader(call, request);
                 self.proposer.schedule_retry(cx.now);
@@ -144,10 +144,7 @@ impl Frontend {
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        // The leader has changed, so the call is sent to the next one.
-        let leader_changed =
-            result == Err(ApiError::LeaderChanged) && is_idempotent(&forwarded.request);
-        if result == Err(ApiError::NotLeader) || leader_changed {
+        if is_for_next_leader(&forwarded.request, &result) {
             if self.pending.contains(forwarded.call) {
                 self.forwarder
                     .wait_for_leader(forwarded.call, forwarded.request);
@@ -225,4 +222,10 @@ impl Frontend {
         let id = self.member.id().get();
         self.send_to_leader(call, PeerRequest::Promote(MemberPromoteRequest { id }), cx);
     }
+}
+
+/// Returns true if the result shows a change of leader, and the request can be sent again.
+fn is_for_next_leader(request: &PeerRequest, result: &Result<Response, ApiError>) -> bool {
+    *result == Err(ApiError::NotLeader)
+        || (*result == Err(ApiError::LeaderChanged) && is_idempotent(request))
 }

@@ -169,6 +169,32 @@ fn a_learner_is_promoted_once_it_is_current() {
     assert_eq!(world.common_configuration().voters.len(), 4);
 }
 
+/// Goal: a promotion that waits at a leader while it is deposed reaches the next leader.
+#[test]
+fn a_promotion_survives_a_change_of_leader() {
+    let mut world = TestCluster::new(3, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(300_000_000);
+    let learner = world.join(0, true);
+    world.settle();
+    let leader = world.leader().expect("there is a leader");
+    world.cut_off.insert(leader);
+    let call = world.send(leader, promote(world.members[learner].id));
+    world.run_until("another leader", |world| {
+        let leads = |member: &Member| {
+            member
+                .node
+                .as_ref()
+                .is_some_and(|node| node.raft().role() == crate::raft::Role::Leader)
+        };
+        (0..3).any(|at| at != leader && leads(&world.members[at]))
+    });
+    world.run_for(300_000_000);
+    world.cut_off.clear();
+    world.run_until("the response", |world| world.replies.contains_key(&call));
+    assert!(world.replies[&call].is_ok(), "{:?}", world.replies[&call]);
+}
+
 /// Goal: after the permanent loss of the other members, one member forms a new cluster with
 /// everything in its log, including entries just acknowledged or not known to be committed. The new
 /// cluster can grow. Method: all three members fail at the same time, so that most entries are only
