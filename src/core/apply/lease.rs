@@ -96,3 +96,6 @@ impl<B: Backend> StateMachine<B> {
         notices.push(Notice::Leases);
     }
 }
+
+#[cfg(test)]
+mod tests;

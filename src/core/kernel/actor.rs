@@ -75,3 +75,18 @@ impl<'a, M> Context<'a, M> {
         self.outbox.effects.push(effect);
     }
 }
+
+#[cfg(test)]
+impl<M> Outbox<M> {
+    /// Returns what an actor produces in one call at this time.
+    pub(crate) fn of(now: Instant, call: impl FnOnce(&mut Context<'_, M>)) -> Self {
+        let (mut outbox, mut entropy) = (Self::default(), Entropy::from_seed(1));
+        call(&mut Context::new(
+            now,
+            WallTime::default(),
+            &mut entropy,
+            &mut outbox,
+        ));
+        outbox
+    }
+}

@@ -1,5 +1,6 @@
 //! Tests of each rule of the lessor. `model` compares random histories with a simple model.
 
+mod limits;
 mod model;
 
 use std::time::Duration;

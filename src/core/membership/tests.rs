@@ -1,5 +1,7 @@
 //! Tests ids against etcd's, the rules of each change, and random histories against a simple model.
 
+mod limits;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;

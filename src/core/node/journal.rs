@@ -294,3 +294,6 @@ impl Journal {
         );
     }
 }
+
+#[cfg(test)]
+mod tests;

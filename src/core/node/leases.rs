@@ -211,3 +211,6 @@ impl Leases {
         cx.send(Mail::Consensus(planted::ignore_term(input)));
     }
 }
+
+#[cfg(test)]
+mod tests;

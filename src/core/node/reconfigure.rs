@@ -23,6 +23,7 @@ use super::NodeConfig;
 use crate::{
     kernel::{ApiError, CallId, Instant, LogIndex, MemberId, Request, WallTime},
     membership::{Cluster, Member, member_id, parse_urls},
+    mutant,
 };
 
 /// Minimum share of the leader's log that a learner must have to be promoted, in percent.
@@ -241,7 +242,9 @@ impl ReconfigureRules {
         connected: &BTreeMap<MemberId, Instant>,
         now: Instant,
     ) -> usize {
-        let is_stable = |since: &Instant| since.after(self.health_interval) < now;
+        let is_stable = |since: &Instant| {
+            since.after(self.health_interval) < now && !mutant!("healthy-members-not-counted")
+        };
         let is_healthy =
             |id: &&MemberId| **id == self.member || connected.get(id).is_some_and(is_stable);
         members.iter().filter(is_healthy).count()
@@ -281,3 +284,6 @@ fn command(kind: Kind, id: MemberId) -> ConfChangeCommand {
         ..ConfChangeCommand::default()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -26,6 +26,7 @@
 mod metrics;
 #[cfg(test)]
 mod tests;
+mod wire;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,9 +34,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_proto::fated::peer::{self, SnapshotAck, SnapshotChunk};
+use fated_proto::fated::peer::{SnapshotAck, SnapshotChunk};
 
-use self::metrics::SnapshotMetrics;
+use self::{
+    metrics::SnapshotMetrics,
+    wire::{meta_from_wire, meta_to_wire},
+};
 use super::{
     mail::{ApplierInput, ConsensusInput, FrontendInput, Mail, PeersInput, SnapshotsInput},
     ticket::{TicketOwner, Tickets},
@@ -43,8 +47,8 @@ use super::{
 use crate::{
     bound,
     kernel::{
-        ApiError, CallId, Context, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Effect, EntryId,
-        Fault, Instant, LogIndex, MemberId, Response, SnapshotId, StoreCursor, Term, Ticket,
+        ApiError, CallId, Context, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Effect, Fault,
+        Instant, MemberId, Response, SnapshotId, StoreCursor, Term, Ticket,
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
@@ -56,6 +60,11 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without an acknowledgment after which a transfer is aborted. Raft requests a new one if the
 /// peer still needs it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn transfer_timeout() -> Duration {
+    let millis = TRANSFER_TIMEOUT.as_millis() as u64;
+    Duration::from_millis(bound!("snapshot timeout_ms", millis))
+}
 
 /// The actor that transfers snapshots.
 #[derive(Debug)]
@@ -185,7 +194,7 @@ impl Snapshots {
             next_sequence: 0,
             window: VecDeque::new(),
             resend_at: cx.now.after(RESEND_INTERVAL),
-            abort_at: cx.now.after(TRANSFER_TIMEOUT),
+            abort_at: cx.now.after(transfer_timeout()),
         };
         self.outgoing.insert(peer, outgoing);
         self.metrics.on_send(peer, cx.now);
@@ -305,7 +314,9 @@ impl Snapshots {
             outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
         }
         // The receiver is alive and has the transfer. Installing a large snapshot can take long.
-        outgoing.abort_at = cx.now.after(TRANSFER_TIMEOUT);
+        if !mutant!("long-transfer-aborted") {
+            outgoing.abort_at = cx.now.after(transfer_timeout());
+        }
         self.read_next_chunk(from, cx);
     }
 
@@ -675,19 +686,4 @@ fn log_transfer(cx: &mut Context<'_, Mail>, message: &str, peer: MemberId, meta:
             ("snapshot-index", meta.id.index.to_string()),
         ],
     }));
-}
-
-fn meta_to_wire(meta: &SnapshotMeta) -> peer::SnapshotMeta {
-    peer::SnapshotMeta {
-        term: meta.id.term.get(),
-        index: meta.id.index.get(),
-        conf_state: Some((&meta.conf_state).into()),
-    }
-}
-
-fn meta_from_wire(meta: &peer::SnapshotMeta) -> Option<SnapshotMeta> {
-    Some(SnapshotMeta {
-        id: EntryId::new(Term::new(meta.term), LogIndex::new(meta.index)),
-        conf_state: meta.conf_state.as_ref()?.into(),
-    })
 }

@@ -382,9 +382,7 @@ impl Raft {
             self.vote == Some(self.config.id),
             "a candidate votes for itself"
         );
-        let term_durable = self.term_durable;
         self.enter_term(self.term);
-        self.term_durable = term_durable;
         self.role = Role::Leader;
         self.leader = Some(self.config.id);
         let last = self.log.last().index;
@@ -445,6 +443,7 @@ impl Raft {
         self.config.check_quorum
             && self.leader.is_some()
             && self.election_elapsed < self.config.election_ticks
+            && !mutant!("returning-follower-is-elected")
     }
 
     /// Returns true if a quorum has replied since the last call, and resets the activity flags.

@@ -4,7 +4,9 @@
 
 mod damage;
 mod disk;
+mod findings;
 mod model;
+mod segments;
 
 /// Goal: only segments before the last begun one are assumed to be durable.
 #[test]

@@ -102,3 +102,6 @@ impl<B: Backend> Applier<B> {
         self.apply_all(deferred_entries, cx)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,9 @@
 //! Tests the sender and the receiver of a snapshot with lost messages and restarts of the receiver.
 
+mod steps;
+
 use super::*;
-use crate::kernel::{ConfState, Entropy, Outbox, StoreCursor, WallTime};
+use crate::kernel::{ConfState, Entropy, EntryId, LogIndex, Outbox, StoreCursor, WallTime};
 
 const SENDER: MemberId = MemberId::new(1);
 const RECEIVER: MemberId = MemberId::new(2);

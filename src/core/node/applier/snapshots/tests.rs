@@ -1,0 +1,221 @@
+//! Tests of the order of an installation, and of the state and the mail after it.
+
+use fated_proto::{
+    etcdserverpb::{CompactionRequest, PutRequest},
+    fated::command::{Command, command::Body},
+};
+use prost::Message;
+
+use super::*;
+use crate::{
+    apply::StateMachine,
+    backend::Memory,
+    kernel::{
+        BackendSize, CallId, DiskError, DiskErrorKind, DiskOutcome, EntryId, Instant, LogIndex,
+        Outbox, ReadOp, Term, Ticket,
+    },
+    node::{
+        NodeConfig,
+        mail::{ApplierInput, PeersInput},
+    },
+    raft::{EntryKind, SnapshotMeta},
+};
+
+const NOW: Instant = Instant::from_nanos(1_000);
+/// Last entry of the snapshot.
+const LAST: LogIndex = LogIndex::new(3);
+const TERM: Term = Term::new(2);
+
+fn entry(index: u64, body: Body) -> Entry {
+    let command = Command {
+        body: Some(body),
+        ..Command::default()
+    };
+    Entry {
+        id: EntryId::new(TERM, LogIndex::new(index)),
+        kind: EntryKind::Normal,
+        data: command.encode_to_vec().into(),
+    }
+}
+
+fn put(index: u64) -> Entry {
+    let put = PutRequest {
+        key: "a".into(),
+        ..PutRequest::default()
+    };
+    entry(index, Body::Put(put))
+}
+
+/// Returns the tickets of the installations among the effects.
+fn installations(outbox: &Outbox<Mail>) -> Vec<Ticket> {
+    let ticket = |effect: &Effect| match effect {
+        Effect::Disk {
+            ticket,
+            op: DiskOp::StageInstall { .. },
+        } => Some(*ticket),
+        _ => None,
+    };
+    outbox.effects.iter().filter_map(ticket).collect()
+}
+
+fn removes_replaced_file(outbox: &Outbox<Mail>) -> bool {
+    let mut effects = outbox.effects.iter();
+    effects.any(|effect| {
+        matches!(
+            effect,
+            Effect::Disk {
+                op: DiskOp::RemoveReplaced,
+                ..
+            }
+        )
+    })
+}
+
+/// An applier with an empty store.
+struct ApplierFixture {
+    applier: Applier<Memory>,
+    backend: Memory,
+}
+
+impl ApplierFixture {
+    fn new() -> Self {
+        let backend = Memory::default();
+        let machine = StateMachine::load(backend.clone(), 1).unwrap();
+        let applier = Applier::new(machine, BackendSize::default(), &NodeConfig::default());
+        Self { applier, backend }
+    }
+
+    fn input(&mut self, input: ApplierInput) -> Outbox<Mail> {
+        Outbox::of(NOW, |cx| self.applier.on_input(input, cx))
+    }
+
+    fn request_installation(&mut self) -> Outbox<Mail> {
+        let meta = SnapshotMeta {
+            id: EntryId::new(TERM, LAST),
+            ..SnapshotMeta::default()
+        };
+        let id = SnapshotId::new(7);
+        self.input(ApplierInput::Install { id, meta })
+    }
+
+    /// Gives the backend two puts and `last`, and reports the installation as done.
+    fn finish(&mut self, ticket: Ticket, last: Entry, size: BackendSize) -> Outbox<Mail> {
+        let mut sender = StateMachine::load(self.backend.clone(), 1).unwrap();
+        for entry in [put(1), put(2), last] {
+            sender.apply(&entry, NOW).unwrap();
+        }
+        sender.commit_now().unwrap();
+        let outcome = Ok(DiskOutcome::Backend(size));
+        self.input(ApplierInput::Done { ticket, outcome })
+    }
+
+    fn install(&mut self, last: Entry, size: BackendSize) -> Outbox<Mail> {
+        let ticket = installations(&self.request_installation())[0];
+        self.finish(ticket, last, size)
+    }
+}
+
+#[test]
+fn an_installation_waits_for_commits_and_parts_of_a_defragmentation() {
+    let call = CallId::new(1);
+    for work in [
+        ApplierInput::Apply(vec![put(1)]),
+        ApplierInput::Defragment { call },
+    ] {
+        let mut fixture = ApplierFixture::new();
+        fixture.input(work);
+        assert_eq!(installations(&fixture.request_installation()), []);
+    }
+}
+
+#[test]
+fn an_installation_starts_once() {
+    let mut fixture = ApplierFixture::new();
+    assert_eq!(installations(&fixture.request_installation()).len(), 1);
+    let outbox = Outbox::of(NOW, |cx| fixture.applier.maybe_install(cx));
+    assert_eq!(installations(&outbox), []);
+}
+
+#[test]
+fn all_actors_are_informed_of_an_installation() {
+    let outbox = ApplierFixture::new().install(put(3), BackendSize::default());
+    let mut names = Vec::new();
+    for mail in &outbox.mail {
+        // An empty list of deferred entries is applied last, and reports the index again.
+        let name = match mail {
+            Mail::Integrity(IntegrityInput::Installed { index: LAST, .. }) => "integrity",
+            Mail::Consensus(ConsensusInput::Applied { index: LAST }) => "consensus",
+            Mail::Snapshots(SnapshotsInput::Installed { snapshot }) if snapshot.get() == 7 => {
+                "snapshots"
+            }
+            Mail::Tokens(TokensInput::Installed) => "tokens",
+            Mail::Frontend(FrontendInput::Term(TERM)) => "frontend",
+            Mail::Peers(PeersInput::Members { .. }) => "peers",
+            _ => continue,
+        };
+        names.push(name);
+    }
+    assert_eq!(
+        names.join(" "),
+        "integrity consensus snapshots tokens frontend peers consensus"
+    );
+    assert!(removes_replaced_file(&outbox));
+}
+
+#[test]
+fn an_installation_restarts_the_counts_of_the_log() {
+    let mut fixture = ApplierFixture::new();
+    fixture.applier.log_bytes.applied(LogIndex::new(1), 1 << 40);
+    fixture.install(put(3), BackendSize::default());
+    let applier = &fixture.applier;
+    assert_eq!((applier.snapshot_at, applier.committed_revision), (LAST, 4));
+    assert!(!applier.log_bytes.is_due());
+    assert_eq!(applier.compaction_at, None);
+}
+
+#[test]
+fn the_replaced_file_is_removed_again_after_its_last_read() {
+    let mut fixture = ApplierFixture::new();
+    let mut ticket = None;
+    Outbox::of(NOW, |cx| {
+        ticket = Some(fixture.applier.submit_read(ReadOp::HashBuckets, cx))
+    });
+    fixture.install(put(3), BackendSize::default());
+    let (ticket, outcome) = (
+        ticket.unwrap(),
+        Err(DiskError::new(DiskErrorKind::Io, "closed")),
+    );
+    let outbox = fixture.input(ApplierInput::Done { ticket, outcome });
+    assert!(removes_replaced_file(&outbox));
+}
+
+#[test]
+fn a_compaction_in_the_snapshot_is_continued() {
+    let mut fixture = ApplierFixture::new();
+    let compaction = CompactionRequest {
+        revision: 3,
+        physical: false,
+    };
+    fixture.install(entry(3, Body::Compact(compaction)), BackendSize::default());
+    assert_eq!(fixture.applier.compaction_at, Some(NOW));
+}
+
+#[test]
+fn a_wasteful_snapshot_is_defragmented() {
+    let mut fixture = ApplierFixture::new();
+    let size = BackendSize {
+        file_bytes: 1 << 40,
+        ..BackendSize::default()
+    };
+    fixture.install(put(3), size);
+    assert!(fixture.applier.defragmentation.deadline().is_some());
+}
+
+#[test]
+fn only_deferred_entries_after_the_snapshot_are_applied() {
+    let mut fixture = ApplierFixture::new();
+    let ticket = installations(&fixture.request_installation())[0];
+    fixture.input(ApplierInput::Apply((2..=4).map(put).collect()));
+    fixture.finish(ticket, put(3), BackendSize::default());
+    assert_eq!(fixture.applier.machine().store().revision(), 5);
+}

@@ -1,0 +1,146 @@
+//! Tests of the proposals of the lease clock, and of its pause while the log is stalled.
+
+use fated_proto::{etcdserverpb::LeaseGrantRequest, fated::command::Command};
+use prost::Message;
+
+use super::*;
+use crate::{
+    backend::Memory,
+    kernel::{EntryId, LogIndex, Outbox},
+    raft::{Entry, EntryKind, RoleChange},
+};
+
+const MEMBER: MemberId = MemberId::new(5);
+
+fn at(ms: u64) -> Instant {
+    Instant::from_nanos(ms * 1_000_000)
+}
+
+/// A leader with an election timeout of one second.
+struct LeasesFixture {
+    leases: Leases,
+    machine: StateMachine<Memory>,
+}
+
+impl LeasesFixture {
+    /// Returns a leader that has granted the leases 1, 2, … with these TTLs at time zero.
+    fn new(ttls: &[i64]) -> Self {
+        let config = NodeConfig {
+            member: MEMBER,
+            election: Duration::from_secs(1),
+            lease_checkpoints: false,
+            ..NodeConfig::default()
+        };
+        let mut fixture = Self {
+            leases: Leases::new(&config),
+            machine: StateMachine::load(Memory::default(), 1).unwrap(),
+        };
+        fixture.enter(Role::Leader, 1, 0);
+        for (id, ttl) in (1..).zip(ttls) {
+            let command = Command {
+                body: Some(Body::LeaseGrant(LeaseGrantRequest { id, ttl: *ttl })),
+                ..Command::default()
+            };
+            let entry = Entry {
+                id: EntryId::new(Term::new(1), LogIndex::new(id.cast_unsigned())),
+                kind: EntryKind::Normal,
+                data: command.encode_to_vec().into(),
+            };
+            fixture.machine.apply(&entry, at(0)).unwrap();
+        }
+        fixture
+    }
+
+    fn input(&mut self, input: LeasesInput, ms: u64) {
+        Outbox::of(at(ms), |cx| {
+            self.leases.on_input(input, &mut self.machine, cx)
+        });
+    }
+
+    fn report_role(&mut self, role: Role, term: u64) {
+        let (term, leader) = (Term::new(term), None);
+        self.input(LeasesInput::Role(RoleChange { role, term, leader }), 0);
+    }
+
+    fn enter(&mut self, role: Role, term: u64, ms: u64) {
+        self.report_role(role, term);
+        self.input(LeasesInput::Term(Term::new(term)), ms);
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.leases.deadline(&self.machine)
+    }
+
+    /// Runs the timer and returns the leases of each proposed revocation.
+    fn fire(&mut self, ms: u64, stalled_since: Option<u64>, renewed: &[i64]) -> Vec<Vec<i64>> {
+        let pending = PendingRenewals {
+            log_pending_since: stalled_since.map(at),
+            leases: renewed.iter().map(|id| LeaseId::new(*id)).collect(),
+        };
+        let outbox = Outbox::of(at(ms), |cx| {
+            self.leases.on_deadline(&pending, &mut self.machine, cx)
+        });
+        self.machine.lessor().check();
+        let revoked = |mail| {
+            let Mail::Consensus(ConsensusInput::ProposeAsLeader { data, .. }) = mail else {
+                panic!("{mail:?}");
+            };
+            let command = Command::decode(data).unwrap();
+            let Some(Body::LeaseRevoke(revoke)) = command.body else {
+                panic!("{command:?}");
+            };
+            assert!(revoke.expired && command.proposer == MEMBER.get());
+            revoke.ids
+        };
+        outbox.mail.into_iter().map(revoked).collect()
+    }
+}
+
+const NOTHING: [Vec<i64>; 0] = [];
+
+#[test]
+fn only_expired_leases_are_proposed_and_counted() {
+    let mut fixture = LeasesFixture::new(&[2, 2, 9]);
+    assert_eq!(fixture.fire(1_999, None, &[]), NOTHING);
+    assert_eq!(fixture.fire(2_000, Some(1_501), &[]), [[1, 2]]);
+    assert_eq!(fixture.leases.expired(), 2);
+}
+
+#[test]
+fn only_a_change_of_the_leadership_stops_the_clock() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    fixture.report_role(Role::Leader, 1);
+    assert_eq!(fixture.deadline(), Some(at(2_000)));
+    fixture.enter(Role::Follower, 2, 0);
+    assert_eq!(fixture.deadline(), None);
+}
+
+#[test]
+fn waiting_renewals_postpone_their_leases_by_an_election_timeout() {
+    let mut fixture = LeasesFixture::new(&[2, 2, 2, 9]);
+    assert_eq!(fixture.fire(2_000, None, &[1, 2, 4]), [[3]]);
+    assert_eq!(fixture.deadline(), Some(at(3_000)));
+    // A lease whose revocation is proposed stays in that state.
+    assert_eq!(fixture.fire(3_000, None, &[3]), [[1, 2]]);
+    assert_eq!(fixture.machine.lessor().revoking(), 3);
+}
+
+#[test]
+fn the_time_of_a_stall_does_not_count_for_leases_that_are_about_to_expire() {
+    let mut fixture = LeasesFixture::new(&[2, 3, 4, 9]);
+    assert_eq!(fixture.fire(2_000, Some(1_500), &[]), NOTHING);
+    assert_eq!(fixture.deadline(), Some(at(2_125)));
+    assert_eq!(fixture.fire(2_125, Some(1_500), &[]), NOTHING);
+    // The stall has lasted a second. Leases that end before 4,000 ms get that second.
+    assert_eq!(fixture.fire(3_000, None, &[]), [[1]]);
+    assert_eq!(fixture.deadline(), Some(at(4_000)));
+    assert_eq!(fixture.fire(4_000, None, &[]), [[2, 3]]);
+}
+
+#[test]
+fn a_stall_of_an_earlier_leadership_is_forgotten() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    fixture.fire(2_000, Some(0), &[]);
+    fixture.enter(Role::Leader, 2, 3_000);
+    assert_eq!(fixture.fire(6_000, None, &[]), [[1]]);
+}
