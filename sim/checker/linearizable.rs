@@ -19,6 +19,8 @@
 //! 5. Of equivalent operations with unknown outcome, only the first is tried.
 //! 6. A state is dropped if another state is equal but has used fewer operations with unknown
 //!    outcome. Every continuation of the first is also possible from the other.
+//! 7. A compaction with unknown outcome is placed only directly before an operation that fails
+//!    because of it. No other operation needs it earlier.
 //!
 //! One order is enough, so the search continues with a few states and sets the others aside. It
 //! returns to them only if the first ones lead to a dead end.

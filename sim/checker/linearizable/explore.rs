@@ -150,6 +150,12 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         if !self.place_reads()? {
             return Ok(());
         }
+        // The last step is a compaction with unknown outcome that explained no failure.
+        if let Some(OrderStep::Op(last)) = self.path.last()
+            && self.op(*last).kind == OpEffect::MaybeCompact
+        {
+            return Ok(());
+        }
         let mut placed = self.state.placed.clone();
         placed.sort_unstable();
         let assumptions_left = self.assumptions_left;
