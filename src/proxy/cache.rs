@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use fated_core::{
+    bound,
     kernel::{Instant, TokenDigest, limits},
     mutant,
 };
@@ -85,6 +86,7 @@ impl CacheSpan {
 pub(super) fn cache_key(token: Option<TokenDigest>, request: &RangeRequest) -> CacheKey {
     let mut request = request.clone();
     request.serializable = true;
+    let token = token.filter(|_| !mutant!("proxy-cache-shared-by-users"));
     (token, request.encode_to_vec().into())
 }
 
@@ -138,13 +140,13 @@ impl Cache {
             |(written, where_): &(i64, CacheSpan)| *written > revision && where_.overlaps(&span);
         let is_old = revision < self.evicted_revision || self.written.iter().any(hidden);
         let bytes = response.encoded_len() + key.1.len();
-        if is_old || bytes > limits::PROXY_CACHE_BYTES_MAX / 8 {
+        if is_old || bytes > bound!(limits::PROXY_CACHE_BYTES_MAX) / 8 {
             return;
         }
         self.evict_expired(now);
         self.drop_if(&key, |_| true);
-        while self.entries.len() >= limits::PROXY_CACHE_RESPONSES_MAX
-            || self.bytes + bytes > limits::PROXY_CACHE_BYTES_MAX
+        while self.entries.len() >= bound!(limits::PROXY_CACHE_RESPONSES_MAX)
+            || self.bytes + bytes > bound!(limits::PROXY_CACHE_BYTES_MAX)
         {
             let Some((since, oldest)) = self.order.pop_front() else {
                 break;
@@ -173,7 +175,7 @@ impl Cache {
             });
         }
         self.written.push_back((revision, span));
-        if self.written.len() > limits::PROXY_WRITES_MAX
+        if self.written.len() > bound!(limits::PROXY_WRITES_MAX)
             && let Some((revision, _)) = self.written.pop_front()
         {
             self.evicted_revision = self.evicted_revision.max(revision);

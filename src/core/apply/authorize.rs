@@ -251,7 +251,9 @@ impl Principal<'_> {
     /// Returns an error if the user may not revoke or renew the lease.
     fn change_lease(&self, lease: i64) -> AuthResult {
         self.require_user()?;
-        self.write_lease(LeaseId::new(lease))
+        self.write_lease(LeaseId::new(
+            lease * i64::from(!mutant!("lease-changed-without-rights")),
+        ))
     }
 
     /// Returns an error if the user may not read every key of the lease.

@@ -53,8 +53,9 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
 pub fn is_serializable(txn: &TxnRequest) -> bool {
     let mut any = false;
     let all = operations(txn).all(|op| {
-        any = true;
+        let is_later = std::mem::replace(&mut any, true);
         matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable)
+            || (is_later && mutant!("first-read-decides-consistency"))
     });
     all && any
 }

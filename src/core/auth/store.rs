@@ -508,8 +508,8 @@ impl AuthStore {
         self.put(view, Bucket::AuthRoles, name.as_bytes(), record);
         self.roles.insert(name.to_owned(), role);
         let roles = &self.roles;
-        let users = self.users.values_mut();
-        for user in users.filter(|user| user.has_role(name)) {
+        let holders = self.users.values_mut().filter(|user| user.has_role(name));
+        for user in holders.skip(usize::from(mutant!("role-change-misses-a-user"))) {
             user.permissions = merged(roles, &user.stored);
         }
     }

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - Without the feature every limit has its production value.
-//! - The overrides do not change during a run.
+//! - An override changes during a run only if members read it once, when they start.
 
 /// Evaluates to the production value of a limit, or to the override of a simulation.
 #[macro_export]

@@ -14,8 +14,11 @@ use std::{
 };
 
 use super::planted;
-use crate::kernel::{Instant, LeaseId};
-use crate::mutant;
+use crate::{
+    bound,
+    kernel::{Instant, LeaseId},
+    mutant,
+};
 
 /// Time after which a revoke that was not applied is proposed again, because the proposal may be
 /// lost.
@@ -50,6 +53,10 @@ pub fn checkpoint_timeout(ttl: i64) -> Duration {
 /// Returns the interval between checkpoints of a lease that is not renewed: an eighth of its TTL.
 pub fn checkpoint_period(ttl: i64) -> Duration {
     (ttl_duration(ttl) / 8).clamp(SECOND, CHECKPOINT_INTERVAL_MAX)
+}
+
+fn checkpoints_per_second_max() -> usize {
+    bound!("lease checkpoints_per_second", CHECKPOINTS_PER_SECOND_MAX)
 }
 
 /// Converts a TTL in seconds to a duration.
@@ -149,15 +156,23 @@ impl ExpirySchedule {
                     _ if mutant!("promotion-starts-in-full") => ttl_duration(lease.ttl),
                     rest => Duration::from_millis(rest),
                 };
-                (now.after(rest).after(extend), lease.id, position)
+                (
+                    now.after(rest).after(planted::extension(extend)),
+                    lease.id,
+                    position,
+                )
             })
             .collect();
         order.sort_unstable();
-        for at in EXPIRIES_PER_SECOND_AFTER_PROMOTION..order.len() {
-            let earliest = order[at - EXPIRIES_PER_SECOND_AFTER_PROMOTION]
-                .0
-                .after(SECOND);
-            order[at].0 = order[at].0.max(earliest);
+        let rate = bound!(
+            "lease expiries_per_second",
+            EXPIRIES_PER_SECOND_AFTER_PROMOTION
+        );
+        for at in rate..order.len() {
+            let earliest = order[at - rate].0.after(SECOND);
+            if order[at].0 < earliest || mutant!("spreading-shortens-leases") {
+                order[at].0 = earliest;
+            }
         }
         let mut timings = vec![LeaseTimers::NONE; leases.len()];
         for (deadline, _, position) in &order {
@@ -193,7 +208,8 @@ impl ExpirySchedule {
 
     /// Starts the timers of a new lease.
     pub(super) fn add(&mut self, id: LeaseId, ttl: i64, now: Instant) -> LeaseTimers {
-        let (deadline, wait) = (now.after(ttl_duration(ttl)), checkpoint_timeout(ttl));
+        let deadline = now.after(planted::first_period(ttl_duration(ttl)));
+        let wait = checkpoint_timeout(ttl);
         let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         let fresh = self.expiry.insert((timing.deadline, id));
         assert!(fresh, "a lease was scheduled twice");
@@ -302,7 +318,7 @@ impl ExpirySchedule {
             self.second = now;
             self.offered_in_second = 0;
         }
-        if self.offered_in_second >= CHECKPOINTS_PER_SECOND_MAX {
+        if self.offered_in_second >= checkpoints_per_second_max() {
             return None;
         }
         let (due, id) = self.checkpoints.first().copied()?;
@@ -368,7 +384,7 @@ impl ExpirySchedule {
     /// Returns the time at which `take_due_checkpoint` returns the next lease.
     pub(super) fn next_checkpoint(&self) -> Option<Instant> {
         let (due, _) = self.checkpoints.first()?;
-        if self.offered_in_second < CHECKPOINTS_PER_SECOND_MAX {
+        if self.offered_in_second < checkpoints_per_second_max() {
             return Some(*due);
         }
         Some((*due).max(self.second.after(SECOND)))

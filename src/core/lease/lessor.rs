@@ -208,7 +208,8 @@ impl Lessor {
             return Err(ApiError::LeaseExist);
         }
         // The proposer may have skipped the minimum. A lease lasts at least one second.
-        let ttl = ttl.max(1);
+        let is_local = mutant!("minimum-ttl-decided-when-applied");
+        let ttl = ttl.max(if is_local { self.min_ttl } else { 1 });
         let timing = match &mut self.schedule {
             Some(schedule) => schedule.add(id, ttl, now),
             None => LeaseTimers::NONE,

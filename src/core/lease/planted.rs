@@ -70,3 +70,21 @@ pub(super) fn late_renewal(result: Renewal, ttl: i64) -> Renewal {
         false => result,
     }
 }
+
+/// Returns `extend`. The bug does not extend leases at a change of leader.
+#[inline]
+pub(super) fn extension(extend: Duration) -> Duration {
+    match mutant!("promotion-extends-nothing") {
+        true => Duration::ZERO,
+        false => extend,
+    }
+}
+
+/// Returns `ttl`. The bug doubles the time of a lease that is never renewed.
+#[inline]
+pub(super) fn first_period(ttl: Duration) -> Duration {
+    match mutant!("new-lease-ends-late") {
+        true => 2 * ttl,
+        false => ttl,
+    }
+}

@@ -235,7 +235,7 @@ impl Cluster {
     /// log.
     pub fn validate_promote(&self, id: MemberId) -> Result<(), ApiError> {
         let member = self.get(id).ok_or(ApiError::MemberNotFound)?;
-        match member.learner {
+        match member.learner || mutant!("voter-promoted-again") {
             true => Ok(()),
             false => Err(ApiError::MemberNotLearner),
         }

@@ -15,15 +15,15 @@
 use std::ops::ControlFlow;
 
 use super::{key::Key, key_index::KeyIndex};
-use crate::kernel::order::compare;
-use crate::mutant;
+use crate::{bound, kernel::order::compare, mutant};
 
 /// Maximum number of entries of a leaf and of children of a branch. Small in tests, so that a few
 /// keys create a deep tree.
 const NODE_MAX: usize = if cfg!(test) { 4 } else { 64 };
-/// Minimum number of entries. A smaller node is merged with its neighbour if both together are at
-/// most half full.
-const NODE_MIN: usize = NODE_MAX / 4;
+
+fn node_max() -> usize {
+    bound!("index node_items", NODE_MAX)
+}
 
 /// Map from keys to their histories.
 #[derive(Clone, Debug)]
@@ -472,7 +472,7 @@ fn add<T>(items: &mut Vec<T>, find_position: usize, item: T, last: bool) -> Opti
 /// Splits a full node before an insertion and returns the right half. Returns `None` if the node is
 /// not full.
 fn split<T>(items: &mut Vec<T>, find_position: usize, last: bool) -> Option<Vec<T>> {
-    if items.len() < NODE_MAX {
+    if items.len() < node_max() {
         return None;
     }
     let at = match (find_position == items.len(), last) {
@@ -486,12 +486,13 @@ fn split<T>(items: &mut Vec<T>, find_position: usize, last: bool) -> Option<Vec<
     Some(right)
 }
 
-/// Removes a child that became empty, or merges it with a neighbour if it became too small.
+/// Removes a child that became empty, or merges it with a neighbour if it is less than a quarter
+/// full and both together are at most half full.
 fn rebalance(children: &mut Vec<Child>, find_position: usize) {
     let len = children[find_position].node.len();
     if len == 0 {
         children.remove(find_position);
-    } else if len < NODE_MIN {
+    } else if len < node_max() / 4 {
         let left = match find_position + 1 < children.len() {
             true => find_position,
             false => find_position.saturating_sub(1),
@@ -500,7 +501,7 @@ fn rebalance(children: &mut Vec<Child>, find_position: usize) {
             .iter()
             .take(2)
             .map(|child| child.node.len());
-        if left + 1 < children.len() && merged_len.sum::<usize>() <= NODE_MAX / 2 {
+        if left + 1 < children.len() && merged_len.sum::<usize>() <= node_max() / 2 {
             let right = children.remove(left + 1);
             let child = &mut children[left];
             child.node.join(right.node);

@@ -85,7 +85,7 @@ impl<B: Backend> Node<B> {
             raft.force_new_cluster();
         }
         let (first_request, first_forward) = random_first_ids(&entropy);
-        let peers = Peers::new(config.member).with_random_pings(&entropy);
+        let peers = Peers::new(config.member).with_pings(random_start(&entropy, "pings"));
         let entropy = entropy.fork("node");
         let integrity = integrity(&raft, &machine);
         let watches = Watches::new(config, &machine);
@@ -163,10 +163,15 @@ fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Startu
 /// Returns the first numbers of requests and of forwarded calls. They are random for each boot, so
 /// that entries and replies that belong to an earlier run match no call of this one.
 fn random_first_ids(entropy: &Entropy) -> (RequestId, u64) {
-    let first = |purpose| entropy.fork(purpose).next_u64() >> 1;
+    let first = |purpose| random_start(entropy, purpose);
     let request = planted::first_request().unwrap_or_else(|| first("requests").max(1));
     let forward = planted::first_forward().unwrap_or_else(|| first("forwards"));
     (RequestId::new(request), forward)
+}
+
+/// Returns a random start of a counter, low enough that it never overflows.
+fn random_start(entropy: &Entropy, purpose: &str) -> u64 {
+    entropy.fork(purpose).next_u64() >> 1
 }
 
 /// Returns the peer URLs of all members from the stored state, or from the configuration if a

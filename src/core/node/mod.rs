@@ -79,6 +79,7 @@ use crate::{
         limits,
         trace::TraceLine,
     },
+    mutant,
     raft::Role,
     wal::Format,
 };
@@ -374,7 +375,9 @@ impl<B: Backend> Node<B> {
             self.peers.deadline(),
             self.leases.deadline(self.applier.machine()),
             self.snapshots.deadline(),
-            self.applier.deadline(),
+            self.applier
+                .deadline()
+                .filter(|_| !mutant!("batch-timer-not-announced")),
             self.watches.deadline(),
             self.maintenance.deadline(),
             self.early_streams.deadline(),

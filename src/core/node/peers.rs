@@ -271,6 +271,14 @@ impl Peers {
             if let LinkState::Down { dial_at } = peer.state
                 && dial_at <= cx.now
             {
+                if mutant!("accepted-link-replaces-own")
+                    && self.incoming.values().any(|of| of == id)
+                {
+                    peer.state = LinkState::Down {
+                        dial_at: cx.now.after(BACKOFF_MAX),
+                    };
+                    continue;
+                }
                 self.next_link = self.next_link.next();
                 // Links dialed by this member have even numbers. The host assigns odd numbers to
                 // accepted links.

@@ -104,7 +104,9 @@ impl Watches {
                 item: StreamRequest::Watch(request),
             } => {
                 let permitted = match &request.request_union {
-                    Some(RequestUnion::CreateRequest(create)) => {
+                    Some(RequestUnion::CreateRequest(create))
+                        if !mutant!("watch-without-rights") =>
+                    {
                         let identity = self.identities.get(&stream).unwrap_or(&Identity::Anonymous);
                         store.admits_watch(identity, create)
                     }
@@ -224,7 +226,10 @@ impl Watches {
         }
         if self.catch_up_at.is_some_and(|at| at <= cx.now) {
             match self.hub.catch_up(store) {
-                Ok(more) => self.catch_up_at = more.then(|| cx.now.after(CATCH_UP_PAUSE)),
+                Ok(more) => {
+                    let goes_on = more && !mutant!("catch-up-waits-for-an-event");
+                    self.catch_up_at = goes_on.then(|| cx.now.after(CATCH_UP_PAUSE));
+                }
                 Err(error) => cx.emit(Effect::Halt(Fault::Disk(error))),
             }
         }

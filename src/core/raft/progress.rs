@@ -117,7 +117,7 @@ impl Progress {
     pub fn needs_empty_append(&self, committed: LogIndex) -> bool {
         // A follower cannot commit beyond the entries it has received.
         let advanced = committed > self.sent_commit && self.sent_commit < self.next.prev();
-        self.ping || advanced
+        self.ping || (advanced && !mutant!("commit-waits-for-a-heartbeat"))
     }
 
     /// Records a sent append.

@@ -101,7 +101,9 @@ impl Recovery {
         if !self.spares.is_empty() || self.torn.is_some() {
             return self.feed_after_end(segment, bytes);
         }
-        if before.next() != segment {
+        if before.next() != segment
+            && (self.cursor.is_none() || !mutant!("gap-in-old-segments-refused"))
+        {
             self.begin_after_gap(segment);
         }
         let mut offset = 0;

@@ -147,7 +147,7 @@ impl EventBatch {
                 0 => 0, // protobuf omits zero values
                 id => int64::encoded_len(WATCH_ID_TAG, &id),
             };
-        if watcher.fragment && bytes >= fragment_bytes {
+        if watcher.fragment && bytes >= fragment_bytes && !mutant!("shared-response-not-split") {
             return Ok(None);
         }
         Ok(Some((Arc::clone(&known.response), bytes as u64)))

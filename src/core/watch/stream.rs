@@ -201,7 +201,7 @@ impl HubStream {
                 .then_some(requested)
                 .ok_or(CreateRejection::DuplicateId);
         }
-        while self.is_taken(WatchId::new(self.next_id)) {
+        while self.is_taken(WatchId::new(self.next_id)) && !mutant!("taken-watch-id-generated") {
             self.next_id += 1;
         }
         let id = WatchId::new(self.next_id);

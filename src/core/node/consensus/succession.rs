@@ -49,7 +49,10 @@ impl Consensus {
             let rank = (replicates, view.recent_active, view.matched, Reverse(id));
             (is_eligible && (replicates || view.recent_active)).then_some(rank)
         });
-        match candidates.max() {
+        match candidates
+            .max()
+            .filter(|_| !mutant!("stop-without-a-transfer"))
+        {
             Some((.., Reverse(transferee))) => self.raft.transfer_leadership(transferee),
             None => cx.send(Mail::Frontend(FrontendInput::NoTransferee)),
         }

@@ -105,7 +105,7 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
 /// reads, which need no quorum.
 pub(super) fn learner_can_serve(request: &Request) -> bool {
     if let Request::Range(range) = request {
-        return range.serializable;
+        return range.serializable && !mutant!("learner-refuses-local-reads");
     }
     if let Request::Invalid(_, request) = request {
         return learner_can_serve(request);

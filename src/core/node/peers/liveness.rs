@@ -20,7 +20,8 @@ use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
 
 use super::{LinkState, Peer, Peers};
 use crate::{
-    kernel::{Context, Entropy, Instant, MemberId, Term},
+    bound,
+    kernel::{Context, Instant, MemberId, Term},
     mutant,
     node::{
         NodeConfig,
@@ -136,7 +137,8 @@ impl Liveness {
                 return LivenessVerdict::Lost("the member responds only on another link");
             }
         }
-        match self.is_quiet() || self.suspicion.is_some() || measure_rtt {
+        let is_quiet = self.is_quiet() && !mutant!("quiet-peers-not-pinged");
+        match is_quiet || self.suspicion.is_some() || measure_rtt {
             true => LivenessVerdict::NeedsPing,
             false => LivenessVerdict::Alive,
         }
@@ -147,12 +149,12 @@ impl Peers {
     /// Returns the members that may not support users: older versions, and members that have not
     /// reported their level.
     pub fn members_without_users(&self) -> impl Iterator<Item = MemberId> {
-        self.members_below_level(USERS_LEVEL)
+        self.members_below_level(USERS_LEVEL - u32::from(mutant!("users-despite-old-members")))
     }
 
     /// Returns the members that may not support storing the writers of revisions.
     pub fn members_without_writers(&self) -> impl Iterator<Item = MemberId> {
-        self.members_below_level(WRITERS_LEVEL)
+        self.members_below_level(WRITERS_LEVEL - u32::from(mutant!("writers-despite-old-members")))
     }
 
     /// Returns true if there are other members, and all members accept resent writes.
@@ -168,7 +170,7 @@ impl Peers {
     pub fn with_process(self, config: &NodeConfig, start_term: Term) -> Self {
         let level = match config.resends_writes {
             true => RESENDS_LEVEL,
-            false => WRITERS_LEVEL,
+            false => bound!("feature level", WRITERS_LEVEL),
         };
         Self {
             level,
@@ -177,11 +179,10 @@ impl Peers {
         }
     }
 
-    /// Starts the numbers of `Ping`s at a random value, so that a late `Pong` for an earlier
-    /// process of this member confirms no link and measures no clock.
+    /// Sets the number before that of the first `Ping`. It is random, so that a late `Pong` for an
+    /// earlier process of this member confirms no link and measures no clock.
     #[must_use]
-    pub(in crate::node) fn with_random_pings(self, entropy: &Entropy) -> Self {
-        let pings = entropy.fork("pings").next_u64() >> 1;
+    pub(in crate::node) fn with_pings(self, pings: u64) -> Self {
         Self { pings, ..self }
     }
 
