@@ -19,6 +19,7 @@ mod mutants;
 mod pool;
 mod replay;
 mod report;
+mod search;
 mod shrink;
 mod shrink_mutants;
 mod soak;
@@ -55,6 +56,8 @@ enum Command {
     Soak(soak::SoakArgs),
     /// Runs a thousand seeds and prints the required counters. Fails if one is below its minimum.
     Counters(soak::CountersArgs),
+    /// Runs plans whose faults aim at the least covered situations of members.
+    Search(search::SearchArgs),
     /// Runs each seed twice and prints the first step that differs.
     Twice(twice::TwiceArgs),
     /// Enables each known bug and prints the number of seeds until its check detects it.
@@ -131,6 +134,7 @@ pub fn main() -> ExitCode {
         Command::Run { .. }
         | Command::Soak(_)
         | Command::Counters(_)
+        | Command::Search(_)
         | Command::Twice(_)
         | Command::Mutants(_)
         | Command::Hashes(_)
@@ -150,6 +154,7 @@ pub fn main() -> ExitCode {
         }
         Command::Soak(batch) => soak::soak(&batch, json),
         Command::Counters(args) => soak::soak(&args.batch(), json),
+        Command::Search(args) => search::search(&args, json),
         Command::Twice(twice) => twice::twice(&twice, json),
         Command::Mutants(options) => mutants::mutants(&options, json),
         Command::Hashes(seeds) => twice::hashes(&seeds, json),

@@ -14,6 +14,7 @@ pub mod device;
 pub mod observe;
 
 pub mod mutants;
+pub mod search;
 
 #[cfg(madsim)]
 mod world;

@@ -23,11 +23,13 @@ use crate::{
 
 pub mod admission;
 pub mod causes;
+pub mod circumstances;
 pub mod connections;
 pub mod consensus;
 pub mod domains;
 pub mod failover;
 pub mod members;
+pub mod monitors;
 pub mod pairs;
 pub mod proxies;
 pub mod reads;
@@ -91,6 +93,8 @@ pub const TABLES: &[(&str, &[PlantedBug])] = &[
     ("trees", trees::TABLE),
     ("failover", failover::TABLE),
     ("connections", connections::TABLE),
+    ("circumstances", circumstances::TABLE),
+    ("monitors", monitors::TABLE),
 ];
 
 /// Iterates over all mutants.

@@ -4,6 +4,7 @@
 //! draws from a separate random stream, so that an additional draw in one part does not change the
 //! others.
 
+pub mod circumstances;
 pub mod connections;
 pub mod failover;
 pub mod faults;
@@ -15,6 +16,7 @@ pub mod restoring;
 pub mod script;
 pub mod shrink;
 pub mod stalls;
+pub mod triggers;
 pub mod watching;
 
 use fated_core::kernel::{Entropy, limits};
@@ -22,6 +24,7 @@ pub use fated_sim_engine::draw;
 use serde::{Deserialize, Serialize};
 
 use self::{
+    circumstances::Circumstances,
     connections::ConnectionPlan,
     failover::FailoverPlan,
     faults::{Fault, FaultKind},
@@ -95,6 +98,9 @@ pub struct Plan {
     /// Members of older versions, and whether the faults are a drill.
     #[serde(default)]
     pub failover: FailoverPlan,
+    /// Rolling changes, quiet periods and unusual clients.
+    #[serde(default, skip_serializing_if = "Circumstances::is_nothing")]
+    pub circumstances: Circumstances,
     /// Final phase in which a majority is restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_majority: Option<RestoreMajority>,
@@ -330,11 +336,12 @@ impl Plan {
         let mut plan = Self::draw_base(seed);
         failover::extend(&mut plan, &mut Entropy::from_seed(seed).fork("failover"));
         connections::extend(&mut plan);
+        circumstances::extend(&mut plan);
         plan
     }
 
-    /// Generates a plan without drills, firewalls, old members and queues of connections, for
-    /// callers that change it.
+    /// Generates a plan without drills, firewalls, old members, queues of connections and
+    /// circumstances, for callers that change it.
     pub(crate) fn draw_base(seed: u64) -> Self {
         let root = Entropy::from_seed(seed).fork("plan");
         let mut cluster = ClusterPlan::draw(&mut root.fork("cluster"));
@@ -397,6 +404,7 @@ impl Plan {
             proxy: ProxyPlan::default(),
             connections: None,
             failover: FailoverPlan::default(),
+            circumstances: Circumstances::default(),
             restore_majority: None,
             timeout_ms,
             operations_min: crate::plan::script::STEPS_MIN,
@@ -406,6 +414,22 @@ impl Plan {
         plan.proxy = ProxyPlan::draw(&plan, &mut root.fork("proxy"));
         plan.restore_majority = RestoreMajority::draw(&plan, &mut root.fork("restored"));
         plan
+    }
+
+    /// Returns true if checks of this plan rely on the absence of further faults.
+    pub fn is_undisturbed(&self) -> bool {
+        self.overload.calm || self.overload.movers > 0 || self.failover.is_drill
+    }
+
+    /// Returns the shortest election timeout of any member, in milliseconds.
+    pub fn election_ms_min(&self) -> u64 {
+        let other = self
+            .circumstances
+            .rolling
+            .map(|rolling| rolling.other.election_ms);
+        other.map_or(self.cluster.election_ms, |other| {
+            other.min(self.cluster.election_ms)
+        })
     }
 
     /// Returns the maximum rate error of all clocks, in parts per million.
@@ -448,7 +472,12 @@ fn draw_step(heartbeat_ms: u64, entropy: &mut Entropy) -> u64 {
 impl ClusterPlan {
     /// Returns the minimum TTL of a lease in seconds: one and a half election timeouts, rounded up.
     pub fn lease_ttl_min(&self) -> i64 {
-        let ticks = self.election_ms / self.heartbeat_ms;
+        self.lease_ttl_min_with(self.election_ms)
+    }
+
+    /// Returns the same for a member with another election timeout.
+    pub fn lease_ttl_min_with(&self, election_ms: u64) -> i64 {
+        let ticks = election_ms / self.heartbeat_ms;
         let shortest_ms = ticks * 3 / 2 * self.heartbeat_ms;
         shortest_ms.div_ceil(1000).cast_signed()
     }

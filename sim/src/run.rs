@@ -29,6 +29,7 @@ use crate::{
         trace::{Trace, TraceLog, TraceMode},
     },
     plan::Plan,
+    search::Coverage,
     world::{
         World,
         hosts::{HostAction, member::SimMember},
@@ -81,6 +82,8 @@ pub struct Report {
     pub history: History,
     /// Number of times the members reached the enabled mutant.
     pub planted_reached: u64,
+    /// Situations that members reached, and those in which a fault hit them.
+    pub coverage: Coverage,
 }
 
 thread_local! {
@@ -181,6 +184,7 @@ fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report
         history_violations,
         history,
         planted_reached: mutant::reached(),
+        coverage: world.take_coverage(),
     };
     // After a panic in a task, the runtime may hold a partly executed task. Leak the runtime, but
     // not the world.
@@ -204,7 +208,7 @@ fn build_history(world: &mut World) -> History {
         &world.workload.watchers.history()[..end.watched],
     );
     let automatic = record::automatic_compactions(end.log.iter(), &mut history.ops);
-    let (commits, refused) = record::commits(end.log.iter(), &history.ops, &automatic);
+    let (commits, refused) = record::commits(&end.log, &history.ops, &automatic);
     history.commits = commits;
     world
         .env
@@ -231,7 +235,7 @@ fn meta(world: &World) -> Meta {
     let cluster = &world.env.plan.cluster;
     let shared = &world.workload.clients.shared;
     Meta {
-        lease_ttl_min: cluster.lease_ttl_min(),
+        lease_ttl_min: cluster.lease_ttl_min_with(world.env.plan.election_ms_min()),
         drift_ppm: shared.drift_ppm,
         lease_late_max: world.env.plan.lease_late_ms.map(|late| late * 1_000_000),
         clock_jumps: shared.clock_jumps.clone(),
@@ -376,6 +380,7 @@ impl Runner {
         }
         self.check_liveness(&plan).await;
         self.heal().await;
+        self.stay_quiet(&plan).await;
         if plan.last_cut {
             self.shared.world().power_cycle();
             self.converge().await;
@@ -388,6 +393,21 @@ impl Runner {
             self.restore_majority(restore).await;
         }
         self.shared.world().env.counters.hit("run: came to its end");
+    }
+
+    /// Lets the healed cluster run without clients, and checks that it still serves afterwards.
+    async fn stay_quiet(&self, plan: &Plan) {
+        let nanos = plan.circumstances.quiet_end_ms * 1_000_000;
+        if nanos > 0 {
+            self.run_until(nanos, |_| false).await;
+            self.shared
+                .world()
+                .env
+                .counters
+                .hit("quiet: healed cluster ran without clients");
+            self.probe_all().await;
+            self.converge().await;
+        }
     }
 
     /// Checks that load alone causes no election.

@@ -17,6 +17,7 @@
 //! | `operator` | membership changes in progress |
 //! | `nemesis` | active faults |
 //! | `probes` | checks that send their own requests |
+//! | `monitors` | checks of rejections, lateness, disturbance and fairness |
 //! | `drill` | expected effect of a single fault on a healthy cluster |
 //!
 //! Invariants:
@@ -31,6 +32,7 @@ mod drill;
 mod env;
 pub(crate) mod event;
 pub(crate) mod hosts;
+mod monitors;
 mod nemesis;
 mod network;
 mod operation;
@@ -54,10 +56,10 @@ use fated_core::{
 };
 
 use self::{
-    drill::Drill, env::Environment, event::WorldEvent, hosts::Hosts, nemesis::Nemesis,
-    network::Network, operator::Operator, probes::Probes, workload::Workload,
+    drill::Drill, env::Environment, event::WorldEvent, hosts::Hosts, monitors::Monitors,
+    nemesis::Nemesis, network::Network, operator::Operator, probes::Probes, workload::Workload,
 };
-use crate::{observe::trace::Trace, plan::Plan};
+use crate::{observe::trace::Trace, plan::Plan, search::Coverage};
 
 /// End of the checked history, recorded if the run continues after it.
 #[derive(Clone, Debug)]
@@ -79,6 +81,7 @@ pub(crate) struct World {
     pub operator: Operator,
     nemesis: Nemesis,
     probes: Probes,
+    monitors: Monitors,
     drill: Drill,
     /// End of the checked client history, if the run continues after it.
     pub history_end: Option<HistoryEnd>,
@@ -92,13 +95,15 @@ impl World {
         let mut env = Environment::new(plan.clone(), trace);
         env.counters
             .add("lmdb: run beside memory", u64::from(plan.disks.lmdb));
+        let hosts = Hosts::new(&plan, &root, workload.clients.direct_credentials());
         Self {
             env,
-            hosts: Hosts::new(&plan, &root, workload.clients.direct_credentials()),
+            monitors: Monitors::new(&plan, hosts.len()),
+            hosts,
             network: Network::new(plan.network.clone(), root.fork("network")),
             workload,
             operator: Operator::new(root.fork("operator")),
-            nemesis: Nemesis::default(),
+            nemesis: Nemesis::new(&plan),
             probes: Probes::default(),
             drill: Drill::default(),
             history_end: None,
@@ -116,6 +121,7 @@ impl World {
 
     /// Starts the workload and schedules the faults and membership changes of the plan.
     pub fn start_fault_phase(&mut self) {
+        self.env.begin_fault_phase();
         self.workload.clients.start_clients(&mut self.env);
         self.workload.watchers.start_watchers(&mut self.env);
         nemesis::schedule_faults(&mut self.env);
@@ -213,6 +219,11 @@ impl World {
         }
         let old = slots.filter(|at| self.hosts[*at].up);
         (restored, old.collect())
+    }
+
+    /// Returns the situations that members have reached, and those in which a fault hit them.
+    pub fn take_coverage(&mut self) -> Coverage {
+        std::mem::take(&mut self.nemesis.triggers.coverage)
     }
 
     /// Returns the current end of the client history and the committed log.

@@ -4,26 +4,24 @@
 //! Invariant: the result does not depend on code of the members. Users, roles and tokens follow
 //! only from the committed commands.
 
+mod demands;
+mod errors;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::kernel::{Identity, Request};
 use fated_proto::{
-    etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op},
+    etcdserverpb::LeaseRevokeRequest,
     fated::{
         auth::{AuthCommand, auth_command::Action},
         command::{Command, command::Body},
     },
 };
 
-const ROOT: &str = "root";
+use self::demands::{CallerKind, KeyAccess, interval};
+pub use self::{demands::Demand, errors::is_auth_error};
 
-/// Range of keys that a request reads or writes.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KeyAccess {
-    writes: bool,
-    from: Vec<u8>,
-    end: Vec<u8>,
-}
+const ROOT: &str = "root";
 
 /// Permission of a role on a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,6 +46,8 @@ pub struct Users {
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Vec<RangePermission>>,
     tokens: BTreeMap<Vec<u8>, String>,
+    /// Lease of each key that has one. The rights on its keys decide who may use a lease.
+    leased_keys: BTreeMap<Vec<u8>, i64>,
 }
 
 impl Default for Users {
@@ -58,97 +58,57 @@ impl Default for Users {
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             tokens: BTreeMap::new(),
+            leased_keys: BTreeMap::new(),
         }
     }
-}
-
-/// Converts a range to its start and its exclusive end. A single key ends at its successor, and an
-/// open range at a value above all keys.
-fn interval(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    let end = match range_end {
-        [] => [key, b"\0"].concat(),
-        b"\0" => vec![0xff; 8],
-        end if end <= key => [key, b"\0"].concat(),
-        end => end.to_vec(),
-    };
-    (key.to_vec(), end)
-}
-
-fn key_access(writes: bool, key: &[u8], range_end: &[u8]) -> KeyAccess {
-    let (from, end) = interval(key, range_end);
-    KeyAccess { writes, from, end }
-}
-
-/// Returns the key ranges that a request accesses, or `None` for requests that this model does not
-/// cover.
-pub fn key_accesses(request: &Request) -> Option<Vec<KeyAccess>> {
-    let mut needs = Vec::new();
-    match request {
-        Request::Range(range) => needs.push(key_access(false, &range.key, &range.range_end)),
-        Request::Put(request) => put(request, &mut needs)?,
-        Request::DeleteRange(request) => delete(request, &mut needs),
-        Request::Txn(request) => txn(request, &mut needs)?,
-        _ => return None,
-    }
-    Some(needs)
-}
-
-fn put(request: &PutRequest, needs: &mut Vec<KeyAccess>) -> Option<()> {
-    needs.push(key_access(true, &request.key, &[]));
-    if request.prev_kv {
-        needs.push(key_access(false, &request.key, &[]));
-    }
-    // Attaching a lease also requires permission for the keys of the lease, which this model does
-    // not cover.
-    (request.lease == 0).then_some(())
-}
-
-fn delete(request: &DeleteRangeRequest, needs: &mut Vec<KeyAccess>) {
-    needs.push(key_access(true, &request.key, &request.range_end));
-    if request.prev_kv {
-        needs.push(key_access(false, &request.key, &request.range_end));
-    }
-}
-
-fn txn(request: &TxnRequest, needs: &mut Vec<KeyAccess>) -> Option<()> {
-    for compare in &request.compare {
-        needs.push(key_access(false, &compare.key, &compare.range_end));
-    }
-    for RequestOp { request } in request.success.iter().chain(&request.failure) {
-        match request {
-            Some(request_op::Request::RequestRange(range)) => {
-                needs.push(key_access(false, &range.key, &range.range_end));
-            }
-            Some(request_op::Request::RequestPut(request)) => put(request, needs)?,
-            Some(request_op::Request::RequestDeleteRange(request)) => delete(request, needs),
-            Some(request_op::Request::RequestTxn(nested)) => txn(nested, needs)?,
-            None => {}
-        }
-    }
-    Some(())
 }
 
 impl Users {
-    /// Returns true if the identity may access all of these ranges.
-    pub fn allow(&self, identity: &Identity, needs: &[KeyAccess]) -> bool {
+    /// Returns true if authentication is enabled.
+    pub fn is_enabled(&self) -> bool {
+        self.enabled
+    }
+
+    /// Returns true if any command has changed users or roles.
+    pub fn is_used(&self) -> bool {
+        self.revision > 1
+    }
+
+    /// Records the lease of a key, or 0 for none. Returns true if it has changed.
+    pub fn set_lease(&mut self, key: &[u8], lease: i64) -> bool {
+        match lease {
+            0 => self.leased_keys.remove(key).is_some(),
+            _ => self.leased_keys.insert(key.to_vec(), lease) != Some(lease),
+        }
+    }
+
+    /// Returns true if the identity has all rights of the demand.
+    pub fn allow(&self, identity: &Identity, demand: &Demand) -> bool {
         if !self.enabled {
             return true;
         }
-        let name = match identity {
+        let (name, is_current) = match identity {
             Identity::Member => return true,
-            Identity::Anonymous | Identity::Forged => return needs.is_empty(),
+            Identity::Anonymous | Identity::Forged => return false,
             Identity::Token(digest) => match self.tokens.get(&digest.as_bytes()[..]) {
-                Some(user) => user,
+                Some(user) => (&**user, true),
                 None => return false,
             },
-            Identity::Signed { user, revision } if *revision >= self.revision => &**user,
-            Identity::Signed { .. } => return false,
-            Identity::Certificate(name) => &**name,
+            Identity::Signed { user, revision } => (&**user, *revision >= self.revision),
+            Identity::Certificate(name) => (&**name, true),
         };
-        let Some(user) = self.users.get(name) else {
-            return needs.is_empty();
-        };
-        user.roles.contains(ROOT) || needs.iter().all(|need| self.covers(user, need))
+        let user = self.users.get(name).filter(|_| is_current);
+        if user.is_some_and(|user| user.roles.contains(ROOT)) {
+            return true;
+        }
+        let leased = demand.leases.iter().flat_map(|(writes, lease)| {
+            let keys = self.leased_keys.iter();
+            let keys = keys.filter(move |(_, of)| lease.is_none_or(|lease| lease == **of));
+            keys.map(|(key, _)| KeyAccess::new(*writes, key, &[]))
+        });
+        let mut accesses = demand.keys.iter().cloned().chain(leased);
+        demand.caller == CallerKind::User
+            && accesses.all(|access| user.is_some_and(|user| self.covers(user, &access)))
     }
 
     /// Returns the user name of an identity. Empty if there is none, or if its token is unknown.
@@ -179,34 +139,30 @@ impl Users {
             .all(|cut| lines.iter().any(|(a, b)| a <= cut && cut < b))
     }
 
-    /// Returns true if the identity that proposed the command may execute it, or `None` for
-    /// commands that this model does not cover.
-    pub fn admit(&self, command: &Command, body: &Body) -> Option<bool> {
+    /// Returns true if the identity that proposed the command may execute it.
+    pub fn admit(&self, command: &Command, body: &Body) -> bool {
         if !self.enabled || command.request_id == 0 {
-            return Some(true);
+            return true;
         }
-        let needs = match body {
-            Body::Put(request) => key_accesses(&Request::Put(request.clone())),
-            Body::DeleteRange(request) => key_accesses(&Request::DeleteRange(request.clone())),
-            Body::Txn(request) => key_accesses(&Request::Txn(request.clone())),
-            _ => return Some(true),
-        };
-        let identity = fated_core::apply::identity_of(command);
-        match self.allow(&identity, &[]) && self.is_root(&identity) {
-            true => Some(true),
-            false => needs.map(|needs| self.allow(&identity, &needs)),
-        }
-    }
-
-    fn is_root(&self, identity: &Identity) -> bool {
-        match identity {
-            Identity::Member => true,
-            Identity::Certificate(name) => {
-                let user = self.users.get(&**name);
-                user.is_some_and(|user| user.roles.contains(ROOT))
+        let demand = match body {
+            Body::Put(request) => Demand::of(&Request::Put(request.clone())),
+            Body::DeleteRange(request) => Demand::of(&Request::DeleteRange(request.clone())),
+            Body::Txn(request) => Demand::of(&Request::Txn(request.clone())),
+            Body::LeaseGrant(_) => Some(Demand::default()),
+            Body::LeaseRevoke(revoke) => revoke
+                .ids
+                .first()
+                .and_then(|id| Demand::of(&Request::LeaseRevoke(LeaseRevokeRequest { id: *id }))),
+            Body::Auth(auth) if matches!(auth.action, Some(Action::Login(_))) => None,
+            Body::Auth(_) | Body::Compact(_) | Body::Alarm(_) | Body::Downgrade(_) => {
+                Some(Demand::root())
             }
-            _ => false,
-        }
+            Body::LeaseCheckpoint(_)
+            | Body::MemberPublish(_)
+            | Body::ClusterVersion(_)
+            | Body::MembersSettled(_) => None,
+        };
+        demand.is_none_or(|demand| self.allow(&fated_core::apply::identity_of(command), &demand))
     }
 
     /// Executes a committed command of the auth API. Returns true if it changed anything.

@@ -12,7 +12,7 @@ use crate::plan::{
     script::{ClientAction, ClientStep, draw_user},
 };
 
-const PERMITTED: Check = Holds("who may do something can, and nobody else");
+const PERMITTED: Check = Holds(super::monitors::PERMITTED);
 const ONE_STATE: Check = Holds("one state after one index");
 
 const STORED: Check = Holds("what is stored is what the log says");

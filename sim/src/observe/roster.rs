@@ -49,6 +49,13 @@ impl Roster {
         self.known.get(&id).map(|cluster| &**cluster)
     }
 
+    /// Returns the member list at an applied index, and all later ones.
+    pub fn since(&self, index: LogIndex) -> impl Iterator<Item = &Cluster> {
+        let first = self.at.range(..=index).next_back();
+        let lists = self.at.range(first.map_or(LogIndex::ZERO, |(at, _)| *at)..);
+        lists.map(|(_, cluster)| &**cluster)
+    }
+
     /// Returns true if any member, including itself, has applied the removal of this member.
     pub fn has_left(&self, id: MemberId) -> bool {
         self.cluster.is_removed(id) || self.left.contains(&id)

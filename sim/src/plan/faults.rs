@@ -4,7 +4,10 @@
 use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{ClusterPlan, draw, stalls};
+use crate::plan::{
+    ClusterPlan, draw, stalls,
+    triggers::{MemberFault, Trigger},
+};
 
 /// One fault: time, duration and kind.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -96,6 +99,17 @@ pub enum FaultKind {
     },
     /// The first member that reaches this point crashes there.
     CrashFirst { point: CrashPoint, power: bool },
+    /// The same, after members have passed the point `skipped` times.
+    CrashAfter {
+        point: CrashPoint,
+        skipped: u64,
+        power: bool,
+    },
+    /// The fault hits the first member that meets the trigger.
+    Triggered {
+        trigger: Trigger,
+        fault: MemberFault,
+    },
     /// Leadership is transferred to this member.
     MoveLeader { to: usize },
 }
@@ -128,6 +142,8 @@ impl FaultKind {
             Self::PowerCutAll
             | Self::Block { .. }
             | Self::CrashFirst { .. }
+            | Self::CrashAfter { .. }
+            | Self::Triggered { .. }
             | Self::MoveLeader { .. } => None,
         }
     }

@@ -11,7 +11,7 @@ use fated_core::{
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{
-    ClockPlan, HostilePlan, Plan, draw,
+    ClockPlan, HostilePlan, NetworkPlan, Plan, draw,
     script::{ClientAction, ClientStep, LeaseIdSource, LeaseStep, MaintenanceStep},
 };
 
@@ -170,11 +170,8 @@ pub fn overload(plan: &mut Plan, entropy: &mut Entropy) {
     }
     plan.overload.draw_limits(&mut limits);
     let is_undisturbed = plan.overload.calm || plan.overload.movers > 0;
-    if is_undisturbed && plan.overload.bounds.contains_key("WAL_WRITE_BYTES_MAX") {
-        // A leader then syncs each entry of a burst separately, while followers may receive many in
-        // one append. A leader that falls behind this way transfers leadership, as it should. A
-        // hundred syncs must therefore take much less than an election timeout.
-        plan.disks.sync_us = plan.disks.sync_us.min(plan.cluster.election_ms);
+    if is_undisturbed {
+        limit_delays(plan);
     }
     if plan.network.is_long() {
         // With one entry or chunk per round trip, replication would take longer than the run.
@@ -266,24 +263,48 @@ pub(super) fn remove_disturbances(plan: &mut Plan) {
     plan.faults.clear();
     plan.membership = crate::plan::membership::MembershipPlan::default();
     plan.clocks.fill(ClockPlan::EXACT);
-    let network = &mut plan.network;
+    remove_frame_faults(&mut plan.network);
+    plan.network.client_loss_ppm = 0;
+    limit_delays(plan);
+    // Clients must not time out before their request does. A leadership transfer is abandoned after
+    // two election timeouts.
+    let longest_ms = CALM_TIMEOUT_MS.max(2 * plan.cluster.election_ms + 1_000);
+    plan.timeout_ms = plan.timeout_ms.max(longest_ms);
+}
+
+/// Makes the links between members deliver each frame intact and in order.
+pub(super) fn remove_frame_faults(network: &mut NetworkPlan) {
     network.hostile = HostilePlan::default();
     network.loss_ppm = 0;
     network.reorder_ppm = 0;
     network.corrupt_ppm = 0;
-    network.client_loss_ppm = 0;
-    let election = Duration::from_millis(plan.cluster.election_ms);
-    let twentieth = u64::try_from(election.as_micros() / 20).unwrap_or(u64::MAX);
-    network.delay_us = network.delay_us.min(twentieth);
-    network.jitter_us = network.jitter_us.min(twentieth);
+}
+
+/// Limits the delays of network, disks and turns to a small part of the election timeout.
+pub(super) fn limit_delays(plan: &mut Plan) {
+    let twentieth = plan.election_ms_min() * 1000 / 20;
+    plan.network.delay_us = plan.network.delay_us.min(twentieth);
+    plan.network.jitter_us = plan.network.jitter_us.min(twentieth);
     // The creation of a segment takes five steps, each as long as up to eight syncs, and the
     // removal of old segments may come first. A leader whose log waits for this transfers
     // leadership, as it should.
     plan.disks.sync_us = plan.disks.sync_us.min(twentieth / 2);
     plan.cluster.segment_bytes = plan.cluster.segment_bytes.max(CALM_SEGMENT_BYTES);
-    // Clients must not time out before their request does. A leadership transfer is abandoned after
-    // two election timeouts.
-    let longest_ms = CALM_TIMEOUT_MS.max(2 * plan.cluster.election_ms + 1_000);
-    plan.timeout_ms = plan.timeout_ms.max(longest_ms);
+    if let Some(rolling) = &mut plan.circumstances.rolling {
+        rolling.other.segment_bytes = rolling.other.segment_bytes.max(plan.cluster.segment_bytes);
+    }
     plan.cluster.step_us = plan.cluster.step_us.min(twentieth / 10);
+    if plan.overload.bounds.contains_key("WAL_WRITE_BYTES_MAX") {
+        // A leader then syncs each entry of a burst separately, while followers may receive many in
+        // one append. A leader that falls behind this way transfers leadership, as it should. A
+        // hundred syncs must therefore take much less than an election timeout.
+        plan.disks.sync_us = plan.disks.sync_us.min(plan.election_ms_min());
+    }
+}
+
+/// Returns true if the delays of a plan are too short to cause an election.
+pub fn has_limited_delays(plan: &Plan) -> bool {
+    let mut limited = plan.clone();
+    limit_delays(&mut limited);
+    limited == *plan
 }

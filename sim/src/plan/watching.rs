@@ -44,6 +44,12 @@ pub struct WatcherPlan {
     /// for never.
     #[serde(default)]
     pub swaps_ms: u64,
+    /// Whether the watcher chooses small ids for some watches, and lets the member choose the others.
+    #[serde(default)]
+    pub mixes_ids: bool,
+    /// User as whom the watcher connects, unless it uses the proxy. By default it has all rights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<u64>,
 }
 
 /// Keys that a watch covers.
@@ -118,6 +124,8 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
             scope: WatchScope::Keys,
             more: Vec::new(),
             swaps_ms: 0,
+            mixes_ids: false,
+            user: None,
             requires_leader: false,
         }
     };

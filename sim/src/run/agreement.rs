@@ -28,13 +28,14 @@ impl Runner {
     /// Checks that every voter returns the applied member list, for both linearizable and local
     /// requests.
     pub(super) async fn compare_members(&self) {
-        loop {
+        // Each learner changes the list at most once, by its own promotion.
+        let attempts = self.shared.world().hosts.len() + 1;
+        for _ in 0..attempts {
             let applied = self.applied_members();
             let Some(responses) = self.request_member_lists().await else {
                 let message = "no response to MemberList".to_owned();
                 return self.fail("a healed cluster serves", message);
             };
-            // A learner may request its own promotion at any time, but only once.
             if self.applied_members() != applied {
                 self.run_until(SETTLE_NANOS, |_| false).await;
                 continue;
@@ -49,6 +50,10 @@ impl Runner {
             }
             return;
         }
+        self.fail(
+            "healed members become equal",
+            "the member list keeps changing".to_owned(),
+        );
     }
 
     fn applied_members(&self) -> Vec<rpc::Member> {

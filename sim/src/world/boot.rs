@@ -19,7 +19,7 @@ use crate::{
     device::{disk::Disk, store::Store},
     observe::Violation,
     plan::faults::CrashPoint,
-    world::{World, crash, event::WorldEvent},
+    world::{World, crash, env::Disturbance, event::WorldEvent},
 };
 
 /// Reason why a boot was aborted.
@@ -136,7 +136,8 @@ impl World {
     fn try_boot(&mut self, at: usize) -> Result<Node<Store>, BootAbort> {
         let id = self.hosts[at].id;
         self.hosts.observer_mut(at).on_boot(id);
-        let config = self.hosts.node_config(&self.env, at);
+        self.env.disturb(Disturbance::Member(at));
+        let config = self.hosts.configure(&mut self.env, at);
         let is_founder = self.hosts[at].boot == 1 && at < self.env.plan.cluster.members;
         let old_members = &mut self.hosts.observer_mut(at).resends.old_members;
         if config.resends_writes {
@@ -190,6 +191,7 @@ impl World {
     pub fn on_halt(&mut self, at: usize, fault: &Fault) {
         self.hosts
             .trace_line(&mut self.env, at, &format!("halts: {fault}"));
+        self.nemesis.triggers.on_halt();
         self.drill.check_halt(&mut self.env, &self.hosts, at);
         let member = &self.hosts[at];
         let expected = match fault {

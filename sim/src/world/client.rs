@@ -11,8 +11,10 @@ use fated_proxy::ProxyEvent;
 
 use self::gateway::GatewayHost;
 use crate::{
-    counters::Counters,
-    plan::{Plan, script::ClientStep},
+    plan::{
+        Plan,
+        script::{ClientAction, ClientStep, UserStep},
+    },
     world::{
         env::Environment,
         event::{ClientEvent, ClientReply, WorldEvent},
@@ -27,7 +29,7 @@ use crate::{
         },
     },
 };
-use steps::{branch_counter, validate_like_api};
+use steps::{branch_counter, count_response, remaining_silence, validate_like_api};
 
 /// Maximum pause between steps in hurry mode, in nanoseconds.
 const SHORT_PAUSE_NANOS: u64 = 10_000_000;
@@ -83,6 +85,8 @@ struct SimClient {
     open: Option<CallId>,
     /// Current job, if the step consists of several requests.
     job: Option<Box<dyn Job>>,
+    /// User whose identity the requests of the current step have, and its method of authentication.
+    user: Option<(u64, u64)>,
     /// Time of its last request. `failed_at` is the member that did not answer it.
     sent_at: u64,
     failed_at: Option<usize>,
@@ -164,6 +168,12 @@ impl Clients {
     /// Returns all operations in the order of their calls.
     pub fn history(&self) -> &[ClientOperation] {
         &self.history
+    }
+
+    /// Returns the state that the committed log yields.
+    pub fn expected_state(&mut self, hosts: &Hosts) -> &record::ExpectedState {
+        self.replica.advance(&hosts.observer().log);
+        &self.replica
     }
 
     /// Stops the scripts. Pending requests continue.
@@ -270,13 +280,22 @@ impl Clients {
                     *next = steps.len();
                     return;
                 }
-                let step = steps[*next].clone();
+                if let Some(nanos) = remaining_silence(env) {
+                    return schedule_step(env, number, nanos);
+                }
+                let (user, what) = match steps[*next].what.clone() {
+                    ClientAction::User(UserStep::As { user, proof, what }) => {
+                        (Some((user, proof)), *what)
+                    }
+                    what => (None, what),
+                };
                 *next += 1;
-                if let Some(job) = work::job(&step.what) {
+                client.user = user;
+                if let Some(job) = work::job(&what) {
                     client.job = Some(job);
                     return self.advance_job(env, hosts, network, number);
                 }
-                client.request(number, &step.what)
+                client.request(number, &what)
             }
             Script::Probe { left: 0 } => return,
             Script::Probe { left: 1 } => read("probe".into(), Vec::new()),
@@ -439,10 +458,14 @@ impl Clients {
             env.counters.hit("work: went on at another member");
         }
         self.open.insert(call, self.history.len());
-        let proxied = pinned.is_none() && is_request_proxied(&env.plan, number, &request);
-        let next_identity = self.next_identity.take();
+        let identity = self.next_identity.take();
+        let identity = identity.or_else(|| Some(self.shared.identity(self.clients[number].user?)));
+        // The proxy passes on tokens, but no certificates.
+        let proxied = pinned.is_none()
+            && is_request_proxied(&env.plan, number, &request)
+            && (!self.has_users || matches!(identity, Some(Identity::Token(_))));
         if self.has_users {
-            self.identities.on_call(call, next_identity);
+            self.identities.on_call(call, identity);
         }
         self.history.push(ClientOperation {
             client: number,
@@ -474,7 +497,7 @@ impl Clients {
         let Some(operation) = self.open.get(&call) else {
             return;
         };
-        let operation = &self.history[*operation];
+        let operation = &mut self.history[*operation];
         let at = operation.member;
         let proxied = operation.proxied;
         let connection = ConnectionId::Client(operation.client);
@@ -486,24 +509,21 @@ impl Clients {
             return;
         }
         let request = round_trip(&operation.request);
-        if let Err(error) = validate_like_api(&request) {
+        if let Request::LeaseGrant(grant) = &mut operation.request
+            && env.plan.circumstances.rolling.is_some()
+            && !proxied
+        {
+            // The model has one minimum TTL for all members, so the history has the effective one.
+            grant.ttl = grant.ttl.max(member.lease_ttl_min(&env.plan));
+        }
+        if let Err(error) = validate_like_api(&request, member) {
             env.counters.hit("client: refused at the API layer");
             return network.reply_to_client(env, call, ClientReply::Reply(Err(error)));
         }
-        if proxied {
-            let credentials = Credentials::default();
-            return proxies.proxy_event(
-                env,
-                ProxyEvent::Client(Event::Call {
-                    call,
-                    credentials,
-                    request,
-                }),
-            );
-        }
-        let identity = self.record_auth_at_arrival(hosts, at, call, &request);
+        let identity =
+            self.record_auth_at_arrival(env, hosts, (!proxied).then_some(at), call, &request);
         // Other callers may first wait for authorization, before free space is checked.
-        if users::has_all_permissions(&identity) {
+        if users::has_all_permissions(&identity) && !proxied {
             self.quota_tracker.record_space_request(at, call, &request);
         }
         let credentials = Credentials {
@@ -515,6 +535,9 @@ impl Clients {
             credentials,
             request,
         };
+        if proxied {
+            return proxies.proxy_event(env, ProxyEvent::Client(event));
+        }
         hosts.deliver_from(env, at, connection, event);
         hosts.maybe_send_cancelled_call(env, at, connection);
     }
@@ -554,6 +577,13 @@ impl Clients {
             && !is_definite_failure(*error)
         {
             self.check_failure_is_explained(env, call, error.text());
+        }
+        if let (ClientReply::Reply(result), Some(index)) = (&answer, self.open.get(&call))
+            && self.has_users
+            && self.history[*index].proxied
+        {
+            env.counters.hit("users: call through the proxy");
+            self.check_permission(self.history[*index].member, call, result);
         }
         let Some(index) = self.open.remove(&call) else {
             return;
@@ -631,22 +661,6 @@ impl Clients {
             pause += self.pause_nanos(wait);
         }
         schedule_step(env, number, pause);
-    }
-}
-
-/// Counts the code paths that a response reveals.
-fn count_response(operation: &ClientOperation, elected_at: u64, counters: &mut Counters) {
-    match (&operation.request, &operation.outcome) {
-        (_, CallOutcome::Ok(Response::Txn(txn))) => counters.hit(match txn.succeeded {
-            true => "client: txn took its first branch",
-            false => "client: txn took its second branch",
-        }),
-        (Request::Range(range), CallOutcome::Ok(_))
-            if !range.serializable && elected_at > operation.call_at =>
-        {
-            counters.hit("read: served after a change of leader");
-        }
-        (_, _) => {}
     }
 }
 

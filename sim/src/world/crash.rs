@@ -4,7 +4,7 @@
 //! numbers or schedules events.
 
 use crate::world::{
-    env::Environment,
+    env::{Disturbance, Environment},
     hosts::{Hosts, member::SimMember},
     network::Network,
     workload::Workload,
@@ -18,6 +18,7 @@ pub fn end_process(
     workload: &mut Workload,
     at: usize,
 ) {
+    env.disturb(Disturbance::Member(at));
     hosts.on_exit(env, at);
     network.drop_links(env, hosts, at);
     workload.disconnect(env, hosts, network, at);

@@ -1,7 +1,7 @@
 //! Passes queued events and the effects of members to the parts of the world that handle them.
 
 use fated_core::{
-    kernel::{ApiError, Effect, IoQueue},
+    kernel::{ApiError, Effect, Event, IoQueue},
     node::Node,
 };
 
@@ -15,6 +15,10 @@ use crate::{
 impl World {
     /// Advances the time to the next event and processes it.
     pub fn advance(&mut self) {
+        if self.history_end.is_none() {
+            self.monitors
+                .check_idle(&mut self.env, &self.hosts, &mut self.workload);
+        }
         let (env, hosts) = (&mut self.env, &mut self.hosts);
         let (network, workload) = (&mut self.network, &mut self.workload);
         let Some(item) = env.pop_event() else {
@@ -62,6 +66,14 @@ impl World {
                         .maybe_crash(env, hosts, network, workload, at, &[point]);
                 }
             }
+            WorldEvent::PeerCrash { at, boot } => {
+                if hosts[at].boot == boot && hosts[at].up && !env.faults_ended() {
+                    env.counters
+                        .hit("trigger: receiver of the frame crashed next");
+                    let power = hosts[at].entropy.one_in(2);
+                    self.nemesis.crash(env, hosts, network, workload, at, power);
+                }
+            }
             WorldEvent::FaultStart(number) => {
                 self.drill.on_fault(env, hosts, network, number);
                 self.nemesis
@@ -95,6 +107,10 @@ impl World {
         let step = self.hosts.begin_io_step(&mut self.env, at, queue);
         if self.survives(at, &step.crash_points()) {
             self.hosts.finish_io_step(&mut self.env, at, queue, step);
+        } else if step.is_within_removal() {
+            self.env
+                .counters
+                .hit("crash: between the removals of two segments");
         }
     }
 
@@ -111,6 +127,14 @@ impl World {
         self.hosts[at].up
     }
 
+    /// Records the events with which a member begins a turn.
+    pub fn on_events(&mut self, at: usize, events: &[Event]) {
+        if self.history_end.is_none() {
+            self.monitors
+                .on_events(&mut self.env, &self.hosts, at, events);
+        }
+    }
+
     /// Executes one effect of a member.
     pub fn execute(&mut self, at: usize, effect: Effect) {
         let (env, hosts) = (&mut self.env, &mut self.hosts);
@@ -120,6 +144,16 @@ impl World {
         if env.trace.has_lines() {
             hosts.trace_record(env, at, trace::TraceRecord::of_effect(&effect));
         }
+        if self.history_end.is_none() {
+            self.monitors.on_effect(env, hosts, network, at, &effect);
+        }
+        let Some(effect) = self
+            .nemesis
+            .triggers
+            .intercept(env, (hosts, network), at, effect)
+        else {
+            return;
+        };
         match effect {
             Effect::Disk { ticket, op } => hosts.execute_disk(env, at, ticket, op),
             Effect::Link(op) => network.execute_link(env, hosts, at, op),
@@ -174,9 +208,27 @@ impl World {
         workload
             .watchers
             .record_leader_presence(env, hosts, at, node.raft().leader().is_some());
-        config::check_checkpoints(env, at, node);
+        config::check_checkpoints(env, hosts, at, node);
+        if self.history_end.is_none() {
+            let parts = (&*hosts, &*network, &workload.clients);
+            self.monitors
+                .on_turn(env, parts, self.nemesis.has_faults(), at, node);
+        }
         self.apply_membership(at, node);
         self.run_probes(at, node);
+        self.fire_trigger(at, node);
+    }
+
+    /// Starts the fault whose trigger the turn has met, if any.
+    fn fire_trigger(&mut self, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        if !hosts[at].up {
+            return self.nemesis.triggers.on_halt();
+        }
+        if let Some(fired) = self.nemesis.triggers.on_turn(env, &mut hosts[at], node) {
+            let parts = (&mut self.network, &mut self.workload, &self.operator);
+            self.nemesis.on_trigger(env, hosts, parts, at, fired);
+        }
     }
 
     fn run_probes(&mut self, at: usize, node: &Node<Store>) {
@@ -191,6 +243,7 @@ impl World {
         self.probes
             .newcomers
             .poll_member(env, hosts, clients, at, node);
+        self.probes.cancels.poll_member(env, hosts, clients, at);
     }
 
     /// Applies membership changes to the simulated machines after a turn.

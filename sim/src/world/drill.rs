@@ -1,6 +1,9 @@
 //! Checks the effect of single faults on a healthy cluster; see `plan::failover`.
 //!
 //! - A killed leader is replaced within half an election timeout.
+//! - After an orderly stop or a transfer, the next term has a leader within a heartbeat interval,
+//!   and before the process of the old leader ends.
+//! - With pre-votes, the stop and the return of a follower change no term.
 //! - No call fails, except at a killed member, or at a terminated one after its signal.
 //! - Resets and firewalls that leave the leader's heartbeats to a majority change no term.
 //!
@@ -10,7 +13,10 @@ use fated_core::kernel::{ApiError, CallId, error::Code};
 
 use super::{env::Environment, hosts::Hosts, network::Network};
 use crate::{
-    mutants::failover::{CALLS_SURVIVE, LEADER_IS_KEPT, LEADER_IS_REPLACED},
+    mutants::{
+        failover::{CALLS_SURVIVE, LEADER_IS_KEPT, LEADER_IS_REPLACED},
+        monitors::HANDOVER_IS_PROMPT,
+    },
     observe::Violation,
     plan::faults::{FaultKind, Target},
 };
@@ -23,6 +29,9 @@ pub struct Drill {
     stable_term: Option<u64>,
     /// Time at which the leader was killed, until it is replaced.
     killed_at: Option<u64>,
+    /// Time at which the leader was to hand over, that member and its term, until it has a
+    /// successor.
+    handover: Option<(u64, usize, u64)>,
 }
 
 impl Drill {
@@ -50,18 +59,22 @@ impl Drill {
             return env.counters.hit("drill: ended by overlapping faults");
         };
         self.stable_term = None;
+        let hits_leader = |target| [Target::Leader, Target::Member(leader)].contains(&target);
         match env.plan.faults[number].kind {
-            FaultKind::Kill { target }
-                if [Target::Leader, Target::Member(leader)].contains(&target) =>
+            FaultKind::Kill { target } if hits_leader(target) => self.killed_at = Some(env.now()),
+            FaultKind::Kill { target } | FaultKind::Terminate { target }
+                if !hits_leader(target) =>
             {
-                self.killed_at = Some(env.now());
+                self.stable_term = env.plan.cluster.pre_vote.then(|| hosts.term());
             }
+            FaultKind::MoveLeader { to } if to == leader => self.stable_term = Some(hosts.term()),
             FaultKind::Reset { .. } | FaultKind::Firewall { .. } => {
                 self.stable_term = Some(hosts.term());
                 env.counters
                     .hit("drill: links closed under a running leader");
             }
             FaultKind::Terminate { .. } | FaultKind::MoveLeader { .. } => {
+                self.handover = Some((env.now(), leader, hosts.term()));
                 env.counters.hit("drill: orderly stop or transfer");
             }
             _ => {}
@@ -76,6 +89,18 @@ impl Drill {
         if let Some(term) = self.stable_term.take_if(|term| *term != hosts.term()) {
             let message = format!("term {term} became {}", hosts.term());
             env.fail(Violation::new(LEADER_IS_KEPT, message));
+        }
+        if let Some((at, from, term)) = self.handover {
+            let leader_term = hosts.leader().map(|leader| hosts[leader].view.term.get());
+            if leader_term == Some(term + 1) {
+                self.handover = None;
+                env.counters.hit("drill: leadership handed over in time");
+            } else if !hosts[from].up || env.now() > at + env.plan.cluster.heartbeat_ms * 1_000_000
+            {
+                let message =
+                    format!("term {term} was to end at {at}, and {leader_term:?} has a leader");
+                env.fail(Violation::new(HANDOVER_IS_PROMPT, message));
+            }
         }
         let limit = env.plan.cluster.election_ms * 1_000_000 / 2;
         if let Some(at) = self.killed_at.take_if(|at| env.now() > *at + limit) {

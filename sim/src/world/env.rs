@@ -20,11 +20,29 @@ use crate::{
     world::event::WorldEvent,
 };
 
+/// Time without any event that makes the cluster idle. Longer than the pauses between the slices of
+/// a member's work.
+const IDLE_NANOS_MIN: u64 = 2_000_000;
+
+/// Part of the cluster that the world has disturbed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Disturbance {
+    Member(usize),
+    Cluster,
+}
+
 /// Plan, clock, event queue and results of a run.
 pub struct Environment {
     pub plan: Arc<Plan>,
     pub counters: Counters,
     pub trace: Trace,
+    /// Part that was disturbed since the cluster last settled.
+    pub disturbance: Option<Disturbance>,
+    /// Time of the last disturbance.
+    pub disturbed_at: u64,
+    /// Time of the last scheduled arrival of a frame, an event or the end of a disk operation.
+    busy_until: u64,
+    faults_began_at: Option<u64>,
     now: u64,
     queue: Queue<WorldEvent>,
     faults_ended: bool,
@@ -44,6 +62,10 @@ impl Environment {
             plan,
             counters: Counters::default(),
             trace,
+            disturbance: None,
+            disturbed_at: 0,
+            busy_until: 0,
+            faults_began_at: None,
             now: 0,
             queue: Queue::default(),
             faults_ended: false,
@@ -70,6 +92,29 @@ impl Environment {
         self.now = self.now.max(when);
     }
 
+    /// Records a fault, a crash or an operator's action, after which members may have to react.
+    pub fn disturb(&mut self, part: Disturbance) {
+        let is_only = self.disturbance.is_none_or(|earlier| earlier == part);
+        self.disturbance = Some(if is_only { part } else { Disturbance::Cluster });
+        self.disturbed_at = self.now;
+    }
+
+    /// Returns the time of the last activity, if nothing is in flight and no event is imminent.
+    pub fn idle_since(&self) -> Option<u64> {
+        let is_idle = self.busy_until <= self.now && self.next_time()? > self.now + IDLE_NANOS_MIN;
+        is_idle.then_some(self.busy_until)
+    }
+
+    /// Starts the fault phase.
+    pub fn begin_fault_phase(&mut self) {
+        self.faults_began_at = Some(self.now);
+    }
+
+    /// Returns the milliseconds since the start of the fault phase.
+    pub fn fault_phase_ms(&self) -> Option<u64> {
+        self.faults_began_at.map(|at| (self.now - at) / 1_000_000)
+    }
+
     /// Ends the fault phase. No fault or membership change starts afterwards.
     pub fn end_fault_phase(&mut self) {
         self.faults_ended = true;
@@ -92,6 +137,9 @@ impl Environment {
 
     /// Schedules an event at an absolute virtual time, but not in the past.
     pub fn schedule_at(&mut self, when: u64, item: WorldEvent) {
+        if item.is_in_flight() {
+            self.busy_until = self.busy_until.max(when);
+        }
         self.queue.enter(when.max(self.now), item);
     }
 

@@ -50,6 +50,8 @@ pub enum WorldEvent {
         boot: u64,
         point: CrashPoint,
     },
+    /// Crash of the receiver of a frame whose sender has just crashed or paused.
+    PeerCrash { at: usize, boot: u64 },
     /// Start of a planned fault.
     FaultStart(usize),
     /// End of a planned fault.
@@ -62,6 +64,20 @@ pub enum WorldEvent {
     Watch(WatcherEvent),
     /// Event of the proxy, or between the proxy and a member.
     Proxy(ProxyHostEvent),
+}
+
+impl WorldEvent {
+    /// Returns true if members may be waiting for this event to finish their work.
+    pub fn is_in_flight(&self) -> bool {
+        matches!(
+            self,
+            Self::Event { .. }
+                | Self::EventBatch { .. }
+                | Self::OutputBatch { .. }
+                | Self::Io { .. }
+                | Self::Frame(_)
+        )
+    }
 }
 
 /// Connection attempt of a member.

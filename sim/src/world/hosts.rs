@@ -44,6 +44,9 @@ use crate::{
 /// Cluster ID of the simulated cluster.
 pub const CLUSTER: ClusterId = ClusterId::new(77);
 
+/// Share of the waits that end early in plans with early wakes.
+const EARLY_WAKE_ONE_IN: u64 = 16;
+
 /// Step that the executor must take before the world advances.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HostAction {
@@ -193,6 +196,18 @@ impl Hosts {
         let member = &mut self.members[at];
         member.busy_until = env.now() + 1000 + member.entropy.below(step_us * 1000);
         member.until = until;
+        member.announced = None;
+        if env.plan.circumstances.early_wakes
+            && let Some(deadline) = until
+            && member.entropy.one_in(EARLY_WAKE_ONE_IN)
+        {
+            let now = member.clock.now(env.now()).as_nanos();
+            let wait = member
+                .entropy
+                .below(deadline.as_nanos().saturating_sub(now) + 1);
+            member.until = Some(Instant::from_nanos(now + wait).min(deadline));
+            member.announced = until;
+        }
         self.schedule_turn(env, at);
         self.end_turn();
     }
@@ -220,6 +235,11 @@ impl Hosts {
             return false;
         }
         member.granted = false;
+        let is_before = |deadline| member.clock.now(env.now()) < deadline;
+        member.is_woken_early = member.inbox.is_empty() && member.announced.is_some_and(is_before);
+        if member.is_woken_early {
+            env.counters.hit("lateness: turn before the deadline");
+        }
         let count = member
             .inbox
             .len()
@@ -310,6 +330,9 @@ impl Hosts {
         member.waker = None;
         member.wake_at = None;
         member.until = None;
+        member.is_woken_early = false;
+        member.state = None;
+        member.held_effects.clear();
         member.busy_until = 0;
         member.executor = None;
         member.io_misdirected = false;
@@ -345,7 +368,12 @@ impl Hosts {
     pub fn observe_turn(&mut self, env: &mut Environment, at: usize, node: &Node<Store>) {
         self.observe_reads(env, at, node);
         let line = node.trace(Instant::ZERO, String::new());
+        let has_been_removed =
+            self.observer.roster.has_left(self.members[at].id) || self.is_removed(at);
         let member = &mut self.members[at];
+        member.has_been_removed = has_been_removed;
+        member.leader = node.raft().leader();
+        member.applied_before = member.view.applied;
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();
         member.leases = node.machine().lessor().len();

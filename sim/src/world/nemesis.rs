@@ -1,20 +1,32 @@
 //! Injects the faults of the plan and reverts them: at their scheduled end, or at the end of the
 //! fault phase. Some members stay isolated or down during the liveness phase.
 
+mod clocks;
 mod disks;
+mod links;
+mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fated_core::kernel::{Event, MemberId, Request, Signal};
+use fated_core::kernel::{Effect, Event, MemberId, Request, Signal};
 use fated_proto::etcdserverpb as rpc;
 
-use self::disks::inject_disk_fault;
+use self::{
+    clocks::inject_clock_fault,
+    disks::inject_disk_fault,
+    links::inject_network_fault,
+    triggers::{FiredTrigger, Triggers},
+};
 use crate::{
-    plan::faults::{CrashPoint, Fault, FaultKind, FirewallScope, PartitionShape, Target},
+    plan::{
+        Plan, draw,
+        faults::{CrashPoint, Fault, FaultKind, Target},
+        triggers::{MemberFault, Trigger},
+    },
     world::{
         client::Clients,
         crash,
-        env::Environment,
+        env::{Disturbance, Environment},
         event::WorldEvent,
         hosts::Hosts,
         network::{Network, Partition},
@@ -32,9 +44,10 @@ const OUTSIDE_CORE: Partition = Partition {
 #[derive(Default, Debug)]
 pub struct Nemesis {
     /// Revert action of each active fault.
-    active: BTreeMap<usize, Undo>,
-    /// Points at which the first member to arrive crashes, and whether by a power cut.
-    armed_crashes: Vec<(CrashPoint, bool)>,
+    active: BTreeMap<usize, (Undo, Disturbance)>,
+    /// Points at which a member crashes, whether by a power cut, and how many arrivals come first.
+    armed_crashes: Vec<(CrashPoint, bool, u64)>,
+    pub triggers: Triggers,
     /// Blocked directions between members in the liveness phase.
     cut_off: BTreeSet<(usize, usize)>,
 }
@@ -51,6 +64,29 @@ enum Undo {
 }
 
 impl Nemesis {
+    /// Creates the state without an active fault.
+    pub fn new(plan: &Plan) -> Self {
+        let mut nemesis = Self::default();
+        let waits_for_effect = |fault: &Fault| {
+            matches!(
+                fault.kind,
+                FaultKind::Triggered {
+                    trigger: Trigger::Effect { .. },
+                    ..
+                }
+            )
+        };
+        if plan.faults.iter().any(waits_for_effect) {
+            nemesis.triggers.record_effects();
+        }
+        nemesis
+    }
+
+    /// Returns true if a fault is active.
+    pub fn has_faults(&self) -> bool {
+        !self.active.is_empty() || !self.cut_off.is_empty()
+    }
+
     /// Starts a planned fault.
     pub fn on_fault(
         &mut self,
@@ -65,14 +101,65 @@ impl Nemesis {
             return;
         }
         let plan = env.plan.clone();
-        let fault = &plan.faults[number];
+        match plan.faults[number].kind {
+            FaultKind::Triggered { trigger, .. } => self.triggers.arm(number, trigger),
+            _ => self.start(
+                env,
+                hosts,
+                (network, workload, operator),
+                number,
+                &plan.faults[number],
+            ),
+        }
+    }
+
+    /// Starts the fault whose trigger a member has met.
+    pub fn on_trigger(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        parts: (&mut Network, &mut Workload, &Operator),
+        at: usize,
+        FiredTrigger { number, peer }: FiredTrigger,
+    ) {
+        let planned = &env.plan.faults[number];
+        let FaultKind::Triggered { fault, .. } = planned.kind else {
+            unreachable!("only triggered faults are armed");
+        };
+        let fault = Fault {
+            kind: fault.at(at),
+            ..planned.clone()
+        };
+        if let Some(peer) = peer {
+            let quality = parts.0.quality();
+            let arrival = (quality.delay_us + quality.jitter_us) * 1000;
+            let delay = arrival + draw::log_uniform(1000, 20_000_000, &mut hosts[peer].entropy);
+            let boot = hosts[peer].boot;
+            env.schedule_after(delay, WorldEvent::PeerCrash { at: peer, boot });
+        }
+        self.start(env, hosts, parts, number, &fault);
+    }
+
+    fn start(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        (network, workload, operator): (&mut Network, &mut Workload, &Operator),
+        number: usize,
+        fault: &Fault,
+    ) {
         env.note(&format!(
             "fault {number}: {:?} for {} ms",
             fault.kind, fault.for_ms
         ));
         // The target is resolved first, because the fault may end its leadership.
-        let target = fault.kind.target().filter(|_| env.trace.has_lines());
+        let target = fault.kind.target();
         let slot = target.and_then(|target| resolve_target(hosts, target));
+        let part = slot.map_or(Disturbance::Cluster, Disturbance::Member);
+        env.disturb(part);
+        if let Some((at, fault)) = slot.zip(MemberFault::of(&fault.kind)) {
+            self.triggers.on_hit(&hosts[at], fault);
+        }
         let undo = self.inject(env, hosts, network, workload, operator, fault);
         if target.is_none() || slot.is_some() {
             let lasts = undo.is_some() || matches!(fault.kind, FaultKind::StalledDisk { .. });
@@ -81,7 +168,7 @@ impl Nemesis {
                 .on_fault(slot, env.now(), end, &format!("{:?}", fault.kind));
         }
         if let Some(undo) = undo {
-            self.active.insert(number, undo);
+            self.active.insert(number, (undo, part));
             env.schedule_after(fault.for_ms * 1_000_000, WorldEvent::FaultEnd(number));
         }
     }
@@ -94,7 +181,8 @@ impl Nemesis {
         network: &mut Network,
         number: usize,
     ) {
-        if let Some(undo) = self.active.remove(&number) {
+        if let Some((undo, part)) = self.active.remove(&number) {
+            env.disturb(part);
             revert(env, hosts, network, undo);
         }
     }
@@ -112,7 +200,9 @@ impl Nemesis {
         // Some members are now isolated or down, and a leader among them cannot transfer its
         // leadership.
         clients.shared.movers = 0;
-        for (_, undo) in std::mem::take(&mut self.active) {
+        env.disturb(Disturbance::Cluster);
+        self.triggers.disarm();
+        for (_, (undo, _)) in std::mem::take(&mut self.active) {
             revert(env, hosts, network, undo);
         }
         for member in hosts.iter_mut() {
@@ -188,9 +278,18 @@ impl Nemesis {
                     .then(|| kill_temporarily(env, hosts, network, workload, at))
             }
             FaultKind::CrashFirst { point, power } => {
-                self.armed_crashes.push((*point, *power));
+                self.armed_crashes.push((*point, *power, 0));
                 None
             }
+            FaultKind::CrashAfter {
+                point,
+                skipped,
+                power,
+            } => {
+                self.armed_crashes.push((*point, *power, *skipped));
+                None
+            }
+            FaultKind::Triggered { .. } => unreachable!("a trigger starts the fault itself"),
             FaultKind::Block { .. }
             | FaultKind::Isolate { .. }
             | FaultKind::Reset { .. }
@@ -228,15 +327,43 @@ impl Nemesis {
         let is_reached = |armed: &mut (CrashPoint, bool)| points.contains(&armed.0);
         let mut armed = hosts[at].crash_at.take_if(is_reached);
         if armed.is_none() {
-            let mut first = self.armed_crashes.iter();
-            let position = first.position(|(point, _)| points.contains(point));
-            armed = position.map(|position| self.armed_crashes.remove(position));
+            armed = self.take_armed_crash(points);
         }
         let Some((point, power)) = armed else {
             return;
         };
         env.counters.hit(point.counter());
         env.note(&format!("member {at} crashes at {point:?}, power: {power}"));
+        self.crash(env, hosts, network, workload, at, power);
+    }
+
+    fn take_armed_crash(&mut self, points: &[CrashPoint]) -> Option<(CrashPoint, bool)> {
+        let mut armed = self.armed_crashes.iter();
+        let position = armed.position(|(point, ..)| points.contains(point))?;
+        if let (_, _, skipped @ 1..) = &mut self.armed_crashes[position] {
+            *skipped -= 1;
+            return None;
+        }
+        let (point, power, _) = self.armed_crashes.remove(position);
+        Some((point, power))
+    }
+
+    /// Kills a member or cuts its power, and restarts it after a pause.
+    pub fn crash(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        workload: &mut Workload,
+        at: usize,
+        power: bool,
+    ) {
+        let fault = if power {
+            MemberFault::PowerCut
+        } else {
+            MemberFault::Kill
+        };
+        self.triggers.on_hit(&hosts[at], fault);
         match power {
             true => crash::power_cut(env, hosts, network, workload, at),
             false => crash::kill(env, hosts, network, workload, at),
@@ -265,7 +392,10 @@ impl Nemesis {
                 0 => {
                     crash::kill(env, hosts, network, workload, at);
                     hosts[at].start_blocks += 1;
-                    self.active.insert(usize::MAX - at, Undo::Boot(vec![at]));
+                    self.active.insert(
+                        usize::MAX - at,
+                        (Undo::Boot(vec![at]), Disturbance::Cluster),
+                    );
                 }
                 1 => {
                     for other in 0..hosts.len() {
@@ -279,8 +409,10 @@ impl Nemesis {
                 }
                 _ => {
                     hosts[at].disk_slowdown = 50;
-                    self.active
-                        .insert(usize::MAX - at, Undo::RestoreDiskSpeed(at));
+                    self.active.insert(
+                        usize::MAX - at,
+                        (Undo::RestoreDiskSpeed(at), Disturbance::Cluster),
+                    );
                 }
             }
         }
@@ -310,117 +442,6 @@ pub fn schedule_faults(env: &mut Environment) {
     env.schedule_after(0, WorldEvent::PresencePoll);
     for (number, fault) in plan.faults.iter().enumerate() {
         env.schedule_after(fault.at_ms * 1_000_000, WorldEvent::FaultStart(number));
-    }
-}
-
-fn inject_network_fault(
-    env: &mut Environment,
-    hosts: &Hosts,
-    network: &mut Network,
-    kind: &FaultKind,
-) -> Option<Undo> {
-    match kind {
-        FaultKind::Block { shape, pairs, hold } => {
-            let kind = shape_counter(*shape);
-            if *shape == PartitionShape::Silence {
-                for (from, to) in pairs {
-                    network.silence_links(env, *from, *to);
-                }
-            }
-            Some(block_all(
-                network,
-                pairs.clone(),
-                Partition { kind, hold: *hold },
-            ))
-        }
-        FaultKind::Isolate {
-            target,
-            inbound,
-            outbound,
-            hold,
-        } => {
-            let at = resolve_target(hosts, *target)?;
-            let others = (0..hosts.len()).filter(|other| *other != at);
-            let mut pairs = Vec::new();
-            for other in others {
-                pairs.extend(inbound.then_some((other, at)));
-                pairs.extend(outbound.then_some((at, other)));
-            }
-            let kind = "blocked: one member isolated";
-            Some(block_all(network, pairs, Partition { kind, hold: *hold }))
-        }
-        FaultKind::Reset { target } => {
-            let at = resolve_target(hosts, *target)?;
-            network.reset_links(env, at);
-            None
-        }
-        FaultKind::Firewall { target, scope } => {
-            let at = resolve_target(hosts, *target)?;
-            let others = (0..hosts.len()).filter(|other| *other != at);
-            let pairs = others.flat_map(|other| [(other, at), (at, other)]);
-            let pairs = pairs.filter(|&(from, to)| match scope {
-                FirewallScope::Inbound => to == at,
-                FirewallScope::Outbound => from == at,
-                FirewallScope::OnePeer => [from, to].contains(&((at + 1) % hosts.len())),
-                FirewallScope::All => true,
-            });
-            let pairs: Vec<_> = pairs.collect();
-            network.add_firewall(env, &pairs);
-            Some(Undo::RemoveFirewall(pairs))
-        }
-        FaultKind::ResetSnapshot { target } => {
-            let at = resolve_target(hosts, *target)?;
-            network.break_next_snapshot(at);
-            None
-        }
-        FaultKind::SlowLinks {
-            target,
-            bytes_per_ms,
-        } => {
-            let at = resolve_target(hosts, *target)?;
-            network.throttle(at, *bytes_per_ms);
-            Some(Undo::Unthrottle(at))
-        }
-        _ => unreachable!("not a network fault: {kind:?}"),
-    }
-}
-
-fn inject_clock_fault(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    clients: &mut Clients,
-    kind: &FaultKind,
-) -> Option<Undo> {
-    match kind {
-        FaultKind::ClockJump { target, ms } => {
-            let at = resolve_target(hosts, *target)?;
-            env.counters
-                .add("fault: clock jump", u64::from(hosts[at].up));
-            let now = env.now();
-            hosts[at].clock.jump(now, ms * 1_000_000);
-            if let Ok(forward) = u64::try_from(*ms) {
-                clients.shared.clock_jumps.push((now, forward * 1_000_000));
-            }
-            hosts.schedule_turn(env, at);
-            None
-        }
-        FaultKind::WallJump { member, ms } => {
-            if hosts[*member].up {
-                env.counters.hit("fault: civil time to and fro");
-            }
-            hosts[*member].clock.jump_wall(ms * 1_000_000);
-            None
-        }
-        FaultKind::ClockRate { target, ppm } => {
-            let at = resolve_target(hosts, *target)?;
-            env.counters
-                .add("fault: clock rate", u64::from(hosts[at].up));
-            let now = env.now();
-            hosts[at].clock.set_rate(now, *ppm);
-            hosts.schedule_turn(env, at);
-            None
-        }
-        _ => unreachable!("not a clock fault: {kind:?}"),
     }
 }
 
@@ -497,13 +518,6 @@ fn block_start(hosts: &mut Hosts, members: Vec<usize>) -> Undo {
     Undo::Boot(members)
 }
 
-fn block_all(network: &mut Network, pairs: Vec<(usize, usize)>, partition: Partition) -> Undo {
-    for (from, to) in &pairs {
-        network.block(*from, *to, partition);
-    }
-    Undo::Unblock(pairs, partition)
-}
-
 fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo: Undo) {
     match undo {
         Undo::Boot(members) => {
@@ -518,6 +532,7 @@ fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo:
             if hosts[at].paused == 0 {
                 count_pause(env, hosts, at);
                 network.restart_transfer_timeouts(at, env.now());
+                release_effects(env, hosts, network, at);
             }
             hosts.schedule_turn(env, at);
         }
@@ -530,6 +545,17 @@ fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo:
         Undo::RestoreCapacity(at) => hosts[at].disk.capacity = None,
         Undo::RemoveFirewall(pairs) => network.remove_firewall(&pairs),
         Undo::Unthrottle(at) => network.unthrottle(at),
+    }
+}
+
+/// Starts the operations that a member emitted before its pause.
+fn release_effects(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, at: usize) {
+    for effect in std::mem::take(&mut hosts[at].held_effects) {
+        if let Effect::Disk { ticket, op } = effect {
+            hosts.execute_disk(env, at, ticket, op);
+        } else if let Effect::Link(op) = effect {
+            network.execute_link(env, hosts, at, op);
+        }
     }
 }
 
@@ -556,16 +582,4 @@ fn move_leader(env: &mut Environment, hosts: &mut Hosts, to: usize) {
         target_id: MemberId::get(hosts[to].id),
     });
     hosts.call(env, at, request);
-}
-
-fn shape_counter(shape: PartitionShape) -> &'static str {
-    match shape {
-        PartitionShape::OneWay => "blocked: one direction",
-        PartitionShape::Pair => "blocked: one pair",
-        PartitionShape::Split => "blocked: split",
-        PartitionShape::Ring => "blocked: ring",
-        PartitionShape::Bridge => "blocked: bridge",
-        PartitionShape::Swizzle => "blocked: swizzle",
-        PartitionShape::Silence => super::network::SILENCE_COUNTER,
-    }
 }

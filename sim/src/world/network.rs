@@ -22,7 +22,7 @@ use self::{dials::OutdatedDials, transfers::Transfers};
 use crate::{
     plan::{HostilePlan, NetworkPlan, draw},
     world::{
-        env::Environment,
+        env::{Disturbance, Environment},
         event::{ClientEvent, ClientReply, Dial, FrameInTransit, WorldEvent},
         hosts::{Hosts, member::SimMember},
     },
@@ -120,6 +120,25 @@ impl Network {
             reaches && end.last_arrival <= limit
         });
         whole && !self.is_blocked(from, to)
+    }
+
+    /// Returns the member at the other end of a link.
+    pub fn peer_of(&self, at: usize, link: LinkId) -> Option<usize> {
+        self.ends.get(&(at, link)).map(|end| end.peer)
+    }
+
+    /// Returns true if the member has dialled this link, and the link still works.
+    pub fn is_own_link(&self, at: usize, link: LinkId) -> bool {
+        let works = |end: &LinkEnd| !end.silent && self.ends.contains_key(&(end.peer, end.link));
+        link.get().is_multiple_of(2) && self.ends.get(&(at, link)).is_some_and(works)
+    }
+
+    /// Returns true if `from` has dialled a link to `to` that still works.
+    pub fn has_own_link(&self, from: usize, to: usize) -> bool {
+        let mut ends = self
+            .ends
+            .range((from, LinkId::ZERO)..=(from, LinkId::new(u64::MAX)));
+        ends.any(|((_, link), end)| end.peer == to && self.is_own_link(from, *link))
     }
 
     /// Returns true if a link is congested.
@@ -446,6 +465,7 @@ impl Network {
         let hit = matches!(message.body, Some(Body::SnapshotChunk(_)));
         if hit {
             armed.remove(&at);
+            env.disturb(Disturbance::Cluster);
             env.counters.hit("network: link reset within a snapshot");
         }
         hit
@@ -520,6 +540,7 @@ impl Network {
             }
             end.arrived = end.arrived.max(frame.number);
             self.last_received.insert((to, from), env.now());
+            self.record_delivered_ack(env, from, to, &bytes);
             hosts.deliver(env, to, Event::Frame { link, bytes });
         }
     }

@@ -70,14 +70,3 @@ pub fn is_definite_failure(error: ApiError) -> bool {
         | Code::DataLoss => false,
     }
 }
-
-/// Returns true if the error rejects the identity or permissions of the caller.
-pub fn is_authorization_error(error: ApiError) -> bool {
-    matches!(
-        error,
-        ApiError::PermissionDenied
-            | ApiError::UserEmpty
-            | ApiError::InvalidAuthToken
-            | ApiError::AuthOldRevision
-    )
-}

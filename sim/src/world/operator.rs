@@ -10,6 +10,7 @@
 //! - The ID of a removed member is never reused by another process.
 
 pub mod machines;
+mod rival;
 mod validation;
 
 use std::collections::VecDeque;
@@ -22,7 +23,7 @@ use fated_core::{
 };
 use fated_proto::etcdserverpb as rpc;
 
-use self::machines::lose_machine;
+use self::{machines::lose_machine, rival::RivalRequest};
 use crate::{
     device::store::Store,
     plan::{
@@ -58,6 +59,7 @@ const ATTEMPTS_MAX: u32 = 60;
 pub struct Operator {
     chains: VecDeque<VecDeque<Goal>>,
     attempt: Option<OperatorRequest>,
+    rival: Option<RivalRequest>,
     attempts: u32,
     poll_scheduled: bool,
     /// Number of requests with unknown outcome, which may still take effect.
@@ -94,6 +96,7 @@ impl Operator {
         Self {
             chains: VecDeque::new(),
             attempt: None,
+            rival: None,
             attempts: 0,
             poll_scheduled: false,
             unknown_outcomes: 0,
@@ -297,6 +300,9 @@ impl Operator {
             return;
         }
         self.check_invalid_changes(env, hosts);
+        if !self.poll_rival(env, hosts) {
+            return self.schedule_progress_check(env);
+        }
         self.poll_response(env, hosts);
         while let Some(chain) = self.chains.front_mut() {
             let Some(goal) = chain.front().cloned() else {
@@ -366,8 +372,9 @@ impl Operator {
         }
         let via = serving[draw::index(serving.len(), &mut self.entropy)];
         let is_certain = !self.voters_may_change(hosts);
-        let call = hosts.call(env, via, request);
+        let call = hosts.call(env, via, request.clone());
         self.last_call = Some((call, goal.clone(), is_certain, self.attempts));
+        self.maybe_send_rival(env, hosts, &serving, (goal, request, call));
         let until = env.now() + TIMEOUT_NANOS;
         self.attempt = Some(OperatorRequest { call, until });
     }

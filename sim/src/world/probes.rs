@@ -2,11 +2,12 @@
 //!
 //! Invariant: these requests are not part of the history. Each probe checks its own responses.
 
+mod cancels;
 mod newcomers;
 mod presence;
 mod sessions;
 
-use self::{newcomers::Newcomers, presence::Presence, sessions::Sessions};
+use self::{cancels::EarlyCancels, newcomers::Newcomers, presence::Presence, sessions::Sessions};
 
 /// State of the probes, which are independent of each other.
 #[derive(Default)]
@@ -14,4 +15,5 @@ pub struct Probes {
     pub presence: Presence,
     pub sessions: Sessions,
     pub newcomers: Newcomers,
+    pub cancels: EarlyCancels,
 }

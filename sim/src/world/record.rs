@@ -11,10 +11,10 @@ use fated_record::convert::{delete, put, request, response, txn};
 use prost::Message;
 
 use crate::{
-    check::{history as h, users::Users},
+    check::{history as h, model::Refusal, users::is_auth_error},
     counters::Counters,
     world::{
-        operation::{CallOutcome, ClientOperation, is_authorization_error},
+        operation::{CallOutcome, ClientOperation},
         work::requests::NEVER_PREFIX,
     },
 };
@@ -37,8 +37,8 @@ const AUTO_COMPACTION_CLIENT: u64 = 1 << 32;
 /// entry had an effect, it is assigned to a matching successful operation, and otherwise to a
 /// rejected one. If there is none, it is assigned to one of unknown outcome. `work::leases` ensures
 /// that this assignment is unambiguous.
-pub fn commits<'a>(
-    log: impl Iterator<Item = &'a (u64, Entry)>,
+pub fn commits(
+    log: &[(u64, Entry)],
     operations: &[h::Operation],
     automatic: &BTreeMap<u64, u64>,
 ) -> (Vec<h::Commit>, u64) {
@@ -48,21 +48,16 @@ pub fn commits<'a>(
     let mut leases = ActiveLeases::default();
     let mut compacted = 0;
     let mut commits = Vec::new();
-    let mut users = Users::default();
-    for (time, entry) in log.filter(|(_, entry)| is_command(entry)) {
+    let denied = ExpectedState::denied_entries(log);
+    let has_effect = |entry: &Entry| is_command(entry) && !denied.contains(&entry.id.index);
+    for (time, entry) in log.iter().filter(|(_, entry)| has_effect(entry)) {
         let mut command = Command::decode(entry.data.clone()).expect("members propose commands");
         let Some(body) = command.body.take() else {
             continue;
         };
-        if let command::Body::Auth(auth) = &body {
-            users.step(auth);
-        }
         alarms.on_entry(command.request_id, &body);
         if alarms.rejects(&body) {
             refused += 1;
-            continue;
-        }
-        if users.admit(&command, &body) == Some(false) {
             continue;
         }
         let mut push = |op, request| {
@@ -247,6 +242,8 @@ impl<'a> EntryMatcher<'a> {
                 match &op.outcome {
                     h::Outcome::Ok(_) => same.done.push(op),
                     h::Outcome::Unknown => same.unknown.push(op),
+                    // Other errors mean that no entry of the request reached the store.
+                    h::Outcome::Failed(failure) if Refusal::of(failure).is_none() => {}
                     h::Outcome::Failed(_) => same.refused.push(op),
                 }
             } else if let Some(tag) = tag(&op.request) {
@@ -377,7 +374,7 @@ fn op(id: u64, operation: &ClientOperation) -> Option<h::Operation> {
             reply: h::Reply::LeaseKeepAlive(h::LeaseReply { id, ttl: 0 }),
         }),
         // Permission errors are checked in `client::users`, where the identity is available.
-        (CallOutcome::Failed(error), _) if is_authorization_error(*error) => return None,
+        (CallOutcome::Failed(error), _) if is_auth_error(*error) => return None,
         (CallOutcome::Failed(error), _) => h::Outcome::Failed(h::Failure {
             code: error.code() as u32,
             text: error.text().to_owned(),

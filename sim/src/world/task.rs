@@ -66,6 +66,7 @@ impl Host for SimHost {
                 .hosts
                 .take_turn(&mut world.env, self.at, cx.waker(), events)
             {
+                world.on_events(self.at, events);
                 Poll::Ready(())
             } else {
                 Poll::Pending

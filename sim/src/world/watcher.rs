@@ -7,10 +7,14 @@
 
 mod convert;
 mod keep_alives;
+mod lateness;
+mod responses;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use fated_core::kernel::{Credentials, Entropy, Event, StreamId, StreamItem, StreamRequest};
+use fated_core::kernel::{
+    Credentials, Entropy, Event, Identity, LogIndex, StreamId, StreamItem, StreamRequest,
+};
 use fated_proto::etcdserverpb as rpc;
 use fated_proxy::ProxyEvent;
 
@@ -19,7 +23,7 @@ use self::{
     keep_alives::KeepAliveStreams,
 };
 use crate::{
-    check::history as h,
+    check::{history as h, users::Demand},
     observe::Violation,
     plan::{Plan, watching::WatcherPlan},
     world::{
@@ -66,6 +70,10 @@ struct LeaderlessPeriod {
 struct WatchClient {
     plan: WatcherPlan,
     member: usize,
+    /// Run of the member that has its stream.
+    boot: u64,
+    /// Number of watches that it has requested on its stream.
+    requested: i64,
     /// Highest revision received.
     revision: i64,
     /// Revision at which each planned watch resumes.
@@ -91,6 +99,10 @@ struct SimWatch {
     sent_at: u64,
     /// Watch ID chosen by the client, or 0 to let the member choose.
     id: i64,
+    /// First revision whose events may not have been received.
+    next: i64,
+    /// Applied index of the member when the watch was requested.
+    applied: LogIndex,
 }
 
 impl Watchers {
@@ -99,6 +111,8 @@ impl Watchers {
         let watcher = |(number, watcher_plan): (usize, &WatcherPlan)| WatchClient {
             plan: watcher_plan.clone(),
             member: number % plan.cluster.members,
+            boot: 0,
+            requested: 0,
             revision: 1,
             next: vec![0; watcher_plan.more.len() + 1],
             watches: BTreeMap::new(),
@@ -142,7 +156,7 @@ impl Watchers {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        clients: &Clients,
+        clients: &mut Clients,
         proxies: &mut ProxyHost,
         item: WatcherEvent,
     ) {
@@ -235,6 +249,7 @@ impl Watchers {
         let stream = StreamId::new(self.streams);
         self.open.insert(stream, number);
         let watcher = &mut self.watchers[number];
+        (watcher.boot, watcher.requested) = (hosts[at].boot, 0);
         watcher.watches.clear();
         watcher.pending_creates.clear();
         watcher.cancelled = false;
@@ -247,6 +262,9 @@ impl Watchers {
         env.counters.hit("watch: stream opened");
         let credentials = Credentials {
             require_leader: self.watchers[number].plan.requires_leader,
+            identity: self
+                .user_of(env, number)
+                .unwrap_or(clients.direct_credentials().identity),
             ..clients.direct_credentials()
         };
         self.send_from_watcher(
@@ -264,7 +282,7 @@ impl Watchers {
             self.keep_alives.open_keep_alives(env, hosts, stream, at);
         }
         for plan in 0..count {
-            let create = self.add_watch(env, clients, number, plan, 0);
+            let create = self.add_watch(env, hosts, clients, number, plan, 0);
             self.stream_item(env, hosts, proxies, at, stream, create);
         }
         if swaps > 0 && count > 1 {
@@ -277,11 +295,19 @@ impl Watchers {
         env.schedule_after(keep, WorldEvent::Watch(WatcherEvent::End { stream }));
     }
 
+    /// Returns the identity of a watcher that connects as a user.
+    fn user_of(&self, env: &Environment, number: usize) -> Option<Identity> {
+        let user = self.watchers[number].plan.user;
+        let user = user.filter(|_| !is_watcher_proxied(&env.plan, number))?;
+        Some(Identity::Certificate(format!("u{user}").into()))
+    }
+
     /// Registers a watch and returns the request that creates it. It starts where the plan
     /// specifies, or after a compaction.
     fn add_watch(
         &mut self,
         env: &mut Environment,
+        hosts: &Hosts,
         clients: &Clients,
         number: usize,
         plan: usize,
@@ -303,10 +329,15 @@ impl Watchers {
             ),
             sent_at: env.now(),
             id: match number % 2 {
+                // No id that the member has generated so far is as high as the number of requests.
+                _ if watcher.plan.mixes_ids => watcher.requested * (watcher.requested % 2),
                 0 => 0,
                 _ => env.now().cast_signed() / 1000 * 16 + plan as i64 + 1,
             },
+            next: 0,
+            applied: hosts[watcher.member].view.applied,
         };
+        watcher.requested += 1;
         let mut create = create_request(&watch.request);
         create.watch_id = watch.id;
         watcher.pending_creates.push_back(watch);
@@ -489,7 +520,7 @@ impl Watchers {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        clients: &Clients,
+        clients: &mut Clients,
         proxies: &mut ProxyHost,
         stream: StreamId,
         item: StreamItem,
@@ -530,6 +561,9 @@ impl Watchers {
                 message,
             ));
         }
+        if let Some(watch) = watch.as_ref().filter(|_| response.created) {
+            self.check_permission(env, clients, number, watch, &response);
+        }
         let create = watch.as_ref().map(|watch| (watch.sent_at, &watch.request));
         let item = fated_record::convert::watch_item(&response, create);
         self.record_item(env, stream, number, item);
@@ -540,8 +574,14 @@ impl Watchers {
             env.counters.hit("watch: refused beside another");
         } else if watch.plan > 0 {
             env.counters.hit("watch: created anew on its stream");
-            let create =
-                self.add_watch(env, clients, number, watch.plan, response.compact_revision);
+            let create = self.add_watch(
+                env,
+                hosts,
+                clients,
+                number,
+                watch.plan,
+                response.compact_revision,
+            );
             self.stream_item(
                 env,
                 hosts,
@@ -553,6 +593,28 @@ impl Watchers {
         } else if !is_cancelled {
             self.send_from_watcher(env, hosts, proxies, number, Event::StreamClosed { stream });
             self.end_stream(env, hosts, stream);
+        }
+    }
+
+    fn check_permission(
+        &self,
+        env: &Environment,
+        clients: &mut Clients,
+        number: usize,
+        watch: &SimWatch,
+        response: &rpc::WatchResponse,
+    ) {
+        // Only permission errors have a gRPC code.
+        let is_denied = response.cancel_reason.starts_with("rpc error");
+        let identity = self.user_of(env, number);
+        if is_denied || (identity.is_some() && !response.canceled) {
+            let request = &watch.request;
+            clients.check_watch_permission(
+                (self.watchers[number].member, watch.applied),
+                identity.unwrap_or(Identity::Member),
+                Demand::of_watch(request.key.bytes(), request.range_end.bytes()),
+                is_denied,
+            );
         }
     }
 
@@ -612,73 +674,5 @@ impl Watchers {
         item: &StreamItem,
     ) -> bool {
         self.keep_alives.ends_keep_alives(env, stream, item)
-    }
-}
-
-impl WatchClient {
-    /// Returns a watch that was cancelled before the answered progress request, if the cancellation
-    /// was not confirmed first.
-    fn unconfirmed_cancellation(&mut self, response: &rpc::WatchResponse) -> Option<i64> {
-        if response.canceled {
-            let id = response.watch_id;
-            self.pending_cancels
-                .retain(|pending_cancels| *pending_cancels != id);
-            let before = self.cancels_before_progress.iter_mut();
-            before.for_each(|pending_cancels| {
-                pending_cancels.retain(|pending_cancels| *pending_cancels != id)
-            });
-            return None;
-        }
-        let is_progress = response.watch_id == -1 && response.events.is_empty();
-        if !is_progress || response.created {
-            return None;
-        }
-        // One response may answer several requests, so it covers at least the oldest one.
-        let before = self.cancels_before_progress.pop_front()?;
-        before.into_iter().find(|id| self.watches.contains_key(id))
-    }
-
-    /// Returns the oldest unanswered watch if the response creates a later one.
-    fn skipped(&self, response: &rpc::WatchResponse) -> Option<SimWatch> {
-        let pending_creates = self.pending_creates.front().filter(|watch| watch.id != 0)?;
-        let is_next = response.watch_id == pending_creates.id || response.watch_id == -1;
-        (response.created && !is_next).then(|| pending_creates.clone())
-    }
-
-    /// Updates the resume revisions of the watches. Returns the watch that the response belongs to.
-    fn record_response(
-        &mut self,
-        response: &rpc::WatchResponse,
-        revision: i64,
-    ) -> Option<SimWatch> {
-        let id = response.watch_id;
-        if response.created {
-            let watch = self.pending_creates.pop_front()?;
-            if response.compact_revision > 0 {
-                self.next[watch.plan] = response.compact_revision;
-            }
-            if !response.canceled {
-                self.watches.insert(id, watch.clone());
-            }
-            return Some(watch);
-        }
-        if response.canceled {
-            let watch = self.watches.remove(&id)?;
-            if response.compact_revision > 0 {
-                self.next[watch.plan] = response.compact_revision;
-            }
-            return Some(watch);
-        }
-        let last = response.events.iter().filter_map(|event| event.kv.as_ref());
-        let last = last.map(|kv| kv.mod_revision).max().unwrap_or(revision);
-        let affected = self
-            .watches
-            .iter()
-            .filter(|(watch_id, _)| id == -1 || **watch_id == id);
-        for (_, watch) in affected {
-            let next = &mut self.next[watch.plan];
-            *next = (*next).max(last + 1);
-        }
-        self.watches.get(&id).cloned()
     }
 }

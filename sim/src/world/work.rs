@@ -24,6 +24,7 @@ use crate::{
     world::operation::{BackupResult, CallOutcome},
 };
 
+mod collisions;
 pub mod downgrades;
 mod kube;
 mod leases;
@@ -143,6 +144,11 @@ impl JobState {
             .filter(|(at, _)| (sent_at..=until).contains(at));
         let lost = clock_jumps.map(|(_, by)| *by).sum();
         until.saturating_sub(lost)
+    }
+
+    /// Returns the identity of a user with a method of authentication.
+    pub fn identity(&self, (user, proof): (u64, u64)) -> Identity {
+        self.logins.identity(user, proof)
     }
 
     /// Returns the revision of the last complete list of objects, from which watches start.

@@ -55,7 +55,7 @@ impl Workload {
         item: WatcherEvent,
     ) {
         self.watchers
-            .on_watch(env, hosts, &self.clients, &mut self.proxies, item);
+            .on_watch(env, hosts, &mut self.clients, &mut self.proxies, item);
     }
 
     /// Handles an event of the proxy, or between the proxy and a member.

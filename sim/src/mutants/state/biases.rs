@@ -61,6 +61,8 @@ fn watcher() -> WatcherPlan {
         requires_leader: false,
         scope: WatchScope::Keys,
         more: Vec::new(),
+        mixes_ids: false,
+        user: None,
         swaps_ms: 0,
     }
 }

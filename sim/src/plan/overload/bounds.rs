@@ -68,8 +68,7 @@ mod tests {
 
     use super::BOUNDS;
 
-    /// Limits that members of a simulation do not reach, or that the plan sets elsewhere. A request
-    /// that would exceed `UNCOMMITTED_BYTES_MAX` exceeds `PROPOSAL_BYTES_MAX` of its member first.
+    /// Limits that members of a simulation do not reach, or that the plan sets elsewhere.
     const LIMITS_NOT_DRAWN: &str = "\
         MAIL_PER_STEP_MAX REQUEST_BYTES_MAX REQUEST_OVERHEAD_BYTES TXN_OPS_MAX \
         UNCOMMITTED_BYTES_MAX \

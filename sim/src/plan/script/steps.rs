@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::ClientAction;
+
 /// Step with leases. `pick` selects one of the leases known to the clients.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LeaseStep {
@@ -31,6 +33,8 @@ pub enum LeaseIdSource {
     /// The client requests the id of a lease that is about to expire, and retries until it has
     /// expired. One grant is therefore in flight at that time.
     Ending { pick: u64 },
+    /// The client takes ids that its member is about to generate, and then lets it generate one.
+    Predicted,
 }
 
 /// Acquires a lock, writes under it and releases it, or wins an election, as etcd clients do.
@@ -99,6 +103,22 @@ pub enum UserStep {
         from: u64,
         to: u64,
     },
+    /// Sends the requests of another step as a user.
+    As {
+        user: u64,
+        proof: u64,
+        what: Box<ClientAction>,
+    },
+}
+
+impl UserStep {
+    /// Kinds of changes.
+    pub const ADD_USER: u64 = 0;
+    pub const GRANT_ROLE: u64 = 5;
+    pub const ADD_ROLE: u64 = 9;
+    pub const REVOKE_RIGHTS: u64 = 12;
+    /// Grants a permission whose type is the number of the user. The end `u64::MAX` means all keys.
+    pub const GRANT_RIGHTS: u64 = 16;
 }
 
 /// Step with the v2 API. `node` selects one of a few paths.
@@ -262,6 +282,9 @@ pub enum TxnStepOp {
         to: u64,
         back: i64,
         limit: i64,
+    },
+    SerializableRead {
+        key: u64,
     },
     Txn(LargeTxnStep),
 }

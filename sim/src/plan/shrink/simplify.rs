@@ -126,6 +126,12 @@ const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
         clocks.for_each(|clock| (clock.rate_ppm, clock.offset_ms) = (0, 0));
     },
     |plan| plan.connections = None,
+    |plan| plan.circumstances.rolling = None,
+    |plan| plan.circumstances.silences.clear(),
+    |plan| plan.circumstances.quiet_end_ms = 0,
+    |plan| plan.circumstances.early_wakes = false,
+    |plan| plan.circumstances.early_cancels = false,
+    |plan| plan.circumstances.rival_operator = false,
     |plan| plan.disks.lmdb = false,
     |plan| plan.disks.failed_sync_reverts = false,
     |plan| plan.disks.write_us = plan.disks.write_us.min(10),
@@ -235,6 +241,9 @@ fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
             *to %= members;
             true
         }
-        FaultKind::PowerCutAll | FaultKind::CrashFirst { .. } => true,
+        FaultKind::PowerCutAll
+        | FaultKind::CrashFirst { .. }
+        | FaultKind::CrashAfter { .. }
+        | FaultKind::Triggered { .. } => true,
     }
 }

@@ -96,7 +96,7 @@ impl Clients {
             self.reports.statuses.push((at, status.clone()));
         }
         if let Response::LeaseGrant(lease) = response {
-            self.check_ttl(env, at, call, lease.ttl);
+            self.check_ttl(env, hosts, at, call, lease.ttl);
         }
         if let Response::Defragment(_) = response {
             self.check_defragmented(env, hosts, at, call);
@@ -119,8 +119,8 @@ impl Clients {
     }
 
     /// Checks that a granted lease has the requested TTL, or the minimum TTL if that is longer.
-    fn check_ttl(&self, env: &mut Environment, at: usize, call: CallId, ttl: i64) {
-        let minimum = env.plan.cluster.lease_ttl_min();
+    fn check_ttl(&self, env: &mut Environment, hosts: &Hosts, at: usize, call: CallId, ttl: i64) {
+        let minimum = hosts[at].lease_ttl_min(&env.plan);
         let Some(Request::LeaseGrant(grant)) = self.pending_request(call) else {
             return;
         };
@@ -446,7 +446,8 @@ fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftSta
     // observed.
     let changes = before.leader != now.leader && status.leader == 0;
     let passes = before.term < status.raft_term && status.raft_term < now.term;
-    (changes || passes || leaders.contains(&status.leader))
+    let is_lost_again = before.term < status.raft_term && now.leader.is_none();
+    (changes || passes || is_lost_again || leaders.contains(&status.leader))
         && (before.term..=now.term).contains(&status.raft_term)
         && (before.applied..=now.applied).contains(&status.raft_applied_index)
         && status.raft_index >= status.raft_applied_index

@@ -11,15 +11,22 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{Script, SimClient};
 use crate::{
-    plan::script::ClientAction,
+    counters::Counters,
+    plan::{circumstances::rolling::LEVEL_USERS, script::ClientAction},
     world::work::requests::{
         WriteId, compare, delete, key_number, name, read, revision_of, txn, unique_range_end, write,
+    },
+    world::{
+        env::Environment,
+        hosts::member::SimMember,
+        operation::{CallOutcome, ClientOperation},
     },
 };
 
 /// Validates a request like the production API layer, before it reaches the core.
-pub(super) fn validate_like_api(request: &Request) -> Result<(), ApiError> {
+pub(super) fn validate_like_api(request: &Request, member: &SimMember) -> Result<(), ApiError> {
     match request {
+        Request::Auth(_) if member.level < LEVEL_USERS => Err(ApiError::NotCapable),
         Request::Range(range) => check::range(range),
         Request::Put(put) => check::put(put),
         Request::DeleteRange(delete) => check::delete_range(delete),
@@ -40,6 +47,36 @@ pub(super) fn branch_counter(request: &Request, response: &Response) -> Option<&
     })
 }
 
+/// Counts the code paths that a response reveals.
+pub(super) fn count_response(
+    operation: &ClientOperation,
+    elected_at: u64,
+    counters: &mut Counters,
+) {
+    match (&operation.request, &operation.outcome) {
+        (_, CallOutcome::Ok(Response::Txn(txn))) => counters.hit(match txn.succeeded {
+            true => "client: txn took its first branch",
+            false => "client: txn took its second branch",
+        }),
+        (Request::Range(range), CallOutcome::Ok(_))
+            if !range.serializable && elected_at > operation.call_at =>
+        {
+            counters.hit("read: served after a change of leader");
+        }
+        (_, _) => {}
+    }
+}
+
+/// Returns the nanoseconds until clients may begin steps again, if the plan forbids that now.
+pub(super) fn remaining_silence(env: &mut Environment) -> Option<u64> {
+    let now_ms = env.fault_phase_ms().filter(|_| !env.faults_ended())?;
+    let mut silences = env.plan.circumstances.silences.iter();
+    let (_, end_ms) = *silences.find(|(from, end)| (*from..*end).contains(&now_ms))?;
+    env.counters
+        .hit("quiet: client waited for the end of a silence");
+    Some((end_ms - now_ms) * 1_000_000)
+}
+
 impl SimClient {
     pub(super) fn new(script: Script, member: usize) -> Self {
         Self {
@@ -48,6 +85,7 @@ impl SimClient {
             failed_over: false,
             open: None,
             job: None,
+            user: None,
             sent_at: 0,
             failed_at: None,
             serial: 0,

@@ -1,35 +1,44 @@
-//! Checks the authorization of requests.
+//! Checks the authorization of requests, and the errors of calls about users and roles.
 //!
-//! The auth state may change between the arrival of a request and its response. A response or a
-//! permission error is valid if at least one state in that period explains it.
+//! The auth state may change between the arrival of a request and its response. A response or an
+//! error is valid if at least one state in that period explains it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use fated_core::kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Request, Response};
 
 use super::Clients;
 use crate::{
-    check::users::key_accesses,
+    check::users::{Demand, Users, is_auth_error},
+    mutants::monitors::PERMITTED,
     observe::Violation,
     plan::{Plan, script::ClientAction},
-    world::{env::Environment, hosts::Hosts, operation::is_authorization_error},
+    world::{env::Environment, hosts::Hosts},
 };
 
 const ROOT: &str = "root";
-const PERMITTED: &str = "who may do something can, and nobody else";
+/// Time for which the proxy may return a cached response, with a margin.
+const CACHE_NANOS: u64 = 1_500_000_000;
 
 /// Identities of pending requests, and responses to check after the turn. Entries committed in the
 /// turn may explain them.
 #[derive(Default, Debug)]
-pub(super) struct AuthTracker(BTreeMap<CallId, CallerIdentity>, Vec<AuthDecision>);
+pub(super) struct AuthTracker {
+    callers: BTreeMap<CallId, CallerIdentity>,
+    decisions: Vec<AuthDecision>,
+    /// Arrival time of recent calls at the proxy, with the lowest applied index of any member then.
+    proxied: VecDeque<(u64, LogIndex)>,
+}
 
 #[derive(Debug)]
 struct AuthDecision {
     at: usize,
     identity: Identity,
     since: LogIndex,
-    request: Request,
-    refused: bool,
+    /// The request, or `None` for a watch.
+    request: Option<Request>,
+    demand: Option<Demand>,
+    error: Option<ApiError>,
 }
 
 #[derive(Clone, Debug)]
@@ -57,15 +66,24 @@ pub(super) fn has_all_permissions(identity: &Identity) -> bool {
 
 impl AuthTracker {
     /// Records the identity of a call. The default is `root`.
-    pub(super) fn on_call(&mut self, call: CallId, next_identity: Option<Identity>) {
-        let identity = next_identity.unwrap_or_else(|| Identity::Certificate(ROOT.into()));
-        self.0.insert(
-            call,
-            CallerIdentity {
-                identity,
-                since: None,
-            },
-        );
+    pub(super) fn on_call(&mut self, call: CallId, identity: Option<Identity>) {
+        let identity = identity.unwrap_or_else(|| Identity::Certificate(ROOT.into()));
+        let since = None;
+        self.callers
+            .insert(call, CallerIdentity { identity, since });
+    }
+
+    /// Records a call that arrives at the proxy. Returns the lowest applied index of a member that
+    /// may have read its response, possibly for an earlier call.
+    fn on_proxied_call(&mut self, env: &Environment, hosts: &Hosts) -> LogIndex {
+        let serving = hosts.iter().filter(|member| member.serving);
+        let lowest = serving.map(|member| member.view.applied).min();
+        self.proxied
+            .push_back((env.now(), lowest.unwrap_or_default()));
+        let age_max = CACHE_NANOS + env.plan.timeout_ms * 1_000_000;
+        self.proxied.retain(|(at, _)| at + age_max >= env.now());
+        let indexes = self.proxied.iter().map(|(_, index)| *index);
+        indexes.min().unwrap_or_default()
     }
 }
 
@@ -78,34 +96,44 @@ impl Clients {
         }
     }
 
-    /// Records the auth state at the arrival of a request and returns the identity of its caller.
+    /// Records the auth state at the arrival of a request at member `at`, or at the proxy. Returns
+    /// the identity of its caller.
     pub(super) fn record_auth_at_arrival(
         &mut self,
+        env: &Environment,
         hosts: &Hosts,
-        at: usize,
+        at: Option<usize>,
         call: CallId,
         request: &Request,
     ) -> Identity {
+        if !self.has_users {
+            return Identity::Anonymous;
+        }
         let committed = hosts.observer().log.last_key_value();
         let committed = committed.map_or(LogIndex::ZERO, |(index, _)| *index);
-        let applied = self.reports.applied(at);
-        let is_local = match request {
-            Request::Range(range) => range.serializable,
-            // A transaction is served locally if all its reads are serializable.
-            Request::Txn(_) => true,
+        let applied = match at {
+            Some(at) => self.reports.applied(at),
+            None => self.identities.on_proxied_call(env, hosts),
+        };
+        // These requests are authorized once the member has caught up with the cluster.
+        let is_ordered = match request {
+            Request::Range(range) => !range.serializable,
+            Request::Put(_) | Request::DeleteRange(_) | Request::Compact(_) => true,
+            Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::Auth(_) => true,
             _ => false,
         };
-        let Some(caller) = self.identities.0.get_mut(&call) else {
+        let Some(caller) = self.identities.callers.get_mut(&call) else {
             return Identity::Anonymous;
         };
-        caller.since = Some(match is_local {
-            true => applied.min(committed),
-            false => committed,
+        caller.since = Some(if is_ordered {
+            committed
+        } else {
+            applied.min(committed)
         });
         caller.identity.clone()
     }
 
-    /// Queues a response, or a permission error, to be checked after the turn.
+    /// Queues a response, or an error about users, to be checked after the turn.
     pub(super) fn check_permission(
         &mut self,
         at: usize,
@@ -115,66 +143,100 @@ impl Clients {
         let Some(CallerIdentity {
             identity,
             since: Some(since),
-        }) = self.identities.0.remove(&call)
+        }) = self.identities.callers.remove(&call)
         else {
             return;
         };
         let operation = self.open.get(&call);
-        let request = operation.map(|index| &self.history[*index].request);
-        let Some(request) = request.cloned() else {
+        let Some(request) = operation.map(|index| &self.history[*index].request) else {
             return;
         };
-        let refused = match result {
-            Ok(_) => false,
-            Err(error) if is_authorization_error(*error) => true,
-            Err(_) => return,
-        };
-        self.identities.1.push(AuthDecision {
+        let error = result.as_ref().err().copied();
+        if error.is_none_or(is_auth_error) {
+            self.identities.decisions.push(AuthDecision {
+                at,
+                identity,
+                since,
+                demand: Demand::of(request),
+                request: Some(request.clone()),
+                error,
+            });
+        }
+    }
+
+    /// Queues the response to the request for a watch, which member `at` received at index `since`.
+    pub fn check_watch_permission(
+        &mut self,
+        (at, since): (usize, LogIndex),
+        identity: Identity,
+        demand: Demand,
+        is_denied: bool,
+    ) {
+        self.identities.decisions.push(AuthDecision {
             at,
             identity,
             since,
-            request,
-            refused,
+            request: None,
+            demand: Some(demand),
+            error: is_denied.then_some(ApiError::PermissionDenied),
         });
     }
 
     /// Checks the authorization of all responses of a finished turn.
     pub fn check_permissions(&mut self, env: &mut Environment, hosts: &Hosts) {
-        for answered in std::mem::take(&mut self.identities.1) {
-            self.check_authorization(env, hosts, answered);
+        for decision in std::mem::take(&mut self.identities.decisions) {
+            self.replica.advance(&hosts.observer().log);
+            let mut states = self.replica.users_since(decision.since).peekable();
+            let is_enabled = states.peek().is_some_and(|users| users.is_enabled());
+            let is_user = is_enabled && !has_all_permissions(&decision.identity);
+            env.counters.hit(decision.counter(is_user));
+            if !states.any(|users| decision.is_explained_by(users)) {
+                let text: String = format!("{:?}", decision.request)
+                    .chars()
+                    .take(300)
+                    .collect();
+                let AuthDecision {
+                    at,
+                    identity,
+                    error,
+                    ..
+                } = decision;
+                let message = format!("m{at} returns the error {error:?} to {identity:?}: {text}");
+                env.fail(Violation::new(PERMITTED, message));
+            }
+        }
+    }
+}
+
+impl AuthDecision {
+    fn is_explained_by(&self, users: &Users) -> bool {
+        let demand = self.demand.as_ref();
+        let is_allowed = demand.is_none_or(|demand| users.allow(&self.identity, demand));
+        match (self.error, &self.request) {
+            (None, _) => is_allowed,
+            (Some(error), Some(Request::Auth(request))) if users.rejects(request, error) => true,
+            (
+                Some(
+                    ApiError::PermissionDenied
+                    | ApiError::UserEmpty
+                    | ApiError::UserNotFound
+                    | ApiError::InvalidAuthToken
+                    | ApiError::AuthOldRevision,
+                ),
+                _,
+            ) => !is_allowed,
+            (Some(_), _) => false,
         }
     }
 
-    fn check_authorization(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        answered: AuthDecision,
-    ) {
-        let AuthDecision {
-            at,
-            identity,
-            since,
-            request,
-            refused,
-        } = answered;
-        let Some(needs) = key_accesses(&request) else {
-            return;
-        };
-        self.replica.advance(&hosts.observer().log);
-        let mut states = self.replica.users_since(since);
-        let explained = states.any(|users| users.allow(&identity, &needs) != refused);
-        drop(states);
-        let what = if refused { "refused" } else { "answered" };
-        let wrong = (!explained).then(|| format!("{request:?}"));
-        env.counters.hit(match refused {
-            true => "users: refused for who asks",
-            false => "users: answered",
-        });
-        if let Some(text) = wrong {
-            let text: String = text.chars().take(300).collect();
-            let message = format!("m{at} has {what} {identity:?}: {text}");
-            env.fail(Violation::new(PERMITTED, message));
+    fn counter(&self, is_user: bool) -> &'static str {
+        match (&self.request, self.error) {
+            (Some(Request::Auth(_)), Some(_)) if !is_user => "users: error of a change confirmed",
+            (_, Some(_)) => "users: refused for who asks",
+            (_, None) if !is_user => "users: answered",
+            (None, None) => "users: watch of a user with rights created",
+            (Some(fated_core::requests!(Lease)), None) => "users: lease call of a user answered",
+            (Some(_), None) => "users: other call of a user answered",
         }
     }
 }

@@ -88,6 +88,11 @@ impl CallTracker {
         open.filter(move |call| early.is_none_or(|early| early.contains(call)))
     }
 
+    /// Returns true if a call waits for its response.
+    pub fn has_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
     /// Removes an answered call.
     pub fn on_reply(&mut self, call: CallId) {
         self.open.remove(&call);
@@ -101,6 +106,16 @@ impl Hosts {
         let calls = &self.members[at].calls;
         if calls.open.get(&call) == Some(&CallClass::Snapshot) {
             return;
+        }
+        // Raft rejects a proposal after its admission if too many bytes are uncommitted, or wait to
+        // be forwarded.
+        let bounds = &env.plan.overload.bounds;
+        if bounds.contains_key("UNCOMMITTED_BYTES_MAX")
+            && calls.open.get(&call) != Some(&CallClass::Read)
+        {
+            return env
+                .counters
+                .hit("sizes: call rejected with few uncommitted bytes allowed");
         }
         let position = calls.arrived.iter().position(|(one, _)| *one == call);
         let Some((position, before)) = position.zip(calls.before) else {

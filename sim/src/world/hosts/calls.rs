@@ -59,6 +59,32 @@ impl Hosts {
         call
     }
 
+    /// Sends such a call with other credentials.
+    pub fn call_as(
+        &mut self,
+        env: &mut Environment,
+        at: usize,
+        credentials: Credentials,
+        request: Request,
+    ) -> CallId {
+        let call = self.next_call_id();
+        self.deliver(
+            env,
+            at,
+            Event::Call {
+                call,
+                credentials,
+                request,
+            },
+        );
+        call
+    }
+
+    fn next_call_id(&mut self) -> CallId {
+        self.direct_calls.count += 1;
+        CallId::new(FIRST_DIRECT_CALL + self.direct_calls.count)
+    }
+
     /// Schedules such a call. It is dropped if the member restarts or the fault phase ends before.
     pub fn call_at(
         &mut self,
@@ -74,8 +100,7 @@ impl Hosts {
     }
 
     pub(super) fn make_call(&mut self, request: Request) -> (CallId, Event) {
-        self.direct_calls.count += 1;
-        let call = CallId::new(FIRST_DIRECT_CALL + self.direct_calls.count);
+        let call = self.next_call_id();
         let event = Event::Call {
             call,
             credentials: self.direct_calls.credentials.clone(),

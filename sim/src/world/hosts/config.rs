@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use fated_core::node::{
-    DefragmentRules, InitialMember, Node, NodeConfig, maintenance::AutoCompaction,
+use fated_core::{
+    kernel::bound,
+    node::{DefragmentRules, InitialMember, Node, NodeConfig, maintenance::AutoCompaction},
 };
 
 use super::{
@@ -11,7 +12,13 @@ use super::{
     member::{SlotState, initial_id, peer_url},
 };
 use crate::{
-    device::store::Store, observe::Violation, plan::MaintenancePlan, world::env::Environment,
+    device::store::Store,
+    observe::Violation,
+    plan::{
+        MaintenancePlan,
+        circumstances::rolling::{LEVEL_CURRENT, LEVEL_WRITERS, OtherSettings},
+    },
+    world::env::Environment,
 };
 
 /// Rules for small stores: defragmentation runs often and in many parts, so that it overlaps with
@@ -25,11 +32,41 @@ const DEFRAGMENT: DefragmentRules = DefragmentRules {
 };
 
 /// Lifetime of auth tokens. Short enough that unused tokens expire within a run.
-const TOKEN_TTL: Duration = Duration::from_secs(8);
+pub const TOKEN_TTL: Duration = Duration::from_secs(8);
 
 impl Hosts {
-    /// Returns the configuration with which a member starts.
-    pub fn node_config(&self, env: &Environment, at: usize) -> NodeConfig {
+    /// Returns the configuration with which a member starts, and sets the limits of its run.
+    pub fn configure(&mut self, env: &mut Environment, at: usize) -> NodeConfig {
+        let mut config = self.planned_config(env, at);
+        if let Some(rolling) = env.plan.circumstances.rolling {
+            let member = &mut self.members[at];
+            let is_due = env.fault_phase_ms().is_some_and(|ms| ms >= rolling.from_ms);
+            if is_due && !std::mem::replace(&mut member.is_updated, true) {
+                env.counters.hit(match rolling.old_level < LEVEL_CURRENT {
+                    true => "rolling: member upgraded",
+                    false => "rolling: member restarted with other settings",
+                });
+            }
+            member.level = if member.is_updated {
+                LEVEL_CURRENT
+            } else {
+                rolling.old_level
+            };
+            if member.is_updated == rolling.ends_with_other {
+                apply_other_settings(&rolling.other, &mut config);
+            }
+            config.resends_writes &= member.level >= LEVEL_CURRENT;
+            config.keeps_writers &= member.level >= LEVEL_WRITERS;
+            // A member reads its level only while it starts.
+            let level = ("feature level".to_owned(), member.level.min(LEVEL_WRITERS));
+            let bounds = env.plan.overload.bounds.clone().into_iter();
+            bound::draw(bounds.chain([level]).collect());
+        }
+        self.members[at].config = config.clone();
+        config
+    }
+
+    fn planned_config(&self, env: &Environment, at: usize) -> NodeConfig {
         let cluster = &env.plan.cluster;
         let changes = &env.plan.membership;
         let joined = match &self.members[at].slot_state {
@@ -75,7 +112,7 @@ impl Hosts {
             auto_compaction: auto_compaction(&cluster.maintenance),
             defragment: DEFRAGMENT,
             keeps_writers: cluster.writers >> at & 1 == 1,
-            lease_checkpoints: has_lease_checkpoints(env, at),
+            lease_checkpoints: cluster.checkpoints >> at & 1 == 1,
             resends_writes: env.plan.failover.resends_writes(at, self.members[at].boot),
             token_time_to_live: TOKEN_TTL,
             ..NodeConfig::default()
@@ -85,15 +122,27 @@ impl Hosts {
     }
 }
 
-/// Returns true if the member is configured to checkpoint leases.
-fn has_lease_checkpoints(env: &Environment, at: usize) -> bool {
-    env.plan.cluster.checkpoints >> at & 1 == 1
+fn apply_other_settings(other: &OtherSettings, config: &mut NodeConfig) {
+    config.election = Duration::from_millis(other.election_ms);
+    config.snapshot_count = other.snapshot_count;
+    config.catchup_entries = other.catchup_entries;
+    config.segment_bytes = other.segment_bytes;
+    config.batch_operations_max = other.batch_operations;
+    config.compaction_slice = other.compaction_slice;
+    config.learners_max = other.learners_max;
+    if other.request_bytes_max > 0 {
+        config.request_bytes_max = other.request_bytes_max;
+    }
+    config.pre_vote ^= other.inverts_pre_vote;
+    config.lease_checkpoints ^= other.inverts_checkpoints;
+    config.keeps_writers ^= other.inverts_writers;
+    config.joint_changes ^= other.inverts_joint;
 }
 
 /// Checks that a member without lease checkpoints does not schedule one.
-pub fn check_checkpoints(env: &mut Environment, at: usize, node: &Node<Store>) {
+pub fn check_checkpoints(env: &mut Environment, hosts: &Hosts, at: usize, node: &Node<Store>) {
     let planned = node.machine().lessor().next_checkpoint();
-    if let Some(due) = planned.filter(|_| !has_lease_checkpoints(env, at)) {
+    if let Some(due) = planned.filter(|_| !hosts[at].config.lease_checkpoints) {
         let message = format!("m{at} plans a checkpoint for {due:?}");
         env.fail(Violation::new(
             "only members with LeaseCheckpoint record leases",

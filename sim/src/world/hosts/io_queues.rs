@@ -41,6 +41,11 @@ pub struct IoQueueState {
 }
 
 impl IoQueueState {
+    /// Returns true if an operation is in progress.
+    pub fn is_busy(&self) -> bool {
+        self.work.is_some()
+    }
+
     /// Returns true if an operation waits for the end of a stall.
     pub fn is_stalled(&self, now: u64) -> bool {
         self.stalled_until > now && (self.work.is_some() || !self.queue.is_empty())
@@ -72,6 +77,11 @@ pub struct IoStep {
 }
 
 impl IoStep {
+    /// Returns true if the step has removed a segment, and others remain to be removed.
+    pub fn is_within_removal(&self) -> bool {
+        !self.work.to_unlink.is_empty()
+    }
+
     /// Returns the crash points after this step.
     pub fn crash_points(&self) -> Vec<CrashPoint> {
         points_after(&self.work, &self.progress)

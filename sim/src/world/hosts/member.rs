@@ -8,8 +8,11 @@ use std::{
 use fated_core::{
     backend::{Backend, ReadSnapshot},
     host::executor::Executor,
-    kernel::{BackendSize, ClusterId, Entropy, Event, Instant, IoQueue, MemberId, SegmentId},
-    node::InitialMember,
+    kernel::{
+        BackendSize, ClusterId, Effect, Entropy, Event, Instant, IoQueue, LogIndex, MemberId,
+        SegmentId,
+    },
+    node::{InitialMember, NodeConfig},
 };
 
 use super::{admission::CallTracker, connections::Connections, io_queues::IoQueueState};
@@ -22,7 +25,9 @@ use crate::{
     observe::{DiskImage, trace::MemberView},
     plan::{
         Plan,
+        circumstances::rolling::LEVEL_CURRENT,
         faults::{CrashPoint, DiskFault},
+        triggers::MemberState,
     },
 };
 
@@ -112,6 +117,23 @@ pub struct SimMember {
     pub expects_halt: bool,
     /// Whether it received a termination signal.
     pub terminating: bool,
+    /// Whether it is no longer in the newest member list.
+    pub has_been_removed: bool,
+    /// Settings and feature level of its current run.
+    pub config: NodeConfig,
+    pub level: u64,
+    /// Whether a rolling change has reached it.
+    pub is_updated: bool,
+    /// Role and activities after its last turn of the fault phase.
+    pub state: Option<MemberState>,
+    /// Disk and link operations that it emitted after the effect at which it was paused.
+    pub held_effects: Vec<Effect>,
+    /// Whether its current turn has no event and begins before its deadline.
+    pub is_woken_early: bool,
+    /// Leader that it follows after its last turn.
+    pub leader: Option<MemberId>,
+    /// Applied index before its last turn.
+    pub applied_before: LogIndex,
     pub clock: Clock,
     pub disk: Disk,
     pub store: Store,
@@ -139,6 +161,8 @@ pub struct SimMember {
     pub(super) busy_until: u64,
     /// Deadline of its next timer, by its own clock.
     pub(super) until: Option<Instant>,
+    /// Its actual deadline, if `until` is earlier.
+    pub(super) announced: Option<Instant>,
     pub(super) wake_at: Option<u64>,
     pub(super) granted: bool,
     pub(super) waker: Option<Waker>,
@@ -148,6 +172,19 @@ impl SimMember {
     /// Returns the events that the member has not processed yet.
     pub fn queued_events(&self) -> impl Iterator<Item = &Event> {
         self.inbox.iter().chain(self.connections.queued_events())
+    }
+
+    /// Returns true if the member has events to process, or continues sliced work at once.
+    pub fn has_work(&self, now: u64) -> bool {
+        let deadline = self.until.map(|until| self.clock.virtual_at(until));
+        let is_due = deadline.is_some_and(|at| at <= self.busy_until.max(now));
+        (self.up && is_due) || self.queued_events().next().is_some()
+    }
+
+    /// Returns the minimum TTL that the member grants, in seconds.
+    pub fn lease_ttl_min(&self, plan: &Plan) -> i64 {
+        plan.cluster
+            .lease_ttl_min_with(self.config.election.as_millis() as u64)
     }
 
     /// Tracks snapshot transfers by their log messages.
@@ -174,6 +211,7 @@ impl SimMember {
         self.store = self.store.after_loss();
         self.known_peers.clear();
         self.self_promotes = false;
+        (self.is_updated, self.level) = (true, LEVEL_CURRENT);
         self.next_disk_fault = None;
         self.crash_at = None;
         self.disk_damaged = false;
@@ -249,6 +287,16 @@ pub(super) fn new_member(
         log_writes: [(SegmentId::ZERO, 0); 2],
         expects_halt: false,
         terminating: false,
+        has_been_removed: false,
+        config: NodeConfig::default(),
+        level: LEVEL_CURRENT,
+        is_updated: !initial,
+        state: None,
+        held_effects: Vec::new(),
+        is_woken_early: false,
+        leader: None,
+        applied_before: LogIndex::ZERO,
+        announced: None,
         clock: Clock::new(clock.rate_ppm, clock.offset_ms * 1_000_000),
         disk: Disk::default(),
         store: Store::new(home, at),

@@ -3,7 +3,8 @@
 //! A leader that sends no entries to a member because it needs a snapshot must deliver that
 //! snapshot. While both members run, reach each other and have working disks, there must be
 //! progress: a new chunk, a new acknowledgement, a new attempt, or the end of the transfer. No
-//! progress for [`TIMEOUT`] is a violation, even if a later attempt could succeed.
+//! progress for [`TIMEOUT`] is a violation, even if a later attempt could succeed. The leader does not
+//! abort a transfer that the receiver acknowledges, however long it takes.
 //!
 //! Invariants:
 //! - Any fault of either member, or between them, restarts the timeout. An injected fault is
@@ -26,7 +27,12 @@ use fated_proto::fated::peer::peer_message::Body;
 use super::Network;
 use crate::{
     device::store::Store,
+    mutants::monitors::TRANSFERS_ARE_FINISHED,
     observe::Violation,
+    plan::{
+        circumstances::sizes::TRANSFER_TIMEOUT_MS,
+        faults::{Fault, FaultKind},
+    },
     world::{
         env::Environment,
         hosts::{Hosts, member::SimMember},
@@ -55,6 +61,11 @@ struct Transfer {
     incarnations: (u64, u64),
     sent: TransferPosition,
     acknowledged: TransferPosition,
+    began_at: u64,
+    /// Arrival of the last acknowledgement of the current attempt at the leader.
+    acknowledged_at: Option<u64>,
+    /// Whether an acknowledgement has reported the end of an attempt.
+    has_ended: bool,
 }
 
 impl Network {
@@ -84,7 +95,16 @@ impl Network {
         let waiting: Vec<usize> = waiting.filter_map(|(id, _)| position(id)).collect();
         let now = env.now();
         let pending = &mut self.transfers.pending;
-        pending.retain(|(from, to), _| *from != at || waiting.contains(to));
+        let is_over = |(from, to): &(usize, usize)| *from == at && !waiting.contains(to);
+        let over: Vec<_> = pending.keys().copied().filter(is_over).collect();
+        for (key, transfer) in over.iter().filter_map(|key| pending.remove_entry(key)) {
+            let is_probed = |(id, view): (MemberId, ProgressView)| {
+                id == hosts[key.1].id && view.state == ProgressState::Probe
+            };
+            if leads && node.raft().progress().any(is_probed) {
+                transfer.check_end(env, &hosts[at], node.raft().term().get());
+            }
+        }
         for to in waiting {
             let incarnations = (hosts[at].boot, hosts[to].boot);
             let healthy = self.may_transfer(env, hosts, at, to);
@@ -93,6 +113,9 @@ impl Network {
                 incarnations,
                 sent: TransferPosition::default(),
                 acknowledged: TransferPosition::default(),
+                began_at: now,
+                acknowledged_at: None,
+                has_ended: false,
             });
             if !healthy || transfer.incarnations != incarnations {
                 transfer.since = now;
@@ -151,6 +174,25 @@ impl Network {
         }
     }
 
+    /// Records a snapshot acknowledgement that arrives at a leader.
+    pub fn record_delivered_ack(
+        &mut self,
+        env: &Environment,
+        from: usize,
+        to: usize,
+        bytes: &Bytes,
+    ) {
+        if let Some(transfer) = self.transfers.pending.get_mut(&(to, from))
+            && let Some(Frame::Peer(message)) = wire::decode(bytes.clone())
+            && let Some(Body::SnapshotAck(ack)) = message.body
+        {
+            transfer.has_ended |= ack.installed || ack.failed;
+            if (ack.term, ack.snapshot_id) == (transfer.sent.0, transfer.sent.1) {
+                transfer.acknowledged_at = Some(env.now());
+            }
+        }
+    }
+
     /// Returns true if both members work normally and reach each other without backlog.
     fn may_transfer(&self, env: &Environment, hosts: &Hosts, one: usize, other: usize) -> bool {
         let limit = env.now() + BACKLOG_NANOS_MAX;
@@ -169,6 +211,35 @@ impl Network {
             && !member.terminating
             && !self.bandwidth_limits.contains_key(&at)
             && has_working_disk(member, env.now())
+    }
+}
+
+impl Transfer {
+    /// Checks the end of a transfer after which the leader probes the receiver's log again.
+    fn check_end(&self, env: &mut Environment, leader: &SimMember, term: u64) {
+        let timeout_ms = env.plan.overload.bounds.get(TRANSFER_TIMEOUT_MS);
+        let timeout = timeout_ms.map_or(30_000, |ms| *ms) * 1_000_000;
+        if self.has_ended {
+            let name = "sizes: snapshot transfer outlasted its timeout";
+            return env
+                .counters
+                .add(name, u64::from(env.now() > self.began_at + timeout));
+        }
+        let jumps = |fault: &Fault| matches!(fault.kind, FaultKind::ClockJump { .. });
+        let has_steady_clock =
+            leader.paused_at < self.began_at && !env.plan.faults.iter().any(jumps);
+        if let Some(at) = self.acknowledged_at.filter(|at| env.now() < at + timeout / 2)
+            && has_steady_clock
+            && term == self.sent.0
+            // An acknowledgement that has just arrived may not have been processed in time.
+            && env.now() > at + BACKLOG_NANOS_MAX / 10
+        {
+            let message = format!(
+                "{:x?} aborts a transfer that was acknowledged at {at}",
+                leader.id
+            );
+            env.fail(Violation::new(TRANSFERS_ARE_FINISHED, message));
+        }
     }
 }
 

@@ -10,7 +10,10 @@
 //!   history, nor the requests that need space.
 //! - Records that a running compaction has not removed yet are permitted.
 
-use std::{collections::BTreeMap, ops::ControlFlow};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+};
 
 use fated_core::{
     backend::{Extent, ReadSnapshot},
@@ -114,6 +117,9 @@ pub struct ExpectedState {
     writer_prefix: Vec<u8>,
     /// Auth state after each entry that changed it.
     users_at: Vec<(LogIndex, Users)>,
+    have_users_changed: bool,
+    /// Entries whose proposer lacked the permission when they were applied.
+    denied: BTreeSet<LogIndex>,
     leases: ActiveLeases,
     /// Remaining TTL of leases at their last checkpoint, in milliseconds.
     remaining: BTreeMap<i64, u64>,
@@ -150,6 +156,8 @@ impl Default for ExpectedState {
             users: Users::default(),
             writer_prefix: Vec::new(),
             users_at: vec![(LogIndex::ZERO, Users::default())],
+            have_users_changed: false,
+            denied: BTreeSet::new(),
             leases: ActiveLeases::default(),
             remaining: BTreeMap::new(),
             changes: vec![Vec::new(), Vec::new()],
@@ -175,11 +183,33 @@ impl ExpectedState {
         }
         while let Some((time, entry)) = log.get(&self.applied.index.next()) {
             self.apply(*time, entry);
+            if std::mem::take(&mut self.have_users_changed) && self.users.is_used() {
+                self.users_at.push((entry.id.index, self.users.clone()));
+            }
             self.applied = entry.id;
             let revisions = (self.model.revision(), self.model.compacted());
             self.times.push((*time, revisions.0));
             self.at.insert(entry.id.index, revisions);
         }
+    }
+
+    /// Returns the entries of a log that have no effect for lack of permission.
+    pub fn denied_entries(log: &[(u64, Entry)]) -> BTreeSet<LogIndex> {
+        let mut state = Self::default();
+        if log.iter().any(|(_, entry)| entry.kind == EntryKind::Auth) {
+            log.iter()
+                .for_each(|(time, entry)| state.apply(*time, entry));
+        }
+        state.denied
+    }
+
+    /// Returns the keys that a revision changes, and whether it deletes each.
+    pub fn changed_keys(&self, revision: i64) -> impl Iterator<Item = (&[u8], bool)> {
+        let changes = usize::try_from(revision)
+            .ok()
+            .and_then(|at| self.changes.get(at));
+        let changes = changes.into_iter().flatten();
+        changes.map(|change| (&change.key[..], change.is_tombstone))
     }
 
     /// Returns the auth states that were current at `index` or later.
@@ -219,13 +249,15 @@ impl ExpectedState {
         let Some(body) = command.body.take() else {
             return;
         };
-        if let Body::Auth(auth) = &body
-            && self.users.step(auth)
-        {
-            self.users_at.push((entry.id.index, self.users.clone()));
+        if !self.users.admit(&command, &body) {
+            self.denied.insert(entry.id.index);
+            return;
+        }
+        if let Body::Auth(auth) = &body {
+            self.have_users_changed |= self.users.step(auth);
         }
         self.alarms.on_entry(command.request_id, &body);
-        if self.alarms.rejects(&body) || self.users.admit(&command, &body) == Some(false) {
+        if self.alarms.rejects(&body) {
             return;
         }
         self.writer_prefix =
@@ -286,6 +318,7 @@ impl ExpectedState {
         let mut changes = Vec::new();
         for (sub, event) in self.model.events().iter().enumerate() {
             let key = event.kv.key.bytes().to_vec();
+            self.have_users_changed |= self.users.set_lease(&key, event.kv.lease);
             if let Some((main, sub)) = self.last.insert(key.clone(), (position, sub)) {
                 let before = match main == position {
                     true => &mut changes[sub],

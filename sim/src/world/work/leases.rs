@@ -104,6 +104,13 @@ impl LeaseRegistry {
 
 /// Creates the job of a step.
 pub(super) fn job(step: &LeaseStep) -> Box<dyn Job> {
+    if let LeaseStep::Grant {
+        ttl,
+        naming: LeaseIdSource::Predicted,
+    } = step
+    {
+        return super::collisions::job(*ttl);
+    }
     Box::new(LeaseJob {
         step: Some(step.clone()),
         pending_lease: None,
@@ -151,7 +158,7 @@ impl LeaseJob {
     fn grant(&mut self, ttl: i64, naming: LeaseIdSource, context: &mut JobContext<'_>) -> Request {
         let fresh = fresh_id(context.write_id);
         let id = match naming {
-            LeaseIdSource::Cluster => 0,
+            LeaseIdSource::Cluster | LeaseIdSource::Predicted => 0,
             LeaseIdSource::Fresh | LeaseIdSource::Ending { .. } => fresh,
             LeaseIdSource::Again { pick } => {
                 let known = context.shared.leases.pick(pick);

@@ -64,9 +64,17 @@ fn grant_role(user: String, role: String) -> AuthRequest {
 }
 
 /// Returns a request that changes a user, a role or a permission.
-fn change(kind: u64, user: String, role: String, from: u64, to: Option<u64>) -> AuthRequest {
-    let key: Bytes = name(from).into();
-    let range_end: Bytes = to.map(name).unwrap_or_default().into();
+fn change(kind: u64, user: u64, role: String, from: u64, to: Option<u64>) -> AuthRequest {
+    let (key, range_end): (Bytes, Bytes) = match to {
+        Some(u64::MAX) => ("\0".into(), "\0".into()),
+        _ => (name(from).into(), to.map(name).unwrap_or_default().into()),
+    };
+    let perm_type = if kind == UserStep::GRANT_RIGHTS {
+        user
+    } else {
+        from
+    };
+    let user = user_name(user);
     match kind {
         0..3 => add_user(user),
         3 => AuthRequest::UserDelete(rpc::AuthUserDeleteRequest { name: user }),
@@ -87,7 +95,7 @@ fn change(kind: u64, user: String, role: String, from: u64, to: Option<u64>) -> 
         _ => AuthRequest::RoleGrantPermission(rpc::AuthRoleGrantPermissionRequest {
             name: role,
             perm: Some(Permission {
-                perm_type: i32::try_from(from % 3).expect("a small number"),
+                perm_type: i32::try_from(perm_type % 3).expect("a small number"),
                 key,
                 range_end,
             }),
@@ -157,15 +165,16 @@ fn digest(write_id: WriteId) -> TokenDigest {
     TokenDigest::new(bytes)
 }
 
-impl UserJob {
-    fn identity(&self, user: u64, proof: u64, logins: &Logins) -> Identity {
+impl Logins {
+    /// Returns a token, a signed token or a certificate of a user, as `proof` selects.
+    pub(super) fn identity(&self, user: u64, proof: u64) -> Identity {
         let name = user_name(user);
-        let token = logins.tokens.iter().find(|(known, _)| *known == name);
+        let token = self.tokens.iter().find(|(known, _)| *known == name);
         match (proof, token) {
             (0 | 1, Some((_, token))) => Identity::Token(*token),
             (2, _) => Identity::Signed {
                 user: Arc::from(name),
-                revision: logins.revision.max(1),
+                revision: self.revision.max(1),
             },
             (_, _) => Identity::Certificate(Arc::from(name)),
         }
@@ -189,7 +198,7 @@ impl Job for UserJob {
                     to,
                 },
                 1,
-            ) => change(*kind, user_name(*user), role_name(*role), *from, *to),
+            ) => change(*kind, *user, role_name(*role), *from, *to),
             (UserStep::LogIn { user }, 1) => AuthRequest::Password {
                 user: user_name(*user),
             },
@@ -207,7 +216,7 @@ impl Job for UserJob {
                 },
                 1,
             ) => {
-                let identity = self.identity(*user, *proof, &context.shared.logins);
+                let identity = context.shared.logins.identity(*user, *proof);
                 return JobAction::SendAs(
                     identity,
                     user_request(*kind, *from, *to, context.write_id),

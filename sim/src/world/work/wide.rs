@@ -64,6 +64,11 @@ pub(super) fn txn_job(step: &LargeTxnStep) -> Box<dyn Job> {
     let step = step.clone();
     let build_request = move |context: &mut JobContext<'_>| {
         context.counters.hit("work: wide txn");
+        let is_serializable = |op: &TxnStepOp| matches!(op, TxnStepOp::SerializableRead { .. });
+        let is_mixed = step.success.iter().any(is_serializable);
+        context
+            .counters
+            .add("untidy: txn with both kinds of reads", u64::from(is_mixed));
         let mut builder = TxnBuilder { context, puts: 0 };
         let tag = builder.tag();
         let mut request = builder.txn(&step);
@@ -173,6 +178,10 @@ impl TxnBuilder<'_, '_> {
                     ..requests::range(name(*from), end)
                 })
             }
+            TxnStepOp::SerializableRead { key } => Request::Range(rpc::RangeRequest {
+                serializable: true,
+                ..requests::range(name(*key), Vec::new())
+            }),
             TxnStepOp::Txn(step) => self.txn(step),
         }
     }

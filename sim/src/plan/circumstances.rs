@@ -1,0 +1,92 @@
+//! Adds circumstances to a drawn plan that independent random choices would hardly ever produce.
+//!
+//! Each circumstance has its own random stream. Plans whose checks rely on the absence of faults get
+//! only those that disturb nothing.
+
+pub mod crashes;
+pub mod quiet;
+pub mod rolling;
+pub mod sizes;
+pub mod untidy;
+pub mod users;
+
+use fated_core::kernel::Entropy;
+use serde::{Deserialize, Serialize};
+
+use self::rolling::RollingPlan;
+use super::Plan;
+
+/// Circumstances that are not a fault, a client step or a setting of the whole cluster.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Circumstances {
+    /// Change of version or settings, one member at a time.
+    pub rolling: Option<RollingPlan>,
+    /// Start and end of periods in which clients begin no step, in milliseconds.
+    pub silences: Vec<(u64, u64)>,
+    /// Time for which the healed cluster runs without clients, in milliseconds.
+    pub quiet_end_ms: u64,
+    /// Whether members sometimes get a turn without events before their deadline.
+    pub early_wakes: bool,
+    /// Whether clients cancel calls and close streams at members that are still catching up.
+    pub early_cancels: bool,
+    /// Whether a second operator sends a request about the same member at the same time.
+    pub rival_operator: bool,
+}
+
+impl Circumstances {
+    /// Returns true if there are none, so that a saved plan can omit this part.
+    pub fn is_nothing(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Adds a circumstance to a plan.
+type Extension = fn(&mut Plan, &mut Entropy);
+
+/// Circumstances for all plans: name of the random stream, one in how many plans, and the change.
+const HARMLESS: &[(&str, u64, Extension)] = &[
+    ("mixed reads", 3, untidy::add_mixed_reads),
+    ("lease ids", 4, untidy::add_colliding_lease_ids),
+    ("watch ids", 2, untidy::mix_watch_ids),
+    ("early cancels", 2, |plan, _| {
+        plan.circumstances.early_cancels = true
+    }),
+    ("early wakes", 3, |plan, _| {
+        plan.circumstances.early_wakes = true
+    }),
+    ("rival", 2, |plan, _| {
+        plan.circumstances.rival_operator = true
+    }),
+    ("quiet end", 12, quiet::add_quiet_end),
+    ("internal sizes", 2, sizes::lower_internal_sizes),
+];
+
+/// The same for plans that may have faults. Quiet spells come last, because they remove faults.
+const DISTURBING: &[(&str, u64, Extension)] = &[
+    ("users", 6, users::add_users),
+    ("effects", 3, crashes::add_effect_crashes),
+    ("clean-ups", 12, crashes::interrupt_clean_ups),
+    ("many leases", 10, sizes::add_many_leases),
+    ("full containers", 5, sizes::fill_containers),
+    ("long transfers", 10, sizes::prolong_transfers),
+    ("uncommitted", 12, sizes::limit_uncommitted_bytes),
+    ("rolling", 5, rolling::add_rolling_change),
+    ("spells", 5, quiet::add_quiet_spells),
+];
+
+/// Adds the circumstances of the plan's seed.
+pub(super) fn extend(plan: &mut Plan) {
+    let root = Entropy::from_seed(plan.seed).fork("circumstances");
+    let rest: &[(&str, u64, Extension)] = match plan.is_undisturbed() {
+        true => &[("gaps", 2, |plan, _| quiet::open_gaps(plan))],
+        false => DISTURBING,
+    };
+    for (name, one_in, extension) in HARMLESS.iter().chain(rest) {
+        let entropy = &mut root.fork(name);
+        if entropy.one_in(*one_in) {
+            extension(plan, entropy);
+        }
+    }
+    plan.faults.sort_by_key(|fault| fault.at_ms);
+}

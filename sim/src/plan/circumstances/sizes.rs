@@ -1,0 +1,138 @@
+//! Sizes and durations that reach the fixed limits of members.
+
+use fated_core::kernel::Entropy;
+
+use crate::plan::{
+    Plan, draw,
+    faults::{Fault, FaultKind, Target},
+    script::{ClientAction, ClientStep, LeaseIdSource, LeaseStep},
+};
+
+/// Name of the limit on the expiries per second after a change of leader.
+pub const EXPIRY_RATE: &str = "lease expiries_per_second";
+/// Name of the time without an acknowledgement after which a snapshot transfer is aborted.
+pub const TRANSFER_TIMEOUT_MS: &str = "snapshot timeout_ms";
+
+/// Largest container that a value fills. Larger values would slow down the run.
+const CONTAINER_BYTES_MAX: u64 = 20 << 10;
+/// Upper bound on the bytes that a container needs in addition to the value.
+const OVERHEAD_BYTES_MAX: u64 = 200;
+
+/// Limits that a run would not reach otherwise, with the range from which each is drawn.
+const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
+    ("index node_items", 4, 16),
+    ("PROXY_CACHE_RESPONSES_MAX", 1, 8),
+    ("PROXY_CACHE_BYTES_MAX", 512, 32 << 10),
+    ("PROXY_WRITES_MAX", 1, 4),
+];
+
+fn set_bound(plan: &mut Plan, name: &str, value: u64) {
+    plan.overload.bounds.insert(name.to_owned(), value);
+}
+
+/// Lowers the page size of the key index and the limits of the proxy. Plans with the limits of
+/// production keep them, because some checks run only there.
+pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
+    if plan.overload.is_off() {
+        return;
+    }
+    for (name, least, most) in INTERNAL_SIZES {
+        set_bound(plan, name, draw::log_uniform(*least, *most, entropy));
+    }
+}
+
+/// Lowers the limit on the bytes that a leader has appended and not committed.
+pub fn limit_uncommitted_bytes(plan: &mut Plan, entropy: &mut Entropy) {
+    let bytes = draw::log_uniform(2 << 10, 32 << 10, entropy);
+    set_bound(plan, "UNCOMMITTED_BYTES_MAX", bytes);
+}
+
+/// Adds a client that grants more leases than a new leader lets expire in a second, and kills the
+/// leader while they exist.
+pub fn add_many_leases(plan: &mut Plan, entropy: &mut Entropy) {
+    let rate = entropy.between(6, 16);
+    set_bound(plan, EXPIRY_RATE, rate);
+    set_bound(plan, "lease checkpoints_per_second", entropy.between(1, 16));
+    let start_ms = entropy.below(plan.faults_ms / 2);
+    let mut grant = |wait_us| ClientStep {
+        wait_us,
+        what: ClientAction::Lease(LeaseStep::Grant {
+            ttl: [6, 6, 7, 10][draw::index(4, entropy)],
+            naming: LeaseIdSource::Fresh,
+        }),
+    };
+    // A client does not wait before its first step.
+    let mut steps = vec![grant(0), grant(start_ms * 1000)];
+    steps.extend((0..5 * rate).map(|_| grant(0)));
+    plan.clients.push(steps);
+    plan.faults.push(Fault {
+        at_ms: start_ms + entropy.between(2_000, 5_000),
+        for_ms: 500,
+        kind: FaultKind::Kill {
+            target: Target::Leader,
+        },
+    });
+}
+
+/// Adds a client whose values are about as large as a segment, a message or another container.
+pub fn fill_containers(plan: &mut Plan, entropy: &mut Entropy) {
+    let (cluster, overload) = (&plan.cluster, &plan.overload);
+    let mut containers = vec![
+        cluster.segment_bytes,
+        cluster.segment_bytes - 512,
+        2 * cluster.segment_bytes,
+        cluster.append_bytes as u64,
+        cluster.watch.fragment_bytes as u64,
+        cluster.watch.window_bytes,
+        overload.request_bytes_max as u64,
+        overload.part_bytes as u64,
+        4096,
+    ];
+    let is_size = |(name, _): &(&String, &u64)| name.to_lowercase().contains("bytes");
+    containers.extend(
+        overload
+            .bounds
+            .iter()
+            .filter(is_size)
+            .map(|(_, bytes)| *bytes),
+    );
+    containers.retain(|bytes| (OVERHEAD_BYTES_MAX..=CONTAINER_BYTES_MAX).contains(bytes));
+    let count = 40;
+    let step = |_| {
+        let container = containers[draw::index(containers.len(), entropy)];
+        ClientStep {
+            wait_us: entropy.below(plan.faults_ms * 2000 / count),
+            what: ClientAction::Put {
+                key: entropy.below(4),
+                bytes: container - entropy.below(OVERHEAD_BYTES_MAX),
+            },
+        }
+    };
+    let steps = (0..count).map(step).collect();
+    plan.clients.push(steps);
+}
+
+/// Lets snapshot transfers last longer than their timeout, by a slow disk of the receiver.
+pub fn prolong_transfers(plan: &mut Plan, entropy: &mut Entropy) {
+    if plan.cluster.members == 1 || plan.network.is_long() {
+        return;
+    }
+    set_bound(plan, TRANSFER_TIMEOUT_MS, 2_000);
+    set_bound(plan, "SNAPSHOT_CHUNK_BYTES", 1 << 10);
+    plan.cluster.snapshot_count = plan.cluster.snapshot_count.min(10);
+    plan.cluster.catchup_entries = plan.cluster.catchup_entries.min(5);
+    // One step of the slow disk takes about a fifth of a second.
+    let times = (50_000 / plan.disks.sync_us).max(2);
+    for at_ms in [10_000, 35_000] {
+        let target = Target::Member(draw::index(plan.cluster.members, entropy));
+        let outage = (at_ms, 4_000, FaultKind::Kill { target });
+        let slow = (at_ms + 3_000, 12_000, FaultKind::SlowDisk { target, times });
+        for (at_ms, for_ms, kind) in [outage, slow] {
+            plan.faults.push(Fault {
+                at_ms,
+                for_ms,
+                kind,
+            });
+        }
+    }
+}

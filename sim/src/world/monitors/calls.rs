@@ -1,0 +1,152 @@
+//! Records the open calls of a member, and the conditions under which it may reject one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use fated_core::{
+    kernel::{
+        ApiError, CallId, Credentials, Event, Instant, LogIndex, MemberId, Request, Response,
+        SnapshotId, Term,
+    },
+    node::Node,
+    requests,
+};
+
+use crate::{
+    device::store::Store,
+    world::{env::Environment, hosts::member::SimMember},
+};
+
+/// Call that a member has received.
+pub(super) struct ReceivedCall {
+    pub request: Request,
+    pub credentials: Credentials,
+    /// Time of its arrival, in virtual time and by the member's clock.
+    pub arrived_at: u64,
+    pub arrived_local: Instant,
+    /// State of the member at its arrival.
+    pub applied: LogIndex,
+    pub revision: i64,
+}
+
+impl fmt::Display for ReceivedCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let request: String = format!("{:?}", self.request).chars().take(300).collect();
+        write!(f, "{request}, which arrived at {}", self.arrived_at)
+    }
+}
+
+/// State of a member that is the reason for some errors.
+#[derive(Clone, Copy)]
+pub(super) enum MemberCondition {
+    Leaderless,
+    NotLeader,
+    Learner,
+    Stopping,
+    Starting,
+}
+
+/// Calls and conditions of one run of a member.
+#[derive(Default)]
+pub(super) struct CallMonitor {
+    open: BTreeMap<CallId, ReceivedCall>,
+    /// Calls that were rejected in this turn.
+    rejected: Vec<(ReceivedCall, ApiError)>,
+    /// Snapshots that clients have opened and not closed.
+    pinned: BTreeSet<SnapshotId>,
+    /// Whether each [`MemberCondition`] held after the previous turn.
+    conditions: Option<[bool; 5]>,
+    /// Time of the last turn during which each condition may have held.
+    held_at: [Option<u64>; 5],
+    leadership: (Term, Option<MemberId>),
+}
+
+impl CallMonitor {
+    pub fn on_event(&mut self, env: &Environment, member: &SimMember, event: &Event) {
+        if let Event::Cancel { call } = event {
+            self.open.remove(call);
+        }
+        let Event::Call {
+            call,
+            credentials,
+            request,
+        } = event
+        else {
+            return;
+        };
+        if let Request::SnapshotClose { id } = request {
+            self.pinned.remove(id);
+        }
+        let received = ReceivedCall {
+            request: request.clone(),
+            credentials: credentials.clone(),
+            arrived_at: env.now(),
+            arrived_local: member.clock.now(env.now()),
+            applied: member.view.applied,
+            revision: member.view.revision,
+        };
+        self.open.insert(*call, received);
+    }
+
+    pub fn on_reply(&mut self, call: CallId, result: &Result<Response, ApiError>) {
+        match (self.open.remove(&call), result) {
+            (Some(received), Err(error)) => self.rejected.push((received, *error)),
+            (_, Ok(Response::SnapshotOpened { id, .. })) => drop(self.pinned.insert(*id)),
+            (_, _) => {}
+        }
+    }
+
+    /// Records the conditions before, during and after a turn.
+    pub fn on_turn(&mut self, env: &Environment, member: &SimMember, node: &Node<Store>) {
+        let raft = node.raft();
+        let leadership = (raft.term(), raft.leader());
+        let has_changed = std::mem::replace(&mut self.leadership, leadership) != leadership;
+        let listed = node.machine().cluster().get(member.id);
+        let conditions = [
+            raft.leader().is_none(),
+            !member.is_leader,
+            // Raft adopts the roles of a snapshot before the store has installed it.
+            listed.is_some_and(|listed| listed.learner) || raft.is_learner(),
+            member.terminating || listed.is_none() || member.has_been_removed,
+            !member.serving,
+        ];
+        let before = self.conditions.replace(conditions).unwrap_or([true; 5]);
+        for (at, held_at) in self.held_at.iter_mut().enumerate() {
+            let in_between = has_changed && at <= MemberCondition::NotLeader as usize;
+            if conditions[at] || before[at] || in_between {
+                *held_at = Some(env.now());
+            }
+        }
+    }
+
+    /// Returns true if the condition may have held at any time from `since` on.
+    pub fn has_held(&self, condition: MemberCondition, since: u64) -> bool {
+        self.held_at[condition as usize] >= Some(since)
+    }
+
+    pub fn is_pinned(&self, id: SnapshotId) -> bool {
+        self.pinned.contains(&id)
+    }
+
+    pub fn take_rejected(&mut self) -> Vec<(ReceivedCall, ApiError)> {
+        std::mem::take(&mut self.rejected)
+    }
+
+    /// Returns an open call that arrived after `since` and has no reason to wait for a timer.
+    pub fn prompt_call_since(&self, since: u64) -> Option<&ReceivedCall> {
+        let mut calls = self.open.values();
+        calls.find(|call| call.arrived_at > since && is_prompt(&call.request))
+    }
+}
+
+fn is_prompt(request: &Request) -> bool {
+    match request {
+        // A compaction pauses between its slices.
+        Request::Compact(compact) => !compact.physical,
+        requests!(Kv | Lease) => true,
+        Request::Auth(_) | Request::Status(_) | Request::MemberList(_) | Request::Alarm(_) => true,
+        _ => false,
+    }
+}
