@@ -241,7 +241,8 @@ impl ExpirySchedule {
     ) -> LeaseTimers {
         assert!(now < old.deadline, "a lease was renewed after its deadline");
         let start = planted::renewal_start(now.max(self.floor), old.deadline);
-        let deadline = start.after(ttl_duration(ttl));
+        // A new leader may have set a later deadline, and `LeaseTimeToLive` has reported it.
+        let deadline = start.after(ttl_duration(ttl)).max(old.deadline);
         let wait = checkpoint_timeout(ttl);
         let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         assert!(

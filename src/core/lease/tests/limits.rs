@@ -95,3 +95,15 @@ fn the_spreading_of_expiries_shortens_no_lease() {
     let expired = lessor.take_expired(at(70_000), usize::MAX);
     assert_eq!(expired.len(), EXPIRIES_PER_SECOND_AFTER_PROMOTION);
 }
+
+#[test]
+fn a_renewal_keeps_a_later_deadline_from_the_spreading() {
+    let count = 3 * EXPIRIES_PER_SECOND_AFTER_PROMOTION;
+    let (mut lessor, _) = leader(&vec![8; count]);
+    lessor.promote(at(0), EXTEND, Checkpoints::Recorded);
+    for lease in lessor.list() {
+        lessor.renew(lease, at(1_500)).unwrap();
+    }
+    let expired = lessor.take_expired(at(10_999), usize::MAX);
+    assert_eq!(expired.len(), count / 3 * 2);
+}
