@@ -62,7 +62,7 @@ const HARMLESS: &[(&str, u64, Extension)] = &[
     ("internal sizes", 2, sizes::lower_internal_sizes),
 ];
 
-/// The same for plans that may have faults. Quiet spells come last, because they remove faults.
+/// The same for plans that may have faults. Quiet spells remove the faults added before them.
 const DISTURBING: &[(&str, u64, Extension)] = &[
     ("users", 6, users::add_users),
     ("effects", 3, crashes::add_effect_crashes),
@@ -73,6 +73,7 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("uncommitted", 12, sizes::limit_uncommitted_bytes),
     ("rolling", 5, rolling::add_rolling_change),
     ("spells", 5, quiet::add_quiet_spells),
+    ("long outage", 6, quiet::add_long_outage),
 ];
 
 /// Adds the circumstances of the plan's seed.

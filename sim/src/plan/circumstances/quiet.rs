@@ -3,7 +3,11 @@
 
 use fated_core::kernel::Entropy;
 
-use crate::plan::{Plan, draw, overload};
+use crate::plan::{
+    Plan, draw,
+    faults::{Fault, FaultKind, Target},
+    overload,
+};
 
 /// Maximum duration of a fault before a quiet spell, in milliseconds.
 const FAULT_MS_MAX: u64 = 2_500;
@@ -47,6 +51,16 @@ pub fn add_quiet_spells(plan: &mut Plan, entropy: &mut Entropy) {
         let silence = (from_ms, from_ms + entropy.between(5_000, 25_000));
         plan.circumstances.silences.push(silence);
     }
+}
+
+/// Cuts the power of a machine for so long that the other members must detect its loss.
+pub fn add_long_outage(plan: &mut Plan, entropy: &mut Entropy) {
+    let target = Target::Member(draw::index(plan.cluster.members, entropy));
+    plan.faults.push(Fault {
+        at_ms: entropy.below(plan.faults_ms / 2),
+        for_ms: (8 * plan.cluster.election_ms.max(1_000)).min(plan.faults_ms / 2),
+        kind: FaultKind::PowerCut { target },
+    });
 }
 
 /// Makes frames arrive once, and so soon that the network is idle between two heartbeats.

@@ -37,6 +37,10 @@ pub(super) struct PendingBackgroundWork(BTreeMap<usize, BackgroundProgress>);
 struct BackgroundProgress {
     boot: u64,
     seen_at: u64,
+    /// Entry before the log after the previous turn.
+    first: LogIndex,
+    /// Applied index at the last truncation of the log, also in an earlier run of the member.
+    truncated_at: LogIndex,
     /// Last log index in the store. `stored_at` is the time since which it has been unchanged while
     /// later entries are applied.
     stored: LogIndex,
@@ -56,6 +60,10 @@ impl PendingBackgroundWork {
     ) {
         let (now, boot) = (env.now(), hosts[at].boot);
         let background = self.0.entry(at).or_default();
+        let (applied, first) = (node.machine().applied_index(), node.raft().first().index);
+        if std::mem::replace(&mut background.first, first) < first && background.boot == boot {
+            background.truncated_at = applied;
+        }
         if background.boot == boot && now < background.seen_at + POLL_NANOS {
             return;
         }
@@ -64,13 +72,13 @@ impl PendingBackgroundWork {
             return;
         };
         let stored = stored.index;
-        let applied = node.machine().applied_index();
-        let first = node.raft().first().index;
         let cluster = &env.plan.cluster;
         let limit = cluster.snapshot_count + cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX;
         let is_long = stored > first && first.distance_to(stored) > limit;
         let is_long = is_long || holds_old_segments(env, hosts, at, node);
         let background = self.0.entry(at).or_default();
+        // A start reads all remaining segments. They are released with the next snapshot record.
+        let is_long = is_long && stored > background.truncated_at.forward(cluster.snapshot_count);
         let was_paused = now > background.seen_at + PAUSED_AFTER_NANOS;
         background.seen_at = now;
         if background.boot != boot

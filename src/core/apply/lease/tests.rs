@@ -27,7 +27,7 @@ fn apply(machine: &mut StateMachine<Memory>, body: Body) -> AppliedEntry {
     machine.apply(&entry, Instant::ZERO).unwrap()
 }
 
-/// Returns a state in which the leases 1 and 2 were granted at these indexes and have two keys each.
+/// Returns a state with the leases 1 and 2, granted at these indexes and with two keys each.
 fn two_leases() -> StateMachine<Memory> {
     let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
     for id in [1, 2] {

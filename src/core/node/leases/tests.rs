@@ -144,3 +144,13 @@ fn a_stall_of_an_earlier_leadership_is_forgotten() {
     fixture.enter(Role::Leader, 2, 3_000);
     assert_eq!(fixture.fire(6_000, None, &[]), [[1]]);
 }
+
+#[test]
+fn a_stall_sets_no_timer_before_a_lease_is_due() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    fixture.fire(2_000, Some(0), &[]);
+    let lessor = fixture.machine.lessor_mut();
+    lessor.take_expired(at(2_000), 1);
+    let retry = lessor.next_expiry();
+    assert_eq!(fixture.deadline(), retry);
+}
