@@ -17,8 +17,8 @@ use crate::mutant::{Edit, Mutant, MutantKey, NUMBER, Operator};
 const KEY_CHARS_MAX: usize = 56;
 /// Functions that only assert invariants or format text.
 const SKIPPED_FUNCTIONS: &[&str] = &["check", "fmt"];
-/// Starts of statements that only update metrics or write log lines.
-const SKIPPED_STATEMENTS: &[&str] = &["self.metrics.", "log_", "cx.emit(Effect::Log"];
+/// Starts of statements that only update metrics, write log lines or run a planted bug.
+const SKIPPED_STATEMENTS: &[&str] = &["self.metrics.", "log_", "cx.emit(Effect::Log", "planted::"];
 /// Methods whose result usually has the type of their receiver.
 const ADJUSTING_METHODS: &str = "min max next prev forward back after or saturating_add \
     saturating_sub saturating_mul div_ceil next_multiple_of";
@@ -149,7 +149,7 @@ impl<'a> MutantFinder<'a> {
             _ => None,
         };
         let Some(neutral) = neutral else {
-            if !is_planted_bug(condition) {
+            if planted_value(condition).is_none() {
                 for value in values {
                     self.force(condition, *value);
                 }
@@ -157,11 +157,18 @@ impl<'a> MutantFinder<'a> {
             }
             return;
         };
+        let mut operands = Vec::new();
+        flatten(condition, neutral, &mut operands);
+        // Without its planted bug, such a chain has a fixed value.
+        if operands
+            .iter()
+            .any(|one| planted_value(one) == Some(!neutral))
+        {
+            return;
+        }
         if values.contains(&!neutral) {
             self.force(condition, !neutral);
         }
-        let mut operands = Vec::new();
-        flatten(condition, neutral, &mut operands);
         for operand in operands {
             self.condition(operand, &[neutral]);
         }
@@ -241,7 +248,7 @@ impl<'a> MutantFinder<'a> {
     fn is_skipped(&self, statement: &Stmt) -> bool {
         let text = self.text(statement);
         let mut starts = SKIPPED_STATEMENTS.iter();
-        starts.any(|start| text.starts_with(start))
+        starts.any(|start| text.starts_with(start)) || text.ends_with(".check();")
     }
 
     fn once(&mut self, shown: &impl Spanned, body: &Block) {
@@ -402,13 +409,21 @@ fn has_let(condition: &Expr) -> bool {
     operands.iter().any(|item| matches!(item, Expr::Let(_)))
 }
 
-fn is_planted_bug(condition: &Expr) -> bool {
-    match condition {
-        Expr::Macro(call) => call.mac.path.is_ident("mutant"),
-        Expr::Unary(unary) => is_planted_bug(&unary.expr),
-        Expr::Call(call) => matches!(&*call.func, Expr::Path(function)
-            if function.path.segments[0].ident == "planted"),
-        _ => false,
+/// Returns the value in production of a condition that only a planted bug can change.
+fn planted_value(condition: &Expr) -> Option<bool> {
+    match without_parentheses(condition) {
+        Expr::Macro(call) => call.mac.path.is_ident("mutant").then_some(false),
+        Expr::Unary(unary) => planted_value(&unary.expr).map(|value| !value),
+        Expr::Binary(binary) => {
+            let fixed = match binary.op {
+                BinOp::And(_) => false,
+                BinOp::Or(_) => true,
+                _ => return None,
+            };
+            let operands = [&binary.left, &binary.right].map(|one| planted_value(one));
+            operands.contains(&Some(fixed)).then_some(fixed)
+        }
+        _ => None,
     }
 }
 
@@ -489,7 +504,7 @@ mod tests {
             const A: u8 = 1 + 2;
             const fn b() -> u8 { 1 + 2 }
             fn check() { c(); }
-            fn d() { assert!(1 < 2); if mutant!("bug") {} self.metrics.count(); }
+            fn d() { assert!(1 < 2); if g && mutant!(BUG) {} self.metrics.count(); }
             #[cfg(test)] mod tests { fn e() { f(); } }
         "#;
         assert_eq!(changes(source), [""; 0]);

@@ -74,9 +74,9 @@ struct RunArgs {
     /// Modules to mutate. Default: all.
     #[arg(value_parser = PossibleValuesParser::new(MODULES.iter().map(|module| module.name)))]
     modules: Vec<String>,
-    /// Skip the mutants that are stored as killed.
+    /// Try only the mutants that are neither killed nor explained.
     #[arg(long)]
-    survivors: bool,
+    open: bool,
     #[command(flatten)]
     seeds: SeedArgs,
 }
@@ -188,10 +188,12 @@ impl Campaign {
         let valid = self.workspace.update(&self.mutants)?;
         let mut tried = valid.clone();
         tried.retain(|id| is_chosen(self.modules[&self.mutants[*id].key.file]));
-        tried.retain(|id| match self.stored_killer(*id) {
-            Some(trial) if trial.starts_with("seed") && args.seeds.seeds == 0 => false,
-            Some(_) => !args.survivors,
-            None => true,
+        tried.retain(|id| match self.stored(*id) {
+            None | Some(Verdict::Survived(None)) => true,
+            Some(Verdict::Killed(trial)) if trial.starts_with("seed") && args.seeds.seeds == 0 => {
+                false
+            }
+            Some(Verdict::Killed(_) | Verdict::Survived(Some(_))) => !args.open,
         });
         let search = self.search(tried.clone());
         self.run_tests(&search)?;

@@ -50,6 +50,10 @@ fn record(id: usize) {
 
 /// Returns `value`, or `forced` if the mutant is enabled.
 #[inline(always)]
+#[expect(
+    clippy::fn_params_excessive_bools,
+    reason = "only generated code calls it"
+)]
 pub fn force(id: usize, forced: bool, value: bool) -> bool {
     value ^ (value != forced && on(id))
 }
