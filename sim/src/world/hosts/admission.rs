@@ -119,7 +119,10 @@ impl Hosts {
         }
         let position = calls.arrived.iter().position(|(one, _)| *one == call);
         let Some((position, before)) = position.zip(calls.before) else {
-            let kind = calls.open.get(&call).copied();
+            // A call that waited for a leader is processed even if it was cancelled meanwhile.
+            let Some(kind) = calls.open.get(&call).copied() else {
+                return;
+            };
             // The call was admitted in an earlier turn, unless it was waiting for authorization to
             // reject it. In that case admission checks the limits only now, for at most as many
             // calls as were waiting.
@@ -241,10 +244,10 @@ impl Hosts {
     }
 }
 
-fn report_late_rejection(env: &mut Environment, at: usize, call: CallId, kind: Option<CallClass>) {
+fn report_late_rejection(env: &mut Environment, at: usize, call: CallId, kind: CallClass) {
     let guarantee = match kind {
-        Some(CallClass::Vital) => VITAL_CALLS_HAVE_OWN_LIMIT,
-        Some(CallClass::Read | CallClass::Snapshot | CallClass::Write(_)) | None => LIMITS,
+        CallClass::Vital => VITAL_CALLS_HAVE_OWN_LIMIT,
+        CallClass::Read | CallClass::Snapshot | CallClass::Write(_) => LIMITS,
     };
     let message = format!("m{at} rejected call {} after admitting it", call.get());
     env.fail(Violation::new(guarantee, message));
