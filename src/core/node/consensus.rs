@@ -8,6 +8,7 @@
 //! append, one message per peer and one write to the log.
 
 mod lag;
+mod retention;
 mod stall;
 mod succession;
 
@@ -21,7 +22,7 @@ use fated_proto::{
     fated::command::{MembersSettled, command::Body},
 };
 
-use self::{lag::LogLag, stall::TransfereeSearch, succession::Succession};
+use self::{lag::LogLag, retention::LogRetention, stall::TransfereeSearch, succession::Succession};
 use super::{
     NodeConfig, force_new_cluster,
     mail::{
@@ -65,6 +66,7 @@ pub struct Consensus {
     /// Search for a leadership transferee. Set while this leader's disk is stalled or too slow.
     search: Option<TransfereeSearch>,
     lag: LogLag,
+    retention: LogRetention,
     succession: Succession,
 }
 
@@ -96,6 +98,7 @@ impl Consensus {
             reported_learner: None,
             search: None,
             lag: LogLag::new(config.election / 2),
+            retention: LogRetention::default(),
             succession: Succession::default(),
         }
     }
@@ -272,7 +275,7 @@ impl Consensus {
             snapshot.id.index,
             cx,
         );
-        if compact > self.raft.first().index {
+        if compact > self.raft.first().index && !self.retention.postpones(&self.raft, compact) {
             self.raft.compact(compact);
             log_index("compacted Raft logs", "compact-index", compact, cx);
         }
@@ -434,6 +437,7 @@ impl Consensus {
             cx.send(Mail::Frontend(FrontendInput::ReadState { id, index }));
         }
         for peer in output.snapshot_wanted {
+            self.retention.on_snapshot(peer);
             let term = self.raft.term();
             cx.send(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
         }

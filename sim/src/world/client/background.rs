@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fated_core::{kernel::LogIndex, node::Node};
+use fated_core::{kernel::LogIndex, node::Node, raft::ProgressState};
 
 use crate::{
     device::store::Store,
@@ -39,7 +39,8 @@ struct BackgroundProgress {
     seen_at: u64,
     /// Entry before the log after the previous turn.
     first: LogIndex,
-    /// Applied index at the last truncation of the log, also in an earlier run of the member.
+    /// Applied index when the log was last truncated, or could be kept for a lagging member. It may
+    /// be from an earlier run of the member.
     truncated_at: LogIndex,
     /// Last log index in the store. `stored_at` is the time since which it has been unchanged while
     /// later entries are applied.
@@ -61,7 +62,8 @@ impl PendingBackgroundWork {
         let (now, boot) = (env.now(), hosts[at].boot);
         let background = self.0.entry(at).or_default();
         let (applied, first) = (node.machine().applied_index(), node.raft().first().index);
-        if std::mem::replace(&mut background.first, first) < first && background.boot == boot {
+        let is_truncated = std::mem::replace(&mut background.first, first) < first;
+        if (is_truncated && background.boot == boot) || has_lagging_peer(env, node) {
             background.truncated_at = applied;
         }
         if background.boot == boot && now < background.seen_at + POLL_NANOS {
@@ -107,6 +109,15 @@ impl PendingBackgroundWork {
         };
         env.fail(Violation::new(GUARANTEE, message));
     }
+}
+
+/// Returns true if the node leads a reachable member for which it may have to keep its log.
+fn has_lagging_peer(env: &Environment, node: &Node<Store>) -> bool {
+    let kept = env.plan.cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX / 10;
+    node.raft().progress().any(|(_, view)| {
+        let is_reachable = view.state != ProgressState::Probe || view.recent_active;
+        is_reachable && view.matched.forward(kept) < node.machine().applied_index()
+    })
 }
 
 /// Returns true if a log has several times the size that its entries need. The estimate allows

@@ -151,6 +151,43 @@ fn a_snapshot_installs_during_a_pending_commit() {
     assert!(first > 200, "it came by a snapshot: first entry {first}");
 }
 
+/// Goal: a member needs one snapshot, although the log is due for several compactions during the
+/// transfer. Method: the log of the receiver stalls, so the snapshot is not acknowledged.
+#[test]
+fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
+    let config = NodeConfig {
+        snapshot_count: 5,
+        catchup_entries: 2,
+        batch_operations_max: 1,
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let behind = (leader + 1) % 3;
+    let write = |world: &mut TestCluster| {
+        (0..30).for_each(|_| drop(world.put(leader, "a", "1").expect("written")));
+    };
+    let snapshots = |world: &TestCluster| {
+        let messages = world.logs.iter().map(|(_, line)| &line.message);
+        messages
+            .filter(|text| *text == "sending database snapshot")
+            .count()
+    };
+    world.kill(behind);
+    write(&mut world);
+    world.boot(behind);
+    world.run_until("a transfer", |world| snapshots(world) > 0);
+    let until = world.now + 2_000_000_000;
+    world.stalled_until.insert((behind, IoQueue::Wal), until);
+    write(&mut world);
+    world.run_until("caught up", |world| world.state_hashes().len() == 1);
+    assert_eq!(snapshots(&world), 1);
+    write(&mut world);
+    let raft = world.members[leader].node.as_ref().expect("it runs").raft();
+    assert!(raft.first().index.distance_to(raft.last().index) < 15);
+}
+
 #[test]
 fn an_isolated_leader_acknowledges_no_write() {
     let mut world = TestCluster::new(3, NodeConfig::default());

@@ -1,0 +1,54 @@
+//! Keeps the log for members that catch up by a snapshot.
+//!
+//! Such a member needs all entries after its snapshot. If the leader compacted them during the
+//! transfer, the member would need one snapshot after the other for as long as clients write.
+//!
+//! Invariant: at most `LOG_BYTES_MAX` bytes of entries are kept beyond a requested compaction.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    bound,
+    kernel::{LogIndex, MemberId},
+    raft::{Entry, ProgressState, Raft},
+};
+
+/// Members for which the leader postpones the compaction of its log.
+#[derive(Debug, Default)]
+pub(super) struct LogRetention {
+    /// Members that were sent a snapshot and have not caught up since.
+    receivers: BTreeSet<MemberId>,
+    /// Last index of the postponed compactions.
+    postponed: LogIndex,
+    /// Size in memory of the entries that they would have removed.
+    bytes: u64,
+}
+
+impl LogRetention {
+    /// Records that a snapshot is sent to a member.
+    pub fn on_snapshot(&mut self, peer: MemberId) {
+        self.receivers.insert(peer);
+    }
+
+    /// Returns true if the log must not be compacted up to `index` yet.
+    pub fn postpones(&mut self, raft: &Raft, index: LogIndex) -> bool {
+        self.receivers.retain(|receiver| {
+            raft.progress().any(|(id, view)| {
+                let is_reachable = view.state != ProgressState::Probe || view.recent_active;
+                id == *receiver && is_reachable && view.matched < index
+            })
+        });
+        let counted = self.postponed.max(raft.first().index);
+        if !self.receivers.is_empty() && counted < index {
+            let entries = raft.entries(counted.next(), index, usize::MAX);
+            let size = |entry: &Entry| (size_of::<Entry>() + entry.data.len()) as u64;
+            self.bytes += entries.iter().map(size).sum::<u64>();
+            self.postponed = index;
+        }
+        if self.receivers.is_empty() || self.bytes > bound!(limits::LOG_BYTES_MAX) {
+            *self = Self::default();
+            return false;
+        }
+        true
+    }
+}
