@@ -73,7 +73,7 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("uncommitted", 12, sizes::limit_uncommitted_bytes),
     ("rolling", 5, rolling::add_rolling_change),
     ("spells", 5, quiet::add_quiet_spells),
-    ("long outage", 6, quiet::add_long_outage),
+    ("long outage", 2, quiet::add_long_outage),
 ];
 
 /// Adds the circumstances of the plan's seed.

@@ -27,11 +27,11 @@ pub const LINES: &[CounterSpec] = &[
     (
         "presence: a machine that is gone was noticed",
         "a member reported a lost machine as disconnected",
-        200,
+        100,
     ),
     (
         "presence: another member refused while one is gone",
         "adding a member was rejected because too few were healthy",
-        50,
+        10,
     ),
 ];

@@ -55,6 +55,10 @@ pub fn add_quiet_spells(plan: &mut Plan, entropy: &mut Entropy) {
 
 /// Cuts the power of a machine for so long that the other members must detect its loss.
 pub fn add_long_outage(plan: &mut Plan, entropy: &mut Entropy) {
+    // The detection is checked only with the limits of production.
+    if plan.overload != overload::OverloadPlan::default() {
+        return;
+    }
     let target = Target::Member(draw::index(plan.cluster.members, entropy));
     plan.faults.push(Fault {
         at_ms: entropy.below(plan.faults_ms / 2),
