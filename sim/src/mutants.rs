@@ -123,6 +123,14 @@ impl PlantedBug {
         plan
     }
 
+    /// Returns true if a check of the history detects this mutant. Only the guarantees of these
+    /// checks are named by a single word.
+    pub fn needs_history(&self) -> bool {
+        let is_single_word =
+            |check: &Check| matches!(check, Check::Holds(name) if !name.contains(' '));
+        self.checks.iter().any(is_single_word)
+    }
+
     /// Returns true if the violation detects this mutant.
     pub fn is_caught_by(&self, violation: &Violation) -> bool {
         self.checks.iter().any(|check| match check {

@@ -141,7 +141,7 @@ fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report
     let mut violation = world.env.violation().cloned().or(panicked);
     let history = build_history(&mut world);
     let mut history_violations = Vec::new();
-    if violation.is_none() {
+    if violation.is_none() && world.env.checks_history() {
         let options = check::CheckOptions {
             plain_ops_max: 0,
             ..check::CheckOptions::default()

@@ -173,6 +173,12 @@ impl Environment {
         self.planted.is_none_or(|bug| bug.is_caught_by(violation))
     }
 
+    /// Returns false if the run has a planted bug that another check is to find. The history is not
+    /// checked then, which can take minutes with the slow members of some biases.
+    pub fn checks_history(&self) -> bool {
+        self.planted.is_none_or(PlantedBug::needs_history)
+    }
+
     /// Writes a trace line that belongs to no member.
     pub fn note(&mut self, what: &str) {
         if self.trace.has_lines() {
