@@ -16,22 +16,22 @@ fn the_last_member_can_start_a_new_cluster() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
     let mut cluster = Cluster::builder(3).start();
-    let survivor_index = cluster.follower();
-    let lost = (0..3).find(|at| *at != survivor_index && *at != cluster.leader());
-    cluster.members[lost.expect("three members")].kill();
+    let leader = cluster.leader();
+    cluster.members.rotate_left(leader);
+    cluster.members[2].kill();
     let load = Load::start(&endpoints(&cluster), 2, seed);
-    std::thread::sleep(Duration::from_secs(2));
+    let has_written = || (load.ledger.acknowledged() > 100).then_some(());
+    wait_for(WAIT_TIMEOUT, has_written).expect("the cluster accepts writes");
     cluster.kill_all();
     let ledger = load.finish();
-    assert!(ledger.acknowledged() > 20, "there was hardly any load");
-    let mut last = cluster.members.swap_remove(survivor_index);
-    let others = std::mem::take(&mut cluster.members);
+    let mut members = std::mem::take(&mut cluster.members).into_iter();
+    let mut beside = members.next().expect("the former leader");
+    let mut last = members.next().expect("its follower");
 
-    // Rejected while another member is running, because two clusters would result.
-    let mut others = others.into_iter();
-    let mut beside = others.next().expect("two others");
+    // Rejected while another member is running, because two clusters would result. An initial
+    // member lists the members without a quorum, even if it has applied no entry.
     beside.spawn();
-    wait_for(WAIT_TIMEOUT, || beside.client().status().ok()).expect("the member has booted");
+    wait_for(WAIT_TIMEOUT, || beside.client().local_members().ok()).expect("the member has booted");
     last.plan_mut().flags.push("--force-new-cluster".to_owned());
     last.spawn();
     assert!(!last.wait_exit(WAIT_TIMEOUT).success());

@@ -203,6 +203,12 @@ impl Client {
         self.run(cluster.member_list(MemberListRequest { linearizable: true }))
     }
 
+    /// Returns the member list from the state of this member, which needs no quorum.
+    pub fn local_members(&self) -> Result<MemberListResponse, Status> {
+        let mut cluster = ClusterClient::new(self.channel());
+        self.run(cluster.member_list(MemberListRequest::default()))
+    }
+
     /// Adds a member at a peer URL.
     pub fn member_add(&self, url: &str, is_learner: bool) -> Result<MemberAddResponse, Status> {
         let mut cluster = ClusterClient::new(self.channel());
