@@ -161,10 +161,11 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         let assumptions_left = self.assumptions_left;
         let fingerprint = state_fingerprint(&self.state.model, &placed);
         // A visit with more assumptions left can find more paths.
-        let visited = self.seen.insert(fingerprint, assumptions_left);
-        if visited.is_some_and(|before| before >= assumptions_left) {
+        let visited = self.seen.get(&fingerprint);
+        if visited.is_some_and(|before| *before >= assumptions_left) {
             return Ok(());
         }
+        self.seen.insert(fingerprint, assumptions_left);
         if self.goal.is_reached(self.state) {
             self.found.paths.push(self.path.clone());
             return Ok(());
@@ -310,7 +311,11 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             op_indexes.extend(self.unresolved_ops.compactions(&self.state.placed));
         }
         let mut grants: Vec<usize> = self.unresolved_ops.grants(&self.state.placed).collect();
-        grants.retain(|op_index| self.is_missing_lease_required(&self.op(*op_index).leases));
+        grants.retain(|op_index| self.lease_is_free(&self.op(*op_index).leases));
+        if !grants.is_empty() {
+            let required = self.required_leases();
+            grants.retain(|op_index| !self.op(*op_index).leases.is_disjoint(&required));
+        }
         op_indexes.extend(grants);
         for op_index in op_indexes {
             self.branch(op_index, None)?;
@@ -425,19 +430,16 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             .any(|lease| !self.state.model.keys_of(*lease).is_empty())
     }
 
-    /// Returns true if a waiting operation, or a write with unknown outcome that may be the next
-    /// step, refers to one of these leases and none of them exists.
-    fn is_missing_lease_required(&self, leases: &BTreeSet<i64>) -> bool {
-        if !self.lease_is_free(leases) {
-            return false;
-        }
+    /// Returns the leases that a waiting operation refers to, or a write with unknown outcome that
+    /// may be the next step.
+    fn required_leases(&self) -> BTreeSet<i64> {
         let next = self.state.model.revision() + 1;
         let mut candidates = self.unplaced_ops();
         if !self.evidence.claims.contains_key(&next) {
             candidates.extend(self.unresolved_ops.writes(&self.state.placed));
         }
-        let names = |op_index: &usize| !self.op(*op_index).leases.is_disjoint(leases);
-        candidates.iter().any(names)
+        let leases = |op_index: usize| self.op(op_index).leases.iter().copied();
+        candidates.into_iter().flat_map(leases).collect()
     }
 
     /// Returns true if a waiting operation failed because of a compaction.
