@@ -99,6 +99,30 @@ pub enum Guarantee {
     LeaseAnswer,
 }
 
+impl Guarantee {
+    /// All guarantees.
+    pub const ALL: [Self; 18] = [
+        Self::Format,
+        Self::Linearizable,
+        Self::Undecided,
+        Self::Committed,
+        Self::Serializable,
+        Self::WatchFilter,
+        Self::WatchOrdered,
+        Self::WatchUnique,
+        Self::WatchAtomic,
+        Self::WatchBookmarkable,
+        Self::WatchResumable,
+        Self::WatchReliable,
+        Self::WatchPrevKv,
+        Self::WatchLifetime,
+        Self::WatchCompacted,
+        Self::LeaseEarly,
+        Self::LeaseLate,
+        Self::LeaseAnswer,
+    ];
+}
+
 /// Deliberate defects of the checkers. Tests and `cargo sim broken` use them to verify that each
 /// part of a checker is necessary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

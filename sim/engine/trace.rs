@@ -415,7 +415,7 @@ fn encoded(digest: &mut Digest, message: &impl prost::Message) {
 }
 
 fn debug(digest: &mut Digest, value: &impl std::fmt::Debug) {
-    let mut text = String::new();
+    let mut text = String::with_capacity(512);
     write!(text, "{value:?}").expect("writing to a string cannot fail");
     digest.bytes(text.as_bytes());
 }

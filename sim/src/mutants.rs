@@ -14,6 +14,7 @@
 use fated_core::kernel::Entropy;
 
 use crate::{
+    check::Guarantee,
     observe::Violation,
     plan::{
         Plan, draw,
@@ -123,12 +124,10 @@ impl PlantedBug {
         plan
     }
 
-    /// Returns true if a check of the history detects this mutant. Only the guarantees of these
-    /// checks are named by a single word.
+    /// Returns true if a check of the history detects this mutant.
     pub fn needs_history(&self) -> bool {
-        let is_single_word =
-            |check: &Check| matches!(check, Check::Holds(name) if !name.contains(' '));
-        self.checks.iter().any(is_single_word)
+        let mut names = Guarantee::ALL.iter().map(|one| format!("{one:?}"));
+        names.any(|name| self.is_caught_by(&Violation::new(name, String::new())))
     }
 
     /// Returns true if the violation detects this mutant.

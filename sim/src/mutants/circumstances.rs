@@ -6,8 +6,9 @@ use super::{
     Check::{Asserts, Holds},
     PlantedBug, biased,
     monitors::{
-        CLOSED_STREAMS_END, OLD_MEMBERS_CAN_FOLLOW, ONE_RIVAL_SUCCEEDS, PERMITTED,
-        TRANSFERS_ARE_FINISHED, WATCH_IDS_ARE_UNIQUE, quiet, quiet_changes,
+        CLOSED_STREAMS_END, COPIES_ARE_CURRENT, LOG_IS_KEPT, OLD_MEMBERS_CAN_FOLLOW,
+        ONE_RIVAL_SUCCEEDS, PERMITTED, TRANSFERS_ARE_FINISHED, WATCH_IDS_ARE_UNIQUE, quiet,
+        quiet_changes,
     },
     planted, state,
 };
@@ -171,6 +172,24 @@ pub const TABLE: &[PlantedBug] = &[
             &[Holds(TRANSFERS_ARE_FINISHED)],
         ),
         |plan| add(plan, sizes::prolong_transfers),
+    ),
+    biased(
+        planted(
+            "log-compacted-during-a-transfer",
+            "sizes",
+            "The leader compacts the entries that the receiver of a snapshot needs next.",
+            &[Holds(LOG_IS_KEPT)],
+        ),
+        |plan| add(plan, sizes::prolong_transfers),
+    ),
+    biased(
+        planted(
+            "hashes-compared-among-old-voters",
+            "lost mail between actors",
+            "The comparison of state hashes keeps the voters that the member had at its start.",
+            &[Holds(COPIES_ARE_CURRENT)],
+        ),
+        |plan| quiet_changes(plan, MemberChange::Add { learner: false }),
     ),
 ];
 

@@ -33,6 +33,8 @@ pub const CLOSED_STREAMS_END: &str = "a closed stream leaves nothing behind";
 pub const OLD_MEMBERS_CAN_FOLLOW: &str = "no entry needs a feature that a member lacks";
 pub const ONE_RIVAL_SUCCEEDS: &str = "one of two equal member changes fails";
 pub const TRANSFERS_ARE_FINISHED: &str = "an acknowledged transfer is not aborted";
+pub const LOG_IS_KEPT: &str = "the log is kept for the receiver of a snapshot";
+pub const COPIES_ARE_CURRENT: &str = "the actors of a member agree on its state";
 pub const PERMITTED: &str = "who may do something can, and nobody else";
 
 /// Planted bugs of this table.

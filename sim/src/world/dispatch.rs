@@ -7,10 +7,14 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    observe::trace,
+    mutants::monitors::COPIES_ARE_CURRENT,
+    observe::{Violation, trace},
     plan::faults::CrashPoint,
     world::{World, event::WorldEvent, hosts::config, operator::machines::on_switch_off},
 };
+
+/// Average number of turns between two comparisons of the copies of state in a member.
+const STEPS_PER_COPY_CHECK: u64 = 7;
 
 impl World {
     /// Advances the time to the next event and processes it.
@@ -194,6 +198,13 @@ impl World {
         let (env, hosts) = (&mut self.env, &mut self.hosts);
         let (network, workload) = (&mut self.network, &mut self.workload);
         node.check();
+        // A stale copy stays stale, so a sample of the turns finds it.
+        if env.trace.steps().is_multiple_of(STEPS_PER_COPY_CHECK)
+            && let Some(copy) = node.stale_copy()
+        {
+            let message = format!("m{at} has a stale copy: {copy}");
+            env.fail(Violation::new(COPIES_ARE_CURRENT, message));
+        }
         hosts.observe_turn(env, at, node);
         // The client history of the old cluster does not apply to a restored member.
         if hosts[at].restored.is_some() {
@@ -276,6 +287,7 @@ fn log_counter(message: &str) -> Option<&'static str> {
         "receiving database snapshot" => "snapshot: receiving begun",
         "applied snapshot" => "snapshot: installed",
         "refused a damaged snapshot" => "snapshot: refused as damaged",
+        "skip compaction since there is an inflight snapshot" => "sizes: log kept for a receiver",
         "finished scheduled compaction" => "compaction: finished",
         "starting auto compaction" => "compaction: begun by the clock",
         "the disk is too slow; looking for another leader" => "stall: leader fell behind",

@@ -108,6 +108,11 @@ impl Consensus {
         &self.raft
     }
 
+    /// Returns the latest member removal that no quorum has acknowledged.
+    pub(super) fn unacknowledged_removal(&self) -> Option<LogIndex> {
+        self.unacknowledged_removal
+    }
+
     /// Returns the number of heartbeat rounds since boot that a busy event loop delayed by more
     /// than one interval.
     pub fn late_heartbeats(&self) -> u64 {
@@ -275,9 +280,15 @@ impl Consensus {
             snapshot.id.index,
             cx,
         );
-        if compact > self.raft.first().index && !self.retention.postpones(&self.raft, compact) {
-            self.raft.compact(compact);
-            log_index("compacted Raft logs", "compact-index", compact, cx);
+        if compact > self.raft.first().index {
+            let is_postponed = self.retention.postpones(&self.raft, compact);
+            let message = if is_postponed && !mutant!("log-compacted-during-a-transfer") {
+                "skip compaction since there is an inflight snapshot"
+            } else {
+                self.raft.compact(compact);
+                "compacted Raft logs"
+            };
+            log_index(message, "compact-index", compact, cx);
         }
         cx.send(Mail::Journal(JournalInput::Snapshot {
             meta: snapshot,

@@ -395,6 +395,11 @@ impl Frontend {
         self.early_calls.has_data()
     }
 
+    /// Returns true if these are the role and the learner status that were last reported.
+    pub(super) fn has_role(&self, role: RoleChange, is_learner: bool) -> bool {
+        self.member.role() == role && self.member.is_learner() == is_learner
+    }
+
     /// Returns the leases for which a renewal waits at this member.
     pub fn renewed(&self) -> BTreeSet<LeaseId> {
         self.pending.renewed()

@@ -21,7 +21,7 @@ use crate::kernel::{
     Context, Effect, LogIndex, MemberId,
     effect::{Caller, LogLevel, LogLine},
 };
-use crate::mutant;
+use crate::{mutant, raft::ConfState};
 
 /// Maximum number of past indexes whose hashes are kept.
 const HASH_HISTORY_MAX: usize = 16_384;
@@ -57,6 +57,18 @@ impl Integrity {
             disputed: BTreeSet::new(),
             corrupt: false,
         }
+    }
+
+    /// Returns true if exactly the voters of this configuration count.
+    pub(super) fn has_voters(&self, conf: &ConfState) -> bool {
+        self.voters
+            .iter()
+            .eq(conf.voters.union(&conf.voters_outgoing))
+    }
+
+    /// Returns the last applied index and its hash.
+    pub(super) fn newest(&self) -> (LogIndex, Option<u64>) {
+        (self.last, self.hashes.back().copied())
     }
 
     /// Handles one input.

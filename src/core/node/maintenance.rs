@@ -71,6 +71,11 @@ impl Maintenance {
         }
     }
 
+    /// Returns the term in which this member is the leader.
+    pub(super) fn leader_term(&self) -> Option<Term> {
+        self.leader_term
+    }
+
     /// Handles one input.
     pub fn on_input<B: Backend>(
         &mut self,

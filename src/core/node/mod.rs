@@ -17,6 +17,7 @@ pub mod applier;
 pub mod boot;
 pub(crate) mod config;
 pub(crate) mod consensus;
+mod consistency;
 mod early_streams;
 pub(crate) mod force_new_cluster;
 pub mod frontend;

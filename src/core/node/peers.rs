@@ -43,6 +43,7 @@ use crate::{
         Context, Effect, Instant, LinkId, LinkOp, LogIndex, MemberId, Term,
         effect::{Caller, LogLevel, LogLine},
     },
+    membership::Cluster,
     mutant, raft,
 };
 
@@ -210,6 +211,14 @@ impl Peers {
                 cx.send(Mail::Consensus(ConsensusInput::Reconfigure(update)));
             }
         }
+    }
+
+    /// Returns true if the peers, their URLs and the removed members match this member list.
+    pub(super) fn has_members(&self, cluster: &Cluster) -> bool {
+        let listed = cluster.members().filter(|listed| listed.id != self.member);
+        let listed = listed.map(|listed| (listed.id, &listed.peer_urls));
+        listed.eq(self.peers.iter().map(|(id, peer)| (*id, &peer.urls)))
+            && cluster.acknowledged().all(|id| self.removed.contains(&id))
     }
 
     /// Updates the links for a new member set. Dials new members, and closes the links to removed

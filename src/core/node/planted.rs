@@ -38,6 +38,14 @@ impl<B: Backend> Node<B> {
         {
             return None;
         }
+        if mutant!("hashes-compared-among-old-voters")
+            && matches!(
+                mail,
+                Mail::Integrity(super::mail::IntegrityInput::Voters(_))
+            )
+        {
+            return None;
+        }
         if let Mail::Frontend(FrontendInput::Load {
             overlay_bytes,
             live_bytes,

@@ -197,6 +197,8 @@ impl TestCluster {
             &mut effects,
         );
         node.check();
+        let has_halted = effects.iter().any(|one| matches!(one, Effect::Halt(_)));
+        assert_eq!(node.stale_copy().filter(|_| !has_halted), None);
         for effect in effects {
             self.execute(at, effect);
         }

@@ -70,6 +70,16 @@ impl Tokens {
         tokens
     }
 
+    /// Returns the term in which this member is the leader.
+    pub(super) fn leader_term(&self) -> Option<Term> {
+        self.leader_term
+    }
+
+    /// Returns true if every valid token has a time of last use, from which it expires.
+    pub(super) fn tracks_all(&self, auth: &AuthStore) -> bool {
+        auth.tokens().all(|token| self.last_use.contains_key(token))
+    }
+
     /// Handles one input.
     pub(super) fn on_input(
         &mut self,

@@ -142,6 +142,16 @@ impl Watches {
         self.send(cx);
     }
 
+    /// Returns true if the term and the presence of a leader match this role.
+    pub(super) fn has_role(&self, role: RoleChange) -> bool {
+        self.term == role.term && self.has_leader == role.leader.is_some()
+    }
+
+    /// Returns the last delivered revision and the compacted revision.
+    pub(super) fn revisions(&self) -> (i64, i64) {
+        self.hub.revisions()
+    }
+
     fn on_role(&mut self, role: RoleChange, now: Instant) {
         self.term = role.term;
         self.has_leader = role.leader.is_some();

@@ -390,6 +390,11 @@ impl Hub {
         );
     }
 
+    /// Returns the last delivered revision and the compacted revision.
+    pub(crate) fn revisions(&self) -> (i64, i64) {
+        (self.revision, self.compact_revision)
+    }
+
     fn create(
         &mut self,
         stream: StreamId,

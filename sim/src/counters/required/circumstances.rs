@@ -120,6 +120,11 @@ pub const LINES: &[CounterSpec] = &[
         200,
     ),
     (
+        "sizes: log kept for a receiver",
+        "a leader postponed a compaction for the receiver of a snapshot",
+        100,
+    ),
+    (
         "sizes: call rejected with few uncommitted bytes allowed",
         "a leader was overloaded, with a low limit on its log",
         20,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use fated_core::{
     backend::ReadSnapshot,
-    kernel::{CallId, Event, Request},
+    kernel::{CallId, Event, LogIndex, Request},
     node::Node,
 };
 use fated_proto::etcdserverpb::AlarmType;
@@ -25,8 +25,7 @@ use crate::{
     },
 };
 
-/// Margin for bytes that admission does not account for yet. Deletions take some space until they
-/// are committed.
+/// Margin for changes that no entry causes and admission does not account for yet.
 const UNREPORTED_BYTES_MAX: u64 = 2048;
 
 /// NOSPACE error returned in the current turn.
@@ -43,6 +42,16 @@ pub(super) struct QuotaTracker {
     /// were pending.
     known: BTreeMap<usize, (u64, [Option<u64>; 2])>,
     pending: Vec<(usize, CallId, u64)>,
+    removals: BTreeMap<usize, Removals>,
+}
+
+/// Progress of the compactions of a member after its last turn.
+#[derive(Default, Debug)]
+struct Removals {
+    records: u64,
+    applied: LogIndex,
+    /// Upper bound on the bytes that removals have added to the batch since the last applied entry.
+    bytes: u64,
 }
 
 impl QuotaTracker {
@@ -56,6 +65,21 @@ impl QuotaTracker {
     /// Removes an answered call.
     pub fn on_answered(&mut self, call: CallId) {
         self.pending.retain(|(_, pending, _)| *pending != call);
+    }
+
+    /// Returns the bytes of pending removals that admission may omit. They free space once they are
+    /// committed, and the member counts them only when it applies the next entry.
+    fn unreported_removals(&mut self, at: usize, node: &Node<Store>) -> u64 {
+        let machine = node.machine();
+        let (records, applied) = (machine.store().records_removed(), machine.applied_index());
+        let removals = self.removals.entry(at).or_default();
+        if records != removals.records {
+            removals.bytes = machine.view().overlay_bytes() as u64;
+        } else if applied != removals.applied {
+            removals.bytes = 0;
+        }
+        (removals.records, removals.applied) = (records, applied);
+        removals.bytes
     }
 
     /// Returns a request that was accepted in this turn although it does not fit: the lowest live
@@ -154,7 +178,8 @@ impl Clients {
         if quota == 0 {
             return;
         }
-        let exact = (in_flight == 0).then_some(live);
+        let unreported = self.quota_tracker.unreported_removals(at, node);
+        let exact = (in_flight == 0).then_some(live.saturating_sub(unreported));
         if let Some((live, cost)) = self
             .quota_tracker
             .admitted_over_quota(at, member, exact, quota)

@@ -4,6 +4,7 @@
 //! - A call counts from its arrival at the member until it is answered or cancelled.
 //! - No call stays in flight after its cancellation has arrived.
 //! - A call is rejected only if the limit for its kind was reached at that moment.
+//!   Raft's limit on uncommitted bytes is one of them.
 //! - The number of calls in flight never exceeds the limits.
 //!
 //! A member admits the calls of a turn before it does anything else. Admission therefore depends on
@@ -12,8 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
-    kernel::{CallId, Event, Request, Signal},
+    kernel::{CallId, Event, LogIndex, Request, Signal, Term},
     node::{Node, frontend::InflightLoad},
+    raft::{Raft, Role},
     requests,
 };
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -30,6 +32,9 @@ const CALLS_STAY_WITHIN_LIMITS: &str = "no more calls are in flight than the lim
 
 /// Maximum size of an encoded command without its request, in bytes.
 const ENVELOPE_BYTES: usize = 128;
+/// Maximum size of the parts of a command that its class omits: the identity of the caller, and
+/// the request of a vital call or of a change of users.
+const IDENTITY_BYTES: usize = 512;
 
 /// Admission class of a call, as documented for operators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,6 +61,10 @@ pub struct CallTracker {
     before: Option<InflightLoad>,
     /// Calls that were open at the termination signal.
     open_at_stop: Option<Vec<CallId>>,
+    /// Rejections of the current turn that admission does not explain, each with its description.
+    unexplained: Vec<(CallClass, String)>,
+    /// Term and commit index after the previous turn, if the member was the leader.
+    led: Option<(Term, LogIndex)>,
 }
 
 impl CallTracker {
@@ -97,6 +106,30 @@ impl CallTracker {
     pub fn on_reply(&mut self, call: CallId) {
         self.open.remove(&call);
     }
+
+    /// Reports the unexplained rejections of a turn, unless raft had too many uncommitted bytes.
+    fn check_unexplained(&mut self, env: &mut Environment, raft: &Raft) {
+        let leads = (raft.role() == Role::Leader).then(|| (raft.term(), raft.committed()));
+        let led = std::mem::replace(&mut self.led, leads);
+        for (kind, message) in self.unexplained.drain(..) {
+            let limit = env.plan.overload.bounds.get("UNCOMMITTED_BYTES_MAX");
+            // A follower limits the proposals that wait to be forwarded, which the log omits.
+            let exceeds = |limit: &u64| {
+                uncommitted_bytes(raft, led)
+                    .is_none_or(|bytes| (bytes + kind.bytes() + IDENTITY_BYTES) as u64 > *limit)
+            };
+            if kind != CallClass::Read && limit.is_some_and(exceeds) {
+                env.counters
+                    .hit("sizes: call rejected with few uncommitted bytes allowed");
+                continue;
+            }
+            let guarantee = match kind {
+                CallClass::Vital => VITAL_CALLS_HAVE_OWN_LIMIT,
+                CallClass::Read | CallClass::Snapshot | CallClass::Write(_) => LIMITS,
+            };
+            env.fail(Violation::new(guarantee, message));
+        }
+    }
 }
 
 impl Hosts {
@@ -106,16 +139,6 @@ impl Hosts {
         let calls = &self.members[at].calls;
         if calls.open.get(&call) == Some(&CallClass::Snapshot) {
             return;
-        }
-        // Raft rejects a proposal after its admission if too many bytes are uncommitted, or wait to
-        // be forwarded.
-        let bounds = &env.plan.overload.bounds;
-        if bounds.contains_key("UNCOMMITTED_BYTES_MAX")
-            && calls.open.get(&call) != Some(&CallClass::Read)
-        {
-            return env
-                .counters
-                .hit("sizes: call rejected with few uncommitted bytes allowed");
         }
         let position = calls.arrived.iter().position(|(one, _)| *one == call);
         let Some((position, before)) = position.zip(calls.before) else {
@@ -128,7 +151,10 @@ impl Hosts {
             // calls as were waiting.
             match &mut self.members[at].calls.before {
                 Some(before) if before.refused > 0 => before.refused -= 1,
-                Some(_) => report_late_rejection(env, at, call, kind),
+                Some(_) => {
+                    let message = format!("m{at} rejected call {} after admitting it", call.get());
+                    self.members[at].calls.unexplained.push((kind, message));
+                }
                 None => {}
             }
             return;
@@ -161,12 +187,7 @@ impl Hosts {
                  flight and {limits:?}",
                 call.get()
             );
-            let guarantee = if kind == CallClass::Vital {
-                VITAL_CALLS_HAVE_OWN_LIMIT
-            } else {
-                LIMITS
-            };
-            env.fail(Violation::new(guarantee, message));
+            self.members[at].calls.unexplained.push((kind, message));
         }
     }
 
@@ -189,6 +210,7 @@ impl Hosts {
         let others = others.filter(|kind| matches!(kind, CallClass::Read | CallClass::Write(_)));
         let others = others.count();
         calls.before = Some(crowd);
+        calls.check_unexplained(env, node.raft());
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
             env.fail(Violation::new(CALL_COUNT_IS_EXACT, message));
@@ -244,13 +266,16 @@ impl Hosts {
     }
 }
 
-fn report_late_rejection(env: &mut Environment, at: usize, call: CallId, kind: CallClass) {
-    let guarantee = match kind {
-        CallClass::Vital => VITAL_CALLS_HAVE_OWN_LIMIT,
-        CallClass::Read | CallClass::Snapshot | CallClass::Write(_) => LIMITS,
-    };
-    let message = format!("m{at} rejected call {} after admitting it", call.get());
-    env.fail(Violation::new(guarantee, message));
+/// Returns the size of all entries that were uncommitted during a turn, if the member led in one
+/// term throughout and still has them.
+fn uncommitted_bytes(raft: &Raft, led: Option<(Term, LogIndex)>) -> Option<usize> {
+    let (term, committed) = led?;
+    if raft.role() != Role::Leader || raft.term() != term || raft.first().index > committed {
+        return None;
+    }
+    let last = raft.last().index;
+    let entries = (committed < last).then(|| raft.entries(committed.next(), last, usize::MAX));
+    Some(entries.iter().flatten().map(|entry| entry.data.len()).sum())
 }
 
 impl CallClass {

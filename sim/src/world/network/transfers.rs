@@ -4,7 +4,8 @@
 //! snapshot. While both members run, reach each other and have working disks, there must be
 //! progress: a new chunk, a new acknowledgement, a new attempt, or the end of the transfer. No
 //! progress for [`TIMEOUT`] is a violation, even if a later attempt could succeed. The leader does not
-//! abort a transfer that the receiver acknowledges, however long it takes.
+//! abort a transfer that the receiver acknowledges, however long it takes, and keeps the entries
+//! that the receiver needs afterwards.
 //!
 //! Invariants:
 //! - Any fault of either member, or between them, restarts the timeout. An injected fault is
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fated_core::{
-    kernel::MemberId,
+    kernel::{LogIndex, MemberId},
     node::{
         Node,
         wire::{self, Frame},
@@ -27,7 +28,7 @@ use fated_proto::fated::peer::peer_message::Body;
 use super::Network;
 use crate::{
     device::store::Store,
-    mutants::monitors::TRANSFERS_ARE_FINISHED,
+    mutants::monitors::{LOG_IS_KEPT, TRANSFERS_ARE_FINISHED},
     observe::Violation,
     plan::{
         circumstances::sizes::TRANSFER_TIMEOUT_MS,
@@ -62,9 +63,11 @@ struct Transfer {
     sent: TransferPosition,
     acknowledged: TransferPosition,
     began_at: u64,
+    /// Entry before the log of the leader when the transfer began. The receiver lacks it.
+    first: LogIndex,
     /// Arrival of the last acknowledgement of the current attempt at the leader.
     acknowledged_at: Option<u64>,
-    /// Whether an acknowledgement has reported the end of an attempt.
+    /// Whether the receiver has reported the end of an attempt.
     has_ended: bool,
 }
 
@@ -93,15 +96,17 @@ impl Network {
         let progress = node.raft().progress();
         let waiting = progress.filter(|(_, view)| needs(view));
         let waiting: Vec<usize> = waiting.filter_map(|(id, _)| position(id)).collect();
-        let now = env.now();
+        let (now, first) = (env.now(), node.raft().first().index);
         let pending = &mut self.transfers.pending;
         let is_over = |(from, to): &(usize, usize)| *from == at && !waiting.contains(to);
         let over: Vec<_> = pending.keys().copied().filter(is_over).collect();
-        for (key, transfer) in over.iter().filter_map(|key| pending.remove_entry(key)) {
-            let is_probed = |(id, view): (MemberId, ProgressView)| {
-                id == hosts[key.1].id && view.state == ProgressState::Probe
+        for (key, mut transfer) in over.iter().filter_map(|key| pending.remove_entry(key)) {
+            let is_probed = |(id, view): &(MemberId, ProgressView)| {
+                *id == hosts[key.1].id && view.state == ProgressState::Probe
             };
-            if leads && node.raft().progress().any(is_probed) {
+            if leads && let Some((_, view)) = node.raft().progress().find(is_probed) {
+                // The receiver's log can report the snapshot before its acknowledgement does.
+                transfer.has_ended |= view.matched >= transfer.first;
                 transfer.check_end(env, &hosts[at], node.raft().term().get());
             }
         }
@@ -114,9 +119,18 @@ impl Network {
                 sent: TransferPosition::default(),
                 acknowledged: TransferPosition::default(),
                 began_at: now,
+                first,
                 acknowledged_at: None,
                 has_ended: false,
             });
+            // No run writes enough to reach the limit that the log has in production.
+            if first > transfer.first && !env.plan.overload.bounds.contains_key("LOG_BYTES_MAX") {
+                let message = format!(
+                    "{:x?} compacts its log up to {first} while it sends a snapshot to {:x?}",
+                    hosts[at].id, hosts[to].id,
+                );
+                env.fail(Violation::new(LOG_IS_KEPT, message));
+            }
             if !healthy || transfer.incarnations != incarnations {
                 transfer.since = now;
                 transfer.incarnations = incarnations;

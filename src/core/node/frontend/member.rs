@@ -58,6 +58,10 @@ impl LocalMember {
         self.id
     }
 
+    pub fn role(&self) -> RoleChange {
+        self.role
+    }
+
     pub fn leader(&self) -> Option<MemberId> {
         self.role.leader
     }

@@ -188,6 +188,41 @@ fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
     assert!(raft.first().index.distance_to(raft.last().index) < 15);
 }
 
+/// Goal: a transfer that does not end cannot make the log of the leader grow without limit.
+#[test]
+fn the_log_for_the_receiver_of_a_snapshot_is_limited() {
+    let config = NodeConfig {
+        snapshot_count: 5,
+        catchup_entries: 2,
+        batch_operations_max: 1,
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let behind = (leader + 1) % 3;
+    let first = |world: &TestCluster| {
+        let node = world.members[leader].node.as_ref();
+        node.expect("it runs").raft().first().index
+    };
+    world.kill(behind);
+    (0..30).for_each(|_| drop(world.put(leader, "a", "1").expect("written")));
+    world.boot(behind);
+    world.run_until("a transfer", |world| {
+        let mut messages = world.logs.iter().map(|(_, line)| &line.message);
+        messages.any(|text| text == "sending database snapshot")
+    });
+    let until = world.now + 20_000_000_000;
+    world.stalled_until.insert((behind, IoQueue::Wal), until);
+    let (kept, value) = (first(&world), "x".repeat(1 << 20));
+    let mut mebibytes = 0;
+    while first(&world) == kept && mebibytes < 100 {
+        world.put(leader, "a", &value).expect("written");
+        mebibytes += 1;
+    }
+    assert!((64..80).contains(&mebibytes), "{mebibytes} MiB were kept");
+}
+
 #[test]
 fn an_isolated_leader_acknowledges_no_write() {
     let mut world = TestCluster::new(3, NodeConfig::default());
