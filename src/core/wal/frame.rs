@@ -125,7 +125,7 @@ pub(super) fn read(
         };
         return FrameRead::Write { records, next };
     }
-    let unfinished = header.is_unfinished(write);
+    let unfinished = header.is_unfinished(write) && !contains_next_header(write, own);
     match (unfinished, is_blank(behind)) {
         (true, true) => torn(),
         (_, _) if mutant!("damage-cut-as-torn") => torn(),
@@ -164,6 +164,13 @@ fn later_header(rest: &[u8], segment: SegmentId, offset: u64) -> bool {
         .zip(rest.chunks(SECTOR))
         .filter_map(|(at, sector)| Some((at, FrameHeader::decode(sector)?.0)))
         .any(|(at, header)| header.segment == segment && header.offset == at)
+}
+
+/// Returns true if the next write was misdirected into this one, whose header has the checksum
+/// `own`. This proves that this write was durable.
+fn contains_next_header(write: &[u8], own: u32) -> bool {
+    let mut headers = write.chunks(SECTOR).filter_map(FrameHeader::decode);
+    headers.any(|(header, _)| header.previous == own)
 }
 
 fn checksum(seed: u32, bytes: &[u8]) -> u32 {

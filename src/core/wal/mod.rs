@@ -49,6 +49,7 @@
 //! subset of its 512-byte sectors may have been written. The others still hold zeros. Therefore:
 //!
 //! - A write followed by other data was durable. If it is incomplete now, the log is corrupt.
+//!   The same holds for a write that contains the header of the next one, which a disk misdirected.
 //! - The header contains the number of blank sectors, and the trailer is never blank. If the last
 //!   write fails its checksum although no sector and no trailer is missing, it was altered and not
 //!   interrupted: the log is corrupt.

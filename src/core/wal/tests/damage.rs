@@ -279,6 +279,22 @@ fn repair_and_append(disk: &TestDisk, recovered: &RecoveredLog) {
     assert_eq!(after.entries.len(), recovered.entries.len() + 1);
 }
 
+/// The padding of a misdirected write can cover the trailer of the acknowledged write before it,
+/// which then resembles a torn one.
+#[test]
+fn a_write_misdirected_into_the_previous_one_is_refused() {
+    let mut log = TestLog::create(8192);
+    log.batch(&[Record::Entry(&entry(2, 1, vec![1; 1700]))]);
+    log.batch(&[Record::Entry(&entry(2, 2, "a"))]);
+    let (before, write) = last_write(&log);
+    for at in (0..write.offset as usize).step_by(SECTOR) {
+        let mut disk = before.clone();
+        disk.0.get_mut(&write.segment).unwrap()[at..at + SECTOR].copy_from_slice(&write.bytes);
+        let verdict = disk.recover(EntryId::ZERO);
+        assert!(verdict.is_err(), "accepted with the write at {at}");
+    }
+}
+
 #[test]
 fn lost_swapped_stale_and_foreign_files_are_refused() {
     let log = sample();
