@@ -8,8 +8,8 @@
 //!
 //! A peer that restarts can open a new link to this member while the outgoing link still leads to
 //! its earlier process. An incoming dial therefore marks the outgoing link as doubted until a later
-//! `Ping` on it is answered. The deadline grows with the number of unacknowledged bytes on the
-//! link.
+//! `Ping` on it is answered. The deadline grows with the number of unacknowledged bytes that were
+//! sent before that `Ping`. Later bytes do not delay it, and could postpone the deadline forever.
 //!
 //! Invariant: silence is measured in checks, not in time. After a pause of this member, only one
 //! check has passed, and messages that arrived meanwhile count before the next one.
@@ -40,7 +40,7 @@ const SILENT_CHECKS_MAX: u32 = 7;
 const QUIET_CHECKS: u32 = 2;
 /// Number of checks after which a doubted link without a `Pong` is closed. This is short because
 /// the peer has just dialed, so it is running and can respond at once.
-const SUSPECT_CHECKS_MAX: u32 = 3;
+const SUSPECT_CHECKS_MAX: u64 = 3;
 /// Number of checks between two `Ping`s that measure the round trip to an active peer.
 const CHECKS_PER_MEASUREMENT: u64 = 16;
 /// Number of bytes that even a slow link transfers between two checks.
@@ -80,8 +80,8 @@ pub(super) struct Liveness {
 /// State of a link that may lead to an earlier process of the peer.
 #[derive(Debug)]
 struct SuspectLink {
-    /// Number of checks since the link became doubted.
-    check_count: u32,
+    /// Number of checks until the link is closed.
+    checks_left: u64,
     /// First `Ping` whose `Pong` confirms the link. An earlier one may be answered on both links.
     first_ping: u64,
 }
@@ -119,6 +119,14 @@ impl Liveness {
         self.silent_checks >= QUIET_CHECKS
     }
 
+    /// Starts the deadline for a `Pong` to `first_ping` or a later `Ping`, unless one is running.
+    fn doubt(&mut self, first_ping: u64) {
+        self.suspicion.get_or_insert(SuspectLink {
+            checks_left: SUSPECT_CHECKS_MAX + self.unacknowledged_bytes / BYTES_PER_CHECK,
+            first_ping,
+        });
+    }
+
     fn check(&mut self, measure_rtt: bool) -> LivenessVerdict {
         self.silent_checks = match std::mem::take(&mut self.recently_active) {
             true => 0,
@@ -128,12 +136,8 @@ impl Liveness {
             return LivenessVerdict::Lost("timed out waiting for a message from the member");
         }
         if let Some(suspicion) = &mut self.suspicion {
-            suspicion.check_count += 1;
-            let allowed =
-                u64::from(SUSPECT_CHECKS_MAX) + self.unacknowledged_bytes / BYTES_PER_CHECK;
-            if u64::from(suspicion.check_count) >= allowed
-                && !mutant!("links-to-earlier-lives-kept")
-            {
+            suspicion.checks_left = suspicion.checks_left.saturating_sub(1);
+            if suspicion.checks_left == 0 && !mutant!("links-to-earlier-lives-kept") {
                 return LivenessVerdict::Lost("the member responds only on another link");
             }
         }
@@ -245,11 +249,7 @@ impl Peers {
                 self.close_link(id, "the member has reconnected", cx);
             }
             LinkState::Up(_) => {
-                let first_ping = self.pings + 1;
-                peer.liveness.suspicion.get_or_insert(SuspectLink {
-                    check_count: 0,
-                    first_ping,
-                });
+                peer.liveness.doubt(self.pings + 1);
                 return self.send_ping(id, cx);
             }
         }
@@ -300,5 +300,29 @@ impl Peers {
                 self.on_peer_clock(from, *wall_nanos, sent_at, cx);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of checks until a doubted link to an active peer is closed.
+    fn checks_until_lost(bytes_before: u64, bytes_per_check: u64) -> Option<u32> {
+        let mut liveness = Liveness::new(1);
+        liveness.on_send(usize::try_from(bytes_before).unwrap());
+        liveness.doubt(1);
+        (1..100).find(|_| {
+            liveness.on_send(usize::try_from(bytes_per_check).unwrap());
+            liveness.on_peer_message();
+            matches!(liveness.check(false), LivenessVerdict::Lost(_))
+        })
+    }
+
+    #[test]
+    fn only_bytes_ahead_of_the_ping_extend_the_deadline_of_a_doubted_link() {
+        assert_eq!(checks_until_lost(0, 0), Some(3));
+        assert_eq!(checks_until_lost(5 * BYTES_PER_CHECK, 0), Some(8));
+        assert_eq!(checks_until_lost(0, 2 * BYTES_PER_CHECK), Some(3));
     }
 }
