@@ -114,12 +114,12 @@ impl Network {
     pub fn is_reachable(&self, from: usize, to: usize, limit: u64) -> bool {
         let first = (from, LinkId::ZERO);
         let last = (from, LinkId::new(u64::MAX));
-        let mut ends = self.ends.range(first..=last);
-        let whole = ends.any(|(_, end)| {
-            let reaches = end.peer == to && !end.silent && self.ends.contains_key(&(to, end.link));
-            reaches && end.last_arrival <= limit
-        });
-        whole && !self.is_blocked(from, to)
+        let ends = self.ends.range(first..=last).map(|(_, end)| end);
+        let working = ends
+            .filter(|end| end.peer == to && !end.silent && self.ends.contains_key(&(to, end.link)));
+        // A member sends on one of its links, so an idle second link does not help.
+        let last_arrival = working.map(|end| end.last_arrival).max();
+        last_arrival.is_some_and(|at| at <= limit) && !self.is_blocked(from, to)
     }
 
     /// Returns the member at the other end of a link.
