@@ -379,6 +379,7 @@ impl Searcher<'_, '_> {
             self.advance(SearchGoal::Revision(lowest + 1), self.at)?;
             self.at += 1;
             self.defer_excess_states()?;
+            self.close_common();
         }
         Ok(())
     }

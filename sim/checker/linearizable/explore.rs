@@ -13,6 +13,8 @@ pub(super) struct Explorer<'s, 'p, 'h> {
     evidence: &'s Evidence,
     witness: &'s Witness<'h>,
     open: &'s [usize],
+    /// Whether the state has placed the operation at the same position of `open`.
+    is_placed: Vec<bool>,
     unresolved_ops: &'s UnresolvedOperations,
     state: &'s mut SearchState,
     goal: SearchGoal,
@@ -51,12 +53,14 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         goal: SearchGoal,
         bounds: SearchLimits,
     ) -> Explorer<'s, 'p, 'h> {
+        let is_placed = |op_index| state.placed.binary_search(op_index).is_ok();
         let mut explorer = Explorer {
             prepared: searcher.prepared,
             options: searcher.options,
             evidence: &searcher.evidence,
             witness: &searcher.witness,
             open: &searcher.open,
+            is_placed: searcher.open.iter().map(is_placed).collect(),
             unresolved_ops: &searcher.unresolved_ops,
             state,
             goal,
@@ -124,9 +128,29 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
 
     /// Returns the open operations that have a place in every order but are not placed yet.
     fn unplaced_ops(&self) -> Vec<usize> {
-        let placed = &self.state.placed;
-        let open = self.open.iter().copied();
-        open.filter(|op_index| !placed.contains(op_index)).collect()
+        let open = self.open.iter().zip(&self.is_placed);
+        let unplaced = open.filter(|(_, is_placed)| !**is_placed);
+        unplaced.map(|(op_index, _)| *op_index).collect()
+    }
+
+    fn place(&mut self, op_index: usize) {
+        self.path.push(OrderStep::Op(op_index));
+        self.state.placed.push(op_index);
+        self.set_placed(op_index, true);
+    }
+
+    /// Removes the last step from the path.
+    fn pop_step(&mut self) {
+        if let Some(OrderStep::Op(op_index)) = self.path.pop() {
+            self.state.placed.pop();
+            self.set_placed(op_index, false);
+        }
+    }
+
+    fn set_placed(&mut self, op_index: usize, is_placed: bool) {
+        if let Some(position) = self.open.iter().position(|open| *open == op_index) {
+            self.is_placed[position] = is_placed;
+        }
     }
 
     /// Visits one state. Places the operations that have no alternative, then tries every choice.
@@ -135,9 +159,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         let outcome = self.place_reads_and_branch();
         self.state.model.take_back(savepoint);
         while self.path.len() > length {
-            if let Some(OrderStep::Op(_)) = self.path.pop() {
-                self.state.placed.pop();
-            }
+            self.pop_step();
         }
         outcome
     }
@@ -237,8 +259,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             self.state.model.take_back(savepoint);
             return Ok(false);
         }
-        self.path.push(OrderStep::Op(op_index));
-        self.state.placed.push(op_index);
+        self.place(op_index);
         Ok(true)
     }
 
@@ -395,8 +416,7 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
         let outcome = if fits { self.visit() } else { Ok(()) };
         self.assumptions_left += usize::from(is_assumption);
         self.state.model.take_back(savepoint);
-        self.state.placed.pop();
-        self.path.pop();
+        self.pop_step();
         outcome
     }
 
@@ -430,11 +450,16 @@ impl<'s, 'p, 'h> Explorer<'s, 'p, 'h> {
             .any(|lease| !self.state.model.keys_of(*lease).is_empty())
     }
 
-    /// Returns the leases that a waiting operation refers to, or a write with unknown outcome that
-    /// may be the next step.
+    /// Returns the leases that an operation refers to which may be placed at the current or the next
+    /// revision. The grant of another lease can wait.
     fn required_leases(&self) -> BTreeSet<i64> {
         let next = self.state.model.revision() + 1;
         let mut candidates = self.unplaced_ops();
+        candidates.retain(|op_index| {
+            let found = || self.evidence.found.get(op_index).copied();
+            let revision = self.op(*op_index).kind.revision().or_else(found);
+            revision.is_none_or(|revision| revision <= next)
+        });
         if !self.evidence.claims.contains_key(&next) {
             candidates.extend(self.unresolved_ops.writes(&self.state.placed));
         }
