@@ -103,6 +103,10 @@ pub const IO_QUEUES: [IoQueue; 5] = [
 impl Hosts {
     /// Appends an operation to its queue.
     pub fn execute_disk(&mut self, env: &mut Environment, at: usize, ticket: Ticket, op: DiskOp) {
+        // A member drops an outdated snapshot without a log message.
+        if matches!(op, DiskOp::StageOpen { .. } | DiskOp::StageDrop { .. }) {
+            self.members[at].receives_snapshot = matches!(op, DiskOp::StageOpen { .. });
+        }
         let queue = op.queue();
         let state = self.members[at].io_queues.entry(queue).or_default();
         if let DiskOp::Read { read } = &op {
