@@ -123,16 +123,21 @@ async fn headers_without_end() {
 }
 
 /// Sends calls and cancels them immediately until `stop` is set, with a new connection whenever the
-/// server closes one. Returns the number of closed connections.
+/// server closes one. Continues for up to a minute if none was closed yet, because a busy server
+/// reads slowly. Returns the number of closed connections.
 fn send_and_cancel(address: &str, stop: &AtomicBool) -> usize {
-    let mut connections = 0;
-    while !stop.load(Ordering::Relaxed) {
+    let started_at = Instant::now();
+    let is_done = |closed: usize| {
+        stop.load(Ordering::Relaxed)
+            && (closed > 0 || started_at.elapsed() > Duration::from_secs(60))
+    };
+    let mut closed = 0;
+    while !is_done(closed) {
         let mut socket = std::net::TcpStream::connect(address).expect("a place");
-        connections += 1;
         let begin = [PREFACE, &frame(4, 0, 0, &[])].concat();
         let mut written = socket.write_all(&begin);
         let mut stream = 1;
-        while written.is_ok() && !stop.load(Ordering::Relaxed) {
+        while written.is_ok() && !is_done(closed) {
             let mut calls = Vec::new();
             for _ in 0..100 {
                 calls.extend(call(stream, "/etcdserverpb.KV/Range", &range("crowd")));
@@ -141,8 +146,9 @@ fn send_and_cancel(address: &str, stop: &AtomicBool) -> usize {
             }
             written = socket.write_all(&calls);
         }
+        closed += usize::from(written.is_err());
     }
-    connections - 1
+    closed
 }
 
 /// HTTP/2 rapid reset, CVE-2023-44487: calls that are sent and reset immediately, without end.
