@@ -110,7 +110,7 @@ impl Network {
     }
 
     /// Returns true if frames from one member reach another: both ends of a link exist, no
-    /// partition blocks it, and all queued frames arrive by `limit`.
+    /// partition blocks it, and all queued frames arrive by `limit` plus the delay of the network.
     pub fn is_reachable(&self, from: usize, to: usize, limit: u64) -> bool {
         let first = (from, LinkId::ZERO);
         let last = (from, LinkId::new(u64::MAX));
@@ -119,7 +119,18 @@ impl Network {
             .filter(|end| end.peer == to && !end.silent && self.ends.contains_key(&(to, end.link)));
         // A member sends on one of its links, so an idle second link does not help.
         let last_arrival = working.map(|end| end.last_arrival).max();
+        let limit = limit.saturating_add(self.delay_max());
         last_arrival.is_some_and(|at| at <= limit) && !self.is_blocked(from, to)
+    }
+
+    /// Returns true if a frame arrives later than `limit` plus the delay of the network.
+    pub fn has_backlog(&self, limit: u64) -> bool {
+        let mut ends = self.ends.values();
+        ends.any(|end| end.last_arrival > limit + self.delay_max())
+    }
+
+    fn delay_max(&self) -> u64 {
+        (self.quality.delay_us + self.quality.jitter_us) * 1000
     }
 
     /// Returns the member at the other end of a link.

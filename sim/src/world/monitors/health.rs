@@ -36,7 +36,7 @@ const SETTLE_TIMEOUTS: u64 = 2;
 /// Time in which a calm cluster must settle, in addition to election timeouts.
 const UNSETTLED_NANOS_MAX: u64 = 12_000_000_000;
 const UNSETTLED_TIMEOUTS_MAX: u64 = 20;
-/// Maximum backlog of a whole link.
+/// Maximum backlog of a link in a calm cluster. Slow links leave a longer one behind.
 const BACKLOG_NANOS_MAX: u64 = 200_000_000;
 
 /// Health of the cluster.
@@ -222,6 +222,7 @@ fn is_calm(env: &Environment, hosts: &Hosts, network: &Network, members: &[usize
     let runs = |at: &usize| hosts[*at].serving && network.is_unimpaired(env, hosts, *at);
     (quality.loss_ppm, quality.corrupt_ppm, quality.reorder_ppm) == (0, 0, 0)
         && quality.hostile == HostilePlan::default()
+        && !network.has_backlog(env.now() + BACKLOG_NANOS_MAX)
         && members.len() == cluster.members().count()
         && members.iter().all(runs)
 }
