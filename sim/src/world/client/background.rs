@@ -28,6 +28,9 @@ const POLL_NANOS: u64 = 200_000_000;
 const PAUSED_AFTER_NANOS: u64 = 1_000_000_000;
 /// Additional entries that the log may keep until the marker that releases them is written.
 const EXTRA_LOG_ENTRIES_MAX: u64 = 300;
+/// Number of truncations after which old segments must be gone. A member skips the removal of one
+/// truncation while that of the previous one is in progress.
+const TRUNCATIONS_MAX: u64 = 2;
 
 /// Pending background work, by member.
 #[derive(Default, Debug)]
@@ -48,6 +51,10 @@ struct BackgroundProgress {
     stored_at: u64,
     /// Time since which the log has been longer than permitted.
     long_since: Option<u64>,
+    /// Number of truncations of the log.
+    truncations: u64,
+    /// Time since which the disk has held old segments, and `truncations` at that time.
+    old_segments_since: Option<(u64, u64)>,
 }
 
 impl PendingBackgroundWork {
@@ -63,7 +70,9 @@ impl PendingBackgroundWork {
         let background = self.0.entry(at).or_default();
         let (applied, first) = (node.machine().applied_index(), node.raft().first().index);
         let is_truncated = std::mem::replace(&mut background.first, first) < first;
-        if (is_truncated && background.boot == boot) || has_lagging_peer(env, node) {
+        let is_truncated = is_truncated && background.boot == boot;
+        background.truncations += u64::from(is_truncated);
+        if is_truncated || has_lagging_peer(env, node) {
             background.truncated_at = applied;
         }
         if background.boot == boot && now < background.seen_at + POLL_NANOS {
@@ -77,33 +86,31 @@ impl PendingBackgroundWork {
         let cluster = &env.plan.cluster;
         let limit = cluster.snapshot_count + cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX;
         let is_long = stored > first && first.distance_to(stored) > limit;
-        let is_long = is_long || holds_old_segments(env, hosts, at, node);
-        let background = self.0.entry(at).or_default();
         // A start reads all remaining segments. They are released with the next snapshot record.
         let is_long = is_long && stored > background.truncated_at.forward(cluster.snapshot_count);
         let was_paused = now > background.seen_at + PAUSED_AFTER_NANOS;
-        background.seen_at = now;
-        if background.boot != boot
-            || was_paused
-            || !healthy
-            || stored >= applied
-            || stored != background.stored
-        {
+        let is_disturbed = background.boot != boot || was_paused || !healthy;
+        (background.boot, background.seen_at) = (boot, now);
+        if is_disturbed || stored >= applied || stored != background.stored {
             (background.stored, background.stored_at) = (stored, now);
         }
-        if background.boot != boot || was_paused || !healthy || !is_long {
-            background.long_since = None;
-        }
-        background.boot = boot;
-        let long_since = match is_long && healthy {
-            true => *background.long_since.get_or_insert(now),
-            false => now,
-        };
+        background.long_since =
+            (is_long && !is_disturbed).then(|| background.long_since.unwrap_or(now));
+        let current = (now, background.truncations);
+        background.old_segments_since = (!is_disturbed && holds_old_segments(env, hosts, at, node))
+            .then(|| background.old_segments_since.unwrap_or(current));
         let message = if now > background.stored_at + TIMEOUT {
             let since = background.stored_at;
             format!("m{at} has applied {applied}, and its store is at {stored} since {since}")
-        } else if now > long_since + TIMEOUT {
-            format!("m{at} keeps all from {first} on, stored up to {stored}, since {long_since}")
+        } else if let Some(since) = background.long_since
+            && now > since + TIMEOUT
+        {
+            format!("m{at} keeps all from {first} on, stored up to {stored}, since {since}")
+        } else if let Some((since, truncations)) = background.old_segments_since
+            && now > since + TIMEOUT
+            && background.truncations >= truncations + TRUNCATIONS_MAX
+        {
+            format!("m{at} keeps segments with entries before {first} since {since}")
         } else {
             return;
         };
