@@ -534,8 +534,8 @@ pub fn premature_promotions(plan: &mut Plan) {
     });
 }
 
-/// Reads through followers that restart, then receive no new messages for a while, and receive old
-/// ones again.
+/// Reads through a follower that restarts often, then receives no new messages for a while, and
+/// receives old ones again. Its runs are short, so that they use the same few read IDs.
 pub fn reads_over_restarts(plan: &mut Plan) {
     constant_long_delays(plan);
     plan.cluster.election_ms = 2_000;
@@ -544,21 +544,23 @@ pub fn reads_over_restarts(plan: &mut Plan) {
         replayed_ppm: 1_000_000,
         ..HostilePlan::default()
     };
-    plan.timeout_ms = 1_000;
-    for (at_ms, member) in (1_000..plan.faults_ms).step_by(1_500).zip((0..3).cycle()) {
-        let target = Target::Member(member);
+    // Lost requests move the clients to the next member, and so back to the restarted one.
+    plan.network.client_loss_ppm = 150_000;
+    plan.timeout_ms = 100;
+    let target = Target::Member(0);
+    for at_ms in (1_000..plan.faults_ms).step_by(800) {
         plan.faults.push(Fault {
             at_ms,
             for_ms: 10,
             kind: FaultKind::Kill { target },
         });
         plan.faults
-            .push(isolation(at_ms + 200, 1_000, target, CutDirection::Inbound));
+            .push(isolation(at_ms + 300, 400, target, CutDirection::Inbound));
     }
     let mut entropy = bias_entropy(plan);
     plan.clients.resize(8, plan.clients[0].clone());
     for ClientStep { what, wait_us } in plan.clients.iter_mut().flatten() {
-        *wait_us %= 100_000;
+        *wait_us = entropy.below(200_000);
         *what = match entropy.one_in(2) {
             true => ClientAction::Put { key: 0, bytes: 1 },
             false => ClientAction::Get {
