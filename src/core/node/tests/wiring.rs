@@ -151,10 +151,20 @@ fn a_snapshot_installs_during_a_pending_commit() {
     assert!(first > 200, "it came by a snapshot: first entry {first}");
 }
 
-/// Goal: a member needs one snapshot, although the log is due for several compactions during the
-/// transfer. Method: the log of the receiver stalls, so the snapshot is not acknowledged.
-#[test]
-fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
+fn write_thirty_times(world: &mut TestCluster, leader: usize) {
+    (0..30).for_each(|_| drop(world.put(leader, "a", "1").expect("written")));
+}
+
+fn snapshots_sent(world: &TestCluster) -> usize {
+    let messages = world.logs.iter().map(|(_, line)| &line.message);
+    messages
+        .filter(|text| *text == "sending database snapshot")
+        .count()
+}
+
+/// Returns a cluster and its leader, which sends a snapshot. The log of the receiver stalls for
+/// `nanos`, so the snapshot is not acknowledged before.
+fn stalled_transfer(nanos: u64) -> (TestCluster, usize) {
     let config = NodeConfig {
         snapshot_count: 5,
         catchup_entries: 2,
@@ -165,25 +175,24 @@ fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
     world.run_until("ready", TestCluster::all_ready);
     let leader = world.leader().expect("a leader");
     let behind = (leader + 1) % 3;
-    let write = |world: &mut TestCluster| {
-        (0..30).for_each(|_| drop(world.put(leader, "a", "1").expect("written")));
-    };
-    let snapshots = |world: &TestCluster| {
-        let messages = world.logs.iter().map(|(_, line)| &line.message);
-        messages
-            .filter(|text| *text == "sending database snapshot")
-            .count()
-    };
     world.kill(behind);
-    write(&mut world);
+    write_thirty_times(&mut world, leader);
     world.boot(behind);
-    world.run_until("a transfer", |world| snapshots(world) > 0);
-    let until = world.now + 2_000_000_000;
+    world.run_until("a transfer", |world| snapshots_sent(world) > 0);
+    let until = world.now + nanos;
     world.stalled_until.insert((behind, IoQueue::Wal), until);
-    write(&mut world);
+    (world, leader)
+}
+
+/// Goal: a member needs one snapshot, although the log is due for several compactions during the
+/// transfer.
+#[test]
+fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
+    let (mut world, leader) = stalled_transfer(2_000_000_000);
+    write_thirty_times(&mut world, leader);
     world.run_until("caught up", |world| world.state_hashes().len() == 1);
-    assert_eq!(snapshots(&world), 1);
-    write(&mut world);
+    assert_eq!(snapshots_sent(&world), 1);
+    write_thirty_times(&mut world, leader);
     let raft = world.members[leader].node.as_ref().expect("it runs").raft();
     assert!(raft.first().index.distance_to(raft.last().index) < 15);
 }
@@ -191,29 +200,11 @@ fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
 /// Goal: a transfer that does not end cannot make the log of the leader grow without limit.
 #[test]
 fn the_log_for_the_receiver_of_a_snapshot_is_limited() {
-    let config = NodeConfig {
-        snapshot_count: 5,
-        catchup_entries: 2,
-        batch_operations_max: 1,
-        ..NodeConfig::default()
-    };
-    let mut world = TestCluster::new(3, config);
-    world.run_until("ready", TestCluster::all_ready);
-    let leader = world.leader().expect("a leader");
-    let behind = (leader + 1) % 3;
+    let (mut world, leader) = stalled_transfer(20_000_000_000);
     let first = |world: &TestCluster| {
         let node = world.members[leader].node.as_ref();
         node.expect("it runs").raft().first().index
     };
-    world.kill(behind);
-    (0..30).for_each(|_| drop(world.put(leader, "a", "1").expect("written")));
-    world.boot(behind);
-    world.run_until("a transfer", |world| {
-        let mut messages = world.logs.iter().map(|(_, line)| &line.message);
-        messages.any(|text| text == "sending database snapshot")
-    });
-    let until = world.now + 20_000_000_000;
-    world.stalled_until.insert((behind, IoQueue::Wal), until);
     let (kept, value) = (first(&world), "x".repeat(1 << 20));
     let mut mebibytes = 0;
     while first(&world) == kept && mebibytes < 100 {
