@@ -135,11 +135,7 @@ impl Consensus {
         self.next_tick = cx.now.after(self.heartbeat);
         self.report_learner_role(cx);
         // Raft reports only changes, and responses need the stored term before the first one.
-        let role = RoleChange {
-            role: self.raft.role(),
-            term: self.raft.term(),
-            leader: self.raft.leader(),
-        };
+        let role = self.raft.current_role();
         cx.send(Mail::Frontend(FrontendInput::Role(role)));
         cx.send(Mail::Watches(WatchesInput::Role(role)));
         for _ in 0..advance_ticks {

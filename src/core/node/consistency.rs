@@ -6,10 +6,7 @@
 //! Invariant: after each step, every copy equals its source.
 
 use super::Node;
-use crate::{
-    backend::Backend,
-    raft::{Role, RoleChange},
-};
+use crate::{backend::Backend, raft::Role};
 
 impl<B: Backend> Node<B> {
     /// Returns the name of a copy that differs from its source, if any. For tests and simulations.
@@ -17,11 +14,7 @@ impl<B: Backend> Node<B> {
     pub fn stale_copy(&self) -> Option<&'static str> {
         let (raft, machine) = (self.raft(), self.machine());
         let (cluster, store) = (machine.cluster(), machine.store());
-        let role = RoleChange {
-            role: raft.role(),
-            term: raft.term(),
-            leader: raft.leader(),
-        };
+        let role = raft.current_role();
         let leader_term = (role.role == Role::Leader).then_some(role.term);
         let owns_leases = leader_term == Some(machine.applied().term);
         // A member that joins or forces a new cluster takes its peers from its configuration.

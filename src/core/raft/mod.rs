@@ -449,7 +449,8 @@ impl Raft {
         (self.term, self.vote) != (self.emitted.term, self.emitted.vote)
     }
 
-    fn current_role(&self) -> RoleChange {
+    /// Returns the role, term and leader of this member.
+    pub(crate) fn current_role(&self) -> RoleChange {
         RoleChange {
             role: self.role,
             term: self.term,
