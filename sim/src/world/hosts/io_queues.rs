@@ -103,7 +103,6 @@ pub const IO_QUEUES: [IoQueue; 5] = [
 impl Hosts {
     /// Appends an operation to its queue.
     pub fn execute_disk(&mut self, env: &mut Environment, at: usize, ticket: Ticket, op: DiskOp) {
-        // A member drops an outdated snapshot without a log message.
         if matches!(op, DiskOp::StageOpen { .. } | DiskOp::StageDrop { .. }) {
             self.members[at].receives_snapshot = matches!(op, DiskOp::StageOpen { .. });
         }
@@ -237,6 +236,9 @@ impl Hosts {
             IoProgress::Done(outcome) => {
                 let ticket = work.ticket;
                 self.count_reads_beside(env, at, &work.op, &outcome);
+                if matches!(work.op, DiskOp::StageInstall { .. }) {
+                    self.members[at].receives_snapshot = false;
+                }
                 match &outcome {
                     Ok(DiskOutcome::Defragmentation) => {
                         env.counters.hit("defragmentation: part done")

@@ -187,13 +187,11 @@ impl SimMember {
             .lease_ttl_min_with(self.config.election.as_millis() as u64)
     }
 
-    /// Tracks snapshot transfers by their log messages.
+    /// Tracks outgoing snapshot transfers by their log messages.
     pub fn on_log(&mut self, message: &str) {
         match message {
             "sending database snapshot" => self.sends_snapshot = true,
             "sent database snapshot" => self.sends_snapshot = false,
-            "receiving database snapshot" => self.receives_snapshot = true,
-            "applied snapshot" | "refused a damaged snapshot" => self.receives_snapshot = false,
             _ => {}
         }
     }
