@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fated_core::{
-    kernel::{LogIndex, MemberId},
+    kernel::{LogIndex, MemberId, limits},
     node::{
         Node,
         wire::{self, Frame},
     },
-    raft::{ProgressState, ProgressView, Role},
+    raft::{Entry, ProgressState, ProgressView, Raft, Role},
 };
 use fated_proto::fated::peer::peer_message::Body;
 
@@ -65,6 +65,8 @@ struct Transfer {
     began_at: u64,
     /// Entry before the log of the leader when the transfer began. The receiver lacks it.
     first: LogIndex,
+    /// Last entry of the leader, and the size in memory of the entries from `first` up to it.
+    kept: (LogIndex, u64),
     /// Arrival of the last acknowledgement of the current attempt at the leader.
     acknowledged_at: Option<u64>,
     /// Whether the receiver has reported the end of an attempt.
@@ -120,11 +122,11 @@ impl Network {
                 acknowledged: TransferPosition::default(),
                 began_at: now,
                 first,
+                kept: (first, 0),
                 acknowledged_at: None,
                 has_ended: false,
             });
-            // No run writes enough to reach the limit that the log has in production.
-            if first > transfer.first && !env.plan.overload.bounds.contains_key("LOG_BYTES_MAX") {
+            if !transfer.keeps_log(env, node.raft()) {
                 let message = format!(
                     "{:x?} compacts its log up to {first} while it sends a snapshot to {:x?}",
                     hosts[at].id, hosts[to].id,
@@ -229,6 +231,24 @@ impl Network {
 }
 
 impl Transfer {
+    /// Counts the new entries of the leader. Returns false if it has compacted its log although the
+    /// entries were within their limit.
+    fn keeps_log(&mut self, env: &Environment, raft: &Raft) -> bool {
+        let (counted, bytes) = &mut self.kept;
+        if raft.first().index > self.first {
+            let limit = env.plan.overload.bounds.get("LOG_BYTES_MAX");
+            return *bytes > limit.copied().unwrap_or(limits::LOG_BYTES_MAX);
+        }
+        let last = raft.last().index;
+        if *counted < last {
+            let entries = raft.entries(counted.next(), last, usize::MAX);
+            let size = |entry: &Entry| (size_of::<Entry>() + entry.data.len()) as u64;
+            *bytes += entries.iter().map(size).sum::<u64>();
+            *counted = last;
+        }
+        true
+    }
+
     /// Checks the end of a transfer after which the leader probes the receiver's log again.
     fn check_end(&self, env: &mut Environment, leader: &SimMember, term: u64) {
         let timeout_ms = env.plan.overload.bounds.get(TRANSFER_TIMEOUT_MS);
