@@ -35,7 +35,7 @@ mod transfers;
 /// Counter of the frames that are lost during a silent outage of a machine.
 pub const SILENCE_COUNTER: &str = "blocked: silence";
 
-/// Arrival delay above which a link counts as congested.
+/// Queueing delay above which a link counts as congested.
 const CONGESTION_NANOS: u64 = 1_000_000_000;
 /// Maximum queueing delay of a link. Frames that would arrive later are dropped.
 const QUEUE_NANOS_MAX: u64 = 5_000_000_000;
@@ -126,7 +126,7 @@ impl Network {
     /// Returns true if a frame arrives later than `limit` plus the delay of the network.
     pub fn has_backlog(&self, limit: u64) -> bool {
         let mut ends = self.ends.values();
-        ends.any(|end| end.last_arrival > limit + self.delay_max())
+        ends.any(|end| !end.silent && end.last_arrival > limit + self.delay_max())
     }
 
     fn delay_max(&self) -> u64 {
@@ -154,8 +154,7 @@ impl Network {
 
     /// Returns true if a link is congested.
     pub fn is_congested(&self, now: u64) -> bool {
-        let mut ends = self.ends.values();
-        ends.any(|end| end.last_arrival > now + CONGESTION_NANOS)
+        self.has_backlog(now + CONGESTION_NANOS)
     }
 
     fn holds(&self, from: usize, to: usize) -> bool {
@@ -550,10 +549,22 @@ impl Network {
                 env.counters.hit("network: frame overtaken");
             }
             end.arrived = end.arrived.max(frame.number);
-            self.last_received.insert((to, from), env.now());
-            self.record_delivered_ack(env, from, to, &bytes);
-            hosts.deliver(env, to, Event::Frame { link, bytes });
+            self.pass_to_member(env, hosts, (from, to), link, bytes);
         }
+    }
+
+    /// Passes an arrived frame to its receiver, and records it for the checks.
+    fn pass_to_member(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        (from, to): (usize, usize),
+        link: LinkId,
+        bytes: Bytes,
+    ) {
+        self.last_received.insert((to, from), env.now());
+        self.record_delivered_ack(env, from, to, &bytes);
+        hosts.deliver(env, to, Event::Frame { link, bytes });
     }
 
     /// Handles the notification that a link was reset.

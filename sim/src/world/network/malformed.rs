@@ -5,7 +5,7 @@
 
 use fated_core::{
     host::wire::{self, DecodedHandshake, FrameHeader, HEADER_BYTES, Handshake, HandshakeVerdict},
-    kernel::{ClusterId, Event, LinkId, MemberId, limits},
+    kernel::{ClusterId, LinkId, MemberId, limits},
 };
 
 use super::{LinkEnd, Network};
@@ -111,8 +111,7 @@ impl Network {
             env.counters
                 .hit("network: frame of an earlier run delivered");
         }
-        self.last_received.insert((to, from), env.now());
-        hosts.deliver(env, to, Event::Frame { link, bytes });
+        self.pass_to_member(env, hosts, (from, to), link, bytes);
     }
 
     /// Performs the handshake of both sides. Returns the reason if the link is rejected.
