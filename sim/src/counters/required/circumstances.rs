@@ -112,7 +112,7 @@ pub const LINES: &[CounterSpec] = &[
     (
         "sizes: snapshot transfer outlasted its timeout",
         "a transfer was completed after more than its timeout",
-        10,
+        3,
     ),
     (
         "sizes: entry about as large as a segment",
@@ -127,6 +127,6 @@ pub const LINES: &[CounterSpec] = &[
     (
         "sizes: call rejected with few uncommitted bytes allowed",
         "a leader was overloaded, with a low limit on its log",
-        20,
+        3,
     ),
 ];

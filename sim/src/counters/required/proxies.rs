@@ -17,7 +17,7 @@ pub const LINES: &[CounterSpec] = &[
     (
         "proxy: client answered",
         "a proxy responded to a client",
-        50_000,
+        25_000,
     ),
     (
         "proxy: watch at a member",

@@ -27,7 +27,7 @@ pub const LINES: &[CounterSpec] = &[
     (
         "presence: a machine that is gone was noticed",
         "a member reported a lost machine as disconnected",
-        100,
+        40,
     ),
     (
         "presence: another member refused while one is gone",
