@@ -7,6 +7,7 @@ pub mod crashes;
 pub mod quiet;
 pub mod rolling;
 pub mod sizes;
+pub mod slow_leaders;
 pub mod untidy;
 pub mod users;
 
@@ -71,6 +72,7 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("full containers", 5, sizes::fill_containers),
     ("long transfers", 10, sizes::prolong_transfers),
     ("uncommitted", 12, sizes::limit_uncommitted_bytes),
+    ("slow leaders", 30, slow_leaders::add_slow_leaders),
     ("rolling", 5, rolling::add_rolling_change),
     ("spells", 5, quiet::add_quiet_spells),
     ("long outage", 2, quiet::add_long_outage),
