@@ -136,7 +136,9 @@ impl ResendModel {
         };
         let (id, cluster) = (MemberId::new(change.member_id), roster.cluster());
         let keeps_voter = cluster.members().any(|one| one.id != id && !one.learner);
-        if change.kind() == Kind::Remove && keeps_voter && cluster.get(id).is_some() {
+        // A new leader can append a removal before it has left a joint configuration.
+        let is_valid = keeps_voter && cluster.get(id).is_some() && !cluster.conf_state().is_joint();
+        if change.kind() == Kind::Remove && is_valid {
             self.removed_at.entry(id).or_insert(entry.id.index);
         }
     }
