@@ -132,6 +132,10 @@ impl Presence {
                 return;
             }
         };
+        // Frames sent while a link was slow are still queued and delay all later ones.
+        if network.is_congested(now) {
+            wait.since = now;
+        }
         let (since, probe) = (wait.since, wait.probe);
         let response = probe.and_then(|call| hosts.take_response(call));
         if let Some(Ok(_)) = response {
@@ -144,11 +148,6 @@ impl Presence {
             false => START_TIMEOUTS_MAX,
         };
         if env.now() > since + time_limit(env, times) {
-            // Frames sent while a link was slow are still queued and delay all later ones.
-            if network.is_congested(env.now()) {
-                self.recoveries.insert(at, begin(probe));
-                return;
-            }
             let message = format!("member {at} is reachable since {since} but does not serve");
             return env.fail(Violation::new("a member that is back serves soon", message));
         }
