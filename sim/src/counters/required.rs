@@ -1,7 +1,7 @@
 //! Counters that a batch of a thousand seeds must reach, with their meaning and minimum.
 //!
 //! If the simulator no longer reaches a situation, it no longer tests it, and no other check would
-//! notice. To require a further counter, add a line. Keep its minimum well below the lowest count of
+//! notice. To require a further counter, add a line. Keep its minimum below the lowest count of
 //! several batches: a few runs cause most of the events of a rare counter.
 //!
 //! Invariant: each name occurs once.

@@ -65,7 +65,7 @@ struct Transfer {
     began_at: u64,
     /// Entry before the log of the leader when the transfer began. The receiver lacks it.
     first: LogIndex,
-    /// Last entry of the leader, and the size in memory of the entries from `first` up to it.
+    /// Last index of the leader's log, and the size in memory of its entries after `first`.
     kept: (LogIndex, u64),
     /// Arrival of the last acknowledgement of the current attempt at the leader.
     acknowledged_at: Option<u64>,
