@@ -250,8 +250,17 @@ impl Consensus {
 
     fn report_learner_role(&mut self, cx: &mut Context<'_, Mail>) {
         let learner = self.raft.is_learner();
-        if self.reported_learner.replace(learner) != Some(learner) {
+        let before = self.reported_learner.replace(learner);
+        if before != Some(learner) {
             cx.send(Mail::Frontend(FrontendInput::Learner(learner)));
+        }
+        if before == Some(true) && self.raft.conf_state().is_voter(self.raft.id()) {
+            cx.emit(Effect::Log(LogLine {
+                level: LogLevel::Info,
+                caller: Caller::here(),
+                message: "this member was promoted to a voter".to_owned(),
+                fields: Vec::new(),
+            }));
         }
     }
 

@@ -391,7 +391,10 @@ impl Frontend {
             ResponseRecipient::Peer(to, id) => {
                 cx.send(Mail::Peers(PeersInput::Reply { to, id, result }))
             }
-            ResponseRecipient::Promotion => self.promotion.on_response(result, cx),
+            ResponseRecipient::Promotion => {
+                let is_learner = self.member.is_learner();
+                self.promotion.on_response(result, is_learner, cx);
+            }
             ResponseRecipient::Refusals => {
                 let outcome = result.map(|_| ());
                 cx.send(Mail::Refusals(RefusalsInput::CaughtUp(outcome)));

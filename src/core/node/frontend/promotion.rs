@@ -27,6 +27,8 @@ pub(super) struct Promotion {
     enabled: bool,
     /// Whether a request is in progress.
     in_flight: bool,
+    /// Whether a leader has reported that this member is a voter.
+    is_committed: bool,
     /// Time of the next request.
     retry_at: Option<Instant>,
     /// Last error. Used to log each reason once.
@@ -39,6 +41,7 @@ impl Promotion {
         Self {
             enabled,
             in_flight: false,
+            is_committed: false,
             retry_at: None,
             last_error: None,
         }
@@ -54,35 +57,30 @@ impl Promotion {
         true
     }
 
-    /// Logs the result and schedules the next request. Requests end once the member set lists this
-    /// member as a voter.
-    pub fn on_response(&mut self, result: Result<Response, ApiError>, cx: &mut Context<'_, Mail>) {
+    /// Logs a failure and schedules the next request. Requests end once the member set lists this
+    /// member as a voter. The member logs its promotion only then, because it rejects most requests
+    /// until it has applied the change.
+    pub fn on_response(
+        &mut self,
+        result: Result<Response, ApiError>,
+        is_learner: bool,
+        cx: &mut Context<'_, Mail>,
+    ) {
         self.in_flight = false;
         self.retry_at =
             (!mutant!("promotion-asked-once")).then(|| cx.now.after(PROMOTION_RETRY_INTERVAL));
-        let error = result.err();
-        if error.is_some() && self.last_error == error {
-            return;
+        // A request can fail although it, or an earlier one, has promoted the member.
+        self.is_committed |= matches!(result, Ok(_) | Err(ApiError::MemberNotLearner));
+        let error = result.err().filter(|_| is_learner && !self.is_committed);
+        let is_new = std::mem::replace(&mut self.last_error, error) != error;
+        if let Some(error) = error.filter(|_| is_new) {
+            cx.emit(Effect::Log(LogLine {
+                level: LogLevel::Warn,
+                caller: Caller::here(),
+                message: "promotion of this member failed; retrying".to_owned(),
+                fields: vec![("error", error.to_string())],
+            }));
         }
-        self.last_error = error;
-        let (level, message, fields) = match error {
-            None => (
-                LogLevel::Info,
-                "this member was promoted to a voter",
-                vec![],
-            ),
-            Some(error) => (
-                LogLevel::Warn,
-                "promotion of this member failed; retrying",
-                vec![("error", error.to_string())],
-            ),
-        };
-        cx.emit(Effect::Log(LogLine {
-            level,
-            caller: Caller::here(),
-            message: message.to_owned(),
-            fields,
-        }));
     }
 
     /// Returns the time of the next request.

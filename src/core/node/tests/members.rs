@@ -1,5 +1,7 @@
 //! Tests of member changes on simulated time: validation, joining and removal.
 
+mod promotion;
+
 use super::*;
 use crate::kernel::{ConfState, metric::MetricValue};
 
