@@ -152,9 +152,13 @@ impl Network {
         ends.any(|((_, link), end)| end.peer == to && self.is_own_link(from, *link))
     }
 
-    /// Returns true if a link is congested.
-    pub fn is_congested(&self, now: u64) -> bool {
-        self.has_backlog(now + CONGESTION_NANOS)
+    /// Returns true if a link between two of these members is congested.
+    pub fn is_congested(&self, members: &[usize], now: u64) -> bool {
+        let limit = now + CONGESTION_NANOS + self.delay_max();
+        self.ends.iter().any(|((at, _), end)| {
+            let is_between = members.contains(at) && members.contains(&end.peer);
+            is_between && !end.silent && end.last_arrival > limit
+        })
     }
 
     fn holds(&self, from: usize, to: usize) -> bool {

@@ -133,7 +133,7 @@ impl Presence {
             }
         };
         // Frames sent while a link was slow are still queued and delay all later ones.
-        if network.is_congested(now) {
+        if network.is_congested(&running_voters(hosts), now) {
             wait.since = now;
         }
         let (since, probe) = (wait.since, wait.probe);
@@ -248,6 +248,11 @@ fn is_reliable_network(env: &Environment) -> bool {
     calm && (network.loss_ppm, network.corrupt_ppm) == (0, 0)
 }
 
+fn running_voters(hosts: &Hosts) -> Vec<usize> {
+    let voters = hosts.voters().into_iter();
+    voters.filter(|at| hosts[*at].up).collect()
+}
+
 /// Returns true if a voter must be able to serve: all running voters have working disks, reach
 /// each other, and form a majority.
 fn may_serve(
@@ -257,8 +262,7 @@ fn may_serve(
     operator: &Operator,
     at: usize,
 ) -> bool {
-    let voters = hosts.voters();
-    let running: Vec<usize> = voters.into_iter().filter(|at| hosts[*at].up).collect();
+    let running = running_voters(hosts);
     let reached = |one: usize| {
         let mut others = running.iter().filter(|other| **other != one);
         others.all(|other| network.is_unblocked(one, *other))
