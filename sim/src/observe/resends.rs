@@ -74,7 +74,7 @@ impl ResendModel {
         counters: &mut Counters,
     ) -> Verdict {
         if entry.kind == EntryKind::ConfChange {
-            self.record_removal(entry, roster);
+            self.record_removal(entry, roster, counters);
             return Ok(());
         }
         let Ok((command, Some(session))) = decode_command(&entry.data) else {
@@ -130,17 +130,20 @@ impl ResendModel {
 
     /// Records a valid removal. The roster contains the previous change, because a leader appends a
     /// change only after it has applied that one.
-    fn record_removal(&mut self, entry: &Entry, roster: &Roster) {
+    fn record_removal(&mut self, entry: &Entry, roster: &Roster, counters: &mut Counters) {
         let Ok(change) = ConfChangeCommand::decode(entry.data.clone()) else {
             return;
         };
         let (id, cluster) = (MemberId::new(change.member_id), roster.cluster());
         let keeps_voter = cluster.members().any(|one| one.id != id && !one.learner);
-        // A new leader can append a removal before it has left a joint configuration.
-        let is_valid = keeps_voter && cluster.get(id).is_some() && !cluster.conf_state().is_joint();
-        if change.kind() == Kind::Remove && is_valid {
-            self.removed_at.entry(id).or_insert(entry.id.index);
+        if change.kind() != Kind::Remove || !keeps_voter || cluster.get(id).is_none() {
+            return;
         }
+        // A new leader can append a removal before it has left a joint configuration.
+        if cluster.conf_state().is_joint() {
+            return counters.hit("resend: removal in a joint configuration rejected");
+        }
+        self.removed_at.entry(id).or_insert(entry.id.index);
     }
 
     /// Drops the entries after `last`, which were lost with their members.
