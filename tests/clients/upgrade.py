@@ -2,7 +2,7 @@
 """Upgrades the members of a cluster one by one, from an earlier version to this one, while clients
 write. No acknowledged write may be lost, and features that the earlier version does not support are
 rejected until all members are upgraded. With `--downgrade`, the cluster also returns to the earlier
-version, which must precede log format 4, and is upgraded again."""
+version and is upgraded again."""
 
 import argparse
 import os
@@ -124,9 +124,19 @@ def downgrade_unprepared(cluster, former, writer):
 
 
 def downgrade(cluster, former, writer):
-    exchange(cluster, cluster.binary, writer, ["--resend-writes=false"])
-    wait_for_resends(cluster.members, 0)
-    exchange(cluster, former, writer)
+    if "--resend-writes" in subprocess.check_output([former, "--help"], text=True):
+        # The earlier version supports log format 4: it needs no preparation, and replays the log
+        # that this version leaves in a crash.
+        wait_for_resends(cluster.members, 1)
+        wait_for_writes(cluster, writer)
+        cluster.stop(cluster.members[:1], signal.SIGKILL)
+        exchange(cluster, former, writer)
+        wait_for_resends(cluster.members, 1)
+    else:
+        downgrade_unprepared(cluster, former, writer)
+        exchange(cluster, cluster.binary, writer, ["--resend-writes=false"])
+        wait_for_resends(cluster.members, 0)
+        exchange(cluster, former, writer)
     print("ok  all members run the earlier version again")
 
 
@@ -142,7 +152,6 @@ def run(former, subject, workdir, downgrades):
     try:
         exchange(cluster, subject, writer, users=users)
         if downgrades:
-            downgrade_unprepared(cluster, former, writer)
             downgrade(cluster, former, writer)
             exchange(cluster, subject, writer, users=users)
         wait_for_resends(cluster.members, 1)
