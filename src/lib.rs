@@ -4,7 +4,7 @@
 //! any client of etcd connects to it. [`pb`] has the messages of the API.
 //!
 //! ```no_run
-#![cfg_attr(feature = "server", doc = include_str!("../tests/embed/main.rs"))]
+#![cfg_attr(feature = "server", doc = include_str!("../tests/docs/embed/main.rs"))]
 //! ```
 //!
 //! The parts of a member are packages of their own, such as `fated-core`; `docs/architecture.md`

@@ -30,7 +30,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           tests/packages python3-pip debhelper qemu-user libc6-arm64-cross binutils-aarch64-linux-gnu
       - run: deploy/release "${GITHUB_REF_NAME#v}" --out target/files
-      - run: tests/release/run --release target/files
+      - run: tests/deploy/release/run --release target/files
       - uses: actions/upload-artifact@v4
         with:
           name: linux

@@ -2,7 +2,7 @@
 
 The first layer replaces the Dockerfile's base image with the Debian packages that the programs need. The
 second layer contains the programs. The archive is an OCI layout with Docker's `manifest.json` in addition.
-`tests/release/run` compares the result with the Dockerfile.
+`tests/deploy/release/run` compares the result with the Dockerfile.
 """
 
 import hashlib

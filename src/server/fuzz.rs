@@ -1,8 +1,8 @@
 //! Fuzz targets for all decoders of untrusted input.
 //!
 //! The unit tests below run each decoder on random variations of its samples for a few seconds.
-//! `tests/fuzz/run` runs coverage-guided fuzzing for any time. Both also run the inputs in
-//! `tests/fuzz/found`, which caused failures in the past.
+//! `tests/server/fuzz/run` runs coverage-guided fuzzing for any time. Both also run the inputs in
+//! `tests/server/fuzz/found`, which caused failures in the past.
 
 use bytes::Bytes;
 use fated_core::{
@@ -22,7 +22,7 @@ use crate::{api, config};
 /// A decoder with its samples.
 #[derive(Clone, Copy, Debug)]
 pub struct Decoder {
-    /// Name of the decoder, for `tests/fuzz/run`.
+    /// Name of the decoder, for `tests/server/fuzz/run`.
     pub name: &'static str,
     /// Returns valid inputs, the initial corpus.
     pub samples: fn() -> Vec<Vec<u8>>,
@@ -276,7 +276,7 @@ mod tests {
     fn run_decoder(name: &str) {
         let decoder = DECODERS.iter().find(|decoder| decoder.name == name);
         let decoder = decoder.expect("it is in the table");
-        let found = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fuzz/found");
+        let found = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/server/fuzz/found");
         for entry in fs::read_dir(found.join(name)).into_iter().flatten() {
             (decoder.take)(&fs::read(entry.unwrap().path()).unwrap());
         }

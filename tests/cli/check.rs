@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::text;
 
 fn examples() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/histories/examples")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/histories/examples")
 }
 
 fn example(name: &str) -> String {

@@ -8,12 +8,12 @@ import tomllib
 
 # Pages, or sections of pages, that another test executes.
 FOLLOWED_BY = {
-    "examples/scheduler/": "tests/chaos/run",
-    "examples/": "tests/recipes/run",
-    "docs/installing.md#From the archive": "tests/release/run",
-    "docs/installing.md#A server": "tests/release/run",
-    "docs/installing.md#A restored backup": "tests/release/run",
-    "docs/installing.md#Three members with TLS": "tests/release/run",
+    "examples/scheduler/": "tests/tools/chaos/run",
+    "examples/": "tests/docs/recipes/run",
+    "docs/installing.md#From the archive": "tests/deploy/release/run",
+    "docs/installing.md#A server": "tests/deploy/release/run",
+    "docs/installing.md#A restored backup": "tests/deploy/release/run",
+    "docs/installing.md#Three members with TLS": "tests/deploy/release/run",
     "docs/installing.md#Docker Compose": "tests/deploy/run",
     "docs/installing.md#Debian and Ubuntu": "tests/deploy/run",
 }
@@ -27,12 +27,12 @@ NOT_RUN = [
     ("docs/benchmarks.md", "cargo bench-server heartbeats", "it measures for minutes"),
     ("docs/benchmarks.md", "cargo bench-server load put", "it measures for minutes"),
     ("docs/benchmarks.md", "taskset -c 1 cargo bench-server core", "it measures for minutes"),
-    ("docs/chaos.md", "fated chaos --seed 7 -- pytest", "it compiles for minutes; see tests/chaos/run"),
+    ("docs/chaos.md", "fated chaos --seed 7 -- pytest", "it compiles for minutes; see tests/tools/chaos/run"),
     ("docs/helm.md", "docker build -f deploy/Dockerfile", "there is no registry, and no Kubernetes"),
     ("docs/helm.md", "helm upgrade", "there is no Kubernetes; tests/deploy/run renders and runs the values"),
     ("docs/helm.md", "kubectl ", "there is no Kubernetes"),
     ("docs/installing.md", "docker build -f deploy/Dockerfile", "there is no registry, and no Kubernetes"),
-    ("docs/releasing.md", "sudo apt-get install", "it compiles for many minutes; see tests/release/run"),
+    ("docs/releasing.md", "sudo apt-get install", "it compiles for many minutes; see tests/deploy/release/run"),
     ("docs/releasing.md", "git tag", "it publishes a release"),
     ("docs/simulated-tests.md", "[dev-dependencies]", "a part of a manifest"),
     ("docs/simulated-tests.md", "[build]", "a part of a configuration of Cargo"),
@@ -40,7 +40,7 @@ NOT_RUN = [
     ("docs/simulator.md", " step   virtual µs member", "an excerpt of a trace"),
     ("docs/verification.md", "cargo test --test fated -- silent_machines", "`cargo test` runs it"),
     (
-        "tests/differ/README.md",
+        "tests/clients/differ/README.md",
         "tests/clients/install",
         "it takes minutes, and .ci/run has tests/clients/generated",
     ),

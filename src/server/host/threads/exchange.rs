@@ -5,7 +5,7 @@
 //! running thread puts the responses into the mailboxes of their threads and releases the core. If
 //! it then finds a number, it runs another step, or requests one from that thread.
 //!
-//! Invariants, which `tests/loom` checks in all interleavings:
+//! Invariants, which `tests/server/loom` checks in all interleavings:
 //! - One step runs at a time.
 //! - The core receives the events of a thread in their order, and each thread receives its
 //!   responses in the order of the core.

@@ -10,7 +10,7 @@
 mod driver;
 mod exchange;
 
-/// The items that `tests/loom` replaces.
+/// The items that `tests/server/loom` replaces.
 mod primitives {
     pub(super) use std::sync::{Condvar, Mutex, MutexGuard};
 

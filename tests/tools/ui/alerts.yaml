@@ -1,0 +1,216 @@
+# Tests for `promtool test rules`. Each alert has series for which it fires and series for which it does not.
+# The expected value is the complete list of firing alerts, which is empty in the first minute.
+rule_files: [../../../deploy/monitoring/alerts.yaml]
+evaluation_interval: 1m
+tests:
+  # FatedNoLeader: one member has lost its connection to the others.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="a", instance="bad"}', values: '0x40'}
+      - {series: 'etcd_server_has_leader{job="a", instance="good"}', values: '1x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedNoLeader", alertstate="firing"}
+        eval_time: 5m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedNoLeader", alertstate="firing", instance="bad", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedNoLeader", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedMemberMissing: metrics of two of three members, and of all three.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="short", instance="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="short", instance="0", Remote="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="short", instance="0", Remote="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="short", instance="0", Remote="2"}', values: '1x40'}
+      - {series: 'etcd_server_has_leader{job="short", instance="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="short", instance="1", Remote="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="short", instance="1", Remote="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="short", instance="1", Remote="2"}', values: '1x40'}
+      - {series: 'etcd_server_has_leader{job="whole", instance="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="0", Remote="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="0", Remote="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="0", Remote="2"}', values: '1x40'}
+      - {series: 'etcd_server_has_leader{job="whole", instance="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="1", Remote="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="1", Remote="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="1", Remote="2"}', values: '1x40'}
+      - {series: 'etcd_server_has_leader{job="whole", instance="2"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="2", Remote="0"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="2", Remote="1"}', values: '1x40'}
+      - {series: 'etcd_network_known_peers{job="whole", instance="2", Remote="2"}', values: '1x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedMemberMissing", alertstate="firing"}
+        eval_time: 5m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedMemberMissing", alertstate="firing", job="short", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedMemberMissing", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedPeerUnreachable: one of two connections is down.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_network_active_peers{job="a", instance="1", Local="1", Remote="2"}', values: '0x40'}
+      - {series: 'etcd_network_active_peers{job="a", instance="1", Local="1", Remote="3"}', values: '1x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedPeerUnreachable", alertstate="firing"}
+        eval_time: 5m
+        exp_samples: [{labels: 'ALERTS{Local="1", Remote="2", alertname="FatedPeerUnreachable", alertstate="firing", instance="1", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedPeerUnreachable", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedAlarmRaised: an alarm that is raised after five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_server_alarms{job="a", instance="1", server_id="7", alarm_type="NOSPACE"}', values: '_x5 1x35'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedAlarmRaised", alertstate="firing"}
+        eval_time: 8m
+        exp_samples: [{labels: 'ALERTS{alarm_type="NOSPACE", alertname="FatedAlarmRaised", alertstate="firing", instance="1", job="a", server_id="7", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedAlarmRaised", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedLeaderChangesOften: one change a minute, and one change an hour.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{job="restless", instance="1"}', values: '0+1x40'}
+      - {series: 'etcd_server_leader_changes_seen_total{job="calm", instance="1"}', values: '1x20 2x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedLeaderChangesOften", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedLeaderChangesOften", alertstate="firing", job="restless", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedLeaderChangesOften", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedRequestsFail: a tenth of the calls fails, and a hundredth.
+  - interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="bad", instance="1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="OK"}', values: '0+90x40'}
+      - {series: 'grpc_server_handled_total{job="bad", instance="1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="Unavailable"}', values: '0+10x40'}
+      - {series: 'grpc_server_handled_total{job="good", instance="1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="OK"}', values: '0+99x40'}
+      - {series: 'grpc_server_handled_total{job="good", instance="1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="Unavailable"}', values: '0+1x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedRequestsFail", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedRequestsFail", alertstate="firing", grpc_method="Put", grpc_service="etcdserverpb.KV", job="bad", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedRequestsFail", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedRequestsSlow
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="a", instance="bad", type="Put", success="true", le="0.016"}', values: '0x40'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="a", instance="bad", type="Put", success="true", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="a", instance="bad", type="Put", success="true", le="+Inf"}', values: '0+100x40'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="a", instance="good", type="Put", success="true", le="0.016"}', values: '0+100x40'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="a", instance="good", type="Put", success="true", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="a", instance="good", type="Put", success="true", le="+Inf"}', values: '0+100x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedRequestsSlow", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedRequestsSlow", alertstate="firing", instance="bad", job="a", severity="warning", type="Put"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedRequestsSlow", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedProposalsFail
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_proposals_failed_total{job="a", instance="bad"}', values: '0+3x60'}
+      - {series: 'etcd_server_proposals_failed_total{job="a", instance="good"}', values: '3x60'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedProposalsFail", alertstate="firing"}
+        eval_time: 45m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedProposalsFail", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedProposalsFail", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedMemberLags: ten thousand entries a minute. One member has stopped applying them, the other is one
+  # reading behind.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_proposals_committed_total{job="a", instance="good"}', values: '0+10000x40'}
+      - {series: 'etcd_server_proposals_applied_total{job="a", instance="good"}', values: '0 0+10000x39'}
+      - {series: 'etcd_server_proposals_applied_total{job="a", instance="bad"}', values: '0x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedMemberLags", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedMemberLags", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedMemberLags", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedWatchesBehind
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_slow_watcher_total{job="a", instance="bad"}', values: '2x60'}
+      - {series: 'etcd_debugging_mvcc_slow_watcher_total{job="a", instance="good"}', values: '2x20 0x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedWatchesBehind", alertstate="firing"}
+        eval_time: 40m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedWatchesBehind", alertstate="firing", instance="bad", job="a", severity="info"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedWatchesBehind", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedLogSyncSlow
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="a", instance="bad", le="0.016"}', values: '0x40'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="a", instance="bad", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="a", instance="bad", le="+Inf"}', values: '0+100x40'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="a", instance="good", le="0.016"}', values: '0+100x40'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="a", instance="good", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="a", instance="good", le="+Inf"}', values: '0+100x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedLogSyncSlow", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedLogSyncSlow", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedLogSyncSlow", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedCommitsSlow
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="a", instance="bad", le="0.016"}', values: '0x40'}
+      - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="a", instance="bad", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="a", instance="bad", le="+Inf"}', values: '0+100x40'}
+      - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="a", instance="good", le="0.016"}', values: '0+100x40'}
+      - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="a", instance="good", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="a", instance="good", le="+Inf"}', values: '0+100x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedCommitsSlow", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedCommitsSlow", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedCommitsSlow", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedRoundTripsSlow
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="a", instance="bad", To="2", le="0.016"}', values: '0x40'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="a", instance="bad", To="2", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="a", instance="bad", To="2", le="+Inf"}', values: '0+100x40'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="a", instance="good", To="2", le="0.016"}', values: '0+100x40'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="a", instance="good", To="2", le="1.024"}', values: '0+100x40'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="a", instance="good", To="2", le="+Inf"}', values: '0+100x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedRoundTripsSlow", alertstate="firing"}
+        eval_time: 35m
+        exp_samples: [{labels: 'ALERTS{To="2", alertname="FatedRoundTripsSlow", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedRoundTripsSlow", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedStoreNearQuota
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="bad"}', values: '1000x400'}
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="good"}', values: '1000x400'}
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="endless"}', values: '0x400'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="endless"}', values: '5000+10x400'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="bad"}', values: '900x400'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="good"}', values: '800x400'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedStoreNearQuota", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedStoreNearQuota", alertstate="firing", instance="bad", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedStoreNearQuota", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedStoreFillsUp
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="bad"}', values: '1000x400'}
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="good"}', values: '1000x400'}
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="endless"}', values: '0x400'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="endless"}', values: '5000+10x400'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="bad"}', values: '0+3x400'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="good"}', values: '0+1x400'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedStoreFillsUp", alertstate="firing"}
+        eval_time: 260m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedStoreFillsUp", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedStoreFillsUp", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedFilesRunOut: another program on the machine does not count.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="a", instance="bad"}', values: '1x40'}
+      - {series: 'etcd_server_has_leader{job="a", instance="good"}', values: '1x40'}
+      - {series: 'process_max_fds{job="a", instance="bad"}', values: '1000x40'}
+      - {series: 'process_max_fds{job="a", instance="good"}', values: '1000x40'}
+      - {series: 'process_max_fds{job="a", instance="foreign"}', values: '1000x40'}
+      - {series: 'process_open_fds{job="a", instance="bad"}', values: '900x40'}
+      - {series: 'process_open_fds{job="a", instance="good"}', values: '700x40'}
+      - {series: 'process_open_fds{job="a", instance="foreign"}', values: '900x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedFilesRunOut", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedFilesRunOut", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedFilesRunOut", alertstate="firing"}', eval_time: 0m, exp_samples: []}
