@@ -25,6 +25,7 @@ mod proxied;
 mod reader;
 mod recipes;
 mod record;
+mod reference;
 mod restoring;
 mod rolling;
 mod single;
