@@ -65,10 +65,10 @@ pub struct Options {
     #[arg(long, default_value = "target/bench/results.jsonl")]
     results: PathBuf,
     /// Output file for the table
-    #[arg(long, default_value = "tests/bench/RESULTS.md")]
+    #[arg(long, default_value = "target/bench/RESULTS.md")]
     table: PathBuf,
     /// Output directory for the plots
-    #[arg(long, default_value = "tests/bench/plots")]
+    #[arg(long, default_value = "target/bench/plots")]
     plots: PathBuf,
     #[command(flatten)]
     sizes: RowSizes,
@@ -119,6 +119,9 @@ pub async fn run(options: &Options) -> Result<(), String> {
         print_changes(&changes, options.pairs);
     } else {
         let text_of_table = table::document(&all, &results, &binaries, &options.sizes);
+        if let Some(parent) = options.table.parent() {
+            std::fs::create_dir_all(parent).map_err(text)?;
+        }
         std::fs::write(&options.table, text_of_table).map_err(text)?;
         plot::write(&options.plots, &all, &results, &binaries)?;
     }

@@ -135,7 +135,7 @@ pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &Ro
         |line: &str| writeln!(text, "{line}").expect("writing to a String cannot fail");
     write_line("# What was measured\n");
     write_line("Written by `cargo bench-server compare`;");
-    write_line("[benchmarks](../../docs/benchmarks.md) tells how a row is measured again.");
+    write_line("`docs/comparing.md` describes the rows and the method.");
     write_line("A measurement is the median of the pairs, with the least and the greatest.");
     write_line(
         "Within a pair the servers ran one after the other, with fresh data and default flags,",
