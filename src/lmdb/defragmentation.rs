@@ -15,7 +15,6 @@ use std::{ops::Bound, path::Path};
 use fated_core::{
     backend::WriteBatch,
     kernel::{DiskError, DiskErrorKind},
-    mutant,
 };
 use heed::RwTxn;
 
@@ -99,10 +98,7 @@ impl StoreCopy {
     /// Applies the changes of a commit up to the cursor.
     pub fn apply_commit(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {
         self.committed = self.committed.saturating_add(batch.bytes);
-        if !mutant!("rewriting-forgets-commits") {
-            self.write_copied_keys(batch)?;
-        }
-        Ok(())
+        self.write_copied_keys(batch)
     }
 
     fn write_copied_keys(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {

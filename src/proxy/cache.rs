@@ -86,7 +86,6 @@ impl CacheSpan {
 pub(super) fn cache_key(token: Option<TokenDigest>, request: &RangeRequest) -> CacheKey {
     let mut request = request.clone();
     request.serializable = true;
-    let token = token.filter(|_| !mutant!("proxy-cache-shared-by-users"));
     (token, request.encode_to_vec().into())
 }
 

@@ -12,10 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_core::{
-    kernel::{Credentials, Instant, StreamId, TokenDigest, WatchId},
-    mutant,
-};
+use fated_core::kernel::{Credentials, Instant, StreamId, TokenDigest, WatchId};
 use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::StepOutput};
@@ -212,7 +209,6 @@ impl WatchSources {
             let source = self.at(id);
             source.retry_at = None;
             source.endpoint = endpoints.current();
-            source.next += i64::from(mutant!("proxy-resumes-a-watch-too-late") && source.next > 0);
             let effect = source.effect(id);
             out.effects.push(effect);
         }
@@ -289,7 +285,7 @@ impl WatchSource {
     pub fn add_fragment(&mut self, response: WatchResponse) -> Vec<WatchResponse> {
         let more = response.fragment;
         self.parts.push(response);
-        if more && !mutant!("proxy-shows-a-part-as-the-whole") {
+        if more {
             return Vec::new();
         }
         let parts = std::mem::take(&mut self.parts);

@@ -5,10 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use fated_core::{
-    kernel::{Credentials, StreamId, WatchId, limits},
-    mutant,
-};
+use fated_core::kernel::{Credentials, StreamId, WatchId, limits};
 use fated_proto::{
     etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse},
     mvccpb::{Event, event::EventType},
@@ -61,7 +58,7 @@ impl ProxyWatch {
             EventType::Put => self.no_put,
             EventType::Delete => self.no_delete,
         };
-        let early = kv.mod_revision < self.next && !mutant!("proxy-shows-events-twice");
+        let early = kv.mod_revision < self.next;
         !filtered && !early
     }
 }

@@ -12,12 +12,8 @@ use std::{
     time::Duration,
 };
 
-use fated_core::{
-    kernel::{
-        ApiError, Credentials, Identity, Instant, StreamId, StreamItem, TokenDigest, WatchId,
-        limits,
-    },
-    mutant,
+use fated_core::kernel::{
+    ApiError, Credentials, Identity, Instant, StreamId, StreamItem, TokenDigest, WatchId, limits,
 };
 use fated_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -479,9 +475,7 @@ impl ProxyWatches {
                 .get_mut(&watch)
                 .expect("sources refer to open watches");
             // The compacted revision itself can still be read.
-            let oldest = response.compact_revision
-                + i64::from(mutant!("proxy-cancels-a-watch-at-the-compacted-revision"));
-            if response.compact_revision > 0 && found.next >= oldest {
+            if response.compact_revision > 0 && found.next >= response.compact_revision {
                 // This watch needs none of the removed history, unlike others of its source.
                 found.source = None;
                 self.attach((id, watch), endpoints, out);
@@ -615,9 +609,7 @@ impl ProxyWatches {
                 let early =
                     |watch: &ProxyWatch| !watch.created_sent || watch.progress_floor > revision;
                 let past = |watch: &ProxyWatch| watch.sent_revision > revision;
-                let behind = |watch: &ProxyWatch| {
-                    watch.next <= revision && !mutant!("proxy-counts-watches-only-once")
-                };
+                let behind = |watch: &ProxyWatch| watch.next <= revision;
                 if (stream.watches.values()).any(|watch| past(watch) || behind(watch)) {
                     // One source was ahead of another, or a watch has changed its source since the
                     // request. Request the progress again after a pause.

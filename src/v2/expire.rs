@@ -6,10 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use fated_core::{
-    kernel::{ApiError, Response, limits},
-    mutant,
-};
+use fated_core::kernel::{ApiError, Response, limits};
 use fated_proto::{
     etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnResponse},
     fated::v2::{Node, event::Action},
@@ -127,10 +124,7 @@ impl ExpiryExchange {
         let mut expired: Vec<&Path> = Vec::new();
         for (time, path) in &self.due {
             batch.remove(layout::expiration(*time, path));
-            let ends = |node: &&Node| {
-                node.expiration.is_some_and(|at| at.max(0) == *time)
-                    || mutant!("v2-hint-of-an-end-decides")
-            };
+            let ends = |node: &&Node| node.expiration.is_some_and(|at| at.max(0) == *time);
             let node = view.nodes.get(path).and_then(Option::as_ref);
             let Some(node) = node.filter(ends) else {
                 continue;

@@ -32,7 +32,6 @@ mod exchange;
 mod expire;
 pub mod layout;
 mod path;
-mod planted;
 mod read;
 mod tree;
 mod wait;

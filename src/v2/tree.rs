@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fated_proto::fated::v2::{Event, Node, Shown, event::Action};
 
-use super::{Code, Error, Path, layout, planted};
+use super::{Code, Error, Path, layout};
 
 /// Earliest expiration time, the year 2000, in nanoseconds since 1970. A node created with an
 /// earlier one does not expire, as in etcd.
@@ -332,7 +332,7 @@ impl Write {
             expiration: self.expiration,
         };
         let node = Node {
-            expiration: planted::expiration(self, before.expiration),
+            expiration: self.expiration,
             // As in etcd, the event of a directory has the new index, but the stored directory
             // keeps the old one.
             modified_index: match before.dir {

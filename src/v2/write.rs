@@ -23,7 +23,7 @@ use prost::Message;
 use super::{
     Error, Exchange, ExchangeStep, Path, Write, WriteKind,
     exchange::{lookup_ops, mod_revision_equals, reads, txn_response},
-    layout, planted,
+    layout,
     tree::{Lookup, TreeChange, TreeView},
 };
 
@@ -138,7 +138,7 @@ impl WriteExchange {
             self.stage = WriteStage::Writing(results);
             return ExchangeStep::Ask(batch.txn(on_conflict));
         }
-        match linearizable || mutant!("v2-refusal-of-an-old-state") {
+        match linearizable {
             true => ExchangeStep::End(Ok(results)),
             false => self.read(true),
         }
@@ -231,8 +231,7 @@ impl ChangeBatch {
         let event = change.event.encode_to_vec();
         self.bytes += event.len();
         self.puts.insert(layout::event(self.index), event.into());
-        let kept = self.history - u64::from(mutant!("v2-ring-loses-one"));
-        if let Some(old) = self.index.checked_sub(kept).filter(|old| *old > 0) {
+        if let Some(old) = self.index.checked_sub(self.history).filter(|old| *old > 0) {
             self.remove(layout::event(old));
         }
         let path = change.puts.last().map(|(path, _)| path);
@@ -244,7 +243,6 @@ impl ChangeBatch {
             self.remove(layout::node(path));
             if node.dir {
                 let (begin, end) = layout::below(path);
-                let end = planted::removal_end(end, path);
                 self.puts.retain(|key, _| *key < begin || *key >= end);
                 self.removals.insert(begin, end);
                 self.cleared.push(path.clone());

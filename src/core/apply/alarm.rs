@@ -22,7 +22,6 @@ use super::{Notice, StateMachine};
 use crate::{
     backend::{Backend, Bucket, View},
     kernel::{Digest, DiskError, MemberId, RequestId},
-    mutant,
 };
 
 /// Stored value of an alarm that a member raised itself.
@@ -115,10 +114,7 @@ impl Alarms {
     fn cleared_by(&self, request: &AlarmRequest, cause: AlarmOrigin) -> Vec<(MemberId, i32)> {
         let member = MemberId::new(request.member_id);
         let is_selected = |(id, kind): &(MemberId, i32)| {
-            *kind == request.alarm
-                && (member == MemberId::ZERO
-                    || *id == member
-                    || mutant!("one-alarm-cleared-clears-all"))
+            *kind == request.alarm && (member == MemberId::ZERO || *id == member)
         };
         let may =
             |raised: &AlarmOrigin| cause == AlarmOrigin::Call || *raised == AlarmOrigin::Member;
@@ -150,9 +146,7 @@ impl<B: Backend> StateMachine<B> {
             AlarmAction::Deactivate => {
                 for alarm in self.alarms.cleared_by(request, cause) {
                     self.alarms.raised.remove(&alarm);
-                    if !mutant!("alarm-cleared-in-memory-only") {
-                        self.view.delete(Bucket::Alarm, encode(alarm));
-                    }
+                    self.view.delete(Bucket::Alarm, encode(alarm));
                     alarms.push(to_wire(alarm));
                 }
                 if !alarms.is_empty() {

@@ -142,7 +142,7 @@ impl<B: Backend> StateMachine<B> {
                 Some(holder.ok_or(ApiError::InvalidAuthToken)?)
             }
             Identity::Signed { user, revision } => {
-                stale = *revision < self.auth.revision() && !mutant!("stale-token-still-works");
+                stale = *revision < self.auth.revision();
                 Some(&**user)
             }
             Identity::Certificate(name) => Some(&**name),
@@ -201,7 +201,7 @@ impl Principal<'_> {
         self.write(&request.key, &[])?;
         // Attaching a key to a lease requires the permission to revoke the lease.
         self.write_lease(LeaseId::new(request.lease))?;
-        match request.prev_kv && !mutant!("previous-pair-shown-to-writers") {
+        match request.prev_kv {
             true => self.read(&request.key, &[]),
             false => Ok(()),
         }
@@ -233,7 +233,6 @@ impl Principal<'_> {
                 Some(Operation::RequestRange(range)) => self.read(&range.key, &range.range_end),
                 Some(Operation::RequestPut(put)) => self.put(put),
                 Some(Operation::RequestDeleteRange(delete)) => self.delete(delete),
-                Some(Operation::RequestTxn(_)) if mutant!("nested-txn-not-checked") => Ok(()),
                 Some(Operation::RequestTxn(nested)) => self.txn(nested),
                 None => Ok(()),
             })
@@ -251,9 +250,7 @@ impl Principal<'_> {
     /// Returns an error if the user may not revoke or renew the lease.
     fn change_lease(&self, lease: i64) -> AuthResult {
         self.require_user()?;
-        self.write_lease(LeaseId::new(
-            lease * i64::from(!mutant!("lease-changed-without-rights")),
-        ))
+        self.write_lease(LeaseId::new(lease))
     }
 
     /// Returns an error if the user may not read every key of the lease.

@@ -21,7 +21,6 @@ use crate::{
     backend::{Backend, Bucket, View},
     bound,
     kernel::{Fault, LogIndex, MemberId},
-    mutant,
 };
 
 /// Key of the filter in the bucket `Meta`.
@@ -45,7 +44,6 @@ struct SessionIds {
 impl DuplicateFilter {
     pub fn load<B: Backend>(view: &View<B>) -> Result<Self, Fault> {
         let stored = view.get(Bucket::Meta, KEY)?;
-        let stored = stored.filter(|_| !mutant!("applied-ids-not-loaded"));
         let record = AppliedRequests::decode(stored.as_deref().unwrap_or_default());
         let record = record.map_err(|error| {
             Fault::State(format!(
@@ -103,7 +101,6 @@ impl SessionIds {
         let at = self.ranges.partition_point(|range| range.end < id);
         match self.ranges.get_mut(at) {
             Some(range) if range.contains(&id) => return false,
-            Some(range) if range.end == id && mutant!("applied-ids-forgotten") => *range = id..end,
             Some(range) if range.end == id => range.end = end,
             Some(_) | None => self.ranges.insert(at, id..end),
         }

@@ -126,7 +126,6 @@ impl Export {
                 lease = lease::to_etcd(key, value);
                 &lease
             }
-            Bucket::Meta if mutant!("saved-without-the-compaction") => return,
             Bucket::Meta => {
                 if COMPACTIONS.contains(&&key[..]) && *value > self.compacted {
                     self.compacted = value.clone();

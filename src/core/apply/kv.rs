@@ -10,7 +10,7 @@ use fated_proto::{
     mvccpb::{Event, KeyValue},
 };
 
-use super::{ApplyError, Notice, StateMachine, order, planted};
+use super::{ApplyError, Notice, StateMachine, order};
 use crate::{
     backend::Backend,
     kernel::{ApiError, EncodedRange, LeaseId, RangeChunk, RangeChunkResponse, Response},
@@ -51,9 +51,7 @@ pub fn query(request: &RangeRequest, limit: usize) -> RangeQuery<'_> {
         limit,
         count_only: request.count_only,
         // Keys come from the index alone, unless values decide the order.
-        keys_only: request.keys_only
-            && (request.sort_target() != SortTarget::Value
-                || mutant!("keys-only-sorts-empty-values")),
+        keys_only: request.keys_only && request.sort_target() != SortTarget::Value,
         uncounted: false,
     }
 }
@@ -77,9 +75,6 @@ impl<B: Backend> StateMachine<B> {
         request: &DeleteRangeRequest,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<DeleteRangeResponse, ApplyError> {
-        if mutant!("delete-in-several-revisions") {
-            return self.delete_one_by_one(request, revisions);
-        }
         let mut txn = self.store.write(&mut self.view);
         let response = delete_in_txn(&mut txn, &mut self.lessor, request)?;
         commit(txn, revisions);
@@ -280,10 +275,10 @@ pub(super) fn put_in_txn<B: Backend>(
     let mut value = request.value;
     let mut lease = LeaseId::new(request.lease);
     if let Some(previous) = &previous {
-        if request.ignore_value && !mutant!("ignore-value-ignored") {
+        if request.ignore_value {
             value = previous.value.clone();
         }
-        if request.ignore_lease && !mutant!("ignore-lease-ignored") {
+        if request.ignore_lease {
             lease = LeaseId::new(previous.lease);
         }
     }
@@ -297,9 +292,7 @@ pub(super) fn put_in_txn<B: Backend>(
         // Copied because the bytes of the request are a slice of a whole log frame.
         lessor.attach(lease, Bytes::copy_from_slice(&request.key))?;
     }
-    let key = request.key.clone();
     txn.put(request.key, value, lease.get());
-    let previous = planted::previous_pair(previous, || txn.get(&key))?;
     Ok(PutResponse {
         header: header(txn.revision_seen()),
         prev_kv: if request.prev_kv { previous } else { None },
@@ -323,9 +316,7 @@ pub(super) fn delete_in_txn<B: Backend>(
     }
     let deleted = txn.delete_range(&request.key, &request.range_end);
     for key in &deleted {
-        if request.range_end.is_empty() || !mutant!("lease-lists-deleted-keys") {
-            lessor.detach(key);
-        }
+        lessor.detach(key);
     }
     Ok(DeleteRangeResponse {
         header: header(txn.revision_seen()),
@@ -363,8 +354,7 @@ fn read_limit(request: &RangeRequest) -> usize {
     let requested_limit = usize::try_from(request.limit).unwrap_or(0);
     // A read in key order without filters can stop early. One extra record shows whether more
     // exist.
-    let by_key = order::reads_by_key(request) || mutant!("limit-before-sort");
-    let early = by_key && !order::has_filters(request);
+    let early = order::reads_by_key(request) && !order::has_filters(request);
     if early && requested_limit > 0 {
         requested_limit.saturating_add(1)
     } else {
@@ -405,11 +395,8 @@ fn response_without_records(
     revision: i64,
 ) -> (RangeResponse, usize) {
     let requested_limit = usize::try_from(request.limit).unwrap_or(0);
-    let more = requested_limit > 0
-        && (found > requested_limit
-            || (found == requested_limit && mutant!("more-at-the-exact-limit")));
+    let more = requested_limit > 0 && found > requested_limit;
     let keys = if more { requested_limit } else { found };
-    let count = planted::range_count(count, found, requested_limit);
     let answer = RangeResponse {
         header: header(revision),
         kvs: Vec::new(),

@@ -7,7 +7,7 @@ use fated_proto::{
     mvccpb::Event,
 };
 
-use super::{ApplyError, Notice, StateMachine, kv::commit, planted};
+use super::{ApplyError, Notice, StateMachine, kv::commit};
 use crate::{
     backend::Backend,
     kernel::{Instant, LeaseId, LogIndex},
@@ -69,14 +69,14 @@ impl<B: Backend> StateMachine<B> {
     }
 
     fn delete_keys(&mut self, keys: &[Bytes], revisions: &mut Vec<(i64, Vec<Event>)>) {
-        for keys in planted::keys_by_revision(keys) {
-            let mut txn = self.store.write(&mut self.view);
-            for key in keys {
-                txn.delete_range(key, &[]);
-            }
-            commit(txn, revisions);
+        if keys.is_empty() {
+            return;
         }
-        planted::drop_revoke_events(revisions);
+        let mut txn = self.store.write(&mut self.view);
+        for key in keys {
+            txn.delete_range(key, &[]);
+        }
+        commit(txn, revisions);
     }
 
     pub(super) fn lease_checkpoint(

@@ -21,7 +21,6 @@ mod inspect;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod order;
-mod planted;
 pub(crate) mod reads;
 pub(crate) mod result;
 pub(crate) mod txn;
@@ -134,9 +133,7 @@ impl<B: Backend> StateMachine<B> {
     /// Reloads the state from the backend after a snapshot was installed.
     pub fn reload(&mut self) -> Result<(), Fault> {
         let view = View::new(self.view.backend().clone())?;
-        let fresh = Self::from_view(view, self.min_ttl_seconds)?;
-        let before = std::mem::replace(self, fresh);
-        planted::keep_old_leases(self, before);
+        *self = Self::from_view(view, self.min_ttl_seconds)?;
         Ok(())
     }
 
@@ -269,7 +266,7 @@ impl<B: Backend> StateMachine<B> {
         if changes_data && self.alarms.any(AlarmType::Corrupt) {
             return Err(ApiError::Corrupt);
         }
-        if grows && (planted::exceeds_local_quota(self) || self.alarms.any(AlarmType::Nospace)) {
+        if grows && self.alarms.any(AlarmType::Nospace) {
             return Err(ApiError::NoSpace);
         }
         Ok(())

@@ -16,13 +16,11 @@ use fated_proto::{
 use super::{
     ApplyError, StateMachine,
     kv::{self, header},
-    planted,
 };
 use crate::{
     backend::Backend,
     kernel::{ApiError, EncodedTxn, Response as Answer},
     lease::Lessor,
-    mutant,
     mvcc::{RangeQuery, WriteTxn},
 };
 
@@ -35,7 +33,7 @@ struct BranchPath {
 
 impl BranchPath {
     fn next_branch(&mut self) -> bool {
-        let branch = self.branches[planted::branch_index(self.next)];
+        let branch = self.branches[self.next];
         self.next += 1;
         branch
     }
@@ -51,13 +49,9 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
 /// of them are serializable. A transaction with compares and no operation is linearizable here,
 /// unlike in etcd, where its compares may be stale.
 pub fn is_serializable(txn: &TxnRequest) -> bool {
-    let mut any = false;
-    let all = operations(txn).all(|op| {
-        let is_later = std::mem::replace(&mut any, true);
-        matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable)
-            || (is_later && mutant!("first-read-decides-consistency"))
-    });
-    all && any
+    let all = operations(txn)
+        .all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable));
+    all && operations(txn).next().is_some()
 }
 
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
@@ -74,7 +68,7 @@ impl<B: Backend> StateMachine<B> {
         let mut path = self.checked_path(&request)?;
         let mut txn = self.store.write(&mut self.view);
         let outcome = execute(&mut txn, &mut self.lessor, &mut request, &mut path);
-        if outcome.is_ok() || mutant!("failed-txn-keeps-its-start") {
+        if outcome.is_ok() {
             kv::commit(txn, revisions);
         }
         outcome
@@ -115,9 +109,7 @@ impl<B: Backend> StateMachine<B> {
         let mut branches = Vec::new();
         self.choose_branches(request, &mut branches)?;
         let mut path = BranchPath { branches, next: 0 };
-        if !mutant!("failed-txn-keeps-its-start") {
-            self.check(request, &mut path)?;
-        }
+        self.check(request, &mut path)?;
         path.next = 0;
         Ok(path)
     }
@@ -189,13 +181,11 @@ impl<B: Backend> StateMachine<B> {
             ..RangeQuery::default()
         };
         let kvs = self.store.range(&self.view, &query)?.kvs;
-        if kvs.is_empty() && !mutant!("compare-of-nothing-holds") {
+        if kvs.is_empty() {
             let missing = KeyValue::default();
             return Ok(compare.target() != CompareTarget::Value && satisfies(compare, &missing));
         }
-        let holds = |kv| satisfies(compare, kv);
-        Ok(kvs.iter().all(holds)
-            || (mutant!("range-compare-needs-one-key") && kvs.iter().any(holds)))
+        Ok(kvs.iter().all(|kv| satisfies(compare, kv)))
     }
 }
 
@@ -249,7 +239,7 @@ fn execute<B: Backend>(
     path: &mut BranchPath,
 ) -> Result<EncodedTxn, ApplyError> {
     let succeeded = path.next_branch();
-    let branch = if succeeded || mutant!("else-runs-then") {
+    let branch = if succeeded {
         &mut request.success
     } else {
         &mut request.failure

@@ -15,7 +15,6 @@
 //! user always match the current grants of its roles.
 
 mod permissions;
-mod planted;
 mod store;
 #[cfg(test)]
 mod tests;

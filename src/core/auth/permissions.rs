@@ -6,8 +6,6 @@
 use bytes::Bytes;
 use fated_proto::authpb::{Permission, permission::Type};
 
-use super::planted;
-
 /// Range end that selects all keys from the start key on.
 const OPEN_END: &[u8] = b"\0";
 
@@ -108,7 +106,6 @@ impl PermittedRanges {
                 Some(_) | None => merged.push(range),
             }
         }
-        planted::widen_ranges(merged.iter_mut().map(|range| &mut range.end));
         Self(merged)
     }
 

@@ -11,15 +11,11 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{
-    permissions::{Permissions, is_grantable},
-    planted,
-};
+use super::permissions::{Permissions, is_grantable};
 use crate::{
     backend::{Backend, Bucket, View},
     bound,
     kernel::{ApiError, Digest, DiskError, DiskErrorKind, LogIndex, Login, TokenDigest},
-    mutant,
 };
 
 /// Name of the user and of the role that have all permissions.
@@ -125,7 +121,6 @@ impl AuthStore {
             store.users.insert(text(key)?, user);
             Some(())
         })?;
-        store.enabled &= !mutant!("auth-off-after-a-restart");
         Ok(store)
     }
 
@@ -291,9 +286,7 @@ impl AuthStore {
             ..user.stored.clone()
         };
         self.put_user(view, stored);
-        if !mutant!("old-password-leaves-its-tokens") {
-            self.remove_user_tokens(view, name);
-        }
+        self.remove_user_tokens(view, name);
         self.increment_revision(view);
         Ok(())
     }
@@ -335,8 +328,7 @@ impl AuthStore {
         }
         let mut stored = user.stored.clone();
         stored.roles.retain(|own| own != role);
-        let permissions = planted::permissions_after_revoke(merged(&self.roles, &stored), user);
-        self.put_user_with(view, stored, permissions);
+        self.put_user(view, stored);
         self.increment_revision(view);
         Ok(())
     }
@@ -438,7 +430,7 @@ impl AuthStore {
         if !self.enabled {
             return Err(ApiError::AuthNotEnabled);
         }
-        if login.revision != self.revision && !mutant!("login-with-the-password-of-before") {
+        if login.revision != self.revision {
             return Err(ApiError::AuthOldRevision);
         }
         let user = self.users.get(&login.user).ok_or(ApiError::AuthFailed)?;
@@ -484,15 +476,7 @@ impl AuthStore {
 
     fn put_user<B: Backend>(&mut self, view: &mut View<B>, stored: authpb::User) {
         let permissions = merged(&self.roles, &stored);
-        self.put_user_with(view, stored, permissions);
-    }
 
-    fn put_user_with<B: Backend>(
-        &mut self,
-        view: &mut View<B>,
-        stored: authpb::User,
-        permissions: Permissions,
-    ) {
         let name = text(&stored.name).expect("names are valid UTF-8");
         let record = stored.encode_to_vec().into();
         self.put(view, Bucket::AuthUsers, name.as_bytes(), record);
@@ -508,8 +492,7 @@ impl AuthStore {
         self.put(view, Bucket::AuthRoles, name.as_bytes(), record);
         self.roles.insert(name.to_owned(), role);
         let roles = &self.roles;
-        let holders = self.users.values_mut().filter(|user| user.has_role(name));
-        for user in holders.skip(usize::from(mutant!("role-change-misses-a-user"))) {
+        for user in self.users.values_mut().filter(|user| user.has_role(name)) {
             user.permissions = merged(roles, &user.stored);
         }
     }

@@ -69,9 +69,7 @@ impl Memory {
     /// it.
     pub fn after_crash(&self) -> Self {
         let mut shared = self.read().clone();
-        let survives =
-            |staged: &StagedContents| staged.sealed && !mutant!("sealed-image-lost-by-a-crash");
-        shared.staged = shared.staged.filter(survives);
+        shared.staged = shared.staged.filter(|staged| staged.sealed);
         shared.defragmentation = None;
         Self::from_shared(shared)
     }

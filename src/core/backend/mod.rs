@@ -3,7 +3,6 @@
 //! format.
 
 pub(crate) mod memory;
-mod planted;
 pub(crate) mod port;
 pub mod stream;
 mod table;

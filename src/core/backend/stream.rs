@@ -93,9 +93,7 @@ pub fn read_chunk<S: ReadSnapshot>(
     };
     let mut skips_record = cursor.is_some() && mutant!("record-between-chunks-lost");
     for bucket in Bucket::ALL {
-        let is_resumed = bucket.number() == first && cursor.is_some();
-        if bucket.number() < first || (is_resumed && mutant!("image-ends-a-bucket-with-its-chunk"))
-        {
+        if bucket.number() < first {
             continue;
         }
         let from: &[u8] = if bucket.number() == first { &from } else { &[] };

@@ -8,8 +8,6 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::mutant;
-
 /// Maximum number of pairs in a leaf. Small enough to copy a leaf quickly, large enough to keep the
 /// number of leaves low.
 const LEAF_PAIRS_MAX: usize = 64;
@@ -72,9 +70,7 @@ impl CowTable {
         let (key, value) = leaf.remove(at);
         let drained = leaf.is_empty() && !bound.is_empty();
         self.records -= 1;
-        if !mutant!("removed-records-still-take-space") {
-            self.bytes -= (key.len() + value.len()) as u64;
-        }
+        self.bytes -= (key.len() + value.len()) as u64;
         if drained {
             self.leaves.remove(&bound);
         }

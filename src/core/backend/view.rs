@@ -9,7 +9,7 @@ use std::{collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Backend, Bucket, ReadSnapshot, Visit, WriteBatch, planted};
+use super::{Backend, Bucket, ReadSnapshot, Visit, WriteBatch};
 use crate::{
     kernel::{DiskError, EntryId, writes},
     mutant,
@@ -109,9 +109,7 @@ impl<B: Backend> View<B> {
     /// Removes a key, which must not be empty.
     pub fn delete(&mut self, bucket: Bucket, key: Bytes) {
         assert!(!key.is_empty(), "a removal of the empty key");
-        if !planted::skips_removal(self.layers(), bucket, &key) {
-            self.open.delete(bucket, key);
-        }
+        self.open.delete(bucket, key);
     }
 
     /// Records the last entry applied to the open batch, and the state hash after it.
@@ -149,9 +147,7 @@ impl<B: Backend> View<B> {
         if self.open.is_empty() {
             return None;
         }
-        let mut batch = std::mem::take(&mut self.open);
-        planted::keep_last_write(&mut batch, &mut self.open);
-        let batch = Arc::new(batch);
+        let batch = Arc::new(std::mem::take(&mut self.open));
         self.in_flight.push_back(Arc::clone(&batch));
         Some(batch)
     }

@@ -71,7 +71,7 @@ impl RangeStreamCursor {
     pub fn take(&mut self, chunk: RangeChunkResponse) -> Option<StreamChunk> {
         let mut response = chunk.response;
         let header = response.header.take();
-        if self.header.is_none() || mutant!("stream-header-of-its-end") {
+        if self.header.is_none() {
             self.header = header;
         }
         if chunk.last {

@@ -11,8 +11,7 @@
 
 /// Returns true if the bug of this name is enabled: `sync: !mutant!("log-write-unsynced")`.
 ///
-/// In production code a bug is one condition in an existing expression. A bug that needs code of
-/// its own is a hook in the `planted.rs` of its module.
+/// A bug is one condition in an existing expression. It has no code of its own.
 #[macro_export]
 macro_rules! mutant {
     ($name:literal) => {

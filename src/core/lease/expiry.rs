@@ -13,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use super::planted;
 use crate::{
     bound,
     kernel::{Instant, LeaseId},
@@ -153,14 +152,9 @@ impl ExpirySchedule {
             .map(|(position, lease)| {
                 let rest = match lease.remaining_ms {
                     0 if !mutant!("promotion-takes-unknown-for-over") => ttl_duration(lease.ttl),
-                    _ if mutant!("promotion-starts-in-full") => ttl_duration(lease.ttl),
                     rest => Duration::from_millis(rest),
                 };
-                (
-                    now.after(rest).after(planted::extension(extend)),
-                    lease.id,
-                    position,
-                )
+                (now.after(rest).after(extend), lease.id, position)
             })
             .collect();
         order.sort_unstable();
@@ -170,9 +164,7 @@ impl ExpirySchedule {
         );
         for at in rate..order.len() {
             let earliest = order[at - rate].0.after(SECOND);
-            if order[at].0 < earliest || mutant!("spreading-shortens-leases") {
-                order[at].0 = earliest;
-            }
+            order[at].0 = order[at].0.max(earliest);
         }
         let mut timings = vec![LeaseTimers::NONE; leases.len()];
         for (deadline, _, position) in &order {
@@ -208,7 +200,7 @@ impl ExpirySchedule {
 
     /// Starts the timers of a new lease.
     pub(super) fn add(&mut self, id: LeaseId, ttl: i64, now: Instant) -> LeaseTimers {
-        let deadline = now.after(planted::first_period(ttl_duration(ttl)));
+        let deadline = now.after(ttl_duration(ttl));
         let wait = checkpoint_timeout(ttl);
         let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         let fresh = self.expiry.insert((timing.deadline, id));
@@ -240,7 +232,10 @@ impl ExpirySchedule {
         now: Instant,
     ) -> LeaseTimers {
         assert!(now < old.deadline, "a lease was renewed after its deadline");
-        let start = planted::renewal_start(now.max(self.floor), old.deadline);
+        let start = match mutant!("renewals-add-up") {
+            true => old.deadline,
+            false => now.max(self.floor),
+        };
         // A new leader may have set a later deadline, and `LeaseTimeToLive` has reported it.
         let deadline = start.after(ttl_duration(ttl)).max(old.deadline);
         let wait = checkpoint_timeout(ttl);
@@ -290,7 +285,7 @@ impl ExpirySchedule {
         timing: impl Fn(LeaseId) -> LeaseTimers,
     ) -> Vec<LeaseId> {
         let mut taken = Vec::new();
-        let again = now.after(planted::revoke_retry(REVOKE_RETRY));
+        let again = now.after(REVOKE_RETRY);
         while taken.len() < max
             && let Some((slot, id)) = self.retry.first().copied()
             && slot <= now
@@ -354,7 +349,6 @@ impl ExpirySchedule {
             left < ttl_duration(ttl),
             "a checkpoint must be below the TTL"
         );
-        let left = planted::checkpoint_time(left, ttl_duration(ttl));
         Some(
             u64::try_from(left.as_nanos().div_ceil(1_000_000)).expect("a TTL fits in milliseconds"),
         )

@@ -16,11 +16,8 @@ use bytes::Bytes;
 use fated_proto::fated::record::EtcdLease;
 use prost::Message as _;
 
-use super::{
-    expiry::{
-        CheckpointRound, Checkpoints, ExpirySchedule, LeaseTimers, PromotionLease, ttl_duration,
-    },
-    planted,
+use super::expiry::{
+    CheckpointRound, Checkpoints, ExpirySchedule, LeaseTimers, PromotionLease, ttl_duration,
 };
 use crate::{
     backend::{Backend, Bucket, View},
@@ -202,14 +199,11 @@ impl Lessor {
         if ttl > LEASE_TTL_SECONDS_MAX {
             return Err(ApiError::LeaseTtlTooLarge);
         }
-        if let Some(old) = self.leases.get(&id)
-            && !planted::replaces_lease(self.schedule.as_mut(), id, old.timing)
-        {
+        if self.leases.contains_key(&id) {
             return Err(ApiError::LeaseExist);
         }
         // The proposer may have skipped the minimum. A lease lasts at least one second.
-        let is_local = mutant!("minimum-ttl-decided-when-applied");
-        let ttl = ttl.max(if is_local { self.min_ttl } else { 1 });
+        let ttl = ttl.max(1);
         let timing = match &mut self.schedule {
             Some(schedule) => schedule.add(id, ttl, now),
             None => LeaseTimers::NONE,
@@ -256,11 +250,7 @@ impl Lessor {
         lease: Incarnation,
     ) -> Result<Vec<Bytes>, ApiError> {
         match self.incarnation(lease.id) {
-            Some(live_lease)
-                if live_lease == lease || mutant!("new-lease-ends-for-the-old-one") =>
-            {
-                self.revoke(view, lease.id)
-            }
+            Some(live_lease) if live_lease == lease => self.revoke(view, lease.id),
             Some(_) | None => Err(ApiError::LeaseNotFound),
         }
     }
@@ -408,19 +398,16 @@ impl Lessor {
 
     /// Renews a lease for a keep-alive request.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Result<Renewal, ApiError> {
-        if self.schedule.is_none() && mutant!("follower-answers-keep-alive") {
-            return planted::acknowledge_without_renewal(self, id);
-        }
         let schedule = self.schedule.as_mut().ok_or(ApiError::NotLeader)?;
         let lease = self.leases.get_mut(&id).ok_or(ApiError::LeaseNotFound)?;
         if lease.timing.deadline <= now {
-            return Ok(planted::late_renewal(Renewal::Expired, lease.ttl));
+            return Ok(Renewal::Expired);
         }
         // The time restarts even if a reset must follow, because the request arrived before the
         // deadline.
         lease.timing = schedule.renew(id, lease.ttl, lease.timing, now);
         let checkpointed = lease.remaining_ms != 0 || schedule.has_pending_checkpoint(id);
-        if checkpointed && !mutant!("renewal-leaves-the-checkpoint") {
+        if checkpointed {
             let grant_index = lease.grant_index;
             return Ok(Renewal::ResetFirst(Reset {
                 lease: Incarnation { id, grant_index },

@@ -26,7 +26,6 @@
 
 mod expiry;
 mod lessor;
-mod planted;
 #[cfg(test)]
 mod tests;
 

@@ -196,10 +196,7 @@ impl Cluster {
     pub fn validate_add(&self, member: &Member, learners_max: usize) -> Result<(), ApiError> {
         self.may_add(member)?;
         let learners = self.members().filter(|member| member.learner).count();
-        if member.learner
-            && learners >= learners_max
-            && !(learners == learners_max && mutant!("one-learner-too-many"))
-        {
+        if member.learner && learners >= learners_max {
             return Err(ApiError::TooManyLearners);
         }
         Ok(())
@@ -208,10 +205,7 @@ impl Cluster {
     /// Returns an error if this member cannot be removed. The last voter must stay.
     pub fn validate_remove(&self, id: MemberId) -> Result<(), ApiError> {
         let member = self.get(id).ok_or(ApiError::MemberNotFound)?;
-        if !member.learner
-            && self.voters().count() == 1
-            && !(self.members.len() > 1 && mutant!("last-voter-may-leave-its-learners"))
-        {
+        if !member.learner && self.voters().count() == 1 {
             return Err(ApiError::MemberNotEnoughStarted);
         }
         Ok(())
@@ -225,17 +219,14 @@ impl Cluster {
         if peer_urls.is_empty() {
             return Err(ApiError::MemberBadUrls);
         }
-        self.check_urls_unused(
-            peer_urls,
-            Some(id).filter(|_| !mutant!("own-url-taken-by-itself")),
-        )
+        self.check_urls_unused(peer_urls, Some(id))
     }
 
     /// Returns an error if this member cannot become a voter. Does not check the progress of its
     /// log.
     pub fn validate_promote(&self, id: MemberId) -> Result<(), ApiError> {
         let member = self.get(id).ok_or(ApiError::MemberNotFound)?;
-        match member.learner || mutant!("voter-promoted-again") {
+        match member.learner {
             true => Ok(()),
             false => Err(ApiError::MemberNotLearner),
         }
@@ -339,10 +330,7 @@ impl Cluster {
         self.change(view, id, |member| member.learner = false)?;
         let others: Vec<MemberId> = self.members.keys().copied().collect();
         for other in others.into_iter().filter(|other| *other != id) {
-            let is_learner = self.get(other).is_some_and(|member| member.learner);
-            if !(is_learner && mutant!("forced-keeps-learners")) {
-                self.apply_remove(view, other)?;
-            }
+            self.apply_remove(view, other)?;
         }
         Ok(())
     }
@@ -355,10 +343,7 @@ impl Cluster {
         peer_urls: Vec<String>,
     ) -> Result<(), ApiError> {
         self.validate_update(id, &peer_urls)?;
-        self.change(view, id, |member| {
-            member.peer_urls = peer_urls;
-            member.learner &= !mutant!("moved-learner-votes");
-        })
+        self.change(view, id, |member| member.peer_urls = peer_urls)
     }
 
     /// Applies a promotion of a learner to a voter.
@@ -397,7 +382,6 @@ impl Cluster {
         if joint != self.joint {
             let name = Bytes::from_static(JOINT);
             match joint == JointState::default() {
-                true if mutant!("joint-returns-with-a-restart") => {}
                 true => view.delete(Bucket::Cluster, name),
                 false => view.put(Bucket::Cluster, name, joint.encode()),
             }

@@ -5,7 +5,6 @@ use fated_proto::etcdserverpb::Member as Wire;
 use prost::Message;
 use sha1::{Digest, Sha1};
 
-use super::planted;
 use crate::kernel::{ClusterId, MemberId};
 
 /// Cluster member.
@@ -111,7 +110,10 @@ pub fn restored_cluster_id(initial: ClusterId, backup: &Backup) -> ClusterId {
     for part in [initial.get(), backup.digest, backup.saved_from.get()] {
         hash.update(part.to_be_bytes());
     }
-    planted::restored_id(ClusterId::new(hash_prefix(hash)), initial)
+    match crate::mutant!("restored-cluster-keeps-its-id") {
+        true => initial,
+        false => ClusterId::new(hash_prefix(hash)),
+    }
 }
 
 pub(super) fn encode_id(id: MemberId) -> Bytes {

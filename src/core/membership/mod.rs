@@ -17,7 +17,6 @@
 mod cluster;
 mod initial;
 mod member;
-mod planted;
 #[cfg(test)]
 mod tests;
 mod url;

@@ -41,7 +41,6 @@ use crate::{
     backend::{Backend, Bucket, View},
     bound,
     kernel::limits,
-    mutant,
 };
 
 /// Key of the scheduled compact revision in bucket `Meta`.
@@ -142,8 +141,7 @@ impl Store {
         revision: i64,
     ) -> Result<(), CompactError> {
         self.check();
-        let again = revision == self.compacted && revision > 0;
-        if revision <= self.compacted && !(again && mutant!("same-compaction-accepted-twice")) {
+        if revision <= self.compacted {
             return Err(CompactError::Compacted);
         }
         if revision > self.revision {
@@ -154,9 +152,7 @@ impl Store {
             self.hash_before_removal(revision, self.compacted);
         }
         self.compacted = revision;
-        if !mutant!("compaction-forgotten-by-a-crash") {
-            put_revision(view, SCHEDULED_KEY, revision);
-        }
+        put_revision(view, SCHEDULED_KEY, revision);
         self.start_pass();
         Ok(())
     }

@@ -27,7 +27,6 @@ pub(super) mod workers;
 use std::ops::ControlFlow;
 
 use super::{
-    planted,
     read::ReadError,
     record,
     revision::{RecordKey, Revision},
@@ -290,7 +289,7 @@ impl HashKv {
     }
 
     fn feed(&mut self, key: &[u8], value: &[u8], strict: bool) {
-        let value = planted::hash_input(writer::strip_writer(value), value);
+        let value = writer::strip_writer(value);
         if strict {
             self.strict = add(self.strict, key, value);
         }

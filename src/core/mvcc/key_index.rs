@@ -12,12 +12,8 @@
 
 use std::{collections::VecDeque, num::NonZeroU32};
 
-use super::{
-    planted,
-    revision::{RecordKey, Revision},
-};
+use super::revision::{RecordKey, Revision};
 pub use crate::kernel::reads::KeyMeta;
-use crate::mutant;
 
 const _: () = assert!(size_of::<KeyIndex>() == 24);
 const _: () = assert!(size_of::<KeyChange>() == 16);
@@ -396,12 +392,10 @@ impl KeyHistory {
 
     fn push(&mut self, change: KeyChange) {
         if self.latest.is_none() {
-            let (mut created, mut version) = match change.tombstone {
+            let (created, version) = match change.tombstone {
                 true => (0, 0),
                 false => (change.main, 1),
             };
-            let last = || self.meta(self.changes.len().checked_sub(2)?);
-            planted::continue_generation(&mut created, &mut version, last);
             self.generations.push_back(Generation {
                 start: self.dropped + self.changes.len() as u64,
                 created,
@@ -436,18 +430,9 @@ impl KeyHistory {
             .changes
             .get(older)
             .filter(|change| change.main == target);
-        let remaining = self.changes.len() - older;
-        if next.is_some_and(|change| planted::drops_target_change(change.tombstone, remaining)) {
-            return older + 1;
-        }
         let superseded = next.is_some();
         match older.checked_sub(1) {
-            Some(last)
-                if !superseded
-                    && (!self.changes[last].tombstone || mutant!("deleted-keys-never-freed")) =>
-            {
-                last
-            }
+            Some(last) if !superseded && !self.changes[last].tombstone => last,
             Some(_) | None => older,
         }
     }

@@ -20,7 +20,6 @@ mod history;
 mod index;
 mod key;
 mod key_index;
-mod planted;
 mod prefixes;
 mod read;
 mod read_many;

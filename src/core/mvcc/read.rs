@@ -8,7 +8,6 @@ use fated_proto::mvccpb::KeyValue;
 use super::{
     key::KeyRange,
     key_index::KeyMeta,
-    planted,
     read_many::{self, RecordLookup},
     revision::RecordKey,
     store::Store,
@@ -16,7 +15,6 @@ use super::{
 use crate::{
     backend::{Backend, Bucket, View},
     kernel::DiskError,
-    mutant,
 };
 
 /// Reason why a read was rejected.
@@ -138,9 +136,7 @@ impl Store {
             revision: current,
         };
         if query.count_only {
-            result.count = self
-                .index
-                .count(range, planted::count_revision(at, current));
+            result.count = self.index.count(range, at);
             return Ok(result);
         }
         if let (KeyRange::One(key), false) = (range, query.keys_only) {
@@ -177,11 +173,11 @@ impl Store {
 
     /// Returns the main revision to read, or an error if it is not readable.
     pub(super) fn readable(&self, revision: i64, current: i64) -> Result<i64, ReadError> {
-        if revision > current && !mutant!("future-revision-served") {
+        if revision > current {
             return Err(ReadError::FutureRevision);
         }
         let at = if revision <= 0 { current } else { revision };
-        if at < self.readable_from() && !mutant!("compacted-revision-served") {
+        if at < self.readable_from() {
             return Err(ReadError::Compacted);
         }
         Ok(at)
@@ -189,7 +185,7 @@ impl Store {
 
     /// Returns the oldest readable revision.
     pub fn readable_from(&self) -> i64 {
-        planted::oldest_readable(self.compacted, self.finished)
+        self.compacted
     }
 }
 

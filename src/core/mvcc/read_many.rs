@@ -24,7 +24,6 @@ use super::{
 use crate::{
     backend::{Backend, Bucket, View},
     kernel::{DiskError, EncodedRange, ReadOutcome, order::compare, reads::RecordsRead},
-    mutant,
 };
 
 /// Largest distance between two revisions that are read by the same scan.
@@ -164,9 +163,7 @@ pub(super) fn append_keys<B: Backend>(
     requested: &[RecordLookup<'_>],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
-    let has_lease = |requested: &&RecordLookup<'_>| {
-        requested.meta.has_lease && !mutant!("keys-only-range-without-leases")
-    };
+    let has_lease = |requested: &&RecordLookup<'_>| requested.meta.has_lease;
     let leased: Vec<RecordLookup<'_>> = requested.iter().filter(has_lease).copied().collect();
     let mut records = find(view, &leased)?.into_iter();
     let (mut part, mut record, mut taken) = (Vec::new(), Vec::new(), 0);

@@ -13,7 +13,6 @@ use super::{
     hash::{HashKv, HashResult},
     index::Index,
     key_index::{KeyMeta, RestoredPut},
-    planted,
     record::{self, RecordBuffer},
     revision::{RecordKey, Revision, corrupt},
 };
@@ -88,7 +87,7 @@ impl Store {
         }
         // The revision must not decrease, even if a compaction removed the newest records before a
         // crash (etcd bug 17780).
-        let compacted = planted::loaded_compaction(scheduled.max(finished), loader.last);
+        let compacted = scheduled.max(finished);
         let mut store = Self {
             index: loader.index,
             revision: loader.last.max(compacted).max(1),
@@ -199,9 +198,7 @@ impl IndexLoader {
             )));
         }
         self.last = revision.main;
-        if tombstone || header.lease != 0 || !mutant!("restart-brings-an-old-lease-back") {
-            self.record_lease(header.key, header.lease);
-        }
+        self.record_lease(header.key, header.lease);
         Ok(())
     }
 

@@ -15,7 +15,7 @@
 use std::ops::ControlFlow;
 
 use super::{key::Key, key_index::KeyIndex};
-use crate::{bound, kernel::order::compare, mutant};
+use crate::{bound, kernel::order::compare};
 
 /// Maximum number of entries of a leaf and of children of a branch. Small in tests, so that a few
 /// keys create a deep tree.
@@ -371,9 +371,7 @@ impl TreeNode {
                         },
                     };
                     let whole = within.from.is_none() && within.to.is_none();
-                    let next = child.summary.changed == main.saturating_add(1);
-                    let known = child.summary.changed <= main
-                        || (next && mutant!("count-includes-the-next-revision"));
+                    let known = child.summary.changed <= main;
                     count += match whole && known {
                         true => child.summary.live_keys,
                         false => child.node.count(within, main),

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use super::{
     key::KeyRange,
     key_index::KeyMeta,
-    planted,
     read::{RangeQuery, ReadError},
     read_many::{self, RecordLookup},
     revision::RecordKey,
@@ -233,8 +232,7 @@ impl RangeWalk {
             limit => limit - self.records,
         };
         let (mut visited, mut more) = (0, false);
-        let at = planted::walk_revision(self.at, self.current, store.revision);
-        store.index.visit(range, at, |key, meta| {
+        store.index.visit(range, self.at, |key, meta| {
             if visited == left {
                 return ControlFlow::Break(());
             }

@@ -23,7 +23,6 @@ use crate::{
     backend::{Backend, Bucket, View},
     bound,
     kernel::DiskError,
-    mutant,
 };
 
 const FIELD: u32 = 15;
@@ -65,7 +64,7 @@ impl Store {
                 message::encode(FIELD, writer, &mut front);
                 self.writer = front.into();
             }
-            None if self.writer.is_empty() || mutant!("writer-of-the-write-before") => {}
+            None if self.writer.is_empty() => {}
             None => self.writer = Bytes::new(),
         }
     }

@@ -13,7 +13,6 @@ mod defragmentation;
 mod hashes;
 mod maintenance;
 mod metrics;
-mod planted;
 mod point_reads;
 mod ranges;
 mod reads;
@@ -273,7 +272,6 @@ impl<B: Backend> Applier<B> {
     fn apply_all(&mut self, entries: Vec<Entry>, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         let mut revisions = Vec::new();
         let (mut applied_bytes, term) = (0, self.term);
-        let mut delayed = planted::DelayedResults::default();
         let mut hashes = Vec::with_capacity(entries.len());
         for entry in entries {
             let bytes = entry.data.len() as u64;
@@ -288,11 +286,8 @@ impl<B: Backend> Applier<B> {
                 cx.send(Mail::Leases(LeasesInput::Term(self.term)));
                 cx.send(Mail::Maintenance(MaintenanceInput::Term(self.term)));
             }
-            if let Some(applied) = delayed.intercept(applied) {
-                self.distribute(applied, &mut revisions, cx);
-            }
+            self.distribute(applied, &mut revisions, cx);
         }
-        delayed.distribute(self, &mut revisions, cx);
         if self.term != term {
             // Follows the results, so that the applied proposals are not resent.
             cx.send(Mail::Frontend(FrontendInput::Term(self.term)));
@@ -338,7 +333,7 @@ impl<B: Backend> Applier<B> {
             }
         }
         if let Some(origin) = applied.origin
-            && (origin.proposer == self.member || mutant!("request-ids-shared-by-members"))
+            && origin.proposer == self.member
         {
             cx.send(Mail::Frontend(FrontendInput::Applied {
                 request: origin.request,
@@ -516,7 +511,6 @@ impl<B: Backend> Applier<B> {
         self.removals.quarters = 0;
         let meta = self.machine.snapshot_meta();
         if let Some(batch) = self.machine.cut() {
-            planted::compact_log_early(self, &meta, cx);
             let ticket = self.tickets.issue();
             self.batch_count += 1;
             self.commits.push_back(BatchCommit {
@@ -586,9 +580,7 @@ impl<B: Backend> Applier<B> {
                 current,
             }));
         }
-        if !mutant!("mark-before-commit") {
-            self.request_log_compaction(meta, cx);
-        }
+        self.request_log_compaction(meta, cx);
         self.report_load(cx);
     }
 

@@ -17,7 +17,6 @@ use super::{
     log_bytes::LogBytes,
     maintenance::Maintenance,
     peers::Peers,
-    planted,
     refusals::Refusals,
     respond::MemberNames,
     snapshots::Snapshots,
@@ -142,7 +141,7 @@ fn log_usage(log: Option<&RecoveredLog>, applied: LogIndex) -> (LogIndex, LogByt
     let Some(log) = log else {
         return (applied, LogBytes::default());
     };
-    let snapshot_at = planted::log_start(applied).unwrap_or(log.snapshot.id.index);
+    let snapshot_at = log.snapshot.id.index;
     let bytes = LogBytes::from_entries(&log.entries, snapshot_at, applied);
     (snapshot_at, bytes)
 }
@@ -164,9 +163,7 @@ fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Startu
 /// that entries and replies that belong to an earlier run match no call of this one.
 fn random_first_ids(entropy: &Entropy) -> (RequestId, u64) {
     let first = |purpose| random_start(entropy, purpose);
-    let request = planted::first_request().unwrap_or_else(|| first("requests").max(1));
-    let forward = planted::first_forward().unwrap_or_else(|| first("forwards"));
-    (RequestId::new(request), forward)
+    (RequestId::new(first("requests").max(1)), first("forwards"))
 }
 
 /// Returns a random start of a counter, low enough that it never overflows.

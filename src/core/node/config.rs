@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{frontend::AdmissionLimits, maintenance::AutoCompaction, planted};
+use super::{frontend::AdmissionLimits, maintenance::AutoCompaction};
 use crate::{
     apply::InitialMember,
     kernel::{ClusterId, MemberId, limits},
@@ -159,7 +159,7 @@ impl NodeConfig {
     /// Returns the shortest TTL of a lease that this member proposes, in seconds.
     pub fn min_lease_ttl_seconds(&self) -> i64 {
         let seconds = lease::minimum_ttl_seconds(self.election_ticks(), self.heartbeat);
-        planted::round_ttl_down(seconds)
+        seconds - i64::from(crate::mutant!("shortest-lease-rounded-down") && seconds > 1)
     }
 }
 

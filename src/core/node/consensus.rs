@@ -30,7 +30,6 @@ use super::{
         LeasesInput, Mail, MaintenanceInput, PeersInput, RaftStatus, SnapshotsInput, TokensInput,
         WatchesInput, encode_command,
     },
-    planted,
 };
 use crate::{
     kernel::{
@@ -207,9 +206,7 @@ impl Consensus {
             ConsensusInput::MoveLeader { call, to } => self.move_leader(call, to, cx),
             ConsensusInput::Reconfigure(mut pending) => {
                 if self.raft.role() == Role::Leader {
-                    let progress = self.raft.progress().map(|(id, view)| {
-                        (id, planted::learner_progress(&view).unwrap_or(view.matched))
-                    });
+                    let progress = self.raft.progress().map(|(id, view)| (id, view.matched));
                     pending.matched = Some(progress.collect());
                 }
                 cx.send(Mail::Applier(ApplierInput::Reconfigure(pending)));
@@ -287,7 +284,7 @@ impl Consensus {
         );
         if compact > self.raft.first().index {
             let is_postponed = self.retention.postpones(&self.raft, compact);
-            let message = if is_postponed && !mutant!("log-compacted-during-a-transfer") {
+            let message = if is_postponed {
                 "skip compaction since there is an inflight snapshot"
             } else {
                 self.raft.compact(compact);
@@ -321,9 +318,7 @@ impl Consensus {
             cx.send(Mail::Frontend(transfer_response(call)));
             return;
         }
-        if let Some(earlier) = self.transfer.take()
-            && !mutant!("second-move-silences-the-first")
-        {
+        if let Some(earlier) = self.transfer.take() {
             let result = Err(ApiError::Timeout);
             cx.send(Mail::Frontend(FrontendInput::Answer {
                 call: earlier.call,
@@ -407,8 +402,10 @@ impl Consensus {
         let mut then: Vec<Mail> = Vec::with_capacity(output.after_append.len() + 1);
         for message in output.after_append {
             let mail = Mail::Peers(PeersInput::Raft(message));
-            then.push(mail);
-            planted::send_early(mutant!("ack-before-sync"), &mut then, cx);
+            match mutant!("ack-before-sync") {
+                true => cx.send(mail),
+                false => then.push(mail),
+            }
         }
         if let Some(meta) = output.install {
             self.report_learner_role(cx);
@@ -425,18 +422,14 @@ impl Consensus {
                 meta.conf_state.clone(),
             )));
             then.push(Mail::Consensus(ConsensusInput::Durable(meta.id)));
-            let mut deferred = vec![Mail::Applier(install)];
-            planted::send_early(mutant!("image-installed-before-mark"), &mut deferred, cx);
             cx.send(Mail::Journal(JournalInput::Snapshot {
                 meta,
                 keep_after,
-                then: deferred,
+                then: vec![Mail::Applier(install)],
             }));
         }
         if let Some(last) = output.append.last() {
-            let mail = Mail::Consensus(ConsensusInput::Durable(last.id));
-            then.push(mail);
-            planted::send_early(mutant!("count-before-sync"), &mut then, cx);
+            then.push(Mail::Consensus(ConsensusInput::Durable(last.id)));
         }
         if !output.append.is_empty() || output.hard_state.is_some() || !then.is_empty() {
             cx.send(Mail::Journal(JournalInput::Append(Append {

@@ -12,7 +12,6 @@ use super::mail::{Mail, WatchesInput};
 use crate::kernel::{
     ApiError, Context, Credentials, Effect, Event, Instant, StreamId, StreamItem, StreamRequest,
 };
-use crate::mutant;
 
 /// Maximum number of held requests on all streams. Few are expected, because a member usually
 /// serves soon after its start.
@@ -68,9 +67,7 @@ impl EarlyStreams {
                 }
             }
             Event::StreamClosed { stream } if self.streams.contains_key(&stream) => {
-                if !mutant!("closed-early-stream-opens") {
-                    self.remove(stream);
-                }
+                self.remove(stream);
             }
             Event::StreamCredit { .. } => {}
             event @ (Event::Call { .. }

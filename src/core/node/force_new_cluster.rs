@@ -21,7 +21,7 @@ use crate::{
     apply::StateMachine,
     backend::Backend,
     kernel::{Fault, LogIndex, MemberId, RequestId},
-    node::{mail::encode_change, planted},
+    node::mail::encode_change,
     raft::{Entry, EntryKind},
     wal::RecoveredLog,
 };
@@ -60,7 +60,6 @@ pub(super) fn prepare<B: Backend>(
     if let Some(at) = removal {
         log.entries.truncate(at);
     }
-    planted::drop_uncommitted(&mut log.entries, committed);
     let is_single = cluster.members().count() == 1;
     let is_alone = is_single && !cluster.conf_state().learners.contains(&own_id);
     Ok(!is_alone || has_changes(&log.entries, applied))

@@ -16,7 +16,6 @@ mod grants;
 mod leader;
 mod member;
 mod metrics;
-mod planted;
 mod promotion;
 mod proposer;
 mod publication;
@@ -224,11 +223,7 @@ impl Frontend {
     /// Starts a barrier for the waiting reads. Called when the mailbox is empty. Returns true if it
     /// started one.
     pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
-        if !self.barrier.flush(cx) {
-            return false;
-        }
-        planted::skip_read_quorum(self, cx);
-        true
+        self.barrier.flush(cx)
     }
 
     // ---- startup, leadership and shutdown ----
@@ -256,7 +251,6 @@ impl Frontend {
         let was_leader = self.member.is_leader();
         let leader_changed = self.member.on_role(role);
         self.proposer.resends.set_term(role.term);
-        planted::read_after_step_down(self, was_leader, cx);
         if !leader_changed {
             return;
         }
@@ -268,7 +262,7 @@ impl Frontend {
             self.resend_all(cx);
             self.retry_without_leader(cx);
         }
-        if was_leader && !mutant!("deposed-leader-keeps-its-calls") {
+        if was_leader {
             self.forward_pending_leader_calls(cx);
         }
         if role.leader.is_some() {

@@ -211,7 +211,7 @@ impl Journal {
             cx.emit(Effect::Disk { ticket, op });
         }
         self.pending_since = (!self.pending_writes.is_empty()).then_some(cx.now);
-        if self.pending_writes.is_empty() || mutant!("journal-releases-early") {
+        if self.pending_writes.is_empty() {
             self.release(cx);
         }
     }

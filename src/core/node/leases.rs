@@ -16,7 +16,6 @@ use fated_proto::fated::command::{LeaseCheckpoint, LeaseRemaining, LeaseRevoke, 
 use super::{
     NodeConfig,
     mail::{ConsensusInput, LeasesInput, Mail, encode_request},
-    planted,
     writers::WriterTracking,
 };
 use crate::{
@@ -97,9 +96,7 @@ impl Leases {
                 let leader_term = (role.role == Role::Leader).then_some(role.term);
                 // This includes a second leadership of this member, because another member may have
                 // been leader in between.
-                if self.leader_term != leader_term
-                    && (leader_term.is_some() || !mutant!("deposed-leader-ends-leases"))
-                {
+                if self.leader_term != leader_term {
                     self.leader_term = leader_term;
                     self.pause = None;
                     machine.lessor_mut().demote();
@@ -111,9 +108,9 @@ impl Leases {
                 if self.leader_term == Some(term) {
                     // Clients could not renew leases during the election, so the leases are
                     // extended by that time.
-                    let checkpoints = planted::checkpoints().unwrap_or(self.checkpoints);
-                    let lessor = machine.lessor_mut();
-                    lessor.promote(cx.now, self.election, checkpoints);
+                    machine
+                        .lessor_mut()
+                        .promote(cx.now, self.election, self.checkpoints);
                 }
             }
             LeasesInput::Installed => {
@@ -193,7 +190,7 @@ impl Leases {
     fn pause_if_stalled(&mut self, pending_renewals: &PendingRenewals, now: Instant) -> bool {
         let is_overdue = |since| now.since(since) >= self.election / 2;
         let is_stalled = pending_renewals.log_pending_since.is_some_and(is_overdue);
-        if is_stalled && !mutant!("leases-end-during-a-stall") {
+        if is_stalled {
             let since = self.pause.map_or(now, |pause| pause.since);
             let until = now.after(self.election / 8);
             self.pause = Some(ExpiryPause { since, until });
@@ -207,8 +204,10 @@ impl Leases {
         let written_at = self.writers.written_at(cx.wall);
         let identity = &Identity::Anonymous;
         let data = encode_request(RequestId::ZERO, self.member, identity, written_at, body);
-        let input = ConsensusInput::ProposeAsLeader { term, data };
-        cx.send(Mail::Consensus(planted::ignore_term(input)));
+        cx.send(Mail::Consensus(ConsensusInput::ProposeAsLeader {
+            term,
+            data,
+        }));
     }
 }
 

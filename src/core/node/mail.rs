@@ -16,10 +16,7 @@ use crate::{
         StreamRequest, Term, Ticket, TokenDigest,
     },
     lease::Reset,
-    node::{
-        planted,
-        reconfigure::{MembershipChange, Reconfigure},
-    },
+    node::reconfigure::{MembershipChange, Reconfigure},
     raft::{self, ConfState, Entry, EntryKind, HardState, RoleChange, SnapshotMeta},
 };
 
@@ -561,9 +558,8 @@ pub(super) fn with_header(
     proposer: MemberId,
     identity: &Identity,
     written_at: i64,
-    mut body: command::command::Body,
+    body: command::command::Body,
 ) -> command::Command {
-    planted::ignore_foreign_alarm(&mut body, proposer);
     command::Command {
         request_id: request.get(),
         proposer: proposer.get(),

@@ -167,9 +167,7 @@ impl Maintenance {
         let next = match cluster.downgrade() {
             Some(target) => [current, own]
                 .iter()
-                .all(|from| {
-                    from.one_below() == Some(target) && !mutant!("downgrade-without-effect")
-                })
+                .all(|from| from.one_below() == Some(target))
                 .then_some(target),
             None => (current < own.cluster()
                 && current.may_move_to(own)

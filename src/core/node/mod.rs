@@ -32,7 +32,6 @@ pub mod maintenance;
 pub(crate) mod metrics;
 pub(crate) mod peers;
 pub(crate) mod pending;
-mod planted;
 pub(crate) mod query;
 pub(crate) mod reconfigure;
 mod refusals;
@@ -185,7 +184,6 @@ impl<B: Backend> Node<B> {
             }
         }
         self.check_advisories(&mut cx);
-        planted::unsync_earlier_writes(&mut outbox.effects);
         match effects.is_empty() {
             true => mem::swap(effects, &mut outbox.effects),
             false => effects.append(&mut outbox.effects),
@@ -262,7 +260,6 @@ impl<B: Backend> Node<B> {
 
     fn start(&mut self, cx: &mut Context<'_, Mail>) {
         self.started = true;
-        planted::report_ready_early(cx);
         self.journal.start(cx);
         self.applier.report_load(cx);
         let cluster = self.applier.machine().cluster();
@@ -286,9 +283,6 @@ impl<B: Backend> Node<B> {
     }
 
     fn deliver(&mut self, mail: Mail, cx: &mut Context<'_, Mail>) {
-        let Some(mail) = self.inject_mail_fault(mail) else {
-            return;
-        };
         match mail {
             Mail::Frontend(input) => self.frontend.on_input(input, cx),
             Mail::Consensus(input) => self.consensus.on_input(input, cx),

@@ -280,14 +280,6 @@ impl Peers {
             if let LinkState::Down { dial_at } = peer.state
                 && dial_at <= cx.now
             {
-                if mutant!("accepted-link-replaces-own")
-                    && self.incoming.values().any(|of| of == id)
-                {
-                    peer.state = LinkState::Down {
-                        dial_at: cx.now.after(BACKOFF_MAX),
-                    };
-                    continue;
-                }
                 self.next_link = self.next_link.next();
                 // Links dialed by this member have even numbers. The host assigns odd numbers to
                 // accepted links.
@@ -328,7 +320,7 @@ impl Peers {
             self.close_excess_links(peer, cx);
             cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
             self.on_peer_dial(peer, cx);
-            if self.removed.contains(&peer) && !mutant!("removed-member-heard") {
+            if self.removed.contains(&peer) {
                 send_removal_notice(link, peer, cx);
                 self.removal_notice_at
                     .get_or_insert(cx.now.after(REMOVAL_NOTICE_INTERVAL));
@@ -426,7 +418,7 @@ impl Peers {
             return;
         };
         // The remote end of a link is authenticated, so this is the removed member itself.
-        if self.removed.contains(&from) && !mutant!("removed-member-heard") {
+        if self.removed.contains(&from) {
             send_removal_notice(link, from, cx);
             return;
         }
@@ -502,8 +494,7 @@ impl Peers {
     fn notify_removed_members(&mut self, cx: &mut Context<'_, Mail>) {
         let removed = &self.removed;
         let connected = self.incoming.iter();
-        let connected = connected
-            .filter(|(_, peer)| removed.contains(peer) && !mutant!("removed-member-heard"));
+        let connected = connected.filter(|(_, peer)| removed.contains(peer));
         self.removal_notice_at = None;
         for (link, peer) in connected {
             send_removal_notice(*link, *peer, cx);
@@ -606,11 +597,7 @@ impl Peer {
         self.state = LinkState::Down {
             dial_at: dial_at.after(jitter),
         };
-        let doubled = self.backoff.saturating_mul(2);
-        self.backoff = match doubled > BACKOFF_MAX && !mutant!("backoff-grows-for-ever") {
-            true => BACKOFF_MAX,
-            false => doubled,
-        };
+        self.backoff = self.backoff.saturating_mul(2).min(BACKOFF_MAX);
     }
 }
 

@@ -8,7 +8,6 @@ use fated_proto::etcdserverpb::{Member, ResponseHeader};
 use crate::{
     apply::InitialMember,
     kernel::{ClusterId, MemberId, Response, Term},
-    node::planted,
     responses,
 };
 
@@ -107,5 +106,7 @@ pub fn fill(
 fn fill_header(header: &mut ResponseHeader, cluster: ClusterId, member: MemberId, term: Term) {
     header.cluster_id = cluster.get();
     header.member_id = member.get();
-    header.raft_term = planted::lower_term(term.get());
+    header.raft_term = term
+        .get()
+        .saturating_sub(u64::from(crate::mutant!("header-of-the-term-before")));
 }

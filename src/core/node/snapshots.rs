@@ -303,10 +303,11 @@ impl Snapshots {
             return;
         }
         let before = outgoing.window.len();
+        // The last chunk is kept: resending it reveals a receiver that crashed before installing.
         while outgoing
             .window
             .front()
-            .is_some_and(|chunk| chunk.sequence < ack.next_sequence && !is_retained(chunk))
+            .is_some_and(|chunk| chunk.sequence < ack.next_sequence && !chunk.last)
         {
             outgoing.window.pop_front();
         }
@@ -314,9 +315,7 @@ impl Snapshots {
             outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
         }
         // The receiver is alive and has the transfer. Installing a large snapshot can take long.
-        if !mutant!("long-transfer-aborted") {
-            outgoing.abort_at = cx.now.after(transfer_timeout());
-        }
+        outgoing.abort_at = cx.now.after(transfer_timeout());
         self.read_next_chunk(from, cx);
     }
 
@@ -640,11 +639,6 @@ impl Snapshots {
             );
         }
     }
-}
-
-/// Returns true if a chunk is kept after its acknowledgment.
-fn is_retained(chunk: &SnapshotChunk) -> bool {
-    chunk.last && !mutant!("acknowledged-images-forgotten")
 }
 
 /// State of an incoming transfer, as reported to the sender.

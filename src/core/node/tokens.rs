@@ -28,7 +28,6 @@ use super::{
 use crate::{
     auth::AuthStore,
     kernel::{Context, Identity, Instant, MemberId, RequestId, Term, TokenDigest},
-    mutant,
     raft::{EntryKind, Role},
 };
 
@@ -111,8 +110,7 @@ impl Tokens {
         };
         if last_use.after(self.time_to_live / 4) <= now {
             self.set_used(*token, now);
-            self.unreported
-                .extend((!mutant!("token-use-not-reported")).then_some(*token));
+            self.unreported.push(*token);
             self.report_at.get_or_insert(now.after(USE_BATCH_DELAY));
         }
     }

@@ -104,9 +104,7 @@ impl Watches {
                 item: StreamRequest::Watch(request),
             } => {
                 let permitted = match &request.request_union {
-                    Some(RequestUnion::CreateRequest(create))
-                        if !mutant!("watch-without-rights") =>
-                    {
+                    Some(RequestUnion::CreateRequest(create)) => {
                         let identity = self.identities.get(&stream).unwrap_or(&Identity::Anonymous);
                         store.admits_watch(identity, create)
                     }
@@ -249,10 +247,8 @@ impl Watches {
         {
             self.leaderless_since = None;
             self.hub.no_leader();
-            if !mutant!("keep-alive-stream-outlives-its-leader") {
-                for stream in std::mem::take(&mut self.leader_streams) {
-                    end_without_leader(stream, cx);
-                }
+            for stream in std::mem::take(&mut self.leader_streams) {
+                end_without_leader(stream, cx);
             }
         }
         self.send(cx);

@@ -104,14 +104,11 @@ impl Raft {
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
             self.election_elapsed = 0;
-            let single = self.config.check_quorum && !self.is_quorum_active();
-            if single && !mutant!("leader-never-steps-down") {
+            if self.config.check_quorum && !self.is_quorum_active() {
                 self.become_follower(self.term, None);
                 return;
             }
-            if !mutant!("transfer-never-given-up") {
-                self.abort_transfer();
-            }
+            self.abort_transfer();
         }
         if self.heartbeat_elapsed >= self.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
@@ -163,9 +160,7 @@ impl Raft {
                 self.become_follower(message.term, None);
                 // Only a granted vote resets the election timer (Raft thesis, 3.4). Otherwise
                 // repeated campaigns that cannot succeed would delay the only member that can win.
-                if !mutant!("hopeless-campaigns-hold-up-others") {
-                    (self.election_elapsed, self.election_timeout) = timer;
-                }
+                (self.election_elapsed, self.election_timeout) = timer;
                 true
             }
             // The reply carries the term the candidate would start. No member has entered it yet.
@@ -196,9 +191,7 @@ impl Raft {
     pub(super) fn handle_earlier_term(&mut self, message: &Message) {
         match message.body {
             Body::Append { .. } | Body::Heartbeat { .. } => {
-                if (self.config.check_quorum || self.config.pre_vote)
-                    && !mutant!("member-of-a-later-term-stays-alone")
-                {
+                if self.config.check_quorum || self.config.pre_vote {
                     let matched = EntryId::ZERO;
                     self.send(message.from, Body::AppendReply { matched });
                 }
@@ -247,9 +240,7 @@ impl Raft {
     /// this commits a configuration change, the campaign counted votes by an outdated configuration
     /// and ends.
     pub(super) fn commit_reported_entry(&mut self, commit: EntryId) {
-        if self.role == Role::Leader
-            || !(self.log.contains(commit) || mutant!("vote-reply-commits-by-index"))
-        {
+        if self.role == Role::Leader || !self.log.contains(commit) {
             return;
         }
         let moved = self.log.commit_to(commit.index);
@@ -260,9 +251,7 @@ impl Raft {
 
     pub(super) fn on_pre_vote_reply(&mut self, from: MemberId, term: Term, granted: bool) {
         let is_current = !granted || term == self.term.next();
-        let late = self.role == Role::Candidate && term == self.term;
-        let counts_late = late && mutant!("pre-vote-counts-as-vote");
-        if (self.role == Role::PreCandidate && is_current) || counts_late {
+        if self.role == Role::PreCandidate && is_current {
             self.votes.entry(from).or_insert(granted);
             self.check_vote_result();
         }
@@ -301,10 +290,8 @@ impl Raft {
         }
         match reason {
             Campaign::Timeout if self.config.pre_vote => self.request_pre_votes(),
-            Campaign::Failover if !mutant!("failover-without-pre-vote") => self.request_pre_votes(),
-            Campaign::Timeout | Campaign::Transfer | Campaign::Failover => {
-                self.request_votes(reason)
-            }
+            Campaign::Failover => self.request_pre_votes(),
+            Campaign::Timeout | Campaign::Transfer => self.request_votes(reason),
         }
     }
 
@@ -337,7 +324,7 @@ impl Raft {
     /// a request or reply may be lost (Raft thesis, 3.3). While log writes are stalled, requests
     /// would only accumulate behind the write, so none are sent.
     pub(super) fn resend_vote_requests(&mut self) {
-        if !self.stalled && !mutant!("votes-asked-for-once") {
+        if !self.stalled {
             self.send_vote_requests();
         }
     }
@@ -428,8 +415,7 @@ impl Raft {
     }
 
     fn may_vote_for(&self, id: MemberId) -> bool {
-        let free = self.vote.is_none() || mutant!("two-votes-in-a-term");
-        self.vote == Some(id) || (free && self.leader.is_none())
+        self.vote == Some(id) || (self.vote.is_none() && self.leader.is_none())
     }
 
     /// Returns true if a log that ends with `last` contains every entry that may be committed.
@@ -443,7 +429,6 @@ impl Raft {
         self.config.check_quorum
             && self.leader.is_some()
             && self.election_elapsed < self.config.election_ticks
-            && !mutant!("returning-follower-is-elected")
     }
 
     /// Returns true if a quorum has replied since the last call, and resets the activity flags.

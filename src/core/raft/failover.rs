@@ -11,10 +11,7 @@
 use std::cmp::Reverse;
 
 use super::{Raft, Role};
-use crate::{
-    kernel::{EntryId, MemberId},
-    mutant,
-};
+use crate::kernel::{EntryId, MemberId};
 
 /// Slots between the campaigns of two voters.
 const SLOTS_PER_RANK: usize = 3;
@@ -68,7 +65,7 @@ impl Raft {
     /// Resolves a conflict between this member's failover and the pre-vote request of a candidate
     /// with a sufficient log. Returns false if this member has precedence and ignores the request.
     pub(super) fn yield_to_candidate(&mut self, candidate: MemberId, last: EntryId) -> bool {
-        if self.failover.is_none() || mutant!("failover-campaigns-cross") {
+        if self.failover.is_none() {
             return true;
         }
         let precedes = (self.log.last(), Reverse(self.config.id)) > (last, Reverse(candidate));

@@ -3,10 +3,7 @@
 //! Invariants: an append truncates the log only at a conflicting entry, so a delayed or duplicated
 //! append removes nothing. Entries at or below the commit index are never changed.
 
-use crate::{
-    kernel::{EntryId, LogIndex, MemberId, ReadId, Term},
-    mutant,
-};
+use crate::kernel::{EntryId, LogIndex, MemberId, ReadId, Term};
 
 use super::{Body, Entry, Raft, ReadState, Role, SnapshotMeta, election::TERM_OR_INDEX_MAX};
 
@@ -32,8 +29,7 @@ impl Raft {
             return false;
         }
         let known = meta.id.index <= self.log.committed();
-        let is_redundant = known || self.log.contains(meta.id);
-        if is_redundant && !mutant!("stale-image-installed") {
+        if known || self.log.contains(meta.id) {
             // The log already contains the snapshot's last entry. Only the commit index may
             // advance.
             self.log.commit_to(meta.id.index);
@@ -57,16 +53,14 @@ impl Raft {
         if !self.follow(from) {
             return;
         }
-        if self.conf.voters.is_empty() && !mutant!("joiner-takes-the-log") {
+        if self.conf.voters.is_empty() {
             // A new member has no configuration and cannot derive it from the log alone. Rejecting
             // even the first entry makes the leader send a snapshot.
             let (rejected, hint) = (prev.index, EntryId::ZERO);
             self.send(from, Body::AppendReject { rejected, hint });
         } else if prev.index < self.log.committed() {
             self.acknowledge_committed(from);
-        } else if self.log.contains(prev)
-            || (mutant!("log-match-unchecked") && prev.index <= self.log.last().index)
-        {
+        } else if self.log.contains(prev) {
             let matched = entries.last().map_or(prev, |entry| entry.id);
             self.accept_entries(entries);
             self.log.commit_to(commit.min(matched.index));
@@ -86,7 +80,7 @@ impl Raft {
     }
 
     pub(super) fn on_read_index_reply(&mut self, boot: u64, id: ReadId, index: LogIndex) {
-        if boot == self.boot || mutant!("read-answer-of-an-earlier-life") {
+        if boot == self.boot {
             self.output.read_states.push(ReadState { id, index });
         }
     }
@@ -110,7 +104,7 @@ impl Raft {
     /// below the commit index, so no committed entry can be truncated. `truncate` asserts it.
     fn accept_entries(&mut self, entries: Vec<Entry>) {
         for entry in entries {
-            if self.log.contains(entry.id) && !mutant!("truncate-on-overlap") {
+            if self.log.contains(entry.id) {
                 continue;
             }
             if entry.id.index <= self.log.last().index {

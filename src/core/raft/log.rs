@@ -11,12 +11,9 @@
 
 use std::collections::VecDeque;
 
-use crate::{
-    kernel::{EntryId, LogIndex, Term},
-    mutant,
-};
+use crate::kernel::{EntryId, LogIndex, Term};
 
-use super::{Entry, planted};
+use super::Entry;
 
 /// Overhead of an entry in all byte limits, in addition to its data. Limits the number of empty
 /// entries.
@@ -216,15 +213,14 @@ impl RaftLog {
         let Some(position) = self.writes.iter().position(holds) else {
             return false;
         };
-        let intact = |write: &PendingLogWrite| planted::durable_end(write.intact, write.to);
         for write in self.writes.drain(..position) {
-            self.durable = self.durable.max(intact(&write).min(write.to));
+            self.durable = self.durable.max(write.intact.min(write.to));
         }
         let write = self
             .writes
             .front_mut()
             .expect("the write was found at this position");
-        self.durable = self.durable.max(intact(write).min(id.index));
+        self.durable = self.durable.max(write.intact.min(id.index));
         if id.index == write.to {
             self.writes.pop_front();
         } else {
@@ -334,10 +330,7 @@ impl RaftLog {
     }
 
     fn appliable(&self) -> LogIndex {
-        match self.committed <= self.durable || mutant!("applied-before-durable") {
-            true => self.committed,
-            false => self.durable,
-        }
+        self.committed.min(self.durable)
     }
 
     fn slot(&self, index: LogIndex) -> usize {

@@ -26,7 +26,6 @@ mod inflights;
 mod log;
 mod message;
 mod output;
-mod planted;
 mod progress;
 mod proposal;
 pub mod quorum;
@@ -39,10 +38,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{
-    kernel::{Entropy, EntryId, LogIndex, MemberId, Term},
-    mutant,
-};
+use crate::kernel::{Entropy, EntryId, LogIndex, MemberId, Term};
 
 pub use confchange::{ChangeKind, ConfChange, ConfChangeError, LEAVE_JOINT, Transition};
 pub use config::{Config, RecoveredState};
@@ -289,9 +285,7 @@ impl Raft {
         let commit_moved = self.log.committed() != self.emitted.commit;
         if self.hard_state_changed() || (piggybacks_commit && commit_moved) {
             self.emitted = self.hard_state();
-            if piggybacks_commit || !mutant!("hard-state-unwritten") {
-                self.output.hard_state = Some(self.emitted);
-            }
+            self.output.hard_state = Some(self.emitted);
         }
         self.output.apply = self.log.take_apply(self.config.apply_bytes_max);
         let now = self.current_role();
@@ -472,10 +466,11 @@ impl Raft {
     fn send_in_term(&mut self, to: MemberId, term: Term, body: Body) {
         assert!(to != self.config.id, "a member must not send to itself");
         let needs_durability = match body {
-            Body::Vote { .. } | Body::VoteReply { .. } => !mutant!("vote-before-sync"),
-            Body::PreVoteReply { .. } | Body::AppendReply { .. } | Body::AppendReject { .. } => {
-                true
-            }
+            Body::Vote { .. }
+            | Body::VoteReply { .. }
+            | Body::PreVoteReply { .. }
+            | Body::AppendReply { .. }
+            | Body::AppendReject { .. } => true,
             Body::PreVote { .. }
             | Body::Append { .. }
             | Body::Heartbeat { .. }

@@ -3,7 +3,7 @@
 //! Invariants: `matched < next`. In `Snapshot`, no appends are sent. In `Probe`, at most one append
 //! is unacknowledged. In `Replicate`, the window limits the unacknowledged appends.
 
-use crate::{kernel::LogIndex, mutant};
+use crate::kernel::LogIndex;
 
 use super::inflights::Inflights;
 
@@ -117,7 +117,7 @@ impl Progress {
     pub fn needs_empty_append(&self, committed: LogIndex) -> bool {
         // A follower cannot commit beyond the entries it has received.
         let advanced = committed > self.sent_commit && self.sent_commit < self.next.prev();
-        self.ping || (advanced && !mutant!("commit-waits-for-a-heartbeat"))
+        self.ping || advanced
     }
 
     /// Records a sent append.
@@ -186,11 +186,9 @@ impl Progress {
                 if self.next.prev() != rejected {
                     return false;
                 }
-                if !mutant!("probe-never-goes-back") {
-                    let guess = rejected.min(hint.next());
-                    self.next = guess.max(self.matched.next());
-                    self.paused = false;
-                }
+                let guess = rejected.min(hint.next());
+                self.next = guess.max(self.matched.next());
+                self.paused = false;
             }
         }
         self.sent_commit = self.sent_commit.min(self.next.prev());

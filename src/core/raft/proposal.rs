@@ -6,14 +6,11 @@
 
 use bytes::Bytes;
 
-use crate::{
-    kernel::{LogIndex, MemberId, ReadId},
-    mutant,
-};
+use crate::kernel::{LogIndex, MemberId, ReadId};
 
 use super::{
     Body, ConfChange, ConfState, Entry, EntryKind, LEAVE_JOINT, ProposeError, Raft, Role,
-    log::ENTRY_OVERHEAD_BYTES, planted, progress::Progress, read_index::ReadIndexRequest,
+    log::ENTRY_OVERHEAD_BYTES, progress::Progress, read_index::ReadIndexRequest,
 };
 use crate::kernel::EntryId;
 
@@ -38,9 +35,7 @@ impl Raft {
     /// proposed now would have no effect.
     pub fn is_changing(&self) -> bool {
         let applied = self.pending_conf <= self.log.applied();
-        self.role == Role::Leader
-            && (!applied || self.conf.is_joint())
-            && !mutant!("second-change-let-in")
+        self.role == Role::Leader && (!applied || self.conf.is_joint())
     }
 
     /// Applies a configuration change and returns the resulting configuration. Every member calls
@@ -80,7 +75,6 @@ impl Raft {
         let (boot, from) = (self.boot, self.config.id);
         match (self.role, self.leader) {
             (Role::Leader, _) => self.reads.add(ReadIndexRequest { from, boot, id }),
-            (_, Some(_)) if mutant!("follower-reads-own-commit") => planted::read_locally(self, id),
             (_, Some(leader)) => self.send(leader, Body::ReadIndex { boot, id }),
             (_, None) => return Err(ProposeError::NoLeader),
         }
@@ -116,9 +110,7 @@ impl Raft {
     pub(super) fn finish_transfer(&mut self, peer: MemberId) {
         let last = self.log.last().index;
         let matched = self.progress.get(&peer).map(|progress| progress.matched);
-        if self.transferee == Some(peer)
-            && (matched == Some(last) || mutant!("transfer-before-the-log-is-there"))
-        {
+        if self.transferee == Some(peer) && matched == Some(last) {
             // The timeout restarts only with the first `TimeoutNow`. Proposals remain rejected,
             // because entries appended now would prevent the transferee from winning.
             if !std::mem::replace(&mut self.timeout_now_sent, true) {
@@ -144,7 +136,7 @@ impl Raft {
         if self.role != Role::Leader {
             return;
         }
-        if !self.forwards.accept(from, boot, sequence) && !mutant!("forward-taken-twice") {
+        if !self.forwards.accept(from, boot, sequence) {
             return;
         }
         if self.transferee.is_some() {
@@ -204,12 +196,7 @@ impl Raft {
     /// change is pending.
     pub(super) fn maybe_leave_joint(&mut self) {
         let applied = self.pending_conf <= self.log.applied() && self.transferee.is_none();
-        let is_inherited = || self.log.term_at(self.pending_conf) != Some(self.term);
-        if self.role == Role::Leader
-            && self.conf.auto_leave
-            && applied
-            && !(is_inherited() && mutant!("joint-outlives-its-leader"))
-        {
+        if self.role == Role::Leader && self.conf.auto_leave && applied {
             // This entry is exempt from the limit of uncommitted bytes.
             self.append_entry(EntryKind::ConfChange, Bytes::from_static(LEAVE_JOINT));
         }
@@ -223,7 +210,7 @@ impl Raft {
         let id = EntryId::new(self.term, self.log.last().index.next());
         if kind == EntryKind::ConfChange {
             assert!(
-                self.pending_conf <= self.log.applied() || mutant!("second-change-let-in"),
+                self.pending_conf <= self.log.applied(),
                 "two configuration changes are pending"
             );
             self.pending_conf = id.index;
@@ -285,7 +272,7 @@ impl Raft {
     /// Returns true if the leader may append the change. Data that only the owner can decode is
     /// validated when it is applied.
     fn admits_conf_change(&self, data: &[u8]) -> bool {
-        let applied = self.pending_conf <= self.log.applied() || mutant!("second-change-let-in");
+        let applied = self.pending_conf <= self.log.applied();
         let fits = ConfChange::decode(data)
             .is_none_or(|change| change.is_leave_joint() == self.conf.is_joint());
         applied && fits

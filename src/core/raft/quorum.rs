@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use crate::{kernel::MemberId, mutant};
 
-use super::{ConfState, planted};
+use super::ConfState;
 
 /// State of an election.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -67,14 +67,8 @@ pub fn majority_vote(
 /// Returns the highest value that a quorum of the configuration has reached: the lower value of the
 /// two halves.
 pub fn reached(conf: &ConfState, mut value: impl FnMut(MemberId) -> u64) -> u64 {
-    if mutant!("learner-counts") {
-        return planted::reached_with_learners(conf, value);
-    }
-    let mut reached = majority_reached(&conf.voters, &mut value);
-    if !mutant!("joint-needs-one-half") {
-        reached = reached.min(majority_reached(&conf.voters_outgoing, &mut value));
-    }
-    reached
+    let incoming = majority_reached(&conf.voters, &mut value);
+    incoming.min(majority_reached(&conf.voters_outgoing, &mut value))
 }
 
 /// Returns the state of a vote in the configuration: the worse result of the two halves.

@@ -5,15 +5,11 @@
 //! only entries of its own term. A read is confirmed only at a commit index of the leader's own
 //! term and by a heartbeat round that began after the read.
 
-use crate::{
-    kernel::{EntryId, LogIndex, MemberId},
-    mutant,
-};
+use crate::kernel::{EntryId, LogIndex, MemberId};
 
 use super::{
     Body, ProgressState, Raft, ReadState, Role,
     log::entry_bytes,
-    planted,
     progress::Progress,
     quorum,
     read_index::{ReadIndexRequest, ReadRound},
@@ -38,7 +34,6 @@ impl Raft {
         let last = self.log.last().index;
         if let Some(progress) = self.peer_mut(peer)
             && progress.state == ProgressState::Snapshot
-            && (ok || !mutant!("failed-image-strands-the-peer"))
         {
             progress.snapshot_done((ok && index <= last).then_some(index));
         }
@@ -58,9 +53,8 @@ impl Raft {
         if matched.index > last || !matches_log {
             return;
         }
-        let arrived = planted::acknowledged_index(matched.index, progress.next);
         let probed = progress.state == ProgressState::Probe && progress.matched == matched.index;
-        if !progress.advance(arrived) && !probed {
+        if !progress.advance(matched.index) && !probed {
             return;
         }
         match progress.state {
@@ -71,7 +65,7 @@ impl Raft {
             ProgressState::Snapshot => {}
         }
         self.sends_due = true;
-        if arrived > self.log.committed() {
+        if matched.index > self.log.committed() {
             self.maybe_commit();
         }
         self.finish_transfer(from);
@@ -139,7 +133,7 @@ impl Raft {
         let index = LogIndex::new(quorum::reached(&self.conf, matched));
         let before = self.log.committed();
         let is_own = self.log.term_at(index) == Some(self.term);
-        if index <= before || !(is_own || mutant!("older-term-commit")) {
+        if index <= before || !is_own {
             return;
         }
         assert!(index <= self.log.last().index, "committed beyond the log");
@@ -166,20 +160,14 @@ impl Raft {
     /// current only after an entry of its own term is committed (Raft thesis, 6.4).
     pub(super) fn reads_ready(&self) -> bool {
         let committed_term = self.log.term_at(self.log.committed());
-        let committed_in_term =
-            committed_term == Some(self.term) || mutant!("read-before-own-commit");
-        self.reads.is_ready() && committed_in_term
+        self.reads.is_ready() && committed_term == Some(self.term)
     }
 
     pub(super) fn flush_reads(&mut self) {
         if !self.reads_ready() {
             return;
         }
-        let index = self.log.committed();
-        if planted::join_running_round(&mut self.reads, index) {
-            return;
-        }
-        let round = self.reads.begin(index);
+        let round = self.reads.begin(self.log.committed());
         if let Some(own) = self.progress.get_mut(&self.config.id) {
             own.read_round = round;
         }
@@ -193,8 +181,7 @@ impl Raft {
         let confirmed = quorum::reached(&self.conf, |id| {
             let peer = self.progress.get(&id);
             let answered = peer.map_or(0, |progress| progress.read_round);
-            let trusted = id == own || mutant!("read-without-quorum");
-            if trusted { newest } else { answered }
+            if id == own { newest } else { answered }
         });
         while let Some(round) = self.reads.take_confirmed(confirmed) {
             self.reply_to_reads(round);
@@ -221,10 +208,7 @@ impl Raft {
         let round = self.reads.round();
         for (&id, progress) in &peers {
             if id != self.config.id {
-                let mut commit = self.log.committed();
-                if !mutant!("heartbeat-commit-unbounded") {
-                    commit = commit.min(progress.matched);
-                }
+                let commit = self.log.committed().min(progress.matched);
                 self.send(id, Body::Heartbeat { commit, round });
             }
         }

@@ -18,7 +18,6 @@ use super::{
     SEGMENT_BYTES_MIN,
     frame::{self, FramePosition, HEADER_BYTES},
     outline::SnapshotKind,
-    planted,
     record::SegmentHeader,
     segment::sector_ceil,
 };
@@ -132,8 +131,7 @@ impl Encoder {
                 )
             })
             .collect();
-        let torn = recovered.torn.iter().filter(|_| !mutant!("torn-tail-kept"));
-        let zeros = torn.map(|torn| SegmentWrite {
+        let zeros = recovered.torn.iter().map(|torn| SegmentWrite {
             segment: torn.segment,
             offset: torn.offset,
             bytes: Bytes::from(vec![
@@ -285,7 +283,7 @@ impl Encoder {
     /// `None` if there are no older segments. The caller removes the older ones, oldest first.
     /// Entries after the durable snapshot record are always kept.
     pub fn take_removable(&mut self, keep_after: LogIndex) -> Option<SegmentId> {
-        let bound = planted::removal_bound(keep_after.min(self.durable.snapshot), &self.outline);
+        let bound = keep_after.min(self.durable.snapshot);
         let (&stays, &previous) = self
             .table
             .range(..=self.durable.segment)

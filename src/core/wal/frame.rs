@@ -2,7 +2,7 @@
 //! segment. The parent module describes the layout and the rules.
 
 use super::{Finding, SECTOR_BYTES, segment::sector_ceil};
-use crate::{kernel::SegmentId, mutant};
+use crate::kernel::SegmentId;
 
 /// Size of a write header in bytes.
 pub(super) const HEADER_BYTES: usize = 48;
@@ -114,8 +114,7 @@ pub(super) fn read(
         return FrameRead::Fault(finding);
     }
     let (write, behind) = rest.split_at(header.write_bytes());
-    let whole = checksum(header.previous, &write[HEADER_BYTES..]) == header.content;
-    if whole || mutant!("torn-write-accepted") {
+    if checksum(header.previous, &write[HEADER_BYTES..]) == header.content {
         let records = &write[HEADER_BYTES..HEADER_BYTES + header.length as usize];
         let next = FramePosition {
             segment,
@@ -128,7 +127,6 @@ pub(super) fn read(
     let unfinished = header.is_unfinished(write) && !contains_next_header(write, own);
     match (unfinished, is_blank(behind)) {
         (true, true) => torn(),
-        (_, _) if mutant!("damage-cut-as-torn") => torn(),
         (true, false) => FrameRead::Fault(Finding::WriteIncomplete),
         (false, _) => FrameRead::Fault(Finding::ContentDamaged),
     }
@@ -266,6 +264,6 @@ impl FrameHeader {
         let trailer = HEADER_BYTES + self.length as usize;
         let last = write[trailer + TRAILER.len() - 1];
         let lost = blank_sectors(&write[SECTOR..]) > self.blanks;
-        last == 0 || (lost && !mutant!("lost-sector-taken-for-damage"))
+        last == 0 || lost
     }
 }

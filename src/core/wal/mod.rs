@@ -81,7 +81,6 @@ mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 mod outline;
-mod planted;
 mod record;
 mod recover;
 mod segment;

@@ -9,7 +9,6 @@ use std::{collections::BTreeMap, fmt};
 use super::{Format, Record};
 use crate::{
     kernel::{EntryId, LogIndex, Term},
-    mutant,
     raft::{EntryKind, HardState, SnapshotMeta},
 };
 
@@ -249,9 +248,7 @@ impl Outline {
             let before = EntryId::new(term, before);
             return Err(Contradiction::TermLower { before, entry });
         }
-        if !mutant!("terms-of-overwritten-entries-stay") {
-            self.terms.split_off(&entry.index);
-        }
+        self.terms.split_off(&entry.index);
         if self.terms.is_empty() || term != entry.term {
             self.terms.insert(entry.index, entry.term);
         }

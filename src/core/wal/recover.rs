@@ -14,7 +14,6 @@ use super::{
     Contradiction, FIRST_SEGMENT, Finding, LogFault, Outline, Record, SECTOR_BYTES,
     frame::{self, FramePosition, FrameRead},
     outline::SnapshotKind,
-    planted,
     record::{self, DecodedRecord, SegmentHeader},
     segment_name,
 };
@@ -101,9 +100,7 @@ impl Recovery {
         if !self.spares.is_empty() || self.torn.is_some() {
             return self.feed_after_end(segment, bytes);
         }
-        if before.next() != segment
-            && (self.cursor.is_none() || !mutant!("gap-in-old-segments-refused"))
-        {
+        if before.next() != segment {
             self.begin_after_gap(segment);
         }
         let mut offset = 0;
@@ -283,7 +280,7 @@ impl Recovery {
     }
 
     fn replay_entry(&mut self, entry: Entry) -> Result<(), Finding> {
-        if planted::skips_overwrite(entry.id.index, &self.outline) {
+        if mutant!("first-write-of-an-index-wins") && entry.id.index <= self.outline.last().index {
             return Ok(());
         }
         self.admit(Record::Entry(&entry))?;

@@ -12,7 +12,7 @@ use prost::{
     encoding::{int64, message::encoded_len},
 };
 
-use super::{History, planted, watcher::Watcher};
+use super::{History, watcher::Watcher};
 use crate::{
     kernel::{DiskError, WatchId},
     mutant,
@@ -116,11 +116,10 @@ impl EventBatch {
         fragment_bytes: usize,
         store: &dyn History,
     ) -> Result<Option<(Arc<rpc::WatchResponse>, u64)>, DiskError> {
-        let known = self.shared.as_ref().is_some_and(|known| {
-            let same_options =
-                known.prev_kv == watcher.prev_kv || mutant!("watch-gets-anothers-flavour");
-            same_options && known.positions == positions
-        });
+        let known = self
+            .shared
+            .as_ref()
+            .is_some_and(|known| known.prev_kv == watcher.prev_kv && known.positions == positions);
         if !known {
             let events = self.take(positions, watcher, store)?;
             let bytes: usize = events.iter().map(|(_, bytes)| bytes).sum();
@@ -147,7 +146,7 @@ impl EventBatch {
                 0 => 0, // protobuf omits zero values
                 id => int64::encoded_len(WATCH_ID_TAG, &id),
             };
-        if watcher.fragment && bytes >= fragment_bytes && !mutant!("shared-response-not-split") {
+        if watcher.fragment && bytes >= fragment_bytes {
             return Ok(None);
         }
         Ok(Some((Arc::clone(&known.response), bytes as u64)))
@@ -228,23 +227,20 @@ pub(super) fn responses(
     let base_bytes = base.encoded_len() + HEADER_FILL_BYTES;
     let total = base_bytes + events.iter().map(|(_, bytes)| bytes).sum::<usize>();
     let limit = fragment_bytes.filter(|limit| total >= *limit);
-    let limit = planted::fragment_limit(limit.unwrap_or(usize::MAX), base_bytes);
+    let limit = limit.unwrap_or(usize::MAX);
     // The `fragment` flag takes two bytes in each response except the last.
     let empty_bytes = base_bytes + if limit < usize::MAX { 2 } else { 0 };
     let mut parts = Vec::with_capacity(1);
     let (mut part, mut part_bytes) = (base.clone(), empty_bytes);
     for (event, bytes) in events {
         if !part.events.is_empty() && part_bytes + bytes >= limit {
-            part.fragment = !mutant!("watch-splits-a-revision");
-            if !mutant!("watch-loses-a-fragment") {
-                parts.push((part, part_bytes as u64));
-            }
+            part.fragment = true;
+            parts.push((part, part_bytes as u64));
             (part, part_bytes) = (base.clone(), empty_bytes);
         }
         part.events.push(event);
         part_bytes += bytes;
     }
-    part.fragment = !parts.is_empty() && mutant!("last-fragment-promises-more");
     parts.push((part, part_bytes as u64));
     parts
 }

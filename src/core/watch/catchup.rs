@@ -10,11 +10,11 @@ use std::cmp::max;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use super::History;
 use super::batch::EventBatch;
 use super::hub::Hub;
 use super::stream::ControlResponse;
 use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan};
-use super::{History, planted};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
 
@@ -95,10 +95,7 @@ impl Hub {
             WatchPosition::Synced { .. } => {
                 unreachable!("a watch is picked once, while it is behind")
             }
-            WatchPosition::Behind { next } => (
-                planted::next_revision(next, self.compact_revision),
-                stream.is_blocked(),
-            ),
+            WatchPosition::Behind { next } => (next, stream.is_blocked()),
         }
     }
 
@@ -165,10 +162,8 @@ impl Hub {
         let examined = positions.len();
         positions.retain(|position| {
             let item = &items[*position];
-            let from = next + i64::from(mutant!("catch-up-skips-its-first-revision"));
-            item.revision >= from && watcher.matches(&item.event)
+            item.revision >= next && watcher.matches(&item.event)
         });
-        let idle = positions.is_empty() && mutant!("synced-after-an-empty-window");
         if !positions.is_empty() {
             self.send_events(watch, &mut window.batch, &positions, store)?;
         }
@@ -180,7 +175,7 @@ impl Hub {
             .watches
             .get_mut(&watch.id)
             .expect("the entry was found above");
-        if window.end > self.revision || idle {
+        if window.end > self.revision {
             watcher.position = WatchPosition::Synced { from: window.end };
             stream.behind.remove(&watch.id);
             self.synced.insert(&watcher.span, watch);

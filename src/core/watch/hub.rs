@@ -21,7 +21,6 @@ use super::{
     History, HubSettings,
     batch::{EventBatch, responses},
     group::WatcherGroup,
-    planted,
     stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
     watcher::{WatchKey, WatchPosition, WatchSpan, Watcher},
 };
@@ -160,9 +159,6 @@ impl Hub {
                     self.respond(stream, ControlResponse::Canceled { id, revision });
                 }
             }
-            Some(RequestUnion::ProgressRequest(_)) if mutant!("progress-of-the-store") => {
-                self.respond(stream, planted::unchecked_progress(revision));
-            }
             Some(RequestUnion::ProgressRequest(_)) => self.on_progress_request(stream),
             // Like etcd, ignores requests of an unknown kind.
             None => {}
@@ -208,8 +204,7 @@ impl Hub {
         }
         hits.sort_unstable();
         // A single matching watch gets a separate response.
-        let many = hits.first().map(|hit| hit.0) != hits.last().map(|hit| hit.0)
-            && !mutant!("watch-splits-a-revision");
+        let many = hits.first().map(|hit| hit.0) != hits.last().map(|hit| hit.0);
         let mut positions = Vec::new();
         for hits in hits.chunk_by(|left, right| left.0 == right.0) {
             positions.clear();
@@ -239,9 +234,7 @@ impl Hub {
         );
         let old = mem::replace(&mut self.revision, revision);
         assert!(revision >= old, "an installed snapshot is never older");
-        if !mutant!("watch-misses-what-an-image-holds") {
-            self.rewind_synced_watches(old, store);
-        }
+        self.rewind_synced_watches(old, store);
     }
 
     /// Makes the synced watches read the revisions after `old` from the history.
@@ -252,10 +245,7 @@ impl Hub {
                 let WatchPosition::Synced { from } = watcher.position else {
                     continue;
                 };
-                let next = match from > old || mutant!("watch-starts-over-after-an-image") {
-                    true => from,
-                    false => old + 1,
-                };
+                let next = from.max(old + 1);
                 if next <= self.revision {
                     let watch = WatchKey {
                         stream: *stream,
@@ -458,13 +448,10 @@ impl Hub {
         let start = request.start_revision;
         let (position, progress_floor) = if start == 0 {
             (WatchPosition::Synced { from: revision + 1 }, revision)
-        } else if start > self.revision
-            || (start == self.revision && mutant!("watch-from-now-takes-now-for-past"))
-        {
+        } else if start > self.revision {
             (WatchPosition::Synced { from: start }, start)
         } else {
-            let next = planted::start_revision(start, self.compact_revision);
-            (WatchPosition::Behind { next }, start)
+            (WatchPosition::Behind { next: start }, start)
         };
         let stream = self
             .streams
@@ -541,7 +528,7 @@ impl Hub {
         };
         positions.retain(|position| watcher.matches(&batch.items()[*position].event));
         let early = from > self.revision && !mutant!("future-watch-hears-the-present");
-        if early || positions.is_empty() || (blocked && mutant!("blocked-watch-loses-events")) {
+        if early || positions.is_empty() {
             return Ok(());
         }
         if blocked {

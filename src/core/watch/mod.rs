@@ -25,7 +25,6 @@ mod catchup;
 mod group;
 mod hub;
 mod interval;
-mod planted;
 mod stream;
 mod watcher;
 

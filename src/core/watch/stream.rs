@@ -201,7 +201,7 @@ impl HubStream {
                 .then_some(requested)
                 .ok_or(CreateRejection::DuplicateId);
         }
-        while self.is_taken(WatchId::new(self.next_id)) && !mutant!("taken-watch-id-generated") {
+        while self.is_taken(WatchId::new(self.next_id)) {
             self.next_id += 1;
         }
         let id = WatchId::new(self.next_id);
@@ -321,13 +321,12 @@ impl HubStream {
     /// revision.
     pub fn can_report_progress(&mut self, revision: i64) -> bool {
         while let Some((progress_floor, id)) = self.waiting.first().copied() {
-            if progress_floor > revision && !mutant!("progress-before-the-start") {
+            if progress_floor > revision {
                 return false;
             }
             self.waiting.remove(&(progress_floor, id));
         }
-        let synced = self.behind.is_empty() || mutant!("progress-while-behind");
-        !self.watches.is_empty() && synced
+        !self.watches.is_empty() && self.behind.is_empty()
     }
 
     /// Asserts the invariants of the stream.

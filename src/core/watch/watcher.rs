@@ -7,10 +7,7 @@ use fated_proto::{
     mvccpb::{Event, event::EventType},
 };
 
-use crate::{
-    kernel::{StreamId, WatchId},
-    mutant,
-};
+use crate::kernel::{StreamId, WatchId};
 
 /// Identifies a watch among those of all streams.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -145,7 +142,7 @@ impl Watcher {
     /// Returns true if the event passes the filters of the watch.
     pub fn matches(&self, event: &Event) -> bool {
         match event.r#type() {
-            EventType::Put => !self.no_put || mutant!("watch-filter-ignored"),
+            EventType::Put => !self.no_put,
             EventType::Delete => !self.no_delete,
         }
     }
@@ -154,10 +151,8 @@ impl Watcher {
     /// watch.
     pub fn can_report_progress(&self, revision: i64) -> bool {
         match self.position {
-            WatchPosition::Synced { .. } => {
-                self.progress_floor <= revision || mutant!("progress-before-the-start")
-            }
-            WatchPosition::Behind { .. } => mutant!("progress-while-behind"),
+            WatchPosition::Synced { .. } => self.progress_floor <= revision,
+            WatchPosition::Behind { .. } => false,
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     kernel::{DiskError, reads::HistoryHash},
     mutant,
     mvcc::{
-        FINISHED_KEY, KeyRange, PartLimits, ReadError, SCHEDULED_KEY, Store, planted, record,
+        FINISHED_KEY, KeyRange, PartLimits, ReadError, SCHEDULED_KEY, Store, record,
         revision::{RecordKey, Revision},
         store::{after, read_revision},
         writer,
@@ -89,9 +89,7 @@ impl HashWalk {
             compacted,
             ..
         } = self.origin;
-        store.hashed(requested).is_some()
-            || (store.compact_revision_for_hash(requested) != compacted
-                && !mutant!("hash-continues-over-a-compaction"))
+        store.hashed(requested).is_some() || store.compact_revision_for_hash(requested) != compacted
     }
 
     /// Restarts the walk if it is outdated. Returns the result if it is known. Must be called
@@ -212,8 +210,7 @@ fn add_record(
         true
     };
     if counts {
-        let value = planted::hash_input(writer::strip_writer(value), value);
-        state.sum = add(state.sum, key, value);
+        state.sum = add(state.sum, key, writer::strip_writer(value));
     }
     Ok(revision)
 }

@@ -18,7 +18,6 @@ use crate::{
         Context, Effect, Fault, Instant,
         effect::{Caller, LogLevel, LogLine},
     },
-    mutant,
     mvcc::{QUARTERS_PER_PAGE, SliceLimits},
     node::mail::Mail,
 };
@@ -63,7 +62,7 @@ impl<B: Backend> Applier<B> {
         let at = self.compaction_at?;
         let store = self.machine.store();
         let is_read = self.ranges.reads_below(store.readable_from());
-        if (is_read && !mutant!("compaction-runs-over-a-read")) || self.install.is_some() {
+        if is_read || self.install.is_some() {
             return None;
         }
         if self.removals.quarters < quarters_max(self.size.used_bytes) {

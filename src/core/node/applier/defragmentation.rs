@@ -22,7 +22,6 @@ use crate::{
         Effect, Fault, Instant, Response, Ticket,
         effect::{Caller, LogLevel, LogLine},
     },
-    mutant,
     node::{
         DefragmentRules,
         mail::{FrontendInput, Mail},
@@ -116,7 +115,7 @@ impl<B: Backend> Applier<B> {
 
     /// Starts a due automatic defragmentation, or the next part of the current one.
     pub(super) fn continue_defragmentation(&mut self, cx: &mut Context<'_, Mail>) {
-        if self.install.is_some() && !mutant!("defragmentation-forgets-the-image") {
+        if self.install.is_some() {
             return;
         }
         let is_due = self
@@ -177,9 +176,7 @@ impl<B: Backend> Applier<B> {
             Err(error) => return Err(error.clone().into()),
         }
         // A snapshot that arrived meanwhile may have waited for this part only.
-        if !mutant!("defragmentation-forgets-the-image") {
-            self.maybe_install(cx);
-        }
+        self.maybe_install(cx);
         Ok(true)
     }
 
@@ -242,7 +239,7 @@ impl<B: Backend> Applier<B> {
         let Some(run) = &self.defragmentation.run else {
             return true;
         };
-        if run.part.is_some() || mutant!("defragmentation-forgets-the-image") {
+        if run.part.is_some() {
             return false;
         }
         self.end_defragmentation(Err(ApiError::TooManyRequests), cx);

@@ -16,7 +16,6 @@ use crate::{
     kernel::{
         ApiError, CallId, Context, DiskError, Fault, Instant, ReadOp, ReadOutcome, Response, Ticket,
     },
-    mutant,
     mvcc::HashWalk,
     node::mail::FrontendInput,
 };
@@ -80,7 +79,7 @@ impl<B: Backend> Applier<B> {
         let is_committed = history
             .as_ref()
             .is_some_and(|(_, walk)| walk.revision() <= self.committed_revision);
-        let batch = if is_committed || mutant!("hash-snapshot-older-than-the-read-index") {
+        let batch = if is_committed {
             0
         } else if self.machine.view().is_open_batch_empty() {
             self.batch_count

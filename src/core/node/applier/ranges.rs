@@ -27,7 +27,6 @@ use crate::{
         Response, Ticket,
         reads::{IndexEntries, RangeSort, RecordsRead},
     },
-    mutant,
     mvcc::{PartLimits, RangeWalk},
     node::mail::FrontendInput,
 };
@@ -267,10 +266,7 @@ impl<B: Backend> Applier<B> {
     fn submit_part(&mut self, task: &mut RangeTask, cx: &mut Context<'_, Mail>) {
         if !task.parts.iter().any(RangePart::needs_worker) {
             let (store, view) = (self.machine.store(), self.machine.view());
-            let committed = match mutant!("range-snapshot-older-than-the-read-index") {
-                true => store.revision(),
-                false => self.committed_revision,
-            };
+            let committed = self.committed_revision;
             let (entries, has_more) = task.walk.resolve(store, view, task.keys_max, committed);
             task.has_more = has_more;
             task.parts.push_back(RangePart {
@@ -304,10 +300,7 @@ impl<B: Backend> Applier<B> {
     ) -> Result<(), Fault> {
         let waits = |task: &RangeTask| task.tickets().any(|own| own == ticket);
         let Some(position) = self.ranges.tasks.iter().rposition(waits) else {
-            return match mutant!("abandoned-read-halts-the-member") {
-                true => outcome.map(drop).map_err(Fault::from),
-                false => Ok(()),
-            };
+            return Ok(());
         };
         let mut task = self.ranges.tasks.remove(position).expect("found above");
         match outcome? {

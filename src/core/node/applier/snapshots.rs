@@ -12,7 +12,6 @@ use crate::{
         Context, DiskOp, Effect, Fault, SnapshotId,
         effect::{Caller, LogLevel, LogLine},
     },
-    mutant,
     node::{
         log_bytes::LogBytes,
         mail::{
@@ -30,8 +29,7 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         self.cut(cx);
-        let mut meta = self.machine.snapshot_meta();
-        super::planted::shift_snapshot_index(&mut meta);
+        let meta = self.machine.snapshot_meta();
         cx.send(Mail::Snapshots(SnapshotsInput::Cut { id, meta }));
         Ok(())
     }
@@ -70,7 +68,6 @@ impl<B: Backend> Applier<B> {
         self.snapshot_at = index;
         self.log_bytes = LogBytes::default();
         let is_running = self.machine.store().compaction_running();
-        let is_running = is_running && !mutant!("compaction-in-an-image-stands-still");
         self.compaction_at = is_running.then_some(cx.now);
         // etcd's texts, in its order.
         for message in ["applySnapshot: opened snapshot backend", "applied snapshot"] {

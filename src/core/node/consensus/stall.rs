@@ -37,7 +37,7 @@ use crate::{
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
-    node::{mail::Mail, planted},
+    node::mail::Mail,
     raft::{
         ProgressState, ProgressView, Raft, Role,
         quorum::{self, VoteResult},
@@ -96,8 +96,7 @@ impl Consensus {
         let is_stalled = disk
             .log_since
             .is_some_and(|since| now.since(since) >= limit);
-        self.raft
-            .set_stalled(is_stalled && !mutant!("stalled-member-campaigns"));
+        self.raft.set_stalled(is_stalled);
     }
 
     /// Checks at each tick whether the disk is stalled, and starts or ends the search.
@@ -141,7 +140,7 @@ impl Consensus {
 
     /// Samples the commit index and the durable index of a leader.
     pub(super) fn update_lag(&mut self, now: Instant) {
-        if self.raft.role() == Role::Leader && !mutant!("lagging-leader-stays") {
+        if self.raft.role() == Role::Leader {
             let durable = self.raft.durable().index;
             self.lag.update(self.raft.committed(), durable, now);
         } else {
@@ -213,7 +212,6 @@ impl Consensus {
                     Reverse(*id),
                 )
             });
-        let best = planted::slowest_voter(&self.raft).or(best);
         let Some((to, _)) = best else { return };
         let pause = self.election.saturating_mul(2 << search.attempts);
         *search = TransfereeSearch {
@@ -233,7 +231,6 @@ fn others_can_elect_leader(raft: &Raft, probe: LogIndex) -> bool {
     let own_id = raft.id();
     let electors = raft.progress().filter(|(id, view)| {
         let needs_snapshot = view.state == ProgressState::Snapshot && view.recent_active;
-        let needs_snapshot = needs_snapshot && !mutant!("nobody-votes-who-needs-an-image");
         *id != own_id && (view.matched >= probe || needs_snapshot)
     });
     let electors: BTreeSet<MemberId> = electors.map(|(id, _)| id).collect();

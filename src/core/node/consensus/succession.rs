@@ -49,10 +49,7 @@ impl Consensus {
             let rank = (replicates, view.recent_active, view.matched, Reverse(id));
             (is_eligible && (replicates || view.recent_active)).then_some(rank)
         });
-        match candidates
-            .max()
-            .filter(|_| !mutant!("stop-without-a-transfer"))
-        {
+        match candidates.max() {
             Some((.., Reverse(transferee))) => self.raft.transfer_leadership(transferee),
             None => cx.send(Mail::Frontend(FrontendInput::NoTransferee)),
         }

@@ -11,7 +11,6 @@
 
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use super::planted;
 use crate::{
     apply::{cost, txn},
     kernel::{ApiError, Context, Instant, Load, Request, limits},
@@ -193,7 +192,7 @@ fn load(request: &Request) -> Load {
     {
         return Load::Read;
     }
-    planted::keep_alive_load(request).unwrap_or(request.kind().load)
+    request.kind().load
 }
 
 /// Returns the number of bytes that a request may add to the store.

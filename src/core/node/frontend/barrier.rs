@@ -7,7 +7,6 @@
 use super::RETRY_INTERVAL;
 use crate::{
     kernel::{CallId, Context, Instant, LogIndex, ReadId, Request},
-    mutant,
     node::{
         mail::{ApplierInput, ConsensusInput, FrontendInput, Mail},
         pending::PendingCalls,
@@ -107,8 +106,7 @@ impl ReadBarrier {
             self.failures += 1;
         } else {
             self.retries += 1;
-            self.last_id =
-                ReadId::new(round.id.get() + u64::from(mutant!("late-confirmation-ignored")));
+            self.last_id = round.id;
             self.request_read_index(calls, cx);
         }
     }
@@ -144,10 +142,6 @@ impl ReadBarrier {
         if let Some(round) = self.round.as_mut().filter(|round| round.id == id) {
             round.retry = now.after(RETRY_INTERVAL);
         }
-    }
-
-    pub fn last_id(&self) -> ReadId {
-        self.last_id
     }
 
     pub fn retries(&self) -> u64 {

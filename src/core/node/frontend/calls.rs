@@ -55,7 +55,7 @@ impl Frontend {
         }
         self.pending.set_identity(call, &credentials.identity);
         let label = duration_label(&request);
-        match route(request, &self.grants, &self.publication) {
+        match route(request, &self.grants) {
             Route::Propose(body) => self.propose(call, body, cx),
             Route::Grant(ttl) => self.grant_with_auto_id(call, ttl, cx),
             Route::Barrier(action) => {
@@ -200,7 +200,7 @@ impl Frontend {
         result: &Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) -> bool {
-        if *result != Err(ApiError::LeaseExist) || mutant!("taken-lease-id-told") {
+        if *result != Err(ApiError::LeaseExist) {
             return false;
         }
         let Some(waiting) = self.pending.get_mut(call) else {
@@ -303,7 +303,7 @@ impl Frontend {
     /// the call, even if this member lags behind. Without a leader, the change is validated on
     /// local state, so that the client still gets a specific error.
     fn validate_change(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
-        match self.member.leader().is_some() && !mutant!("change-decided-on-an-old-member-set") {
+        match self.member.leader().is_some() {
             true => self.barrier.push(call, BarrierAction::Read(request)),
             false => reconfigure(call, MembershipChange::from_request(request), cx),
         }
@@ -371,9 +371,7 @@ impl Frontend {
         self.shutdown.on_activity(cx.now);
         let Some(waiting) = self.remove_call(call) else {
             // The call is gone, so the snapshot pinned for it is released.
-            if let Ok(Response::SnapshotOpened { id, .. }) = result
-                && !mutant!("abandoned-backup-stays-pinned")
-            {
+            if let Ok(Response::SnapshotOpened { id, .. }) = result {
                 cx.send(Mail::Snapshots(SnapshotsInput::Close { call: None, id }));
             }
             return;

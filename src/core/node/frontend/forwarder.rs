@@ -11,7 +11,6 @@ use std::{
 use super::RETRY_INTERVAL;
 use crate::{
     kernel::{CallId, Context, Instant, MemberId},
-    mutant,
     node::mail::{Mail, PeerRequest, PeersInput},
 };
 
@@ -116,16 +115,12 @@ impl Forwarder {
 pub(super) fn is_idempotent(request: &PeerRequest) -> bool {
     match request {
         PeerRequest::KeepAlive(_) | PeerRequest::TimeToLive(_) => true,
-        PeerRequest::Promote(_) => mutant!("slow-promotion-sent-again"),
+        PeerRequest::Promote(_) => false,
     }
 }
 
 /// Returns the time after which a forwarded call is retried. A healthy leader replies sooner, and a
 /// short lease could expire during a longer wait.
 fn timeout(election: Duration) -> Duration {
-    let timeout = election / 5;
-    match timeout < RETRY_INTERVAL && !mutant!("lost-questions-wait-for-their-retry") {
-        true => timeout,
-        false => RETRY_INTERVAL,
-    }
+    (election / 5).min(RETRY_INTERVAL)
 }

@@ -26,11 +26,7 @@ impl Frontend {
         cx: &mut Context<'_, Mail>,
     ) {
         match self.member.leader() {
-            Some(leader)
-                if leader == self.member.id() || mutant!("follower-answers-keep-alive") =>
-            {
-                self.serve_as_leader(call, request)
-            }
+            Some(leader) if leader == self.member.id() => self.serve_as_leader(call, request),
             Some(leader) => self.forwarder.send(call, request, leader, cx),
             None => self.forwarder.wait_for_leader(call, request),
         }
@@ -128,8 +124,7 @@ impl Frontend {
         let retry = waiting.and_then(|waiting| Some((waiting.recipient, waiting.leader_request?)));
         match retry {
             Some((ResponseRecipient::Client | ResponseRecipient::Promotion, request))
-                if is_for_next_leader(&request, &result)
-                    && !mutant!("deposed-leader-keeps-its-calls") =>
+                if is_for_next_leader(&request, &result) =>
             {
                 self.forwarder.wait_for_leader(call, request);
                 self.proposer.schedule_retry(cx.now);
@@ -202,7 +197,7 @@ impl Frontend {
     /// Resends requests when the link to the leader changes, because requests and replies may have
     /// been lost with it. A short lease could expire before the usual retry.
     pub(super) fn on_link_changed(&mut self, peer: MemberId, cx: &mut Context<'_, Mail>) {
-        if self.member.leader() == Some(peer) && !mutant!("lost-questions-wait-for-their-retry") {
+        if self.member.leader() == Some(peer) {
             self.proposer.resends.on_link_changed(cx.now);
             self.resend_all(cx);
             self.barrier.retry(&self.pending, cx);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fated_proto::fated::command::{ConfChangeCommand, command::Body};
 
-use super::{planted, resends::Resends};
+use super::resends::Resends;
 use crate::{
     apply::envelope::{self, ENVELOPE_BYTES},
     kernel::{ApiError, Context, Identity, Instant, LogIndex, MemberId, RequestId, Term},
@@ -96,7 +96,6 @@ impl Proposer {
         if session.is_some() {
             self.resends.insert(proposal.clone());
         }
-        planted::queue_duplicate(&mut self.rejected, &proposal);
         Ok(self.propose(proposal, cx))
     }
 

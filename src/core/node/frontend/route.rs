@@ -6,11 +6,10 @@ use fated_proto::{
     fated::command::{LeaseRevoke, command::Body},
 };
 
-use super::{barrier::BarrierAction, grants::LeaseGrants, publication::Publication};
+use super::{barrier::BarrierAction, grants::LeaseGrants};
 use crate::{
     apply::{auth::command_of, txn},
     kernel::Request,
-    mutant,
     node::mail::PeerRequest,
     requests,
 };
@@ -28,12 +27,12 @@ pub(super) enum Route {
 }
 
 /// Returns the path on which a request is served.
-pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Publication) -> Route {
+pub(super) fn route(request: Request, grants: &LeaseGrants) -> Route {
     match request {
         Request::Put(request) => Route::Propose(Body::Put(request)),
         Request::DeleteRange(request) => Route::Propose(Body::DeleteRange(request)),
         Request::Txn(request) if txn::is_read_only(&request) => {
-            if txn::is_serializable(&request) || mutant!("read-only-txn-answered-locally") {
+            if txn::is_serializable(&request) {
                 Route::Local(Request::Txn(request), true)
             } else {
                 Route::Barrier(BarrierAction::Read(Request::Txn(request)))
@@ -65,10 +64,7 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
         }
         // Only the leader tracks the progress of the learner.
         Request::MemberPromote(request) => Route::Leader(PeerRequest::Promote(request)),
-        Request::Range(request)
-            if !request.serializable
-                && (publication.is_complete() || !mutant!("reads-before-the-replay-ends")) =>
-        {
+        Request::Range(request) if !request.serializable => {
             Route::Barrier(BarrierAction::Read(Request::Range(request)))
         }
         Request::RangeChunk(chunk) if !chunk.request.serializable && chunk.after.is_none() => {
@@ -105,7 +101,7 @@ pub(super) fn route(request: Request, grants: &LeaseGrants, publication: &Public
 /// reads, which need no quorum.
 pub(super) fn learner_can_serve(request: &Request) -> bool {
     if let Request::Range(range) = request {
-        return range.serializable && !mutant!("learner-refuses-local-reads");
+        return range.serializable;
     }
     if let Request::Invalid(_, request) = request {
         return learner_can_serve(request);

@@ -13,10 +13,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    kernel::{ApiError, CallId, Instant, LogIndex, Response},
-    mutant,
-};
+use crate::kernel::{ApiError, CallId, Instant, LogIndex, Response};
 
 /// Time without a call after which a terminated member halts. Covers the pause between two calls
 /// that the API layer makes for one request.
@@ -89,7 +86,7 @@ impl Shutdown {
             return false;
         }
         self.on_activity(now);
-        let is_busy = self.needs_successor || (has_calls && !mutant!("stop-fails-open-calls"));
+        let is_busy = self.needs_successor || has_calls;
         !is_busy || self.terminate_at.is_some_and(|at| at <= now)
     }
 

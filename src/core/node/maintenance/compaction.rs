@@ -13,7 +13,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{kernel::Instant, mvcc::Store, node::planted};
+use crate::{kernel::Instant, mvcc::Store};
 
 /// Maximum time between two compactions in periodic mode.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
@@ -143,7 +143,10 @@ impl Compactor {
             true => keep,
             false => keep.min(PERIOD_MAX),
         };
-        let oldest = planted::newest_sample(&self.samples).or(self.samples.front().copied());
+        let oldest = match crate::mutant!("clock-compacts-the-newest-sample") {
+            true => self.samples.back().copied(),
+            false => self.samples.front().copied(),
+        };
         match now.since(self.last_at) >= wait {
             true => oldest,
             false => None,

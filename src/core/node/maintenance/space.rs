@@ -132,9 +132,7 @@ impl SpaceMonitor {
         }
         let low_since = is_low.then(|| self.low_since.unwrap_or(status.now));
         self.low_since = low_since;
-        let has_lasted = |since: Instant| {
-            since.after(ALARM_CLEAR_DELAY) <= status.now || mutant!("alarm-cleared-at-once")
-        };
+        let has_lasted = |since: Instant| since.after(ALARM_CLEAR_DELAY) <= status.now;
         let request = match low_since {
             _ if self.must_raise => Some(self.request(AlarmAction::Activate, self.member)),
             Some(since) if self.auto_clear && has_lasted(since) => self

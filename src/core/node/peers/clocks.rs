@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::Peers;
 use crate::{
     kernel::{Context, Instant, MemberId},
-    mutant,
     node::mail::Mail,
 };
 
@@ -71,8 +70,7 @@ impl Peers {
 /// `received_at` is the local time at which the `Pong` arrived.
 fn difference(peer: u64, received_at: u64, round_trip: Duration) -> (Duration, bool) {
     let rtt_nanos = u64::try_from(round_trip.as_nanos()).unwrap_or(u64::MAX);
-    let sent_at = received_at
-        .saturating_sub(rtt_nanos * u64::from(!mutant!("network-delay-counts-as-drift")));
+    let sent_at = received_at.saturating_sub(rtt_nanos);
     let (ahead, behind) = (
         peer.saturating_sub(received_at),
         sent_at.saturating_sub(peer),

@@ -5,10 +5,7 @@
 //! but overloaded. Only `/metrics` reads these counters.
 
 use super::Peers;
-use crate::{
-    kernel::metric::{Histogram, MetricReport, MetricValue, Scale},
-    mutant,
-};
+use crate::kernel::metric::{Histogram, MetricReport, MetricValue, Scale};
 
 const ROUND_TRIP: Scale = Scale::seconds(100, 16);
 
@@ -56,8 +53,7 @@ impl Peers {
                 MetricValue::Gauge(1),
                 known,
             );
-            let was_up = peer.loss_logged && mutant!("lost-peers-shown-as-active");
-            let up = MetricValue::Gauge(u64::from(peer.is_up() || was_up));
+            let up = MetricValue::Gauge(u64::from(peer.is_up()));
             let help = "1 for each other member that is connected and responsive.";
             report.add("etcd_network_active_peers", pair(), up, help);
             let lost = MetricValue::Counter(counters.lost);

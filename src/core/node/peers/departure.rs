@@ -56,7 +56,7 @@ impl Peers {
         let probe = self.peers.get(&peer).and_then(|peer| peer.probe.as_ref());
         let absent = probe.is_some_and(|probe| probe.absent || mutant!("closed-link-is-evidence"));
         let is_linked = self.incoming.values().any(|from| *from == peer);
-        if absent && (!is_linked || mutant!("refused-dial-is-evidence")) {
+        if absent && !is_linked {
             cx.send(Mail::Consensus(ConsensusInput::PeerGone { peer }));
         }
     }

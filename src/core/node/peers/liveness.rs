@@ -137,7 +137,7 @@ impl Liveness {
         }
         if let Some(suspicion) = &mut self.suspicion {
             suspicion.checks_left = suspicion.checks_left.saturating_sub(1);
-            if suspicion.checks_left == 0 && !mutant!("links-to-earlier-lives-kept") {
+            if suspicion.checks_left == 0 {
                 return LivenessVerdict::Lost("the member responds only on another link");
             }
         }
@@ -158,7 +158,7 @@ impl Peers {
 
     /// Returns the members that may not support storing the writers of revisions.
     pub fn members_without_writers(&self) -> impl Iterator<Item = MemberId> {
-        self.members_below_level(WRITERS_LEVEL - u32::from(mutant!("writers-despite-old-members")))
+        self.members_below_level(WRITERS_LEVEL)
     }
 
     /// Returns true if there are other members, and all members accept resent writes.
@@ -243,9 +243,7 @@ impl Peers {
         match peer.state {
             LinkState::Dialing(_) => return,
             LinkState::Down { .. } => {}
-            LinkState::Up(_)
-                if peer.liveness.is_quiet() && !mutant!("links-to-earlier-lives-kept") =>
-            {
+            LinkState::Up(_) if peer.liveness.is_quiet() => {
                 self.close_link(id, "the member has reconnected", cx);
             }
             LinkState::Up(_) => {
