@@ -25,7 +25,10 @@ pub enum Code {
 }
 
 macro_rules! api_errors {
-    ($($name:ident $code:ident $text:literal)* ; $($bare:ident $bare_text:literal)*) => {
+    (
+        $($number:literal $name:ident $code:ident $text:literal)* ;
+        $($bare_number:literal $bare:ident $bare_text:literal)*
+    ) => {
         /// An error returned to a client, with etcd's exact code and text. Members send it to each
         /// other by number.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,8 +38,28 @@ macro_rules! api_errors {
         }
 
         impl ApiError {
-            /// Every error, in the order of the numbers.
+            /// Every error.
             pub const ALL: &'static [Self] = &[$(Self::$name,)* $(Self::$bare,)*];
+
+            /// Returns the number of this error in messages between members and in the state
+            /// hash. It is never zero.
+            pub const fn number(self) -> u32 {
+                match self {
+                    $(Self::$name => $number,)*
+                    $(Self::$bare => $bare_number,)*
+                }
+            }
+
+            /// Returns the error with a number received from another member, or `None` for zero
+            /// and unknown numbers.
+            #[deny(unreachable_patterns, reason = "two errors must not share a number")]
+            pub const fn from_number(number: u32) -> Option<Self> {
+                match number {
+                    $($number => Some(Self::$name),)*
+                    $($bare_number => Some(Self::$bare),)*
+                    _ => None,
+                }
+            }
 
             /// Returns the gRPC status code.
             pub const fn code(self) -> Code {
@@ -57,93 +80,82 @@ macro_rules! api_errors {
     };
 }
 
+// The numbers are sent to peers and hashed into the state, so they never change and are never
+// reused. A new error gets the next free number, at any position in the table.
+//
 // `TooManyRequests` and `MemberNotEnoughStarted` have the code Unknown: etcd returns its
 // client-side error type for these two, and clients identify them by their text.
 api_errors! {
-    EmptyKey InvalidArgument "key is not provided"
-    KeyNotFound InvalidArgument "key not found"
-    ValueProvided InvalidArgument "value is provided"
-    LeaseProvided InvalidArgument "lease is provided"
-    TooManyOps InvalidArgument "too many operations in txn request"
-    DuplicateKey InvalidArgument "duplicate key given in txn request"
-    InvalidClientApiVersion InvalidArgument "invalid client api version"
-    InvalidSortOption InvalidArgument "invalid sort option"
-    MemberBadUrls InvalidArgument "given member URLs are invalid"
-    RequestTooLarge InvalidArgument "request is too large"
-    UserEmpty InvalidArgument "user name is empty"
-    RoleEmpty InvalidArgument "role name is empty"
-    AuthFailed InvalidArgument "authentication failed, invalid user ID or password"
-    PermissionNotGiven InvalidArgument "permission not given"
-    InvalidAuthMgmt InvalidArgument "invalid auth management"
-    AuthOldRevision InvalidArgument "revision of auth store is old"
-    WrongDowngradeVersionFormat InvalidArgument "wrong downgrade target version format"
-    InvalidDowngradeTargetVersion InvalidArgument "invalid downgrade target version"
-    LeaseNotFound NotFound "requested lease not found"
-    MemberNotFound NotFound "member not found"
-    PermissionDenied PermissionDenied "permission denied"
-    InvalidAuthToken Unauthenticated "invalid auth token"
-    Compacted OutOfRange "mvcc: required revision has been compacted"
-    FutureRev OutOfRange "mvcc: required revision is a future revision"
-    LeaseTtlTooLarge OutOfRange "too large lease TTL"
-    NoSpace ResourceExhausted "mvcc: database space exceeded"
-    TooManyRequests Unknown "too many requests"
-    LeaseExist FailedPrecondition "lease already exists"
-    MemberExist FailedPrecondition "member ID already exist"
-    PeerUrlExist FailedPrecondition "Peer URLs already exists"
-    MemberNotEnoughStarted Unknown "re-configuration failed due to not enough started members"
-    MemberNotLearner FailedPrecondition "can only promote a learner member"
-    LearnerNotReady FailedPrecondition
+    1 EmptyKey InvalidArgument "key is not provided"
+    2 KeyNotFound InvalidArgument "key not found"
+    3 ValueProvided InvalidArgument "value is provided"
+    4 LeaseProvided InvalidArgument "lease is provided"
+    5 TooManyOps InvalidArgument "too many operations in txn request"
+    6 DuplicateKey InvalidArgument "duplicate key given in txn request"
+    7 InvalidClientApiVersion InvalidArgument "invalid client api version"
+    8 InvalidSortOption InvalidArgument "invalid sort option"
+    9 MemberBadUrls InvalidArgument "given member URLs are invalid"
+    10 RequestTooLarge InvalidArgument "request is too large"
+    11 UserEmpty InvalidArgument "user name is empty"
+    12 RoleEmpty InvalidArgument "role name is empty"
+    13 AuthFailed InvalidArgument "authentication failed, invalid user ID or password"
+    14 PermissionNotGiven InvalidArgument "permission not given"
+    15 InvalidAuthMgmt InvalidArgument "invalid auth management"
+    16 AuthOldRevision InvalidArgument "revision of auth store is old"
+    17 WrongDowngradeVersionFormat InvalidArgument "wrong downgrade target version format"
+    18 InvalidDowngradeTargetVersion InvalidArgument "invalid downgrade target version"
+    19 LeaseNotFound NotFound "requested lease not found"
+    20 MemberNotFound NotFound "member not found"
+    21 PermissionDenied PermissionDenied "permission denied"
+    22 InvalidAuthToken Unauthenticated "invalid auth token"
+    23 Compacted OutOfRange "mvcc: required revision has been compacted"
+    24 FutureRev OutOfRange "mvcc: required revision is a future revision"
+    25 LeaseTtlTooLarge OutOfRange "too large lease TTL"
+    26 NoSpace ResourceExhausted "mvcc: database space exceeded"
+    27 TooManyRequests Unknown "too many requests"
+    28 LeaseExist FailedPrecondition "lease already exists"
+    29 MemberExist FailedPrecondition "member ID already exist"
+    30 PeerUrlExist FailedPrecondition "Peer URLs already exists"
+    31 MemberNotEnoughStarted Unknown "re-configuration failed due to not enough started members"
+    32 MemberNotLearner FailedPrecondition "can only promote a learner member"
+    33 LearnerNotReady FailedPrecondition
         "can only promote a learner member which is in sync with leader"
-    TooManyLearners FailedPrecondition "too many learner members in cluster"
-    ClusterIdMismatch FailedPrecondition "cluster ID mismatch"
-    NotLeader FailedPrecondition "not leader"
-    NotCapable FailedPrecondition "not capable"
-    NotSupportedForLearner FailedPrecondition "rpc not supported for learner"
-    BadLeaderTransferee FailedPrecondition "bad leader transferee"
-    RootUserNotExist FailedPrecondition "root user does not exist"
-    RootRoleNotExist FailedPrecondition "root user does not have root role"
-    UserAlreadyExist FailedPrecondition "user name already exists"
-    UserNotFound FailedPrecondition "user name not found"
-    RoleAlreadyExist FailedPrecondition "role name already exists"
-    RoleNotFound FailedPrecondition "role name not found"
-    RoleNotGranted FailedPrecondition "role is not granted to the user"
-    PermissionNotGranted FailedPrecondition "permission is not granted to the role"
-    AuthNotEnabled FailedPrecondition "authentication is not enabled"
-    ClusterVersionUnavailable FailedPrecondition "cluster version not found during downgrade"
-    DowngradeInProcess FailedPrecondition "cluster has a downgrade job in progress"
-    NoInflightDowngrade FailedPrecondition "no inflight downgrade job"
-    NoLeader Unavailable "no leader"
-    LeaderChanged Unavailable "leader changed"
-    Stopped Unavailable "server stopped"
-    Timeout Unavailable "request timed out"
-    TimeoutDueToLeaderFail Unavailable "request timed out, possibly due to previous leader failure"
-    TimeoutDueToConnectionLost Unavailable "request timed out, possibly due to connection lost"
-    TimeoutWaitAppliedIndex Unavailable
+    34 TooManyLearners FailedPrecondition "too many learner members in cluster"
+    35 ClusterIdMismatch FailedPrecondition "cluster ID mismatch"
+    36 NotLeader FailedPrecondition "not leader"
+    37 NotCapable FailedPrecondition "not capable"
+    38 NotSupportedForLearner FailedPrecondition "rpc not supported for learner"
+    39 BadLeaderTransferee FailedPrecondition "bad leader transferee"
+    40 RootUserNotExist FailedPrecondition "root user does not exist"
+    41 RootRoleNotExist FailedPrecondition "root user does not have root role"
+    42 UserAlreadyExist FailedPrecondition "user name already exists"
+    43 UserNotFound FailedPrecondition "user name not found"
+    44 RoleAlreadyExist FailedPrecondition "role name already exists"
+    45 RoleNotFound FailedPrecondition "role name not found"
+    46 RoleNotGranted FailedPrecondition "role is not granted to the user"
+    47 PermissionNotGranted FailedPrecondition "permission is not granted to the role"
+    48 AuthNotEnabled FailedPrecondition "authentication is not enabled"
+    49 ClusterVersionUnavailable FailedPrecondition "cluster version not found during downgrade"
+    50 DowngradeInProcess FailedPrecondition "cluster has a downgrade job in progress"
+    51 NoInflightDowngrade FailedPrecondition "no inflight downgrade job"
+    52 NoLeader Unavailable "no leader"
+    53 LeaderChanged Unavailable "leader changed"
+    54 Stopped Unavailable "server stopped"
+    55 Timeout Unavailable "request timed out"
+    56 TimeoutDueToLeaderFail Unavailable
+        "request timed out, possibly due to previous leader failure"
+    57 TimeoutDueToConnectionLost Unavailable "request timed out, possibly due to connection lost"
+    58 TimeoutWaitAppliedIndex Unavailable
         "request timed out, waiting for the applied index took too long"
-    Unhealthy Unavailable "unhealthy cluster"
-    Corrupt DataLoss "corrupt cluster"
-    WatchCanceled Canceled "watch canceled"
-    Canceled Canceled "request canceled"
-    DeadlineExceeded DeadlineExceeded "context deadline exceeded"
+    59 Unhealthy Unavailable "unhealthy cluster"
+    60 Corrupt DataLoss "corrupt cluster"
+    61 WatchCanceled Canceled "watch canceled"
+    62 Canceled Canceled "request canceled"
+    63 DeadlineExceeded DeadlineExceeded "context deadline exceeded"
     ;
     // Errors without a gRPC code in etcd, with their complete text.
-    NoPasswordUser "auth: authentication failed, password was given for no password user"
-    UnknownMethod "etcdserver: unknown method"
-}
-
-impl ApiError {
-    /// Returns the number of this error in messages between members. It is never zero.
-    pub fn number(self) -> u32 {
-        self as u32 + 1
-    }
-
-    /// Returns the error with a number received from another member, or `None` for zero and unknown
-    /// numbers.
-    pub fn from_number(number: u32) -> Option<Self> {
-        Self::ALL
-            .get(usize::try_from(number.checked_sub(1)?).ok()?)
-            .copied()
-    }
+    64 NoPasswordUser "auth: authentication failed, password was given for no password user"
+    65 UnknownMethod "etcdserver: unknown method"
 }
 
 impl fmt::Display for ApiError {
