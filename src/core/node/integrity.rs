@@ -220,6 +220,32 @@ impl Integrity {
     pub fn is_corrupt(&self) -> bool {
         self.corrupt
     }
+
+    /// Asserts every invariant.
+    pub fn check(&self) {
+        assert!(
+            (1..=HASH_HISTORY_MAX).contains(&self.hashes.len()),
+            "the history of hashes is empty or too long"
+        );
+        assert!(
+            self.reports.len() <= PENDING_INDEXES_MAX,
+            "too many indexes have reports"
+        );
+        assert!(
+            self.last_broadcast <= self.last,
+            "a hash was sent before its entry was applied"
+        );
+        assert!(
+            self.disputed.last().is_none_or(|index| *index <= self.last),
+            "an index is disputed before it is applied"
+        );
+        // A report at `last` itself may have waited for the snapshot that was just installed.
+        let mut applied = self.reports.range(..self.last);
+        assert!(
+            applied.all(|(index, _)| self.disputed.contains(index)),
+            "a report at an applied index was not compared"
+        );
+    }
 }
 
 #[track_caller]

@@ -23,7 +23,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{Context, Identity, Instant, LeaseId, MemberId, RequestId, Term},
-    lease::Checkpoints,
+    lease::{Checkpoints, Lessor},
     mutant,
     raft::Role,
 };
@@ -182,6 +182,16 @@ impl Leases {
                 })
                 .collect();
             self.propose(term, Body::LeaseCheckpoint(LeaseCheckpoint { leases }), cx);
+        }
+    }
+
+    /// Asserts every invariant.
+    pub fn check(&self, lessor: &Lessor) {
+        let is_leader = self.leader_term.is_some();
+        assert!(is_leader || !lessor.leads(), "leases expire on a follower");
+        if let Some(pause) = self.pause {
+            assert!(is_leader, "the expiry of leases is paused on a follower");
+            assert!(pause.since <= pause.until, "a pause ends before it begins");
         }
     }
 

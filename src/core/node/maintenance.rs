@@ -215,6 +215,14 @@ impl Maintenance {
         }
     }
 
+    /// Asserts every invariant. `revision` is the current revision of the store.
+    pub fn check(&self, revision: i64) {
+        self.space.check();
+        if let Some(compactor) = &self.compactor {
+            compactor.check(revision);
+        }
+    }
+
     fn propose_alarm(&self, request: AlarmRequest, cx: &mut Context<'_, Mail>) {
         let (level, message) = match request.action() {
             AlarmAction::Activate => (LogLevel::Warn, "raising alarm"),

@@ -395,9 +395,14 @@ impl<B: Backend> Node<B> {
         self.peers.check();
         self.snapshots.check();
         self.refusals.check();
-        self.applier.machine().auth().check();
+        self.integrity.check();
+        self.tokens.check();
+        let machine = self.applier.machine();
+        self.leases.check(machine.lessor());
+        self.maintenance.check(machine.store().revision());
+        machine.auth().check();
         let raft = self.consensus.raft();
-        let applied = self.applier.machine().applied_index();
+        let applied = machine.applied_index();
         assert!(
             applied <= raft.committed(),
             "applied index exceeds the commit index"

@@ -187,6 +187,21 @@ impl Tokens {
         self.propose(Action::TokensEnded(token_list(&tokens)), cx);
     }
 
+    /// Asserts every invariant.
+    pub(super) fn check(&self) {
+        let is_current =
+            |(at, token): &(Instant, TokenDigest)| self.last_use.get(token) == Some(at);
+        assert!(
+            self.order.len() == self.last_use.len() && self.order.iter().all(is_current),
+            "the order of expiry differs from the last uses of the tokens"
+        );
+        assert_eq!(
+            self.report_at.is_some(),
+            !self.unreported.is_empty(),
+            "a report is scheduled exactly while uses are unreported"
+        );
+    }
+
     /// Proposes an entry about tokens. No call waits for it, so all such entries use request id 0.
     /// Members without support for users never apply them, because they halt at the first entry
     /// about users.

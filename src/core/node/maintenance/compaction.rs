@@ -92,6 +92,18 @@ impl Compactor {
         self.poll(now, store.revision(), store.compact_revision(), is_leader)
     }
 
+    /// Asserts every invariant. `revision` is the current revision of the store.
+    pub fn check(&self, revision: i64) {
+        assert!(self.samples.len() <= self.kind.window(), "too many samples");
+        assert!(
+            self.samples.iter().chain([&revision]).is_sorted(),
+            "the samples do not ascend to the current revision"
+        );
+        if let Some((target, _)) = self.last_proposal {
+            assert_ne!(target, self.last, "a revision is compacted twice");
+        }
+    }
+
     fn poll(
         &mut self,
         now: Instant,

@@ -150,6 +150,18 @@ impl SpaceMonitor {
         request
     }
 
+    /// Asserts every invariant that holds after `poll`.
+    pub fn check(&self) {
+        assert!(
+            !self.must_raise || (self.quota_bytes > 0 && !self.was_active),
+            "an alarm is due although it is active or there is no quota"
+        );
+        assert!(
+            !self.is_tolerated || (self.low_since.is_none() && !self.was_active),
+            "a full store is tolerated although it has room or an alarm"
+        );
+    }
+
     /// Returns the number of bytes that must be free below the quota before the alarm is cleared.
     fn margin(&self, quota: u64) -> u64 {
         let rejected_bytes = self.rejected_bytes.min(quota / REJECTED_SHARE);
