@@ -5,6 +5,7 @@ mod backend;
 mod cli;
 #[cfg(feature = "server")]
 mod cluster;
+mod formats;
 mod raft;
 #[cfg(feature = "server")]
 mod support;
