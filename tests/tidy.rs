@@ -280,12 +280,7 @@ fn matches_on_events_and_effects_name_every_variant() {
 fn files_lines_and_functions_are_short() {
     let mut violations = Vec::new();
     for source in sources("src/").into_iter().chain(sources("tests/")) {
-        let tested = source
-            .in_test
-            .iter()
-            .position(|test| *test)
-            .unwrap_or(source.text.len());
-        let lines = source.text[..tested].lines().count();
+        let lines = source.lines_without_tests();
         if lines > FILE_LINES_MAX {
             violations.push(format!("{}  {lines} lines without tests", source.path));
         }
@@ -319,6 +314,20 @@ fn files_lines_and_functions_are_short() {
         "Extract a function or a module, or move tests to x/tests.rs.",
         &violations,
     );
+}
+
+/// Goal: code after a test module or a field for tests counts towards the length of a file.
+#[test]
+fn lines_between_tests_are_counted() {
+    let text = "#[cfg(test)]\nmod tests;\nstruct S {\n    #[cfg(test)]\n    a: u8,\n}\n\
+                fn f() {\n}\n#[cfg(test)]\nmod more {\n    fn g() {}\n}\n";
+    let source = Source {
+        path: "src/x.rs".to_owned(),
+        text: text.to_owned(),
+        code: text.to_owned(),
+        in_test: source::mark_tests(text),
+    };
+    assert_eq!(source.lines_without_tests(), 4);
 }
 
 #[test]

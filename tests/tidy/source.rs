@@ -96,6 +96,13 @@ impl Source {
         format!("{}:{line}", self.path)
     }
 
+    /// Returns the number of lines that do not end in a test, wherever the tests are in the file.
+    pub fn lines_without_tests(&self) -> usize {
+        let ends = self.text.match_indices('\n');
+        ends.filter(|(at, _)| !self.in_test[at.saturating_sub(1)])
+            .count()
+    }
+
     /// Returns the offsets of `word` in code outside of tests. Ignores parts of longer names.
     pub fn words<'a>(&'a self, word: &'a str) -> impl Iterator<Item = usize> + 'a {
         let found = find_word(&self.code, word);
@@ -212,10 +219,15 @@ pub fn block_end(code: &str, open: usize) -> usize {
     code.len()
 }
 
-fn mark_tests(code: &str) -> Vec<bool> {
+pub fn mark_tests(code: &str) -> Vec<bool> {
     let mut marks = vec![false; code.len()];
     for (at, _) in code.match_indices("#[cfg(test)]") {
+        // A field or a variant ends with a comma on the next line. Any other item ends with its
+        // block or a semicolon.
+        let item: usize = code[at..].split_inclusive('\n').take(2).map(str::len).sum();
+        let item = code[at..at + item].trim_end();
         let end = match code[at..].find(['{', ';']) {
+            _ if item.ends_with(',') => at + item.len(),
             Some(to) if code.as_bytes()[at + to] == b'{' => block_end(code, at + to),
             Some(to) => at + to + 1,
             None => code.len(),
