@@ -14,13 +14,16 @@ import argparse
 import base64
 import http.client
 import json
+import pathlib
 import random
 import re
-import socket
-import subprocess
+import sys
 import tempfile
 import threading
 import time
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "clients"))
+from launcher import Member
 
 HISTOGRAMS = [
     "etcd_disk_wal_fsync_duration_seconds",
@@ -30,12 +33,6 @@ HISTOGRAMS = [
 ]
 VALUE_BYTES = 4096
 OPERATIONS = 100
-
-
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
 
 
 def text(data):
@@ -162,35 +159,14 @@ def main():
     parser.add_argument("--seconds", type=float, default=15)
     parser.add_argument("--dir", help="where the store lies; a temporary directory otherwise")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=options.dir) as home:
-        client_port, peer_port = free_port(), free_port()
-        urls = [f"http://127.0.0.1:{port}" for port in (client_port, peer_port)]
-        arguments = [
-            options.binary,
-            f"--data-dir={home}/data",
-            f"--listen-client-urls={urls[0]}",
-            f"--advertise-client-urls={urls[0]}",
-            f"--listen-peer-urls={urls[1]}",
-            f"--initial-advertise-peer-urls={urls[1]}",
-            f"--initial-cluster=default={urls[1]}",
-            "--quota-backend-bytes=8589934592",
-        ]
-        with open(f"{home}/log", "wb") as log:
-            server = subprocess.Popen(arguments, stdout=log, stderr=log)
-        try:
-            run(client_port, options)
-        finally:
-            server.terminate()
-            server.wait()
+    with (
+        tempfile.TemporaryDirectory(dir=options.dir) as home,
+        Member(options.binary, home, flags=["--quota-backend-bytes=8589934592"]) as member,
+    ):
+        run(member.wait_ready().port, options)
 
 
 def run(port, options):
-    for _ in range(300):
-        try:
-            Client(port).call("maintenance/status", {})
-            break
-        except (OSError, RuntimeError):
-            time.sleep(0.1)
     client = Client(port)
     keys = options.megabytes * 1_000_000 // VALUE_BYTES
     fill(client, keys, 1)

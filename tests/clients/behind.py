@@ -16,19 +16,19 @@ from ports import free_port
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent.parent
 BINARY = os.environ.get("BINARY", str(ROOT / "target" / "debug" / "fated"))
-FLAG = "--listen-client-urls"
+FLAG = "--listen-client-urls=http://"
 # The kernel kills the member and the proxy when this process is killed.
 TOGETHER = ["setpriv", "--pdeathsig", "KILL"]
 
 
 def main():
     flags = sys.argv[1:]
-    places = [at for at, flag in enumerate(flags) if flag == FLAG]
+    places = [at for at, flag in enumerate(flags) if flag.startswith(FLAG)]
     if not places:
         os.execv(BINARY, [BINARY, *flags])
-    clients = flags[places[-1] + 1].removeprefix("http://")
+    clients = flags[places[-1]].removeprefix(FLAG)
     own = f"127.0.0.1:{free_port()}"
-    flags[places[-1] + 1] = f"http://{own}"
+    flags[places[-1]] = FLAG + own
     kind = os.environ.get("BEHIND", "grpc-proxy")
     front = [BINARY, kind, "start", f"--endpoints={own}", f"--listen-addr={clients}"]
     # With the empty URL, the gRPC proxy returns the real members to clients. The gateway may start

@@ -19,7 +19,8 @@ import subprocess
 import sys
 import tempfile
 
-from tls import CLIENTS, ROOT, Server, Verdicts, environment
+from launcher import CLIENTS, ROOT, environment
+from tls import Server, Verdicts
 
 # isort: split
 # If packages were missing, importing `tls` has restarted this script with a Python that has them.
@@ -482,7 +483,7 @@ def main():
             compare_files(pool, servers[0], tools, directory, verdicts, files)
     finally:
         for server in servers:
-            server.stop()
+            server.end()
         shutil.rmtree(directory, ignore_errors=True)
     print(f"{verdicts.passed} passed, {verdicts.failed} failed")
     return 1 if verdicts.failed or not verdicts.passed else 0

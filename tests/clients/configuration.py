@@ -9,17 +9,16 @@ import argparse
 import concurrent.futures
 import json
 import os
-import pathlib
 import random
 import re
 import shutil
-import subprocess
+import signal
 import sys
 import tempfile
 import time
 import urllib.request
 
-from tls import CLIENTS, ROOT, environment, free_port
+from launcher import CLIENTS, ROOT, Member
 
 # Maximum time for a start on a busy machine.
 READY_SECONDS = 30
@@ -119,44 +118,33 @@ FILE_VALUES = {
 }
 
 
-class Member:
-    """A cluster of one member."""
+class Configured(Member):
+    """A started member that takes the values from a source."""
 
     def __init__(self, binary, home, values, source):
-        self.home = pathlib.Path(tempfile.mkdtemp(dir=home))
-        self.client = free_port()
-        client, peer = f"http://127.0.0.1:{self.client}", f"HTTP://127.0.0.1:{free_port()}"
-        settings = {
-            "name": "m1", "data-dir": f"{self.home}/data", "unsafe-no-fsync": "true",
-            "heartbeat-interval": "10", "election-timeout": "100", "initial-cluster": f"m1={peer.lower()}",
-            "listen-client-urls": client, "advertise-client-urls": client,
-            "listen-peer-urls": peer, "initial-advertise-peer-urls": peer,
-        }
-        values = {name: value.replace("{home}", str(self.home)) for name, value in values.items()}
-        argv, variables = [binary], environment()
+        super().__init__(binary, tempfile.mkdtemp(dir=home), schemes=("http", "HTTP"))
+        self.settings |= {"unsafe-no-fsync": "true", "heartbeat-interval": "10", "election-timeout": "100"}
+        values = {name: value.replace("{home}", str(self.directory)) for name, value in values.items()}
         if source == "file":
             letters = random.Random(str(sorted(values.items())))
-            lines = [f"{any_case(name, letters)}: {value}\n" for name, value in {**settings, **values}.items()]
-            (self.home / "c.yml").write_text("".join(lines))
-            argv.append(f"--config-file={self.home}/c.yml")
+            lines = [f"{any_case(name, letters)}: {value}\n" for name, value in {**self.settings, **values}.items()]
+            (self.directory / "c.yml").write_text("".join(lines))
+            self.settings = {"config-file": f"{self.directory}/c.yml"}
         elif source == "variables":
-            argv += [f"--{name}={value}" for name, value in settings.items()]
-            variables |= {f"ETCD_{name.replace('-', '_').upper()}": value for name, value in values.items()}
+            self.variables |= {f"ETCD_{name.replace('-', '_').upper()}": value for name, value in values.items()}
         else:
-            argv += [f"--{name}={value}" for name, value in {**settings, **values}.items()]
-        self.output = open(self.home / "output", "w+b")  # noqa: SIM115 - `end` closes it
-        self.process = subprocess.Popen(argv, cwd=self.home, stdin=subprocess.DEVNULL, stdout=self.output,
-                                        stderr=self.output, env=variables)
+            self.settings |= values
+        self.start()
 
     def post(self, path):
-        request = urllib.request.Request(f"http://127.0.0.1:{self.client}/v3/{path}", b"{}")
+        request = urllib.request.Request(f"http://127.0.0.1:{self.port}/v3/{path}", b"{}")
         with urllib.request.urlopen(request, timeout=2) as answer:
             return json.load(answer)
 
     def report(self):
         """Returns the configuration that the member reports once it serves, or None if it does not start."""
         end = time.monotonic() + READY_SECONDS
-        while time.monotonic() < end and self.process.poll() is None:
+        while time.monotonic() < end and not self.has_crashed():
             try:
                 # The member responds to this request only when there is a leader.
                 self.post("kv/range?")
@@ -165,23 +153,14 @@ class Member:
                     time.sleep(0.03)
                     continue
             status, members = self.post("maintenance/status"), self.post("cluster/member/list")
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.client}/metrics", timeout=2) as answer:
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics", timeout=2) as answer:
                 # AllAlpha and AllBeta only set other gates.
                 gates = re.findall(r"^etcd_server_feature_enabled.name=\"(?!All).*", answer.read().decode(), re.MULTILINE)
             member = members["members"][0]
-            urls = [re.sub(r":\d+$", lambda port: "CLIENT" if port[0] == f":{self.client}" else "PEER", url)
+            urls = [re.sub(r":\d+$", lambda port: "CLIENT" if port[0] == f":{self.port}" else "PEER", url)
                     for url in member["clientURLs"] + member["peerURLs"]]
             return {"quota": status.get("dbSizeQuota"), "name": member["name"], "urls": urls, "gates": sorted(gates)}
         return None
-
-    def end(self):
-        self.process.kill()
-        self.process.wait()
-        self.output.seek(0)
-        output = self.output.read().decode(errors="replace")
-        self.output.close()
-        shutil.rmtree(self.home, ignore_errors=True)
-        return output
 
 
 def any_case(name, letters):
@@ -242,12 +221,13 @@ def run(binaries, home, source, values):
     """Returns the report and the output of each server."""
     found = []
     for binary in binaries:
-        member = Member(binary, home, values, source)
+        member = Configured(binary, home, values, source)
         try:
             report = member.report()
         finally:
-            output = member.end()
-        found.append((report, output))
+            member.end(signal.SIGKILL)
+        found.append((report, member.output()))
+        shutil.rmtree(member.directory)
     return found
 
 

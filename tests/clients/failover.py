@@ -17,8 +17,8 @@ import sys
 import tempfile
 import time
 
-from differential import Broken, Cluster, reap, reap_all, spawn
-from upgrade import ETCDCTL, HERE, ROOT, must
+from launcher import ROOT, Broken, Cluster, reap, reap_all, spawn
+from upgrade import ETCDCTL, must
 
 WRITER = os.path.abspath(os.path.join(ETCDCTL, "..", "..", "failover-writer"))
 # Seconds between two restarts. The Go client reconnects to a member after about one second.
@@ -101,7 +101,7 @@ def main():
     with tempfile.TemporaryDirectory() as workdir:
         try:
             build = ["go", "build", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o", WRITER]
-            subprocess.run(build, cwd=os.path.join(HERE, "suites", "go", "failover"), check=True)
+            subprocess.run(build, cwd=ROOT / "tests/clients/suites/go/failover", check=True)
             measure(Cluster("failover", os.path.abspath(options.subject), 3, workdir), options)
         except (Broken, OSError, subprocess.SubprocessError) as error:
             print(f"FAILED  {error}", file=sys.stderr)

@@ -11,15 +11,15 @@ import argparse
 import os
 import pathlib
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
 
-HERE = pathlib.Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
-CLIENTS = pathlib.Path(os.environ.get("FATED_CLIENTS_DIR", ROOT / "target" / "clients"))
+from launcher import CLIENTS, ROOT, Member, form_cluster
+
 PYTHON = CLIENTS / "venv" / "bin" / "python"
 if PYTHON.exists() and pathlib.Path(sys.prefix).resolve() != (CLIENTS / "venv").resolve():
     os.execv(PYTHON, [str(PYTHON), __file__, *sys.argv[1:]])
@@ -198,46 +198,22 @@ class Failures(list):
             print(f"FAILED {message}", flush=True)
 
 
-def free_ports(count):
-    return [free_port() for _ in range(count)]
-
-
 class Cluster:
-    """A cluster of three members of one binary, on loopback."""
+    """A cluster of three members of one binary, with separate ports for metrics."""
 
     def __init__(self, binary, home):
-        ports = free_ports(9)
-        self.clients, peers, self.figures = ports[:3], ports[3:6], ports[6:]
-        everyone = ",".join(f"m{n}=http://127.0.0.1:{peers[n]}" for n in range(3))
-        self.processes = []
-        for n in range(3):
-            client = f"http://127.0.0.1:{self.clients[n]}"
-            peer = f"http://127.0.0.1:{peers[n]}"
-            log = open(home / f"m{n}.log", "w")  # noqa: SIM115 - the server writes to it
-            arguments = [
-                binary, "--name", f"m{n}", "--data-dir", str(home / f"m{n}"),
-                "--listen-client-urls", client, "--advertise-client-urls", client,
-                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                "--initial-cluster", everyone, "--initial-cluster-token", "metrics",
-                "--listen-metrics-urls", f"http://127.0.0.1:{self.figures[n]}",
-                "--metrics", "extensive",
-            ]
-            self.processes.append(subprocess.Popen(arguments, stdout=log, stderr=log))
-            log.close()
+        self.figures = [free_port() for _ in range(3)]
+        flags = ["--initial-cluster-token=metrics", "--metrics=extensive"]
+        self.members = [Member(binary, home, f"m{n}", [*flags, f"--listen-metrics-urls=http://127.0.0.1:{port}"])
+                        for n, port in enumerate(self.figures)]
+        self.clients = [member.port for member in self.members]
+        form_cluster(self.members)
 
-    def wait_ready(self):
+    def start(self):
+        for member in self.members:
+            member.start()
         for port in self.clients:
             wait(lambda port=port: get(port, "/health")[0] == 200, "a member is not healthy in time")
-
-    def stop(self):
-        for process in self.processes:
-            process.terminate()
-        for process in self.processes:
-            try:
-                process.wait(10)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
 
 
 def wait(holds, message, seconds=60):
@@ -462,17 +438,12 @@ def check_health(failures, cluster):
         )
 
 
-def find(name):
-    installed = CLIENTS / "etcd" / name
-    return str(installed) if installed.exists() else shutil.which(name)
-
-
 def run_cluster(binary, etcdctl, failures, check):
     home = pathlib.Path(tempfile.mkdtemp(prefix="metrics-"))
     cluster = Cluster(binary, home)
     watching = None
     try:
-        cluster.wait_ready()
+        cluster.start()
         before = scrape(cluster.clients[0])
         watching, run = load(etcdctl, cluster.clients, home)
         # etcdctl cannot request the Hash call, so this is sent as a client does.
@@ -482,15 +453,16 @@ def run_cluster(binary, etcdctl, failures, check):
             watching.kill()
             watching.wait()
             watching.stdout.close()
-        cluster.stop()
+        for member in cluster.members:
+            member.end(signal.SIGKILL)
         shutil.rmtree(home, ignore_errors=True)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--subject", default=str(ROOT / "target" / "debug" / "fated"))
-    parser.add_argument("--reference", default=find("etcd"), help="a real etcd")
-    parser.add_argument("--etcdctl", default=find("etcdctl"))
+    parser.add_argument("--reference", default=str(CLIENTS / "etcd" / "etcd"), help="a real etcd")
+    parser.add_argument("--etcdctl", default=str(CLIENTS / "etcd" / "etcdctl"))
     arguments = parser.parse_args()
     failures = Failures()
     pages = {}

@@ -11,7 +11,6 @@ import argparse
 import base64
 import http.client
 import json
-import os
 import pathlib
 import re
 import shutil
@@ -21,10 +20,8 @@ import tempfile
 import threading
 import time
 
-import differential
+from launcher import CLIENTS, ROOT, Member, reap_all, spawn
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent.parent
-CLIENTS = pathlib.Path(os.environ.get("FATED_CLIENTS_DIR", ROOT / "target" / "clients"))
 WRITERS = 8
 
 
@@ -84,26 +81,6 @@ class Writer(threading.Thread):
             self.failure = failure
 
 
-def start(binary, folder, name, client, peer):
-    argv = [
-        binary, "--name=m", f"--data-dir={folder}", f"--listen-client-urls=http://{client}",
-        f"--advertise-client-urls=http://{client}", f"--listen-peer-urls=http://{peer}",
-        f"--initial-advertise-peer-urls=http://{peer}", f"--initial-cluster=m=http://{peer}",
-    ]
-    with open(f"{folder}.{name}.log", "wb") as log:
-        child = differential.spawn(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-    end = time.monotonic() + 20
-    while time.monotonic() < end:
-        if differential.READY in pathlib.Path(f"{folder}.{name}.log").read_text(errors="replace"):
-            return child
-        time.sleep(0.05)
-    raise SystemExit(f"{binary} does not start")
-
-
-def address():
-    return f"127.0.0.1:{differential.free_port()}"
-
-
 def run(argv):
     done = subprocess.run([str(a) for a in argv], capture_output=True, text=True, timeout=60, check=False)
     if done.returncode:
@@ -123,9 +100,10 @@ def show_difference(etcdctl, old, new):
         print(f"  {base64.b64decode(key)}: {both[0][key]} {both[1].get(key)}")
 
 
-def move(options, home, old, new, restore, binary, etcdctl):
-    """Runs one move under load. Returns whether it succeeded, and the new server."""
-    peer = address()
+def move(options, old, server, restore, etcdctl):
+    """Runs one move under load to a member that has not started yet. Returns whether it succeeded."""
+    home, new = server.directory, server.client
+    home.mkdir()
     cut_over, stop = threading.Event(), threading.Event()
     writers = [Writer(f"{home.name}-{n}", [old, new], cut_over, stop, options.rate) for n in range(WRITERS)]
     lease = json.loads(run([etcdctl, "--endpoints", old, "lease", "grant", 600, "-w", "json"]))["ID"]
@@ -135,15 +113,13 @@ def move(options, home, old, new, restore, binary, etcdctl):
     time.sleep(1)
     snapshot = home / "move.db"
     command = [options.fatedctl, "move", f"--from={old}", f"--to={new}", f"--snapshot={snapshot}", "--yes"]
-    mover = differential.spawn([str(a) for a in command], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                               stderr=subprocess.STDOUT, text=True)
+    mover = spawn(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     lines = [mover.stdout.readline()]
     end = time.monotonic() + 20
     while not snapshot.exists() and time.monotonic() < end:
         time.sleep(0.05)
-    run([*restore, "snapshot", "restore", snapshot, f"--data-dir={home}/data", "--name=m",
-         f"--initial-cluster=m=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}"])
-    server = start(binary, f"{home}/data", "new", new, peer)
+    run([restore, "snapshot", "restore", snapshot, *server.restore_flags()])
+    server.start().wait_ready()
     try:
         output, _ = mover.communicate(timeout=60)
     except subprocess.TimeoutExpired:
@@ -179,7 +155,7 @@ def move(options, home, old, new, restore, binary, etcdctl):
     if not good:
         print(text, hashes, kept, lease)
         show_difference(etcdctl, old, new)
-    return bool(good), server
+    return bool(good)
 
 
 def main():
@@ -193,14 +169,12 @@ def main():
     etcd, etcdctl, etcdutl = (CLIENTS / "etcd" / name for name in ("etcd", "etcdctl", "etcdutl"))
     home = pathlib.Path(tempfile.mkdtemp(prefix="moving-"))
     try:
-        first, second, third = address(), address(), address()
-        start(etcd, f"{home}/first", "old", first, address())
-        for name in ("to-fated", "back"):
-            (home / name).mkdir()
-        there, _ = move(options, home / "to-fated", first, second, [options.fatedutl], options.subject, etcdctl)
-        back, _ = move(options, home / "back", second, third, [etcdutl], etcd, etcdctl)
+        first = Member(etcd, home).start().wait_ready()
+        second, third = Member(options.subject, home / "to-fated"), Member(etcd, home / "back")
+        there = move(options, first.client, second, options.fatedutl, etcdctl)
+        back = move(options, second.client, third, etcdutl, etcdctl)
     finally:
-        differential.reap_all()
+        reap_all()
         shutil.rmtree(home, ignore_errors=True)
     print(f"{there + back} passed, {2 - there - back} failed")
     return 0 if there and back else 1

@@ -11,9 +11,9 @@ import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
-from differential import Broken, reap_all
+from launcher import ROOT, Broken, Cluster, reap_all
 from snapshot import TOOLS, restored
-from upgrade import ROOT, Cluster, ctl, must
+from upgrade import ctl, must
 
 # Values of --bump-revision. With 0, the flag is omitted.
 BUMPS = [0, 1, 1_000_000_000]

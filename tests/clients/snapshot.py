@@ -12,8 +12,8 @@ import subprocess
 import sys
 import tempfile
 
-from differential import Broken, Cluster, reap_all
-from upgrade import ETCDCTL, ROOT, ctl, must
+from launcher import ROOT, Broken, Cluster, reap_all
+from upgrade import ETCDCTL, ctl, must
 
 TOOLS = os.path.dirname(ETCDCTL)
 # Debian's etcd, which is the oldest version still in wide use.
@@ -117,13 +117,8 @@ def saved(cluster, tools, file):
 def restored(side, binary, tool, file, workdir, size=1, flags=()):
     """Starts a new cluster from a snapshot."""
     cluster = Cluster(side, binary, size, workdir)
-    initial = ",".join(f"{member.name}=http://{member.peer}" for member in cluster.members)
     for member in cluster.members:
-        utl(
-            tool, "snapshot", "restore", file, "--data-dir", os.path.join(workdir, f"{side}-{member.name}"),
-            "--name", member.name, "--initial-cluster", initial,
-            "--initial-advertise-peer-urls", f"http://{member.peer}", *flags,
-        )
+        utl(tool, "snapshot", "restore", file, *member.restore_flags(), *flags)
     cluster.start()
     return cluster
 

@@ -11,18 +11,16 @@ import argparse
 import concurrent.futures
 import datetime
 import ipaddress
+import itertools
 import os
 import pathlib
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
-import time
 
-HERE = pathlib.Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
-CLIENTS = pathlib.Path(os.environ.get("FATED_CLIENTS_DIR", ROOT / "target" / "clients"))
+from launcher import CLIENTS, ROOT, Broken, Member, environment
+
 PYTHON = CLIENTS / "venv" / "bin" / "python"
 if PYTHON.exists() and pathlib.Path(sys.prefix).resolve() != (CLIENTS / "venv").resolve():
     os.execv(PYTHON, [str(PYTHON), *sys.argv])
@@ -33,9 +31,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ports import free_port
 
-READY = "ready to serve client requests"
 # A second address of the machine. Kubernetes members listen on one besides loopback.
 MACHINE = "127.0.0.2"
+# Servers share a directory, so each has its own name.
+NUMBERS = itertools.count(1)
 DAY = datetime.timedelta(days=1)
 NOW = datetime.datetime.now(datetime.UTC)
 PEM = serialization.Encoding.PEM
@@ -170,46 +169,21 @@ REFUSED = [
 ]
 
 
-def environment():
-    return {k: v for k, v in os.environ.items() if not k.startswith(("ETCD", "FATED"))}
+class Server(Member):
+    """A started member that runs in the directory with the certificates."""
 
-
-class Server:
-    """A member that runs in the directory with the certificates."""
-
-    def __init__(self, binary, directory, flags, name="m1", client=None, peer=None, asks=None):
+    def __init__(self, binary, directory, flags, ports=None, asks=None):
+        super().__init__(binary, directory, f"m{next(NUMBERS)}", flags, schemes=("https", "http"), ports=ports)
         self.asks = asks or CLIENTS / "etcd" / "etcdctl"
-        self.port = client or free_port()
-        self.log = pathlib.Path(tempfile.mkstemp(dir=directory, suffix=".log")[1])
-        data = tempfile.mkdtemp(dir=directory)
-        peer = peer or f"http://127.0.0.1:{free_port()}"
-        urls = f"https://127.0.0.1:{self.port}"
-        argv = [
-            binary, f"--name={name}", f"--data-dir={data}/data", f"--listen-client-urls={urls}",
-            f"--advertise-client-urls={urls}", f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={name}={peer}", *flags,
-        ]
-        with open(self.log, "wb") as log:
-            self.process = subprocess.Popen(argv, cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                                            env=environment())
+        self.start()
 
     def wait(self):
-        end = time.monotonic() + 60
-        while time.monotonic() < end and self.process.poll() is None:
-            if READY in self.log.read_text(errors="replace"):
-                return True
-            time.sleep(0.05)
-        print(self.log.read_text(errors="replace")[-2000:])
-        return False
-
-    def stop(self):
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
         try:
-            self.process.wait(10)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
+            self.wait_ready()
+        except Broken as error:
+            print(error)
+            return False
+        return True
 
 
 def etcdctl(server, directory, visitor, *command, seconds=2):
@@ -287,7 +261,7 @@ def compare_servers(pool, binaries, directory, verdicts, options):
             verdicts.compare(f"{name}: lets in {', '.join(let_in)}", True, 0 < len(let_in) < len(VISITORS))
         finally:
             for server in servers:
-                server.stop()
+                server.end()
 
 
 def compare_refusals(pool, binaries, directory, verdicts):
@@ -326,7 +300,7 @@ def start_as_kubeadm_does(binary, directory, verdicts):
         "--name=node", *PEERS, "--snapshot-count=10000", "--trusted-ca-file=ca.crt",
         "--watch-progress-notify-interval=5s",
     ]
-    server = Server(binary, directory, flags, client=client)
+    server = Server(binary, directory, flags, ports=(client, peer))
     try:
         ready = server.wait()
         probe = ["curl", "--silent", "--max-time", "30", f"http://127.0.0.1:{metrics}/readyz"]
@@ -334,7 +308,7 @@ def start_as_kubeadm_does(binary, directory, verdicts):
         put = etcdctl(server, directory, VISITORS["good"], "put", "a", "1", seconds=30)
         verdicts.compare(f"as kubeadm starts it: {pathlib.Path(binary).name}", (True, "ok\n", (0, "OK\n")), (ready, probed, put))
     finally:
-        server.stop()
+        server.end()
 
 
 def main():

@@ -14,13 +14,9 @@ import threading
 import time
 import urllib.request
 
-from differential import Broken, Cluster, reap_all
+from launcher import CLIENTS, ROOT, Broken, Cluster, reap_all
 
-HERE = os.path.dirname(os.path.abspath(__file__))
-ROOT = os.path.dirname(os.path.dirname(HERE))
-ETCDCTL = os.path.join(
-    os.environ.get("FATED_CLIENTS_DIR", os.path.join(ROOT, "target", "clients")), "etcd", "etcdctl"
-)
+ETCDCTL = os.path.join(CLIENTS, "etcd", "etcdctl")
 REFUSED = "etcdserver: not capable"
 
 
@@ -101,24 +97,21 @@ def exchange(cluster, binary, writer, flags=(), users=True):
 
 def downgrade_unprepared(cluster, former, writer):
     """Checks that the earlier version stops at an envelope, and that this version recovers."""
-    subject, member = cluster.binary, cluster.members[0]
+    member = cluster.members[0]
     wait_for_resends(cluster.members, 1)
     wait_for_writes(cluster, writer)
     cluster.stop([member], signal.SIGKILL)
     wait_for_writes(cluster, writer)
-    cluster.binary = former
-    path, offset = cluster.spawn_member(member)
+    member.binary = former
+    member.start()
     try:
         status = member.process.wait(30)
     except subprocess.TimeoutExpired:
         raise Broken("the earlier version did not stop at log format 4") from None
-    with open(path, "rb") as log:
-        log.seek(offset)
-        message = log.read().decode().splitlines()[-1]
+    message = member.output().splitlines()[-1]
     if status != 1 or "written by a newer version" not in message:
         raise Broken(f"the earlier version ended with status {status}: {message}")
     cluster.stop([member])
-    cluster.binary = subject
     cluster.start([member])
     print(f"ok  an unprepared downgrade stops, and this version recovers: {message}")
 

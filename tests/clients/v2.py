@@ -15,17 +15,14 @@ import random
 import re
 import shutil
 import socket
-import subprocess
 import sys
 import tempfile
 import threading
 import time
 from urllib.parse import quote, urlencode
 
-from ports import free_port
+from launcher import ROOT, Member
 
-HERE = os.path.dirname(os.path.abspath(__file__))
-ROOT = os.path.dirname(os.path.dirname(HERE))
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 HEADERS = ("content-type", "x-etcd-index", "x-etcd-cluster-id", "x-raft-index", "x-raft-term", "allow")
 INDEXES = ("modifiedIndex", "createdIndex", "index")
@@ -35,20 +32,12 @@ KNOWN = {
 }
 
 
-class Server:
+class Server(Member):
     """A server with a new data directory, and the index at which its requests start."""
 
     def __init__(self, binary, folder):
-        self.port, peer = free_port(), free_port()
-        self.folder = folder
-        client, member = f"http://127.0.0.1:{self.port}", f"http://127.0.0.1:{peer}"
-        with open(os.path.join(folder, "log"), "wb") as log:
-            self.process = subprocess.Popen(
-                [binary, "--enable-v2", "--name", "m1", "--data-dir", os.path.join(folder, "data"),
-                 "--listen-client-urls", client, "--advertise-client-urls", client,
-                 "--listen-peer-urls", member, "--initial-advertise-peer-urls", member,
-                 "--initial-cluster", f"m1={member}"],
-                stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+        super().__init__(binary, folder, flags=["--enable-v2"])
+        self.start().wait_ready()
         self.connection = None
         self.base = 0
         self.await_cluster()
@@ -65,7 +54,7 @@ class Server:
             except OSError:
                 self.connection = None
             time.sleep(0.1)
-        raise SystemExit(f"{self.folder}: the server does not start; its log is there")
+        raise SystemExit(f"{self.directory}: the server does not start; its log is there")
 
     def connect(self):
         return http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)
@@ -150,14 +139,6 @@ class Server:
             return f"[{self.since(int(found[1]))}{found[2]}{self.since(int(found[3]))}]"
         # No value in this test is a plain number, so these are indexes.
         return re.sub(r"\[(\d+)( != |/)(\d+)\]", pair, cause)
-
-    def end(self):
-        self.process.terminate()
-        try:
-            self.process.wait(10)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
 
 
 class Waiter(threading.Thread):

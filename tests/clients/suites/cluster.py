@@ -18,6 +18,7 @@ import urllib.error
 import urllib.request
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from launcher import Broken, Member, Process, form_cluster
 from ports import free_port
 
 ROOT_PASSWORD = "root's own"
@@ -30,10 +31,6 @@ basicConstraints = critical, CA:false
 extendedKeyUsage = serverAuth, clientAuth
 subjectAltName = DNS:localhost, IP:127.0.0.1
 """
-
-
-class Broken(Exception):
-    """The cluster or the proxy failed, regardless of what the suite reported."""
 
 
 def make_certificates(directory):
@@ -62,37 +59,6 @@ def make_certificates(directory):
     openssl("ec", "-in", "token.key", "-pubout", "-out", "token.pub")
 
 
-class Process:
-    """A member or a proxy, with its command line and a log beside its data."""
-
-    def __init__(self, directory, name, argv):
-        self.directory, self.name, self.argv = directory, name, argv
-        self.log = directory / f"{name}.log"
-        self.process = None
-        self.start()
-
-    def start(self):
-        own = {k: v for k, v in os.environ.items() if not k.startswith(("ETCD", "FATED", "GOFAIL"))}
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(
-                self.argv, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=own)
-
-    def runs(self):
-        return self.process.poll() is None
-
-    def end(self, how=signal.SIGTERM):
-        if self.runs():
-            self.process.send_signal(how)
-        try:
-            self.process.wait(10)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
-
-    def last_lines(self):
-        return "\n".join(self.log.read_text(errors="replace").splitlines()[-15:])
-
-
 class Cluster:
     """Starts the members, enables authentication, and provides the URLs for clients."""
 
@@ -101,21 +67,18 @@ class Cluster:
         make_certificates(directory)
         tokens = "jwt,pub-key=token.pub,priv-key=token.key,sign-method=ES256,ttl=10m" if signed else "simple"
         self.trusted = ssl.create_default_context(cafile=str(directory / "ca.crt"))
-        names = ("m1", "m2", "m3")
-        peers = {name: f"https://127.0.0.1:{free_port()}" for name in names}
-        self.urls = {name: f"https://127.0.0.1:{free_port()}" for name in names}
-        together = ",".join(f"{name}={url}" for name, url in peers.items())
-        self.members, self.proxy, self.killed, self.ids = {}, None, None, {}
+        flags = ["--cert-file=server.crt", "--key-file=server.key",
+                 "--peer-cert-file=server.crt", "--peer-key-file=server.key", "--peer-trusted-ca-file=ca.crt",
+                 "--peer-client-cert-auth", f"--auth-token={tokens}", "--watch-progress-notify-interval=1s"]
+        self.members = {name: Member(binary, directory, name, flags, schemes=("https", "https"))
+                        for name in ("m1", "m2", "m3")}
+        self.urls = {name: member.url for name, member in self.members.items()}
+        self.proxy, self.killed, self.ids = None, None, {}
         self.users, self.token = False, None
-        for name in names:
-            self.members[name] = Process(directory, name, [
-                binary, f"--name={name}", f"--data-dir={directory / name}",
-                f"--listen-client-urls={self.urls[name]}", f"--advertise-client-urls={self.urls[name]}",
-                f"--listen-peer-urls={peers[name]}", f"--initial-advertise-peer-urls={peers[name]}",
-                f"--initial-cluster={together}", "--cert-file=server.crt", "--key-file=server.key",
-                "--peer-cert-file=server.crt", "--peer-key-file=server.key", "--peer-trusted-ca-file=ca.crt",
-                "--peer-client-cert-auth", f"--auth-token={tokens}", "--watch-progress-notify-interval=1s"])
+        form_cluster(list(self.members.values()))
         try:
+            for member in self.members.values():
+                member.start()
             self.until_all_answer()
             self.until("the members are known", self.leader)
             self.turn_users_on(prefixes)
@@ -183,7 +146,7 @@ class Cluster:
         else:
             # The gateway retries a restarted member soon.
             argv += ["--retry-delay=1s"]
-        self.proxy = Process(self.directory, kind, argv)
+        self.proxy = Process(self.directory, kind, argv).start()
 
         def listens():
             with socket.create_connection(address.split(":"), timeout=1):
@@ -228,9 +191,7 @@ class Cluster:
     def check(self):
         """Raises an error if a process ended unexpectedly."""
         for process in [*self.members.values(), *([self.proxy] if self.proxy else [])]:
-            if not process.runs() and process.name != self.killed:
-                code = process.process.returncode
-                raise Broken(f"{process.name} ended by itself with {code}:\n{process.last_lines()}")
+            process.check()
 
     def close(self):
         for process in [*([self.proxy] if self.proxy else []), *self.members.values()]:

@@ -107,7 +107,7 @@ class Members(cluster.Cluster):
         """Restarts a member with other values of some flags."""
         process, names = self.members[name], {flag.split("=")[0] for flag in flags}
         process.end()
-        process.argv = [*(word for word in process.argv if word.split("=")[0] not in names), *flags]
+        process.flags = [*(word for word in process.flags if word.split("=")[0] not in names), *flags]
         process.start()
         self.until_all_answer()
 
@@ -115,7 +115,7 @@ class Members(cluster.Cluster):
     def extra(self, name, url, flags):
         """Runs a further server, which `ask` reaches by its name."""
         argv = [self.binary, f"--listen-client-urls={url}", f"--advertise-client-urls={url}", *flags]
-        process = cluster.Process(self.directory, name, argv)
+        process = cluster.Process(self.directory, name, argv).start()
         self.urls[name] = url
         try:
             yield

@@ -35,6 +35,7 @@ os.environ["FATED_CLIENTS_DIR"] = str(TOOLS)  # the next imports use the same en
 sys.path.insert(0, str(HERE.parents[1] / "clients"))
 
 import metrics
+from launcher import Process
 
 MONITORING = ROOT / "deploy" / "monitoring"
 RULES = MONITORING / "alerts.yaml"
@@ -50,7 +51,7 @@ class Prometheus:
     """A Prometheus server that reads the members every second."""
 
     def __init__(self, home, ports):
-        self.address = f"127.0.0.1:{metrics.free_ports(1)[0]}"
+        self.address = f"127.0.0.1:{metrics.free_port()}"
         targets = [f"127.0.0.1:{port}" for port in ports]
         settings = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
@@ -64,8 +65,7 @@ class Prometheus:
             f"--storage.tsdb.path={home / 'prometheus'}",
             f"--web.listen-address={self.address}",
         ]
-        with open(home / "prometheus.log", "w") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+        self.process = Process(home, "prometheus", command).start()
 
     def ask(self, path, **parameters):
         url = f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
@@ -83,10 +83,6 @@ class Prometheus:
             return len(self.query("etcd_server_has_leader == 1")) == members
         except (OSError, ValueError):
             return False  # the server is not listening or not ready yet
-
-    def stop(self):
-        self.process.terminate()
-        self.process.wait(20)
 
 
 def panels():
@@ -210,7 +206,7 @@ def main():
             check_panels(report, prometheus, options.etcd)
             check_alerts(report, prometheus)
         finally:
-            prometheus.stop()
+            prometheus.process.end()
 
     try:
         metrics.run_cluster(options.subject, options.etcdctl, metrics.Failures(), check)
