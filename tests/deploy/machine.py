@@ -3,7 +3,6 @@
 Only basic.target is started in them, and no other services that are installed here.
 """
 
-import pathlib
 import shutil
 import subprocess
 import time
@@ -96,11 +95,3 @@ def bridge(name, address):
     run("ip", "link", "add", name, "type", "bridge")
     run("ip", "address", "add", address, "dev", name)
     run("ip", "link", "set", name, "up")
-
-
-def missing():
-    """Returns the name of a missing package that machines need, or None."""
-    is_there = (
-        pathlib.Path("/usr/bin/systemd-nspawn").exists() and pathlib.Path("/lib/systemd/systemd").exists()
-    )
-    return None if is_there else "systemd-container"

@@ -38,11 +38,13 @@ def copy_commands(root, names):
 
 
 def debian_11_libc(build):
-    """Returns the package of Debian 11's C library, or None: mirrors drop old suites."""
+    """Returns the package of Debian 11's C library, or None outside of CI: mirrors drop old suites."""
     folder = TARGET / f"release-tests/libc-{build.arch}"
     try:
         return apt.download(folder, ["bullseye"], common.Platform("linux", build.arch), ["libc6"])[0]
     except common.ReleaseError as error:
+        if os.environ.get("CI") == "true":
+            raise AssertionError(f"set DEBIAN_MIRROR to a mirror that has Debian 11\n{error}") from error
         print(f"SKIP  {build.arch}: Debian 11 is not available\n{error}", flush=True)
         return None
 
