@@ -30,6 +30,8 @@ class Package:
     # Whether its clients connect without certificates.
     plain: bool = False
     left_out: dict = dataclasses.field(default_factory=dict)
+    # Number of tests that skip themselves; README.md gives the reason.
+    skips: int = 0
 
 
 PACKAGES = [
@@ -40,6 +42,7 @@ PACKAGES = [
         left_out={
             "TestHistogramCacheReadWait": "uses no server, and fails if a goroutine starts after 10 ms"
         },
+        skips=4,
     ),
     Package("registry", "k8s.io/apiserver/pkg/registry/generic/registry", plain=True),
 ]
@@ -125,7 +128,7 @@ class Published:
 
     def judge(self, tests):
         """Collects the results. A test with subtests counts by its subtests, and a skipped test does
-        not count."""
+        not count. More skipped tests than expected are an error."""
         parts = collections.defaultdict(list)
         for name, verdict in self.verdicts.items():
             parts[name.rpartition("/")[0]].append(verdict)
@@ -135,3 +138,6 @@ class Published:
             elif verdict in ("FAIL", None) and not {"FAIL", None} & set(parts.get(name, ())):
                 self.checks[name] = "\n      ".join(self.said[name][-12:]) or "it never ended"
         self.checks |= {name: "it never began" for name in tests if name not in self.verdicts}
+        skipped = sorted(name for name, verdict in self.verdicts.items() if verdict == "SKIP")
+        if len(skipped) > self.suite.skips:
+            self.broken = f"only {self.suite.skips} tests may skip themselves, but these did: {skipped}"
