@@ -1,0 +1,5 @@
+// The recommended rules, for pages and for Node. `run` copies this file next to the packages that it imports.
+import js from "@eslint/js";
+import globals from "globals";
+
+export default [js.configs.recommended, { languageOptions: { globals: { ...globals.browser, ...globals.node } } }];
