@@ -17,8 +17,8 @@ use crate::mutant::{Edit, Mutant, MutantKey, NUMBER, Operator};
 const KEY_CHARS_MAX: usize = 56;
 /// Functions that only assert invariants or format text.
 const SKIPPED_FUNCTIONS: &[&str] = &["check", "fmt"];
-/// Starts of statements that only update metrics, write log lines or run a planted bug.
-const SKIPPED_STATEMENTS: &[&str] = &["self.metrics.", "log_", "cx.emit(Effect::Log", "planted::"];
+/// Starts of statements that only update metrics or write log lines.
+const SKIPPED_STATEMENTS: &[&str] = &["self.metrics.", "log_", "cx.emit(Effect::Log"];
 /// Methods whose result usually has the type of their receiver.
 const ADJUSTING_METHODS: &str = "min max next prev forward back after or saturating_add \
     saturating_sub saturating_mul div_ceil next_multiple_of";

@@ -42,7 +42,7 @@ pub const MODULES: &[Module] = &[
 ];
 
 /// Names of files and folders that production does not run.
-const TEST_CODE: &[&str] = &["tests", "tests.rs", "planted.rs", "fuzz.rs"];
+const TEST_CODE: &[&str] = &["tests", "tests.rs", "fuzz.rs"];
 
 impl Module {
     /// Returns the source files of the module, relative to `core`, in a fixed order.

@@ -193,7 +193,11 @@ pub fn main() -> ExitCode {
 
 fn read_plan(file: &PathBuf) -> Result<Plan, String> {
     let text = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
-    serde_json::from_str(&text).map_err(|error| file_error(file, &error))
+    let plan: Plan = serde_json::from_str(&text).map_err(|error| file_error(file, &error))?;
+    if let Some(name) = &plan.planted {
+        fated_sim::mutants::find(name).map_err(|error| file_error(file, &error))?;
+    }
+    Ok(plan)
 }
 
 /// Returns the plan of a seed, or its variant with recipes.

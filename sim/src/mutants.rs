@@ -7,41 +7,16 @@
 //! the check itself works.
 //!
 //! Invariants:
+//! - There are at most 80 mutants, each for a different check. `cargo mutate` covers
+//!   further mistakes in the code.
 //! - Every name in the code has exactly one entry, and every entry is used in the code.
 //! - A biased plan is the plan of its seed with some fields drawn differently. Without the mutant
 //!   it passes, which `cargo sim mutants --clean` verifies.
 
-use fated_core::kernel::Entropy;
+use crate::{check::Guarantee, observe::Violation, plan::Plan};
 
-use crate::{
-    check::Guarantee,
-    observe::Violation,
-    plan::{
-        Plan, draw,
-        faults::{Fault, FaultKind, Target},
-    },
-};
-
-pub mod admission;
-pub mod causes;
-pub mod circumstances;
-pub mod connections;
-pub mod consensus;
-pub mod domains;
-pub mod failover;
-pub mod members;
-pub mod monitors;
-pub mod pairs;
-pub mod proxies;
-pub mod reads;
-pub mod recipes;
-pub mod retries;
-pub mod silence;
-pub mod space;
-pub mod stalls;
-pub mod state;
-pub mod trees;
-pub mod users;
+mod biases;
+mod tables;
 
 /// Mutant and the checks that must detect it.
 #[derive(Clone, Copy, Debug)]
@@ -76,31 +51,20 @@ pub const ASSERTION: &str = "no assertion fails";
 
 /// All tables of mutants, by name.
 pub const TABLES: &[(&str, &[PlantedBug])] = &[
-    ("consensus", consensus::TABLE),
-    ("members", members::TABLE),
-    ("state", state::TABLE),
-    ("space", space::TABLE),
-    ("reads", reads::TABLE),
-    ("pairs", pairs::TABLE),
-    ("room", admission::TABLE),
-    ("causes", causes::TABLE),
-    ("silence", silence::TABLE),
-    ("stalls", stalls::TABLE),
-    ("retries", retries::TABLE),
-    ("domains", domains::TABLE),
-    ("users", users::TABLE),
-    ("proxies", proxies::TABLE),
-    ("recipes", recipes::TABLE),
-    ("trees", trees::TABLE),
-    ("failover", failover::TABLE),
-    ("connections", connections::TABLE),
-    ("circumstances", circumstances::TABLE),
-    ("monitors", monitors::TABLE),
+    ("consensus", tables::CONSENSUS),
+    ("state", tables::STATE),
+    ("clients", tables::CLIENTS),
 ];
 
 /// Iterates over all mutants.
 pub fn all() -> impl Iterator<Item = &'static PlantedBug> {
     TABLES.iter().flat_map(|(_, table)| table.iter())
+}
+
+/// Returns the mutant with this name, or an error for the user.
+pub fn find(name: &str) -> Result<&'static PlantedBug, String> {
+    let found = all().find(|bug| bug.name == name);
+    found.ok_or_else(|| format!("no planted bug is named {name}; see sim/MUTANTS.md"))
 }
 
 impl PlantedBug {
@@ -183,47 +147,6 @@ const fn requiring_two_faults(bug: PlantedBug) -> PlantedBug {
     }
 }
 
-/// Direction in which the messages of an isolated member are dropped.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CutDirection {
-    Inbound,
-    Outbound,
-    Both,
-}
-
-impl CutDirection {
-    /// Returns the fault that isolates `target` in this direction.
-    fn isolate(self, target: Target) -> FaultKind {
-        FaultKind::Isolate {
-            target,
-            inbound: self != Self::Outbound,
-            outbound: self != Self::Inbound,
-            hold: false,
-        }
-    }
-}
-
-/// Replaces the faults of a plan by new ones at an average interval of `mean_ms`. `kind` receives
-/// the number of members.
-pub fn inject_frequent_faults(
-    plan: &mut Plan,
-    mean_ms: u64,
-    longest_ms: u64,
-    kind: impl Fn(usize, &mut Entropy) -> FaultKind,
-) {
-    let mut entropy = Entropy::from_seed(plan.seed).fork("guide");
-    plan.faults.clear();
-    let mut at_ms = entropy.below(2 * mean_ms);
-    while at_ms < plan.faults_ms {
-        plan.faults.push(Fault {
-            at_ms,
-            for_ms: draw::log_uniform(10, longest_ms, &mut entropy),
-            kind: kind(plan.cluster.members, &mut entropy),
-        });
-        at_ms += 1 + entropy.below(2 * mean_ms);
-    }
-}
-
 // Earlier names, for programs that use them.
 #[doc(hidden)]
 pub use self::PlantedBug as Planted;
@@ -245,6 +168,7 @@ mod tests {
         }
         let table: BTreeSet<String> = all().map(|bug| bug.name.to_owned()).collect();
         assert_eq!(all().count(), table.len(), "a name stands twice");
+        assert!(table.len() <= 80, "too many planted bugs; replace one");
         let unlisted: Vec<_> = planted.difference(&table).collect();
         assert!(unlisted.is_empty(), "not in the table: {unlisted:?}");
         let missing: Vec<_> = table.difference(&planted).collect();

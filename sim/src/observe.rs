@@ -1,6 +1,7 @@
 //! Checks invariants across all members after each step, and reports the guarantee that the step
 //! violates. The recorded facts persist across crashes of members.
 
+pub(crate) mod guarantees;
 pub mod relevant;
 pub(crate) mod resends;
 pub mod roster;

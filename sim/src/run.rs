@@ -3,10 +3,10 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeSet, VecDeque},
+    collections::VecDeque,
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex},
+    sync::Arc,
     thread,
     time::{Duration, Instant as RealInstant},
 };
@@ -24,6 +24,7 @@ use crate::{
         history::{History, Meta},
     },
     counters::Counters,
+    mutants,
     observe::{
         Violation,
         trace::{Trace, TraceLog, TraceMode},
@@ -124,7 +125,9 @@ fn on_thread(plan: Plan, keep: TraceMode, runtime_seed: u64) -> Report {
 fn run_on_this_thread(plan: Plan, keep: &TraceMode, runtime_seed: u64) -> Report {
     let began = RealInstant::now();
     let seed = plan.seed;
-    mutant::plant(plan.planted.as_deref().map(intern));
+    let bug = plan.planted.as_deref().map(mutants::find).transpose();
+    let bug = bug.expect("names of planted bugs are checked when a plan is read");
+    mutant::plant(bug.map(|bug| bug.name));
     let trace = Trace::new(keep).expect("the trace file can be written");
     let shared = WorldHandle::new(World::new(Arc::new(plan), trace));
     let runtime = Runtime::with_seed_and_config(runtime_seed, madsim::Config::default());
@@ -241,18 +244,6 @@ fn meta(world: &World) -> Meta {
         clock_jumps: shared.clock_jumps.clone(),
         ..Meta::default()
     }
-}
-
-/// Returns the name of a mutant with static lifetime. Leaks each name once.
-fn intern(name: &str) -> &'static str {
-    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut names = NAMES.lock().expect("the lock is not poisoned");
-    if let Some(known) = names.get(name) {
-        return known;
-    }
-    let new: &'static str = String::leak(name.to_owned());
-    names.insert(new);
-    new
 }
 
 type CallResult = Result<Response, ApiError>;

@@ -47,7 +47,7 @@ pub struct MutantsArgs {
     /// Run this many seeds of each bug's plans without the bug. No guarantee may break.
     #[arg(long, value_name = "SEEDS")]
     clean: Option<u64>,
-    /// Only the bugs of these tables, named like their files in `sim/src/mutants`.
+    /// Only the bugs of these tables: `consensus`, `state` or `clients`.
     #[arg(long, value_name = "TABLE")]
     table: Vec<String>,
     /// Run the unmodified plans of the seeds, without biases, until a guarantee breaks that holds

@@ -37,12 +37,8 @@ pub struct SearchArgs {
 }
 
 pub fn search(args: &SearchArgs, json: bool) -> CommandResult {
-    if let Some(name) = &args.planted
-        && mutants::all().all(|bug| bug.name != name)
-    {
-        return Err(format!(
-            "no planted bug is named {name}; see sim/MUTANTS.md"
-        ));
+    if let Some(name) = &args.planted {
+        mutants::find(name)?;
     }
     let started = Instant::now();
     let mut search = Search::new(args.pool.from);

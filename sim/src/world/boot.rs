@@ -10,7 +10,6 @@
 use fated_core::{
     host::executor::Executor,
     kernel::{DiskError, Entropy, Fault, SegmentId},
-    mutant,
     node::{Node, boot::recover},
     wal::{LogFault, LogFiles, SECTOR_BYTES, remove_unfinished, segment_name},
 };
@@ -79,9 +78,7 @@ impl LogFiles for BootFiles<'_> {
 
     fn sync_names(&mut self) -> Result<(), BootAbort> {
         self.world.boot_point(self.at, CrashPoint::BootBegun)?;
-        if !mutant!("boot-trusts-names") {
-            self.disk().sync_names();
-        }
+        self.disk().sync_names();
         Ok(())
     }
 
@@ -108,16 +105,12 @@ impl LogFiles for BootFiles<'_> {
     }
 
     fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), BootAbort> {
-        if !mutant!("boot-trusts-the-cache") {
-            self.disk().write(&segment_name(segment), 0, content)?;
-        }
+        self.disk().write(&segment_name(segment), 0, content)?;
         self.world.boot_point(self.at, CrashPoint::BootLogWritten)
     }
 
     fn sync(&mut self, segment: SegmentId) -> Result<(), BootAbort> {
-        if !mutant!("boot-trusts-the-cache") {
-            self.disk().sync(&segment_name(segment))?;
-        }
+        self.disk().sync(&segment_name(segment))?;
         self.require_log_rejection();
         self.world.boot_point(self.at, CrashPoint::BootLogSynced)
     }

@@ -7,8 +7,7 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    mutants::monitors::COPIES_ARE_CURRENT,
-    observe::{Violation, trace},
+    observe::{Violation, guarantees::COPIES_ARE_CURRENT, trace},
     plan::faults::CrashPoint,
     world::{World, event::WorldEvent, hosts::config, operator::machines::on_switch_off},
 };

@@ -13,11 +13,10 @@ use fated_core::kernel::{ApiError, CallId, error::Code};
 
 use super::{env::Environment, hosts::Hosts, network::Network};
 use crate::{
-    mutants::{
-        failover::{CALLS_SURVIVE, LEADER_IS_KEPT, LEADER_IS_REPLACED},
-        monitors::HANDOVER_IS_PROMPT,
+    observe::{
+        Violation,
+        guarantees::{CALLS_SURVIVE, HANDOVER_IS_PROMPT, LEADER_IS_KEPT, LEADER_IS_REPLACED},
     },
-    observe::Violation,
     plan::faults::{FaultKind, Target},
 };
 

@@ -57,7 +57,7 @@ impl Environment {
     /// Creates an environment at time zero.
     pub fn new(plan: Arc<Plan>, trace: Trace) -> Self {
         let planted = plan.planted.as_deref();
-        let planted = planted.and_then(|name| mutants::all().find(|bug| bug.name == name));
+        let planted = planted.and_then(|name| mutants::find(name).ok());
         Self {
             plan,
             counters: Counters::default(),

@@ -27,8 +27,10 @@ use super::{
 };
 use crate::{
     device::store::Store,
-    mutants::monitors::{DEADLINE_IS_ANNOUNCED, NOTHING_WAITS},
-    observe::Violation,
+    observe::{
+        Violation,
+        guarantees::{DEADLINE_IS_ANNOUNCED, NOTHING_WAITS},
+    },
     plan::Plan,
 };
 

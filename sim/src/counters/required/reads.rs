@@ -1,7 +1,6 @@
 //! Required counters of the reads that workers run beside the core.
 //!
-//! The counter `reads: beside an installation` is too rare in regular seeds to be required. The
-//! bias of the planted bug `abandoned-read-halts-the-member` makes it frequent.
+//! The counter `reads: beside an installation` is too rare in regular seeds to be required.
 
 use super::CounterSpec;
 

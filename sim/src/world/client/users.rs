@@ -10,8 +10,7 @@ use fated_core::kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Requ
 use super::Clients;
 use crate::{
     check::users::{Demand, Users, is_auth_error},
-    mutants::monitors::PERMITTED,
-    observe::Violation,
+    observe::{Violation, guarantees::PERMITTED},
     plan::{Plan, script::ClientAction},
     world::{env::Environment, hosts::Hosts},
 };

@@ -172,8 +172,7 @@ impl Connections {
         if follows_its_call {
             counters.hit("connection: cancellation queued behind its call");
         }
-        let overtakes = follows_its_call && mutant!("cancel-overtakes-its-call");
-        self.events.push(connection, event, overtakes);
+        self.events.push(connection, event, false);
     }
 
     fn push_output(

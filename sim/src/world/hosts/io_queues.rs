@@ -14,7 +14,6 @@ use fated_core::{
     kernel::{
         DiskError, DiskErrorKind, DiskOp, DiskOutcome, Entropy, Event, IoQueue, SegmentId, Ticket,
     },
-    mutant,
     wal::{parse_segment_name, segment_name, unfinished_name},
 };
 
@@ -458,9 +457,7 @@ impl SimMember {
             2 => self.disk.sync(&temporary)?,
             3 => self.disk.rename(&temporary, &name)?,
             _ => {
-                if !mutant!("segment-name-unsynced") {
-                    self.disk.sync_names();
-                }
+                self.disk.sync_names();
                 return Ok(true);
             }
         }

@@ -9,8 +9,7 @@ use fated_proto::etcdserverpb::AlarmType;
 
 use crate::{
     device::store::Store,
-    mutants::monitors::ALARMS_DO_NOT_FLUTTER,
-    observe::Violation,
+    observe::{Violation, guarantees::ALARMS_DO_NOT_FLUTTER},
     world::{env::Environment, hosts::member::SimMember, quota},
 };
 

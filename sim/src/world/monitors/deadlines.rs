@@ -8,8 +8,10 @@ use fated_core::{
 };
 
 use crate::{
-    device::store::Store, mutants::monitors::LEASES_END_IN_TIME, observe::Violation,
-    plan::circumstances::sizes::EXPIRY_RATE, world::env::Environment,
+    device::store::Store,
+    observe::{Violation, guarantees::LEASES_END_IN_TIME},
+    plan::circumstances::sizes::EXPIRY_RATE,
+    world::env::Environment,
 };
 
 const POLL_NANOS: u64 = 100_000_000;

@@ -17,8 +17,10 @@ use fated_proto::fated::{
 use prost::Message as _;
 
 use crate::{
-    mutants::monitors::{CLIENTS_GET_THEIR_CHANCE, OLD_MEMBERS_CAN_FOLLOW},
-    observe::Violation,
+    observe::{
+        Violation,
+        guarantees::{CLIENTS_GET_THEIR_CHANCE, OLD_MEMBERS_CAN_FOLLOW},
+    },
     plan::circumstances::{
         rolling::{LEVEL_USERS, LEVEL_WRITERS},
         sizes::EXPIRY_RATE,

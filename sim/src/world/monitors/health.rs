@@ -18,8 +18,10 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    mutants::monitors::{CLUSTER_SETTLES, NO_NEEDLESS_ELECTION, NO_NEEDLESS_RECONNECT},
-    observe::Violation,
+    observe::{
+        Violation,
+        guarantees::{CLUSTER_SETTLES, NO_NEEDLESS_ELECTION, NO_NEEDLESS_RECONNECT},
+    },
     plan::{HostilePlan, Plan, overload::has_limited_delays},
     world::{
         env::{Disturbance, Environment},

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    mutants::monitors::OWN_LINKS,
-    observe::Violation,
+    observe::{Violation, guarantees::OWN_LINKS},
     world::{env::Environment, hosts::Hosts, network::Network},
 };
 

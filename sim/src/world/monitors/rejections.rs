@@ -19,8 +19,7 @@ use super::{
 use crate::{
     check::users::is_auth_error,
     device::store::Store,
-    mutants::monitors::REJECTIONS_HAVE_A_REASON,
-    observe::Violation,
+    observe::{Violation, guarantees::REJECTIONS_HAVE_A_REASON},
     plan::circumstances::rolling::LEVEL_USERS,
     world::{env::Environment, hosts::Hosts},
 };

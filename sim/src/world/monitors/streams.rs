@@ -17,11 +17,13 @@ use prost::Message as _;
 use super::calls::{CallMonitor, MemberCondition};
 use crate::{
     device::store::Store,
-    mutants::monitors::{
-        CLOSED_STREAMS_END, FRAGMENTS_KEEP_THEIR_LIMIT, REJECTIONS_HAVE_A_REASON,
-        WATCH_IDS_ARE_UNIQUE,
+    observe::{
+        Violation,
+        guarantees::{
+            CLOSED_STREAMS_END, FRAGMENTS_KEEP_THEIR_LIMIT, REJECTIONS_HAVE_A_REASON,
+            WATCH_IDS_ARE_UNIQUE,
+        },
     },
-    observe::Violation,
     world::{env::Environment, hosts::member::SimMember},
 };
 

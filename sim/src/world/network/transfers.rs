@@ -28,8 +28,10 @@ use fated_proto::fated::peer::peer_message::Body;
 use super::Network;
 use crate::{
     device::store::Store,
-    mutants::monitors::{LOG_IS_KEPT, TRANSFERS_ARE_FINISHED},
-    observe::Violation,
+    observe::{
+        Violation,
+        guarantees::{LOG_IS_KEPT, TRANSFERS_ARE_FINISHED},
+    },
     plan::{
         circumstances::sizes::TRANSFER_TIMEOUT_MS,
         faults::{Fault, FaultKind},

@@ -8,8 +8,7 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{Goal, Operator, TIMEOUT_NANOS};
 use crate::{
-    mutants::monitors::ONE_RIVAL_SUCCEEDS,
-    observe::Violation,
+    observe::{Violation, guarantees::ONE_RIVAL_SUCCEEDS},
     plan::draw,
     world::{env::Environment, hosts::Hosts, operation::is_definite_failure},
 };

@@ -3,8 +3,7 @@
 use super::{SimWatch, Watchers};
 use crate::{
     check::model::KeyRange,
-    mutants::monitors::NOTHING_WAITS,
-    observe::Violation,
+    observe::{Violation, guarantees::NOTHING_WAITS},
     world::{env::Environment, hosts::Hosts, proxies::is_watcher_proxied, record::ExpectedState},
 };
 

@@ -3,9 +3,6 @@
 //!
 //! Names and semantics are those of the crate, so that the files of `examples/src` compile
 //! unchanged. A watch is a stream at a simulated member.
-//!
-//! This module also contains the mutants of the recipes: they send the requests of a recipe with a
-//! programming error.
 
 use std::{future::Future, ops::Add, task::Poll, time::Duration};
 
@@ -98,9 +95,6 @@ pub struct Client;
 #[derive(Clone, Debug)]
 pub enum NoOptions {}
 
-/// Key suffix of the barrier of a queue.
-const BARRIER: &[u8] = b"/barrier";
-
 async fn call(request: Request) -> Result<(u64, Response), Error> {
     match send(request).await {
         (sent_at, CallOutcome::Ok(response)) => Ok((sent_at, response)),
@@ -119,18 +113,9 @@ impl Client {
         key: impl Into<Vec<u8>>,
         options: Option<GetOptions>,
     ) -> Result<GetResponse, Error> {
-        let mut range = options.unwrap_or_default().into_request(key.into());
-        if mutant!("recipe-list-from-any-member") && range.key.starts_with(b"services/") {
-            range.serializable = true;
-        }
+        let range = options.unwrap_or_default().into_request(key.into());
         match call(Request::Range(range)).await? {
-            (_, Response::Range(mut range)) => {
-                let forgotten = mutant!("recipe-barrier-forgotten");
-                range
-                    .kvs
-                    .retain(|pair| !(forgotten && pair.key.ends_with(BARRIER)));
-                Ok(GetResponse::from(range))
-            }
+            (_, Response::Range(range)) => Ok(GetResponse::from(range)),
             (_, other) => unreachable!("a range is answered by {other:?}"),
         }
     }
@@ -138,7 +123,9 @@ impl Client {
     /// Executes a transaction.
     pub async fn txn(&mut self, txn: Txn) -> Result<TxnResponse, Error> {
         let Txn(mut compare, success, failure) = txn;
-        omit_comparisons(&mut compare);
+        if mutant!("recipe-write-without-the-lock") {
+            compare.retain(|one| !String::from_utf8_lossy(&one.key).contains("locks/"));
+        }
         let puts = success.iter().filter_map(|request| match request {
             Request::Put(put) if put.lease != 0 => Some((put.key.to_vec(), put.lease)),
             _ => None,
@@ -183,9 +170,6 @@ impl Client {
     /// Renews a lease.
     pub async fn lease_keep_alive(&mut self, id: i64) -> Result<(), Error> {
         let renewed = call(Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })).await;
-        if mutant!("recipe-renewal-taken-for-granted") && renewed.is_err() {
-            return Ok(());
-        }
         match renewed? {
             (sent_at, Response::LeaseKeepAlive(lease)) if lease.ttl > 0 => {
                 with(|runtime| {
@@ -219,27 +203,14 @@ impl Client {
             true => prefix_range_end(&String::from_utf8_lossy(&key)),
             false => Vec::new(),
         };
-        let from_now = mutant!("recipe-watch-from-now") && key.starts_with(b"config/");
         let create = rpc::WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
-            start_revision: if from_now { 0 } else { revision },
+            start_revision: revision,
             ..Default::default()
         };
         Ok(WatchStream(with(|runtime| runtime.facts.open(create))))
     }
-}
-
-/// Removes comparisons according to the enabled mutant.
-fn omit_comparisons(compare: &mut Vec<rpc::Compare>) {
-    let mut without = |forgotten: bool, part: &str| {
-        let has = |one: &rpc::Compare| String::from_utf8_lossy(&one.key).contains(part);
-        compare.retain(|one| !forgotten || !has(one));
-    };
-    without(mutant!("recipe-write-without-the-lock"), "locks/");
-    without(mutant!("recipe-item-taken-twice"), "/taken/");
-    without(mutant!("recipe-barrier-forgotten"), "/barrier");
-    without(mutant!("recipe-name-overwritten"), "cages/");
 }
 
 /// Options of a read.
@@ -391,13 +362,9 @@ impl TxnOp {
         value: impl Into<Vec<u8>>,
         options: Option<PutOptions>,
     ) -> Self {
-        let key: Vec<u8> = key.into();
-        let PutOptions(mut lease) = options.unwrap_or_default();
-        if mutant!("recipe-heartbeat-without-a-lease") && key.starts_with(b"tasks/") {
-            lease = 0;
-        }
+        let PutOptions(lease) = options.unwrap_or_default();
         Self(Request::Put(rpc::PutRequest {
-            key: key.into(),
+            key: key.into().into(),
             value: value.into().into(),
             lease,
             ..Default::default()
@@ -613,13 +580,7 @@ impl WatchStream {
         if response.compact_revision > 0 {
             with(|runtime| runtime.forgotten = true);
         }
-        let ignores_deletes = mutant!("recipe-table-keeps-the-dead");
-        let is_kept = |event: &Event| {
-            let is_instance = event.1.key().starts_with(b"services/");
-            ignores_deletes && is_instance && event.0 == EventType::Delete
-        };
         let events = response.events.into_iter().filter_map(Event::from_proto);
-        let events = events.filter(|event| !is_kept(event));
         Ok(Some(WatchResponse {
             events: events.collect(),
             canceled: response.canceled,
