@@ -6,15 +6,21 @@
 //! accumulate, not responses.
 //!
 //! Invariants: stored calls are counted per client and for all clients together, until the call
-//! begins or its stream ends. A client that reaches a limit is disconnected with the reason.
+//! begins or its stream ends. A client that reaches a limit is disconnected with the reason, and so
+//! is one that reads nothing while its calls occupy memory that other clients may need.
 
 use std::{
     collections::VecDeque,
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    task::Context,
+    time::Duration,
 };
+
+use tokio::time::{Sleep, sleep};
 
 use super::{
     CallPlan,
@@ -40,6 +46,12 @@ impl DeferredBytes {
     pub(super) fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
+
+    /// Adds the bytes of simulated other clients.
+    #[cfg(test)]
+    pub(super) fn add(&self, bytes: usize) {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
 }
 
 /// Deferred calls of one client.
@@ -49,6 +61,8 @@ pub(super) struct DeferredCalls {
     calls: VecDeque<u32>,
     bytes: usize,
     total: DeferredBytes,
+    /// Runs while `bytes` exceeds the minimum share. Restarted when the client reads.
+    stall_timer: Option<Pin<Box<Sleep>>>,
 }
 
 /// Action required of the connection because of unread responses.
@@ -68,7 +82,35 @@ impl DeferredCalls {
             calls: VecDeque::new(),
             bytes: 0,
             total,
+            stall_timer: None,
         }
+    }
+
+    /// Restarts the time within which the client must read.
+    pub fn on_progress(&mut self) {
+        self.stall_timer = None;
+    }
+
+    /// Returns an error if the client has read nothing for `timeout` while it holds more than its
+    /// minimum share of a total that is more than half used.
+    pub fn check_stall(
+        &mut self,
+        timeout: Duration,
+        cx: &mut Context<'_>,
+    ) -> Result<(), ConnectionError> {
+        if self.bytes <= limits::CLIENT_DEFERRED_BYTES_MIN {
+            self.stall_timer = None;
+            return Ok(());
+        }
+        let timer = (self.stall_timer).get_or_insert_with(|| Box::pin(sleep(timeout)));
+        if timer.as_mut().poll(cx).is_ready() {
+            if self.total.get() > limits::DEFERRED_BYTES_MAX / 2 {
+                return Err(ConnectionError(ErrorCode::EnhanceYourCalm, TOO_MANY_CALLS));
+            }
+            self.stall_timer = None;
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
     }
 
     fn add(&mut self, id: u32, bytes: usize) {
@@ -140,6 +182,7 @@ impl<P: CallPlan> ConnectionState<P> {
             if let Some(prepared) = stream.deferred.take() {
                 let bytes = stream.deferred_bytes();
                 self.deferred.release(bytes);
+                self.deferred.on_progress();
                 return Some((id, prepared));
             }
         }

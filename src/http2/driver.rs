@@ -19,7 +19,7 @@ use super::{
     CallPlan, CallService, ConnectionConfig,
     deferred::Backpressure,
     frame::{self, ErrorCode, setting},
-    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES_MIN},
     reader::FrameReader,
     shutdown::GoAwayPhase,
     state::SharedConnection,
@@ -93,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             let mut state = shared.lock();
             let out = state.out.frame_buffer();
             let mut settings = vec![
-                (setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
+                (setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES_MIN),
                 (
                     setting::MAX_HEADER_LIST_SIZE,
                     limits::HEADER_FIELDS_BYTES_MAX as u32,
@@ -163,10 +163,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             let mut discarded = 0;
             while discarded < LINGER_BYTES && Instant::now() <= until {
                 let unread = poll_fn(|cx| poll_discard(&mut socket, cx));
+                // A window update for a closed socket would reset the connection, too.
+                let linger = linger.max(self.reader.service.delivery_time_left());
                 match tokio::time::timeout(linger, unread).await {
                     Ok(ControlFlow::Continue(bytes)) => discarded += bytes,
                     Ok(ControlFlow::Break(())) | Err(_) => break,
                 }
+                self.reader.service.on_delivery_progress();
                 // More data may follow, but other tasks run first.
                 tokio::task::yield_now().await;
             }
@@ -195,7 +198,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
                     Poll::Pending => self.poll_close(cx),
                 };
             }
-            let backpressure = self.shared.lock().backpressure();
+            let backpressure = {
+                let mut state = self.shared.lock();
+                let stall = state.deferred.check_stall(self.close_timeout, cx);
+                stall.map_or_else(Backpressure::Disconnect, |()| state.backpressure())
+            };
             match backpressure {
                 Backpressure::None => {}
                 Backpressure::Resume if self.reader.start_deferred() => cx.waker().wake_by_ref(),
@@ -236,7 +243,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, ConnectionLost> {
         let mut state = self.shared.lock();
         let had_capacity = state.has_capacity();
+        let queued = state.out.len();
         let wrote = state.out.poll_write(&mut self.socket, cx);
+        if !had_capacity && state.out.len() < queued {
+            state.deferred.on_progress();
+        }
         // Streams without data to send wait only for space in the queue.
         if state.has_capacity() && (!had_capacity || state.window > 0) {
             state.wake_waiting();

@@ -111,11 +111,6 @@ impl<P: CallPlan> HandlerStream<P> {
         }
     }
 
-    /// Returns the number of bytes that are not yet credited to the client's window.
-    pub fn uncredited(&self) -> usize {
-        self.uncredited
-    }
-
     /// Processes received data. `ended` is true for the last data of the stream.
     pub fn on_data(&mut self, mut data: &[u8], ended: bool) -> HandlerProgress {
         let mut credit = 0;
@@ -194,7 +189,7 @@ impl<P: CallPlan> HandlerStream<P> {
 impl<P: CallPlan> ConnectionState<P> {
     /// Applies the result of processing received data.
     pub fn apply_progress(&mut self, id: u32, progress: HandlerProgress) {
-        self.credit_receive_windows(id, progress.credit);
+        self.credit_stream_window(id, progress.credit);
         if let Some(trailers) = progress.end {
             self.put_trailers(id, &trailers);
             self.finish(id);

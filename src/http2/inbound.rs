@@ -1,7 +1,6 @@
 //! Request body that returns data as it arrives.
 
 use std::{
-    collections::VecDeque,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -53,7 +52,7 @@ impl<P: CallPlan> HttpBody for RequestBody<P> {
         let ended = stream.ended;
         if let RequestSink::Chunks(pieces, reader) = &mut stream.inbound {
             if let Some(piece) = pieces.pop_front() {
-                state.credit_receive_windows(self.stream, piece.len());
+                state.credit_stream_window(self.stream, piece.len());
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
             }
             if !ended {
@@ -72,11 +71,8 @@ impl<P: CallPlan> Drop for RequestBody<P> {
         let Some(stream) = state.streams.get_mut(&self.stream) else {
             return;
         };
-        let before = std::mem::replace(&mut stream.inbound, RequestSink::Discard);
-        if let RequestSink::Chunks(pieces, _) = before {
-            let left: VecDeque<Bytes> = pieces;
-            let uncredited = stream.uncredited(left.iter().map(Bytes::len).sum());
-            state.credit_connection_window(uncredited);
-        }
+        stream.inbound = RequestSink::Discard;
+        let unread = std::mem::take(&mut stream.unread_bytes);
+        state.unread_bytes -= unread;
     }
 }

@@ -20,8 +20,11 @@
 //! - An invalid frame ends its stream or the connection with the error code of the RFC. No input
 //!   causes a panic.
 //! - Frames are always read. The memory used by one connection is bounded by its windows, by the
-//!   length of a header block, and by the limits for clients that do not read (`CLIENT_*` in
-//!   `limits`). Beyond them, the connection is closed with the reason.
+//!   length of a header block, and by the limits `CLIENT_*` in `limits`. Beyond them, the stream is
+//!   reset or the connection is closed with the reason.
+//! - Unread request data occupies only the window of its stream, so a call that waits never blocks
+//!   the data of another call (RFC 9113 section 5.2.2).
+//! - Small messages, such as lease renewals, are sent before large ones that wait.
 //! - All other ready tasks run between two reads of one connection.
 
 mod deferred;

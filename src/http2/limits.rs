@@ -1,9 +1,16 @@
 //! Limits on the memory of a connection, each with the effect of reaching it.
 
-/// Flow-control window of one stream in bytes.
+/// Flow-control window of a new stream in bytes. A call that waits buffers no more than this.
+pub const STREAM_WINDOW_BYTES_MIN: u32 = 128 * 1024;
+/// Flow-control window of a stream in bytes, once the service has read half of its first window.
 pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Flow-control window of one connection in bytes.
+/// Flow-control window of one connection in bytes. It limits only the data in transit, because
+/// received data is credited at once.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Bytes of the requests of one client that the service has not read yet. Beyond it, a stream with
+/// more than one frame of unread data is reset with ENHANCE_YOUR_CALM, which gRPC clients report as
+/// RESOURCE_EXHAUSTED.
+pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Bytes of responses buffered for writing to one client. Beyond it, responses are not copied to
 /// the buffer, and new calls are deferred.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 128 * 1024;
@@ -19,7 +26,8 @@ pub const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;
 /// Memory of the deferred calls of one client. Beyond it, the connection is closed with GOAWAY.
 pub const CLIENT_DEFERRED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Memory of the deferred calls of all clients. Beyond it, the limit of each client is
-/// `CLIENT_DEFERRED_BYTES_MIN`, which limits the memory used by clients that do not read.
+/// `CLIENT_DEFERRED_BYTES_MIN`, which limits the memory used by clients that do not read. Beyond
+/// half of it, a client above that minimum is disconnected after a ping timeout without a read.
 pub const DEFERRED_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Memory of deferred calls that each client may always use.
 pub const CLIENT_DEFERRED_BYTES_MIN: usize = 256 * 1024;

@@ -29,6 +29,8 @@ use crate::{
 
 /// Maximum size in bytes of a request on the fast path.
 const UNARY_BYTES_MAX: usize = 64 * 1024;
+// A request that has used up its window has either left the fast path or causes a window update.
+const _: () = assert!(2 * UNARY_BYTES_MAX <= limits::STREAM_WINDOW_BYTES_MIN as usize);
 const PRIORITY_BYTES: usize = 5;
 /// Maximum number of SETTINGS frames per read. Each may require an update of every stream.
 const SETTINGS_MAX: u32 = 100;
@@ -216,36 +218,36 @@ impl<V: CallService> FrameReader<V> {
         let state = &mut *guard;
         // Padding counts towards the window too.
         let bytes = payload.len();
-        state.inbound_window -= bytes as i64;
-        if state.inbound_window < 0 {
-            return Err(FLOW_CONTROL);
-        }
+        state.credit_connection_window(bytes);
         let stream = match state.streams.get_mut(&header.stream) {
             Some(stream) if !stream.ended => stream,
             Some(_) | None => {
                 if !state.accepts_late_frame(header.stream, header.has(frame::END_STREAM)) {
                     state.reset(header.stream, ErrorCode::StreamClosed);
                 }
-                state.credit_connection_window(bytes);
                 return Ok(());
             }
         };
         stream.inbound_window -= bytes as i64;
+        stream.unread_bytes += bytes;
+        state.unread_bytes += bytes;
         let end_stream = header.has(frame::END_STREAM);
         let violation = if stream.inbound_window < 0 {
             Some(ErrorCode::FlowControl)
         } else if !stream.count_body_bytes(data.len(), end_stream) {
             Some(ErrorCode::Protocol)
+        } else if state.unread_bytes > limits::CLIENT_REQUEST_BYTES_MAX
+            && stream.unread_bytes > frame::FRAME_BYTES_MAX
+        {
+            Some(ErrorCode::EnhanceYourCalm)
         } else {
             None
         };
         if let Some(reason) = violation {
             state.reset(header.stream, reason);
-            state.credit_connection_window(bytes);
             return Ok(());
         }
         stream.ended = end_stream;
-        let padding = bytes - data.len();
         match &mut stream.inbound {
             RequestSink::Chunks(pieces, _) => {
                 if !data.is_empty() {
@@ -253,7 +255,7 @@ impl<V: CallService> FrameReader<V> {
                 }
                 stream.wake_reader();
             }
-            RequestSink::Discard => state.credit_receive_windows(header.stream, data.len()),
+            RequestSink::Discard => state.credit_stream_window(header.stream, data.len()),
             RequestSink::Handler(handled) => {
                 let progress = handled.on_data(data, end_stream);
                 state.apply_progress(header.stream, progress);
@@ -263,16 +265,11 @@ impl<V: CallService> FrameReader<V> {
                 if end_stream || buffer.len() > UNARY_BYTES_MAX {
                     let prepared = Arc::clone(prepared);
                     self.start_unary(state, header.stream, &prepared);
-                } else {
-                    // Credit the connection window at once. Otherwise, many incomplete calls could
-                    // exhaust it and none of them could complete.
-                    stream.credited_early += data.len();
-                    state.credit_connection_window(data.len());
                 }
             }
         }
-        if padding > 0 {
-            state.credit_receive_windows(header.stream, padding);
+        if bytes > data.len() {
+            state.credit_stream_window(header.stream, bytes - data.len());
         }
         Ok(())
     }
@@ -309,8 +306,8 @@ impl<V: CallService> FrameReader<V> {
             stream.inbound = RequestSink::Discard;
             stream.is_fast_path = true;
             stream.task = Some(task.abort_handle());
-            let uncredited = stream.uncredited(body.len());
-            state.credit_connection_window(uncredited);
+            stream.unread_bytes -= body.len();
+            state.unread_bytes -= body.len();
             return;
         }
         let pieces = match body.is_empty() {
@@ -438,7 +435,7 @@ impl<V: CallService> FrameReader<V> {
         stream.ended = end_stream;
         stream.header_bytes = header_bytes;
         let begins = plan.is_none();
-        let defers = begins && !state.can_start_call();
+        let defers = begins && !state.can_start_call() && !self.service.is_urgent(&prepared.header);
         if begins && !defers {
             self.spawn_slow_path(&mut stream, id, &prepared);
             state.calls_started += 1;
@@ -599,7 +596,7 @@ impl<V: CallService> FrameReader<V> {
             sent_since_ping: std::mem::take(&mut state.sent_since_ping),
             busy: !state.streams.is_empty(),
         };
-        if self.ping_limiter.exceeds_limit(context) {
+        if self.service.limits_pings() && self.ping_limiter.exceeds_limit(context) {
             return Err(ConnectionError(
                 ErrorCode::EnhanceYourCalm,
                 ping_limit::GOAWAY_TEXT,

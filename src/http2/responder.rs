@@ -55,7 +55,11 @@ impl<P: CallPlan> StreamResponder<P> {
             }
         }
         self.reserve(0).await?;
-        self.shared.lock().put_ok_header(self.stream);
+        {
+            let mut state = self.shared.lock();
+            state.put_ok_header(self.stream);
+            state.wake_driver();
+        }
         self.data(message, false).await?;
         self.reserve(0).await?;
         let mut state = self.shared.lock();

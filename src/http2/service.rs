@@ -43,6 +43,25 @@ pub trait CallService: Clone + Send + 'static {
         request: Request<Body>,
     ) -> impl Future<Output = (Response<Body>, Self::Permit)> + Send + 'static;
 
+    /// Returns true if a call on the slow path must start even while other calls are deferred.
+    fn is_urgent(&self, _header: &RequestHeader) -> bool {
+        false
+    }
+
+    /// Returns true if a client that pings too often is disconnected.
+    fn limits_pings(&self) -> bool {
+        true
+    }
+
+    /// Returns the time for which responses that are written may still be in transit. During a
+    /// stop, the connection stays open that long unless the client closes it.
+    fn delivery_time_left(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Called when the client sends data during that time, such as a window update.
+    fn on_delivery_progress(&self) {}
+
     /// Called when a client is disconnected with this reason.
     fn on_disconnect(&self, reason: &str);
 

@@ -2,8 +2,8 @@
 //!
 //! Invariants: the queued responses are limited to `limits::CLIENT_UNSENT_BYTES_MAX` bytes plus one
 //! frame for each response that found space. Including the small frames that reply to received
-//! ones, the limit is `limits::CLIENT_UNREAD_BYTES_MAX`. Each processed request byte is credited to
-//! the client's window exactly once.
+//! ones, the limit is `limits::CLIENT_UNREAD_BYTES_MAX`. Each request byte is credited to the
+//! window of the connection when it arrives, and to that of its stream when it is processed.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,7 +21,7 @@ use super::{
     frame::{self, ErrorCode},
     handler::HandlerStream,
     hpack::HeaderEncoder,
-    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES_MIN},
     outbox::SendBuffer,
     service::PreparedCall,
 };
@@ -30,6 +30,9 @@ use crate::limits;
 /// Number of streams remembered in `half_closed`. Exceeds the number on which a client can send
 /// before it receives the end of its stream.
 const HALF_CLOSED_MAX: usize = 1024;
+
+/// Maximum size in bytes of data that is sent before the waiting data of other streams.
+const PRIORITY_BYTES_MAX: usize = 1024;
 
 /// Minimum queue length at which ended streams are removed.
 const PRUNE_LENGTH_MIN: usize = 64;
@@ -68,12 +71,14 @@ pub(super) struct ConnectionState<P: CallPlan> {
     pub stream_window: i64,
     /// Maximum payload in bytes of a frame to the client.
     pub frame_max: usize,
-    /// Receive window of the connection in bytes.
-    pub inbound_window: i64,
-    /// Number of processed bytes not yet credited to the receive window.
+    /// Number of received bytes not yet credited to the receive window.
     pending_credit: u32,
-    /// Streams that wait for space in `out` or in `window`.
-    blocked_streams: VecDeque<u32>,
+    /// Sum of `Http2Stream::unread_bytes` over all streams.
+    pub unread_bytes: usize,
+    /// Streams that wait for space in `out` or in `window`, to send at most `PRIORITY_BYTES_MAX`.
+    blocked_small: VecDeque<u32>,
+    /// Streams that wait to send more.
+    blocked_large: VecDeque<u32>,
     /// Calls deferred because the client does not read its responses.
     pub deferred: DeferredCalls,
     /// Number of calls started since other tasks last ran.
@@ -103,8 +108,10 @@ pub(super) struct Http2Stream<P: CallPlan> {
     pub inbound_window: i64,
     /// Number of processed bytes not yet credited to the receive window.
     pending_credit: u32,
-    /// Number of buffered bytes that are already credited to the connection window.
-    pub credited_early: usize,
+    /// Size of the receive window in bytes when all data is credited.
+    inbound_window_max: u32,
+    /// Number of received bytes that are not yet processed.
+    pub unread_bytes: usize,
     /// Waker of the task that sends the response.
     sender: Option<Waker>,
     is_waiting: bool,
@@ -140,9 +147,10 @@ impl<P: CallPlan> Http2Stream<P> {
             ended: false,
             length_left,
             window,
-            inbound_window: i64::from(STREAM_WINDOW_BYTES),
+            inbound_window: i64::from(STREAM_WINDOW_BYTES_MIN),
             pending_credit: 0,
-            credited_early: 0,
+            inbound_window_max: STREAM_WINDOW_BYTES_MIN,
+            unread_bytes: 0,
             sender: None,
             is_waiting: false,
             task: None,
@@ -151,13 +159,6 @@ impl<P: CallPlan> Http2Stream<P> {
             is_stalled: false,
             deferred: None,
         }
-    }
-
-    /// Returns how many of `bytes` processed bytes are not yet credited to the connection window.
-    pub fn uncredited(&mut self, bytes: usize) -> usize {
-        let credited_early = bytes.min(self.credited_early);
-        self.credited_early -= credited_early;
-        bytes - credited_early
     }
 
     /// Counts received body bytes. Returns false if they contradict the `content-length` header.
@@ -202,9 +203,10 @@ impl<P: CallPlan> ConnectionState<P> {
             window: frame::WINDOW_DEFAULT,
             stream_window: frame::WINDOW_DEFAULT,
             frame_max: frame::FRAME_BYTES_MAX,
-            inbound_window: i64::from(CONNECTION_WINDOW_BYTES),
             pending_credit: 0,
-            blocked_streams: VecDeque::new(),
+            unread_bytes: 0,
+            blocked_small: VecDeque::new(),
+            blocked_large: VecDeque::new(),
             deferred: DeferredCalls::new(deferred),
             calls_started: 0,
             stalled: 0,
@@ -236,9 +238,15 @@ impl<P: CallPlan> ConnectionState<P> {
         self.out.len() < limits::CLIENT_UNSENT_BYTES_MAX
     }
 
-    /// Wakes all streams that wait for space or for the connection window, in order.
+    /// Wakes all streams that wait for space or for the connection window, those with little data
+    /// first. The first of the others may take all the space, so their order rotates.
     pub fn wake_waiting(&mut self) {
-        while let Some(stream) = self.blocked_streams.pop_front() {
+        if self.blocked_large.len() > 1 {
+            self.blocked_large.rotate_left(1);
+        }
+        while let Some(stream) =
+            (self.blocked_small.pop_front()).or_else(|| self.blocked_large.pop_front())
+        {
             if let Some(stream) = self.streams.get_mut(&stream) {
                 stream.is_waiting = false;
                 stream.wake_sender();
@@ -273,19 +281,18 @@ impl<P: CallPlan> ConnectionState<P> {
             self.stalled += 1;
         }
         if !std::mem::replace(&mut stream.is_waiting, true) {
-            self.blocked_streams.push_back(id);
-            self.remove_ended_waiters();
+            let blocked = match bytes <= PRIORITY_BYTES_MAX {
+                true => &mut self.blocked_small,
+                false => &mut self.blocked_large,
+            };
+            blocked.push_back(id);
+            // Without this, a client that opens no window could start and reset streams without
+            // limit.
+            if blocked.len() > 2 * self.streams.len() + PRUNE_LENGTH_MIN {
+                blocked.retain(|id| self.streams.contains_key(id));
+            }
         }
         Poll::Pending
-    }
-
-    /// Removes ended streams from the queue. Without this, a client that opens no window could
-    /// start and reset streams without limit.
-    fn remove_ended_waiters(&mut self) {
-        if self.blocked_streams.len() > 2 * self.streams.len() + PRUNE_LENGTH_MIN {
-            let streams = &self.streams;
-            self.blocked_streams.retain(|id| streams.contains_key(id));
-        }
     }
 
     /// Appends the headers of a response.
@@ -456,13 +463,7 @@ impl<P: CallPlan> ConnectionState<P> {
         stream.wake_sender();
         self.release_deferred(&mut stream);
         self.stalled -= usize::from(stream.is_stalled);
-        let buffered = match &stream.inbound {
-            RequestSink::Chunks(pieces, _) => pieces.iter().map(Bytes::len).sum(),
-            RequestSink::Unary(_, buffer) => buffer.len(),
-            RequestSink::Handler(handled) => handled.uncredited(),
-            RequestSink::Discard => 0,
-        };
-        self.credit_connection_window(stream.uncredited(buffered));
+        self.unread_bytes -= stream.unread_bytes;
         self.wake_driver();
     }
 
@@ -480,31 +481,32 @@ impl<P: CallPlan> ConnectionState<P> {
         }
     }
 
-    /// Credits processed bytes to the receive window of the connection.
+    /// Credits received bytes to the receive window of the connection.
     pub fn credit_connection_window(&mut self, bytes: usize) {
         self.pending_credit += u32::try_from(bytes).expect("credit is bounded by the window");
         if self.pending_credit >= CONNECTION_WINDOW_BYTES / 2 {
             let pending_credit = std::mem::take(&mut self.pending_credit);
-            self.inbound_window += i64::from(pending_credit);
             frame::put_window_update(self.out.frame_buffer(), 0, pending_credit);
             self.wake_driver();
         }
     }
 
-    /// Credits processed bytes to the receive windows of a stream and of the connection.
-    pub fn credit_receive_windows(&mut self, id: u32, bytes: usize) {
+    /// Credits processed bytes to the receive window of a stream. The first update also widens it.
+    pub fn credit_stream_window(&mut self, id: u32, bytes: usize) {
         let Some(stream) = self.streams.get_mut(&id) else {
-            return self.credit_connection_window(bytes);
+            return;
         };
-        let uncredited = stream.uncredited(bytes);
+        stream.unread_bytes -= bytes;
+        self.unread_bytes -= bytes;
         stream.pending_credit += u32::try_from(bytes).expect("credit is bounded by the window");
-        if stream.pending_credit >= STREAM_WINDOW_BYTES / 2 && !stream.ended {
-            let pending_credit = std::mem::take(&mut stream.pending_credit);
-            stream.inbound_window += i64::from(pending_credit);
-            frame::put_window_update(self.out.frame_buffer(), id, pending_credit);
+        if stream.pending_credit >= stream.inbound_window_max / 2 && !stream.ended {
+            let growth = STREAM_WINDOW_BYTES - stream.inbound_window_max;
+            let increment = std::mem::take(&mut stream.pending_credit) + growth;
+            stream.inbound_window_max = STREAM_WINDOW_BYTES;
+            stream.inbound_window += i64::from(increment);
+            frame::put_window_update(self.out.frame_buffer(), id, increment);
             self.wake_driver();
         }
-        self.credit_connection_window(uncredited);
     }
 }
 
@@ -527,7 +529,7 @@ mod tests {
             assert!(state.poll_send_capacity(id, 10, &mut cx).is_pending());
             state.reset(id, ErrorCode::Refused);
         }
-        assert!(state.blocked_streams.len() <= PRUNE_LENGTH_MIN + 1);
+        assert!(state.blocked_small.len() <= PRUNE_LENGTH_MIN + 1);
         assert!(state.half_closed.len() <= HALF_CLOSED_MAX);
     }
 }

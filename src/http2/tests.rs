@@ -4,6 +4,7 @@
 mod handled;
 mod raw;
 mod rules;
+mod sharing;
 mod unread;
 mod whole;
 
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use tonic::body::Body;
 
 use super::{
-    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES_MIN},
     *,
 };
 
@@ -116,6 +117,10 @@ impl CallService for Echo {
     ) -> impl Future<Output = (Response<Body>, ())> + Send + 'static {
         let response = self.clone().slow_path(request);
         async { (response.await, ()) }
+    }
+
+    fn is_urgent(&self, header: &RequestHeader) -> bool {
+        header.uri.path() == "/urgent"
     }
 
     fn on_disconnect(&self, reason: &str) {

@@ -189,7 +189,7 @@ async fn unprocessed_messages_occupy_the_window() {
     raw.send(&window(1, 1 << 24)).await;
     raw.send(&window(0, 1 << 24)).await;
     let long = framed(&[7; 1_500_000]);
-    let mut provided = STREAM_WINDOW_BYTES as usize;
+    let mut provided = STREAM_WINDOW_BYTES_MIN as usize;
     let mut updates = 0;
     for piece in long.chunks(16_000) {
         while provided < piece.len() {

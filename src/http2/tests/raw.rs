@@ -131,6 +131,16 @@ impl RawClient {
         self.next().await.expect("not the end yet")
     }
 
+    /// Returns the next frame that is not a window update.
+    async fn receive_response_frame(&mut self) -> ReceivedFrame {
+        loop {
+            let next = self.receive().await;
+            if next.kind != WINDOW_UPDATE {
+                return next;
+            }
+        }
+    }
+
     /// Verifies that no frame but the reply to a ping arrives.
     pub async fn expect_no_frame(&mut self) {
         self.send(&frame(PING, 0, 0, b"anythin?")).await;
@@ -142,7 +152,7 @@ impl RawClient {
 
     /// Returns the data of a response, and verifies its headers and trailers.
     pub async fn expect_response(&mut self, stream: u32) -> Vec<u8> {
-        let header = self.receive().await;
+        let header = self.receive_response_frame().await;
         assert_eq!(
             (header.kind, header.flags, header.stream),
             (HEADERS, END_HEADERS, stream)
@@ -150,7 +160,7 @@ impl RawClient {
         self.decoder.read(&header.payload, 1 << 16).unwrap();
         let mut data = Vec::new();
         loop {
-            let next = self.receive().await;
+            let next = self.receive_response_frame().await;
             assert_eq!(next.stream, stream);
             if next.kind == HEADERS {
                 assert_eq!(next.flags, END_HEADERS | END_STREAM);

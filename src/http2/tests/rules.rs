@@ -325,26 +325,12 @@ async fn no_more_calls_than_allowed_are_open() {
 async fn data_beyond_the_window_is_rejected() {
     let mut raw = RawClient::begin(&[]).await;
     raw.send(&open(1, "/wait", false)).await;
-    for _ in 0..STREAM_WINDOW_BYTES / 16_384 {
+    for _ in 0..STREAM_WINDOW_BYTES_MIN / 16_384 {
         raw.send(&frame(DATA, 0, 1, &[0; 16_384])).await;
     }
     raw.expect_no_frame().await;
     raw.send(&frame(DATA, 0, 1, &[0; 1])).await;
     raw.expect_reset(1, ErrorCode::FlowControl).await;
-    // Window updates for discarded data are sent only occasionally. Until then, the data counts
-    // towards the connection window.
-    let full = frame(DATA, 0, 0, &[0; 16_384]);
-    for (stream, frames) in [(3, 64), (5, 64), (7, 63)] {
-        raw.send(&open(stream, "/wait", false)).await;
-        let mut full = full.clone();
-        full[5..9].copy_from_slice(&u32::to_be_bytes(stream));
-        for _ in 0..frames {
-            raw.send(&full).await;
-        }
-    }
-    raw.expect_no_frame().await;
-    raw.send(&frame(DATA, 0, 7, &[0; 16_384])).await;
-    raw.expect_goaway(ErrorCode::FlowControl).await;
 }
 
 /// Goal: a client that pings too often is disconnected with the reason, unless it receives data in

@@ -6,7 +6,7 @@ use crate::limits;
 impl RawClient {
     /// Returns a client that has read nothing and whose calls are now deferred, and the number of
     /// its calls.
-    async fn blocked(config: ConnectionConfig) -> (Self, usize) {
+    pub async fn blocked(config: ConnectionConfig) -> (Self, usize) {
         let mut raw = Self::silent(ConnectionConfig {
             streams_max: u32::MAX,
             ..config
@@ -57,7 +57,7 @@ async fn unread_responses_are_delivered_later() {
     let piece = vec![7; 16_000];
     for stream in [100_001, 100_003, 100_005] {
         raw.send(&open(stream, "/echo", false)).await;
-        for _ in 0..60 {
+        for _ in 0..8 {
             raw.send(&frame(DATA, 0, stream, &piece)).await;
         }
         raw.send(&frame(DATA, END_STREAM, stream, b"end")).await;
@@ -108,7 +108,7 @@ async fn calls_can_be_cancelled_without_reading() {
 
 impl RawClient {
     /// Waits until the approximate number of deferred calls satisfies `enough`.
-    async fn wait_for_deferred_calls(&self, enough: impl Fn(usize) -> bool) {
+    pub async fn wait_for_deferred_calls(&self, enough: impl Fn(usize) -> bool) {
         let waiting = async {
             while !enough(self.deferred.get() / limits::DEFERRED_CALL_BYTES) {
                 tokio::time::sleep(Duration::from_millis(1)).await;

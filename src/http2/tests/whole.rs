@@ -25,7 +25,7 @@ async fn plain_calls_take_the_fast_path() {
         .await;
     assert_eq!(raw.expect_response(11).await, [0, 0, 0, 0, 9, 1]);
     raw.send(&open(13, "/short", false)).await;
-    let long = framed(&[3; 300_000]);
+    let long = framed(&[3; 120_000]);
     let mut pieces = long.chunks(16_000).peekable();
     while let Some(piece) = pieces.next() {
         let end = if pieces.peek().is_none() {
