@@ -13,6 +13,7 @@ mod failover;
 mod failpoints;
 mod force_new_cluster;
 mod founding;
+mod frozen_proxy_clients;
 mod joining;
 mod leases;
 mod ledger;

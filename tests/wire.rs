@@ -26,6 +26,7 @@ mod quorum;
 mod raw;
 mod recipes;
 mod server;
+mod sharing;
 mod traces;
 mod unread;
 mod watches;

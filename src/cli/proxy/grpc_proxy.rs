@@ -287,7 +287,7 @@ impl GrpcProxyFlags {
             drop(service);
             stop.closed().await;
         };
-        let _ = tokio::time::timeout(handle.drain().flush_timeout(), drain).await;
+        handle.drain().flush(drain).await;
         Ok(fault)
     }
 

@@ -19,7 +19,11 @@ use fated_proto::etcdserverpb::{
     WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use fated_proxy::{ProxyEvent, UpstreamError};
-use fated_server::api::{login::TokenStore, status, upstream::UpstreamMembers};
+use fated_server::api::{
+    login::TokenStore,
+    status,
+    upstream::{FORWARDED_BYTES_MAX, UpstreamMembers},
+};
 use futures_util::future::BoxFuture;
 use http::{Request as HttpRequest, Response as HttpResponse, uri::PathAndQuery};
 use http_body_util::{BodyExt, Full, Limited};
@@ -34,10 +38,6 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
-
-/// Maximum size of a request body that is forwarded without decoding. Members have their own
-/// limits.
-const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Connections to all members, shared by all requests.
 pub(super) struct MemberPool {
@@ -150,7 +150,14 @@ impl MemberPool {
 
 impl UpstreamMembers for MemberPool {
     fn forward(&self, request: HttpRequest<Body>) -> BoxFuture<'static, HttpResponse<Body>> {
-        let members = self.in_failover_order();
+        let mut members = self.in_failover_order();
+        // A download has a connection of its own. If its client stalls, it would otherwise use up
+        // the flow-control window that the calls of all clients share.
+        if request.uri().path().ends_with("/Snapshot") {
+            for (_, member) in &mut members {
+                member.channel = member.dialer.channel(&self.options);
+            }
+        }
         let events = self.events.clone();
         Box::pin(async move {
             let (head, body) = request.into_parts();

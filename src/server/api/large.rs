@@ -5,19 +5,14 @@
 //! client takes them, and freed afterwards. `Pacer` alternates between concurrent large responses,
 //! so that a put waits for one piece and not for a piece of each response.
 //!
-//! Invariants: a permit is held from before the range is read until its response is sent or
-//! dropped. `unsent` is the number of bytes that large responses still have to send.
+//! Invariant: a permit is held only while the range is read and encoded, which does not depend on
+//! the client. The response then counts as unsent bytes until it is sent or dropped.
 
 use std::{
     future::Future,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
-    time::Duration,
-    vec,
 };
 
 use bytes::Bytes;
@@ -25,13 +20,14 @@ use fated_core::kernel::{ApiError, EncodedRange, EncodedTxn, limits};
 use fated_http2::framing;
 use fated_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use hyper::body::{Body as HttpBody, Frame};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::oneshot;
 use tonic::{Status, body::Body};
 
-use super::pacer::Pacer;
-
-/// Time that a range request may wait for a read permit. Equals the request timeout.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(7);
+use super::{
+    pacer::Pacer,
+    shares::{BudgetQueue, ClientShare, SharedPermit, SharedPermits, SharedResource},
+    unsent::{UnsentBudget, UnsentResponse},
+};
 
 /// Number of records that are encoded before the task yields.
 const RECORDS_PER_YIELD: usize = 100;
@@ -39,114 +35,75 @@ const RECORDS_PER_YIELD: usize = 100;
 /// Limits concurrent large reads.
 #[derive(Debug)]
 pub struct LargeReadPermits {
-    free: Arc<Semaphore>,
+    ranges: Arc<SharedPermits>,
+    snapshots: Arc<SharedPermits>,
+    unsent: Arc<UnsentBudget>,
     pacer: Pacer,
-    unsent: Arc<UnsentTotal>,
-}
-
-/// Number of bytes that all large responses still have to send.
-#[derive(Debug, Default)]
-struct UnsentTotal {
-    bytes: watch::Sender<usize>,
-    /// Whether `bytes` has reached `LARGE_READS_BYTES_MAX`. Each call reads this, without the lock
-    /// of `bytes`, which all threads would contend for.
-    is_over_limit: AtomicBool,
-}
-
-impl UnsentTotal {
-    fn update(&self, change: impl FnOnce(usize) -> usize) {
-        self.bytes.send_modify(|bytes| {
-            *bytes = change(*bytes);
-            let is_over_limit = *bytes >= limits::LARGE_READS_BYTES_MAX;
-            self.is_over_limit.store(is_over_limit, Ordering::Relaxed);
-        });
-    }
 }
 
 impl Default for LargeReadPermits {
     fn default() -> Self {
+        let permits =
+            |resource, count| Arc::new(SharedPermits::new(resource, count, BudgetQueue::default()));
         Self {
-            free: Arc::new(Semaphore::new(limits::LARGE_READS_MAX)),
-            pacer: Pacer::default(),
+            ranges: permits(SharedResource::LargeRead, limits::LARGE_READS_MAX),
+            snapshots: permits(SharedResource::Snapshot, limits::SNAPSHOTS_OPEN_MAX),
             unsent: Arc::default(),
+            pacer: Pacer::default(),
         }
     }
 }
 
-/// Accounts for the bytes of one response that are not yet sent.
-#[derive(Debug)]
-struct UnsentBytes {
-    bytes: usize,
-    all: Arc<UnsentTotal>,
-}
-
-impl UnsentBytes {
-    fn new(bytes: usize, all: &Arc<UnsentTotal>) -> Self {
-        all.update(|all| all + bytes);
-        let all = Arc::clone(all);
-        Self { bytes, all }
-    }
-
-    /// Subtracts bytes that were sent.
-    fn release(&mut self, bytes: usize) {
-        let bytes = bytes.min(self.bytes);
-        self.bytes -= bytes;
-        self.all.update(|all| all - bytes);
-    }
-}
-
-impl Drop for UnsentBytes {
-    fn drop(&mut self) {
-        self.release(self.bytes);
-    }
-}
-
 /// Permit for one large read. Dropping it admits the next one.
-pub type LargeReadPermit = OwnedSemaphorePermit;
+pub type LargeReadPermit = SharedPermit;
 
 impl LargeReadPermits {
     /// Returns the limiter for a further API thread. It shares the limits, and has its own pacer.
     pub(super) fn for_thread(&self) -> Self {
         Self {
-            free: Arc::clone(&self.free),
-            pacer: Pacer::default(),
+            ranges: Arc::clone(&self.ranges),
+            snapshots: Arc::clone(&self.snapshots),
             unsent: Arc::clone(&self.unsent),
+            pacer: Pacer::default(),
         }
     }
 
-    /// Waits for a permit if the range may be large. Returns `None` for a small range, which needs
-    /// no permit.
+    /// Returns the permits for ranges that may be large.
+    pub(super) fn ranges(&self) -> &SharedPermits {
+        &self.ranges
+    }
+
+    /// Returns the permits for snapshot downloads.
+    pub(super) fn snapshots(&self) -> &Arc<SharedPermits> {
+        &self.snapshots
+    }
+
+    /// Returns the budget of the responses that wait for their clients.
+    pub(super) fn unsent(&self) -> &Arc<UnsentBudget> {
+        &self.unsent
+    }
+
+    /// Waits for a permit and for memory if the range may be large. Returns `None` for a small
+    /// range, which needs neither.
     pub async fn wait(&self, request: &RangeRequest) -> Result<Option<LargeReadPermit>, ApiError> {
-        self.acquire_within(PERMIT_TIMEOUT, request).await
-    }
-
-    /// Returns true if the unsent large responses exceed `LARGE_READS_BYTES_MAX`. Each client may
-    /// then have fewer unsent responses.
-    pub fn is_over_byte_limit(&self) -> bool {
-        self.unsent.is_over_limit.load(Ordering::Relaxed)
-    }
-
-    async fn acquire_within(
-        &self,
-        timeout: Duration,
-        request: &RangeRequest,
-    ) -> Result<Option<LargeReadPermit>, ApiError> {
-        let few = request.limit > 0 && request.limit <= limits::SMALL_READ_KEYS;
-        if request.range_end.is_empty() || request.count_only || few {
+        if !may_be_large(request) {
             return Ok(None);
         }
-        let mut unsent = self.unsent.bytes.subscribe();
-        let permit = async {
-            let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
-            let is_below_limit = |unsent: &usize| *unsent < limits::LARGE_READS_BYTES_MAX;
-            unsent.wait_for(is_below_limit).await.ok()?;
-            Some(permit)
-        };
-        match tokio::time::timeout(timeout, permit).await {
-            Ok(Some(permit)) => Ok(Some(permit)),
-            // Neither the semaphore nor the channel is ever closed, so this is the timeout.
-            Ok(None) | Err(_) => Err(ApiError::TooManyRequests),
+        loop {
+            // A permit is not held during this wait, because small lists need it.
+            self.unsent.wait_for_space().await?;
+            let permit = self.ranges.acquire().await?;
+            if self.unsent.has_space() {
+                return Ok(Some(permit));
+            }
         }
+    }
+
+    /// Returns true if the unsent large responses of all clients, or of the client of the current
+    /// call, exceed `LARGE_READS_BYTES_MAX`. It may then have fewer unsent responses.
+    pub fn is_over_byte_limit(&self) -> bool {
+        self.unsent.is_exhausted()
+            || ClientShare::current_unsent_bytes() >= limits::LARGE_READS_BYTES_MAX
     }
 
     /// Prepares the response to a range for sending.
@@ -156,20 +113,22 @@ impl LargeReadPermits {
         permit: Option<LargeReadPermit>,
     ) -> Result<EncodedMessage, Status> {
         let length = response.encoded_len();
-        self.framed(length, permit, |start| response.into_message(start))
+        let message = self.framed(length, |start| response.into_message(start));
+        // The next read must find this response among the unsent bytes.
+        drop(permit);
+        message
     }
 
     /// Prepares the response to a transaction for sending.
     pub fn txn(&self, response: EncodedTxn) -> Result<EncodedMessage, Status> {
         let length = response.encoded_len();
-        self.framed(length, None, |start| response.into_message(start))
+        self.framed(length, |start| response.into_message(start))
     }
 
     /// Encodes a message of `length` bytes with its gRPC prefix.
     fn framed(
         &self,
         length: usize,
-        permit: Option<LargeReadPermit>,
         put: impl FnOnce(Vec<u8>) -> Vec<Bytes>,
     ) -> Result<EncodedMessage, Status> {
         framing::check_length(length)?;
@@ -181,10 +140,31 @@ impl LargeReadPermits {
         if whole && message.len() == 1 {
             return Ok(EncodedMessage::Whole(message.swap_remove(0)));
         }
-        let unsent = UnsentBytes::new(message.iter().map(Bytes::len).sum(), &self.unsent);
-        let pieces = PacedBody::new(message, (permit, unsent), self.pacer.clone());
-        Ok(EncodedMessage::Pieces(Body::new(pieces)))
+        let body = self.paced(&ClientShare::current(), message);
+        Ok(EncodedMessage::Pieces(body))
     }
+
+    /// Returns a body that sends the parts of one gRPC message to the client of `share`.
+    pub(super) fn paced(&self, share: &ClientShare, message: Vec<Bytes>) -> Body {
+        let message = self.unsent.hold(share, message);
+        Body::new(PacedBody {
+            // A response of up to `RANGE_FIRST_BYTES` is sent without waiting for `pacer`.
+            allowed: match message.left() <= limits::RANGE_FIRST_BYTES {
+                true => message.left(),
+                false => 0,
+            },
+            message,
+            ended: false,
+            pacer: self.pacer.clone(),
+            grant: None,
+        })
+    }
+}
+
+/// Returns true if the request alone does not limit the response to a page of keys.
+pub(super) fn may_be_large(request: &RangeRequest) -> bool {
+    let is_page = request.limit > 0 && request.limit <= limits::SMALL_READ_KEYS;
+    !(request.range_end.is_empty() || request.count_only || is_page)
 }
 
 /// An encoded message with its gRPC prefix.
@@ -227,57 +207,13 @@ pub async fn encode_in_parts(mut response: RangeResponse) -> EncodedRange {
 /// Response body that sends one gRPC message in pieces.
 #[derive(Debug)]
 struct PacedBody {
-    /// Unsent rest of the current part, and the parts after it.
-    current_part: Bytes,
-    parts: vec::IntoIter<Bytes>,
-    /// Number of unsent bytes. Verified to be 0 at the end.
-    left: usize,
+    message: UnsentResponse,
     /// Number of bytes that may be sent before the body must wait for `pacer` again.
     allowed: usize,
     ended: bool,
     pacer: Pacer,
     /// Position in the queue of `pacer`.
     grant: Option<oneshot::Receiver<usize>>,
-    unsent: UnsentBytes,
-    _permit: Option<LargeReadPermit>,
-}
-
-impl PacedBody {
-    fn new(
-        message: Vec<Bytes>,
-        (permit, unsent): (Option<LargeReadPermit>, UnsentBytes),
-        pacer: Pacer,
-    ) -> Self {
-        let left = unsent.bytes;
-        Self {
-            current_part: Bytes::new(),
-            parts: message.into_iter(),
-            left,
-            // A response of up to `RANGE_FIRST_BYTES` is sent without waiting for `pacer`.
-            allowed: match left <= limits::RANGE_FIRST_BYTES {
-                true => left,
-                false => 0,
-            },
-            ended: false,
-            pacer,
-            grant: None,
-            unsent,
-            _permit: permit,
-        }
-    }
-
-    /// Returns the next piece, or `None` once everything is sent.
-    fn next(&mut self) -> Option<Bytes> {
-        while self.current_part.is_empty() {
-            self.current_part = self.parts.next()?;
-        }
-        let bytes = self.current_part.len().min(limits::RANGE_PIECE_BYTES);
-        let bytes = bytes.min(self.allowed);
-        self.allowed -= bytes;
-        self.left -= bytes;
-        self.unsent.release(bytes);
-        Some(self.current_part.split_to(bytes))
-    }
 }
 
 impl HttpBody for PacedBody {
@@ -289,7 +225,10 @@ impl HttpBody for PacedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let pieces = &mut *self;
-        if pieces.left > 0 && pieces.allowed == 0 {
+        if pieces.ended {
+            return Poll::Ready(None);
+        }
+        if pieces.message.left() > 0 && pieces.allowed == 0 {
             let pacer = &pieces.pacer;
             let grant = pieces.grant.get_or_insert_with(|| pacer.enqueue());
             // The task that grants pieces ends early only when the runtime shuts down.
@@ -297,14 +236,17 @@ impl HttpBody for PacedBody {
             pieces.grant = None;
             pieces.allowed = granted * limits::RANGE_PIECE_BYTES;
         }
-        if let Some(piece) = self.next() {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
-        }
-        assert_eq!(self.left, 0, "message length matches its prefix");
-        if std::mem::replace(&mut self.ended, true) {
-            return Poll::Ready(None);
-        }
-        Poll::Ready(Some(Ok(Frame::trailers(framing::ok_trailers()))))
+        let bytes_max = pieces.allowed.min(limits::RANGE_PIECE_BYTES);
+        let trailers = match pieces.message.take(bytes_max) {
+            Ok(Some(piece)) => {
+                pieces.allowed -= piece.len();
+                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            }
+            Ok(None) => framing::ok_trailers(),
+            Err(status) => framing::status_trailers(&status),
+        };
+        pieces.ended = true;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -315,10 +257,12 @@ impl HttpBody for PacedBody {
 #[cfg(test)]
 mod tests {
     use fated_proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};
+    use futures_util::FutureExt;
     use http_body_util::BodyExt;
     use prost::Message as _;
 
     use super::*;
+    use crate::api::unsent::tests::parts_of;
 
     fn response(records: usize) -> RangeResponse {
         let kv = |number: usize| KeyValue {
@@ -338,20 +282,19 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_sent_large_response_frees_its_permit() {
-        let permits = LargeReadPermits::default();
-        let expected = RangeRequest {
+    fn list() -> RangeRequest {
+        RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
             ..RangeRequest::default()
-        };
-        let permit = permits.wait(&expected).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_response_is_sent_in_pieces() {
+        let permits = LargeReadPermits::default();
+        let permit = permits.wait(&list()).await.unwrap();
         assert!(permit.is_some());
-        assert_eq!(
-            permits.free.available_permits(),
-            limits::LARGE_READS_MAX - 1
-        );
         let whole = response(5000);
         let sent = permits.range(encode_in_parts(whole.clone()).await, permit);
         let EncodedMessage::Pieces(mut body) = sent.unwrap() else {
@@ -373,13 +316,6 @@ mod tests {
         let length = u32::from_be_bytes(bytes[1..5].try_into().unwrap());
         assert_eq!(length as usize, bytes.len() - 5);
         assert_eq!(RangeResponse::decode(&bytes[5..]).unwrap(), whole);
-        drop(body);
-        assert_eq!(
-            *permits.unsent.bytes.borrow(),
-            0,
-            "nothing is held of what was sent"
-        );
-        assert_eq!(permits.free.available_permits(), limits::LARGE_READS_MAX);
         let EncodedMessage::Whole(small) = permits
             .range(encode_in_parts(response(3)).await, None)
             .unwrap()
@@ -390,52 +326,41 @@ mod tests {
         assert_eq!(small[..5], framing::encode_prefix(0, small.len() - 5));
     }
 
+    /// Goal: permits limit the ranges that are being read, and unsent responses hold none.
     #[tokio::test]
-    async fn waiting_for_a_read_permit_times_out() {
-        let permits = LargeReadPermits::default();
-        let expected = RangeRequest {
-            key: "a".into(),
-            range_end: "b".into(),
-            ..RangeRequest::default()
-        };
-        let mut unsent = Vec::new();
+    async fn unsent_responses_hold_no_permit() {
+        let (permits, list) = (LargeReadPermits::default(), list());
+        let mut held = Vec::new();
         for _ in 0..limits::LARGE_READS_MAX {
-            unsent.push(permits.wait(&expected).await.unwrap());
+            held.push(permits.wait(&list).await.unwrap());
         }
-        let soon = Duration::from_millis(20);
-        let late = permits.acquire_within(soon, &expected).await;
-        assert_eq!(late.err(), Some(ApiError::TooManyRequests));
+        assert!(permits.wait(&list).now_or_never().is_none());
         let page = RangeRequest {
             limit: limits::SMALL_READ_KEYS,
-            ..expected.clone()
+            ..list.clone()
         };
         assert!(permits.wait(&page).await.unwrap().is_none());
-        unsent.pop();
-        assert!(permits.wait(&expected).await.unwrap().is_some());
+        let _unsent = permits.range(encode_in_parts(response(5000)).await, held.remove(0));
+        assert!(permits.wait(&list).await.unwrap().is_some());
     }
 
-    /// Goal: unsent responses are limited by bytes too, and no longer count once they are dropped.
+    /// Goal: unsent responses are limited by bytes, and no longer count once they are dropped. A
+    /// read that waits for them holds no permit.
     #[tokio::test]
     async fn unsent_bytes_block_further_large_reads() {
-        let permits = LargeReadPermits::default();
-        let expected = RangeRequest {
-            key: "a".into(),
-            range_end: "b".into(),
-            ..RangeRequest::default()
-        };
-        let permit = permits.wait(&expected).await.unwrap();
-        let large = permits
-            .range(encode_in_parts(response(5000)).await, permit)
-            .unwrap();
-        let bytes = *permits.unsent.bytes.borrow();
-        assert!(bytes > 5000 * 150, "{bytes}");
-        let rest = UnsentBytes::new(limits::LARGE_READS_BYTES_MAX - bytes, &permits.unsent);
-        let soon = Duration::from_millis(20);
-        let late = permits.acquire_within(soon, &expected).await;
-        assert_eq!(late.err(), Some(ApiError::TooManyRequests));
-        drop(large);
-        assert!(permits.wait(&expected).await.unwrap().is_some());
-        drop(rest);
-        assert_eq!(*permits.unsent.bytes.borrow(), 0);
+        let (permits, list) = (LargeReadPermits::default(), list());
+        let unsent = |_| permits.paced(&ClientShare::new(), parts_of(1));
+        let mut unsent: Vec<_> = (0..4).map(unsent).collect();
+        assert!(permits.is_over_byte_limit());
+        let wait = |_| Box::pin(permits.wait(&list));
+        let mut waiting: Vec<_> = (0..limits::LARGE_READS_MAX).map(wait).collect();
+        for read in &mut waiting {
+            assert!(read.now_or_never().is_none());
+        }
+        drop(permits.ranges().acquire().await.unwrap());
+        unsent.pop();
+        for read in waiting {
+            assert!(read.await.unwrap().is_some());
+        }
     }
 }

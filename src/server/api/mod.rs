@@ -6,6 +6,7 @@
 //! credited back to the core when they are sent.
 
 pub(crate) mod audit;
+mod bodies;
 mod client;
 mod compression;
 #[cfg(any(test, feature = "fuzz"))]
@@ -21,10 +22,12 @@ pub(crate) mod placement;
 mod prefixed_socket;
 mod read_ahead;
 mod response_permits;
+mod shares;
 pub(crate) mod slow;
 mod stream_queue;
 pub(crate) mod streams;
 pub(crate) mod trace;
+mod unsent;
 
 // Only for the other packages of this workspace.
 #[doc(hidden)]

@@ -2,15 +2,16 @@
 //!
 //! A response is built completely before its client takes any of it, and a client may send
 //! thousands of requests at once. Further calls therefore wait until earlier responses are sent.
-//! Reads that need no quorum do not wait for calls that need one. Calls that may wait for other
+//! Reads that need no quorum do not wait for calls that need one, single keys do not wait for
+//! lists, and calls for leases do not wait for large requests. Calls that may wait for other
 //! clients are not limited.
 //!
 //! Invariant: a permit is held from before the request is sent to the core until the response is
 //! sent or dropped.
 
 use std::{
-    collections::BTreeSet,
-    sync::{Arc, LazyLock},
+    collections::BTreeMap,
+    sync::{Arc, LazyLock, Mutex, MutexGuard},
 };
 
 use fated_core::kernel::limits;
@@ -20,7 +21,11 @@ use fated_proto::etcdserverpb::{
 use http::Uri;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{descriptors, http::paths, large::LargeReadPermits};
+use super::{
+    Handle, descriptors,
+    http::paths,
+    large::{LargeReadPermits, may_be_large},
+};
 
 /// Permits that a response takes while the unsent responses of all clients exceed
 /// `LARGE_READS_BYTES_MAX`.
@@ -34,8 +39,39 @@ pub enum PermitClass {
     Member,
     /// A quorum.
     Quorum,
-    /// Unknown, because the call takes the slow path.
-    Unknown,
+    /// Only this member, and memory for a large response.
+    MemberRange,
+    /// A quorum, and memory for a large response.
+    QuorumRange,
+    /// Unknown, because the call takes the slow path. It reads or writes keys.
+    Data,
+    /// Any other call on the slow path.
+    Control,
+}
+
+/// Number of variants of [`PermitClass`].
+const CLASSES: usize = PermitClass::Control as usize + 1;
+
+/// Kind of a call on the slow path, determined from its path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CallKind {
+    /// One request and one response.
+    Unary(PermitClass),
+    /// Stream of responses that ends by itself.
+    Download,
+    /// Stream of lease renewals.
+    Renewals,
+    /// v2 request that waits for a change.
+    LongPoll,
+    /// Any other stream, a call that waits for other clients, or a small page.
+    Unlimited,
+}
+
+impl CallKind {
+    /// Returns true if the call ends without an action of a client.
+    pub fn is_finite(self) -> bool {
+        matches!(self, Self::Unary(_) | Self::Download)
+    }
 }
 
 /// Permit for one response, held until it is sent.
@@ -43,13 +79,12 @@ pub type ResponsePermit = OwnedSemaphorePermit;
 
 /// Permits of one connection. Clones share them.
 #[derive(Clone, Debug)]
-pub struct ResponsePermits([Arc<Semaphore>; 3]);
+pub struct ResponsePermits(Arc<[Arc<Semaphore>; CLASSES]>);
 
 impl Default for ResponsePermits {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| {
-            Arc::new(Semaphore::new(limits::CLIENT_RESPONSES_MAX))
-        }))
+        let semaphore = |_| Arc::new(Semaphore::new(limits::CLIENT_RESPONSES_MAX));
+        Self(Arc::new(std::array::from_fn(semaphore)))
     }
 }
 
@@ -71,11 +106,50 @@ impl ResponsePermits {
     }
 }
 
+/// Permit of a call on the slow path, which the call can return and acquire again while its request
+/// arrives. Clones share the permit.
+#[derive(Clone, Debug)]
+pub(super) struct PermitSlot {
+    permit: Arc<Mutex<Option<ResponsePermit>>>,
+    permits: ResponsePermits,
+    class: PermitClass,
+    handle: Handle,
+}
+
+impl PermitSlot {
+    /// Creates an empty slot.
+    pub fn new(permits: &ResponsePermits, class: PermitClass, handle: &Handle) -> Self {
+        Self {
+            permit: Arc::default(),
+            permits: permits.clone(),
+            class,
+            handle: handle.clone(),
+        }
+    }
+
+    /// Waits for a permit and stores it.
+    pub async fn fill(&self) {
+        let large_reads = self.handle.large_reads();
+        let permit = self.permits.wait(Some(self.class), large_reads).await;
+        *self.lock() = permit;
+    }
+
+    pub fn take(&self) -> Option<ResponsePermit> {
+        self.lock().take()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<ResponsePermit>> {
+        self.permit.lock().expect("lock is not poisoned")
+    }
+}
+
 /// Returns the kind of permit for a range. Returns `None` if the response has no values.
 pub fn range_class(request: &RangeRequest) -> Option<PermitClass> {
-    let class = match request.serializable {
-        true => PermitClass::Member,
-        false => PermitClass::Quorum,
+    let class = match (request.serializable, may_be_large(request)) {
+        (true, false) => PermitClass::Member,
+        (false, false) => PermitClass::Quorum,
+        (true, true) => PermitClass::MemberRange,
+        (false, true) => PermitClass::QuorumRange,
     };
     (!request.count_only).then_some(class)
 }
@@ -103,29 +177,48 @@ pub fn txn_class(request: &TxnRequest) -> Option<PermitClass> {
     operations.any(has_values).then_some(PermitClass::Quorum)
 }
 
-/// Returns the kind of permit for a request on the slow path. Returns `None` for streams and for
-/// calls that wait for other clients.
-pub fn uri_class(uri: &Uri) -> Option<PermitClass> {
-    /// Methods that may wait until another client releases a key.
-    const BLOCKING_METHODS: [&str; 2] = ["Lock", "Campaign"];
-    static PATHS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
-        let single = descriptors::methods().filter(|method| {
-            let streams = method.is_client_streaming() || method.is_server_streaming();
-            !streams && !BLOCKING_METHODS.contains(&method.name())
-        });
-        let paths = single.flat_map(|method| {
+/// Returns the kind of a request on the slow path.
+pub(super) fn call_kind(uri: &Uri) -> CallKind {
+    /// Kinds by the paths of gRPC, and by those of the gateway without their prefix.
+    static METHODS: LazyLock<BTreeMap<String, CallKind>> = LazyLock::new(|| {
+        let kinds = descriptors::methods().flat_map(|method| {
             let service = method.parent_service().full_name().to_owned();
-            [
-                Some(format!("/{service}/{}", method.name())),
-                paths::path_of(method.name()),
-            ]
+            let kind = match method.name() {
+                "RangeStream" | "Snapshot" => CallKind::Download,
+                "LeaseKeepAlive" => CallKind::Renewals,
+                // These wait until another client releases a key.
+                "Lock" | "Campaign" => CallKind::Unlimited,
+                _ if method.is_client_streaming() || method.is_server_streaming() => {
+                    CallKind::Unlimited
+                }
+                _ if service == "etcdserverpb.KV" => CallKind::Unary(PermitClass::Data),
+                _ => CallKind::Unary(PermitClass::Control),
+            };
+            let mut paths = vec![(format!("/{service}/{}", method.name()), kind)];
+            paths.extend(paths::suffixes_of(method.name()).map(|path| (path.to_owned(), kind)));
+            paths
         });
-        paths.flatten().collect()
+        kinds.collect()
     });
     let path = uri.path();
-    let waits = || uri.query().is_some_and(|query| query.contains("wait="));
-    let single = PATHS.contains(path) || path == "/metrics" || path.starts_with("/v2/") && !waits();
-    single.then_some(PermitClass::Unknown)
+    let of_method = |path: &str| METHODS.get(path).copied().unwrap_or(CallKind::Unlimited);
+    if let Some(suffix) = path.strip_prefix("/v3/").or(path.strip_prefix("/v3beta/")) {
+        return of_method(suffix);
+    }
+    match path {
+        "/metrics" => CallKind::Unary(PermitClass::Control),
+        _ if !path.starts_with("/v2/") => of_method(path),
+        _ if uri.query().is_some_and(is_long_poll) => CallKind::LongPoll,
+        _ => CallKind::Unary(PermitClass::Data),
+    }
+}
+
+/// Returns true if a v2 query sets `wait`. Some clients send `wait=false` with every read.
+fn is_long_poll(query: &str) -> bool {
+    let mut values = query
+        .split('&')
+        .filter_map(|pair| pair.strip_prefix("wait="));
+    values.any(|value| !value.is_empty() && !value.starts_with(['f', 'F', '0']))
 }
 
 #[cfg(test)]
@@ -133,25 +226,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocking_calls_need_no_response_permit() {
-        for (uri, counts) in [
-            ("/etcdserverpb.KV/Range", true),
-            ("/etcdserverpb.Cluster/MemberList", true),
-            ("/v3/kv/range", true),
-            ("/metrics", true),
-            ("/v2/keys/a?recursive=true", true),
-            ("/v2/keys/a?wait=true", false),
-            ("/etcdserverpb.KV/RangeStream", false),
-            ("/etcdserverpb.Watch/Watch", false),
-            ("/v3lockpb.Lock/Lock", false),
-            ("/v3lockpb.Lock/Unlock", true),
-            ("/v3/lock/lock", false),
-            ("/v3/election/campaign", false),
-            ("/v3/watch", false),
-            ("/grpc.health.v1.Health/Watch", false),
+    fn calls_are_classified_by_their_paths() {
+        let (data, control) = (
+            CallKind::Unary(PermitClass::Data),
+            CallKind::Unary(PermitClass::Control),
+        );
+        for (uri, kind) in [
+            ("/etcdserverpb.KV/Range", data),
+            ("/etcdserverpb.Cluster/MemberList", control),
+            ("/v3/kv/range", data),
+            ("/v3beta/kv/range", data),
+            ("/v3/kv/lease/timetolive", control),
+            ("/metrics", control),
+            ("/v2/keys/a?recursive=true", data),
+            ("/v2/keys/a?recursive=true&wait=false", data),
+            ("/v2/keys/a?wait=true", CallKind::LongPoll),
+            ("/etcdserverpb.KV/RangeStream", CallKind::Download),
+            ("/v3/maintenance/snapshot", CallKind::Download),
+            ("/etcdserverpb.Lease/LeaseKeepAlive", CallKind::Renewals),
+            ("/v3/lease/keepalive", CallKind::Renewals),
+            ("/etcdserverpb.Watch/Watch", CallKind::Unlimited),
+            ("/v3lockpb.Lock/Lock", CallKind::Unlimited),
+            ("/v3lockpb.Lock/Unlock", control),
+            ("/v3/lock/lock", CallKind::Unlimited),
+            ("/v3/election/campaign", CallKind::Unlimited),
+            ("/v3/watch", CallKind::Unlimited),
+            ("/grpc.health.v1.Health/Watch", CallKind::Unlimited),
         ] {
-            let uri: Uri = uri.parse().unwrap();
-            assert_eq!(uri_class(&uri).is_some(), counts, "{uri}");
+            assert_eq!(call_kind(&uri.parse().unwrap()), kind, "{uri}");
         }
     }
 

@@ -15,11 +15,16 @@ use std::{
 };
 
 use bytes::Bytes;
+use fated_core::kernel::ApiError;
 use fated_http2 as http2;
-use fated_http2::{framing::is_grpc, limits::STOP_NOTICE_TIMEOUT};
+use fated_http2::{
+    framing::is_grpc,
+    limits::{HEADER_FIELDS_BYTES_MAX, HEADER_FIELDS_MAX, STOP_NOTICE_TIMEOUT},
+};
 use fated_net::TcpListener;
 use fated_tls as tls;
 use fated_tls::Transport;
+use futures_util::FutureExt;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONNECTION};
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -31,17 +36,19 @@ use tokio::{
 use tonic::{Status, body::Body};
 
 use super::{
-    ClientCertificate, Handle,
+    ClientCertificate, Handle, bodies,
     client::RemoteClient,
     compression,
     drain::DrainHold,
     grpc,
-    http::router,
+    http::{TEXT, page, router},
     lingering::{LingeringSocket, UnreadBodyFlag},
     placement::{ConnectionPlacement, RuntimeSocket},
     prefixed_socket::PrefixedSocket,
     read_ahead::{run_while_connected, split_socket},
-    response_permits::{self, ResponsePermits},
+    response_permits::{CallKind, PermitSlot, ResponsePermit, ResponsePermits, call_kind},
+    shares::{ClientShare, SharedResource},
+    status,
 };
 
 /// Buffer size in bytes for the first read of a connection.
@@ -263,6 +270,9 @@ impl ClientService {
         let Ok(Ok(initial_bytes)) = initial_bytes else {
             return; // The client has disconnected or has sent nothing in time.
         };
+        let share = ClientShare::new();
+        let drain = self.services.handle().drain();
+        drain.add_connection(&share.activity);
         if initial_bytes.starts_with(http2::PREFACE) {
             let limits = self.services.handle().limits();
             let config = http2::ConnectionConfig {
@@ -280,6 +290,7 @@ impl ClientService {
                 )),
                 address: client,
                 permits: ResponsePermits::default(),
+                share,
                 hold: Mutex::new(Some(hold)),
                 service: self,
                 stop: stop.clone(),
@@ -293,14 +304,14 @@ impl ClientService {
             client,
             certificate,
         ));
-        self.serve_http1(socket, client, hold, stop).await;
+        self.serve_http1(socket, (client, share), hold, stop).await;
     }
 
     /// Serves an HTTP/1 connection until it is closed.
     async fn serve_http1<S>(
         self,
         socket: S,
-        client: Arc<RemoteClient>,
+        (client, share): (Arc<RemoteClient>, Arc<ClientShare>),
         hold: DrainHold,
         mut stop: watch::Receiver<bool>,
     ) where
@@ -310,6 +321,8 @@ impl ClientService {
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(HEADERS_TIMEOUT)
+            .max_headers(HEADER_FIELDS_MAX)
+            .max_buf_size(HEADER_FIELDS_BYTES_MAX)
             .title_case_headers(true);
         let stopping = stop.clone();
         let unread = UnreadBodyFlag::default();
@@ -320,14 +333,16 @@ impl ClientService {
             let request = request.map(|body| Body::new(unread.observe(body)));
             let request = with_client_extension(&client, request);
             let hold = service.services.handle().drain().hold();
-            hold.during(async move {
-                let mut response = service.respond(request, stop.clone()).await;
+            Arc::clone(&share).during(hold.during(async move {
+                let kind = call_kind(request.uri());
+                let response = service.respond_tracked(request, kind, None, stop.clone());
+                let mut response = response.await;
                 if *stop.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(CONNECTION, close);
                 }
                 Ok::<_, Infallible>(response)
-            })
+            }))
         });
         let (socket, disconnect_detector) = split_socket(socket);
         let connection = builder.serve_connection(TokioIo::new(socket), service);
@@ -345,6 +360,20 @@ impl ClientService {
             let _ = connection.await;
         };
         run_while_connected(disconnect_detector, serving).await;
+    }
+
+    /// Handles one request of the current connection, with deadlines for its client.
+    async fn respond_tracked(
+        self,
+        request: Request<Body>,
+        kind: CallKind,
+        permit: Option<PermitSlot>,
+        stop: watch::Receiver<bool>,
+    ) -> Response<Body> {
+        let (share, handle) = (ClientShare::current(), self.services.handle().clone());
+        let request = request.map(|body| bodies::track_request(body, kind, &share, permit));
+        let response = self.respond(request, stop).await;
+        response.map(|body| bodies::track_response(body, kind, &share, &handle))
     }
 
     /// Handles one request.
@@ -406,14 +435,56 @@ struct ConnectionContext {
     address: Option<SocketAddr>,
     client: Arc<RemoteClient>,
     permits: ResponsePermits,
+    share: Arc<ClientShare>,
     /// Delays a stop until the connection is drained.
     hold: Mutex<Option<DrainHold>>,
     stop: watch::Receiver<bool>,
 }
 
+impl ConnectionContext {
+    /// Serves a request on the slow path once the connection has a permit for it.
+    async fn respond(&self, request: Request<Body>) -> (Response<Body>, Option<ResponsePermit>) {
+        let kind = call_kind(request.uri());
+        let (mut slot, mut permit) = (None, None);
+        match kind {
+            CallKind::Unary(_) | CallKind::Download if !self.share.admits_call() => {
+                return (too_many_requests(request.headers()), None);
+            }
+            CallKind::Unary(class) => {
+                let handle = self.service.services.handle();
+                let empty = PermitSlot::new(&self.permits, class, handle);
+                empty.fill().await;
+                slot = Some(empty);
+            }
+            CallKind::LongPoll => match self.share.try_acquire(SharedResource::LongPoll) {
+                None => return (too_many_requests(request.headers()), None),
+                acquired => permit = acquired,
+            },
+            CallKind::Download | CallKind::Renewals | CallKind::Unlimited => {}
+        }
+        let request = with_client_extension(&self.client, request);
+        let service = self.service.clone();
+        let response = service.respond_tracked(request, kind, slot.clone(), self.stop.clone());
+        let response = response.await;
+        (response, permit.or_else(|| slot?.take()))
+    }
+
+    /// Makes a large message of the fast path count as unsent bytes.
+    fn hold_if_large(&self, reply: http2::Reply) -> http2::Reply {
+        match reply {
+            http2::Reply::Message(message) if message.len() >= bodies::HELD_BYTES_MIN => {
+                let large_reads = self.service.services.handle().large_reads();
+                let body = large_reads.paced(&self.share, vec![message]);
+                http2::Reply::Response(Box::new(grpc::unary_response(body)))
+            }
+            reply => reply,
+        }
+    }
+}
+
 impl http2::CallService for Connection {
     type Plan = grpc::FastPathPlan;
-    type Permit = Option<response_permits::ResponsePermit>;
+    type Permit = Option<ResponsePermit>;
 
     fn plan(&self, header: &http2::RequestHeader) -> Option<grpc::FastPathPlan> {
         let service = &self.0.service;
@@ -429,10 +500,13 @@ impl http2::CallService for Connection {
         plan: &grpc::FastPathPlan,
         message: Bytes,
     ) -> Result<impl Future<Output = (http2::Reply, Self::Permit)> + Send + 'static, Bytes> {
-        let ConnectionContext {
-            service, permits, ..
-        } = &*self.0;
-        service.services.begin(plan, message, permits)
+        let context = Arc::clone(&self.0);
+        if !context.share.admits_call() {
+            return Err(message); // The slow path rejects the call.
+        }
+        let call = (context.service.services).begin(plan, message, &context.permits)?;
+        let call = Arc::clone(&context.share).during(call);
+        Ok(call.map(move |(reply, permit)| (context.hold_if_large(reply), permit)))
     }
 
     fn stream_handler(
@@ -448,22 +522,25 @@ impl http2::CallService for Connection {
     ) -> impl Future<Output = (Response<Body>, Self::Permit)> + Send + 'static {
         let context = Arc::clone(&self.0);
         let hold = context.service.services.handle().drain().hold();
-        hold.during(async move {
-            let ConnectionContext {
-                service,
-                client,
-                permits,
-                stop,
-                ..
-            } = &*context;
-            let turns = service.services.handle().large_reads();
-            let permit = permits
-                .wait(response_permits::uri_class(request.uri()), turns)
-                .await;
-            let request = with_client_extension(client, request);
-            let future = service.clone().respond(request, stop.clone());
-            (future.await, permit)
-        })
+        let share = Arc::clone(&context.share);
+        share.during(hold.during(async move { context.respond(request).await }))
+    }
+
+    fn is_urgent(&self, header: &http2::RequestHeader) -> bool {
+        call_kind(&header.uri) == CallKind::Renewals
+    }
+
+    /// On a TLS port that also serves HTTP, etcd uses Go's HTTP server, which has no such limit.
+    fn limits_pings(&self) -> bool {
+        !self.0.service.is_secure || self.0.service.traffic == Traffic::Grpc
+    }
+
+    fn delivery_time_left(&self) -> Duration {
+        self.0.share.activity.delivery_time_left()
+    }
+
+    fn on_delivery_progress(&self) {
+        self.0.share.activity.on_delivery_progress();
     }
 
     fn on_drained(&self) {
@@ -502,6 +579,15 @@ fn unsupported() -> Response<Body> {
     let mut response = Status::unknown("invalid gRPC request content-type").into_http();
     *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
     response
+}
+
+/// Returns the response to a request beyond the share of its connection.
+fn too_many_requests(request_headers: &http::HeaderMap) -> Response<Body> {
+    let error = ApiError::TooManyRequests;
+    match is_grpc(request_headers) {
+        true => status::from_error(error).into_http(),
+        false => page(StatusCode::TOO_MANY_REQUESTS, TEXT, format!("{error}\n")).map(Body::new),
+    }
 }
 
 enum ClientSocket {

@@ -4,7 +4,10 @@ use std::fmt::Debug;
 
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
-use tonic::body::Body;
+use http_body_util::{BodyExt, Full, Limited};
+use tonic::{Status, body::Body};
+
+use super::shares::{ClientShare, SharedResource};
 
 /// Forwards requests to the members behind a proxy.
 pub trait UpstreamMembers: Debug + Send + Sync {
@@ -26,6 +29,27 @@ const FORWARDED_PATHS: [&str; 7] = [
     "/etcdserverpb.Cluster/MemberPromote",
     "/fated.",
 ];
+
+/// Maximum size of a request body that is forwarded without decoding. Members have their own
+/// limits.
+pub const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Forwards a call within the share of its connection. All clients of a proxy share one connection
+/// to the member, which therefore cannot distinguish them.
+pub(super) async fn forward(
+    members: &dyn UpstreamMembers,
+    request: Request<Body>,
+) -> Response<Body> {
+    // The request is complete before it takes a permit, because its sender may stall.
+    let (head, body) = request.into_parts();
+    let body = match Limited::new(body, FORWARDED_BYTES_MAX).collect().await {
+        Ok(body) => Body::new(Full::new(body.to_bytes())),
+        Err(error) => return Status::resource_exhausted(error.to_string()).into_http(),
+    };
+    let share = ClientShare::current();
+    let _permit = share.acquire(SharedResource::ForwardedCall).await;
+    members.forward(Request::from_parts(head, body)).await
+}
 
 /// Returns true if a proxy forwards calls to this path unchanged.
 pub(super) fn is_forwarded_path(path: &str) -> bool {

@@ -203,7 +203,7 @@ async fn run_member(
         servers.join_all().await;
         stop.closed().await;
     };
-    let _ = tokio::time::timeout(handle.drain().flush_timeout(), drain).await;
+    handle.drain().flush(drain).await;
     drop(api);
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);

@@ -108,6 +108,6 @@ impl RecordingProxy {
             .await;
         handle.close();
         stop.send_replace(true);
-        let _ = tokio::time::timeout(handle.drain().flush_timeout(), stop.closed()).await;
+        handle.drain().flush(stop.closed()).await;
     }
 }

@@ -11,6 +11,14 @@ use tower::ServiceExt;
 use super::{GrpcServices, SERVICE_NAMES, unary::BodyOverride};
 use crate::api::{status, upstream};
 
+/// Calls that work on the whole store. An orderly stop waits for them.
+const LONG_CALLS: [&str; 4] = [
+    "/etcdserverpb.KV/Compact",
+    "/etcdserverpb.Maintenance/Defragment",
+    "/etcdserverpb.Maintenance/Hash",
+    "/etcdserverpb.Maintenance/HashKV",
+];
+
 impl GrpcServices {
     /// Serves one call and updates its metrics.
     pub async fn call(self, request: Request<Body>) -> Response<Body> {
@@ -21,10 +29,12 @@ impl GrpcServices {
     async fn respond(self, request: Request<Body>) -> Response<Body> {
         let timeout = grpc_timeout(request.headers());
         let uri = request.uri().clone();
+        let drain = self.api.handle.drain();
+        let _work = LONG_CALLS.contains(&uri.path()).then(|| drain.work());
         if let Some(members) = self.api.handle.upstream()
             && upstream::is_forwarded_path(uri.path())
         {
-            return members.forward(request).await;
+            return upstream::forward(&**members, request).await;
         }
         let future = self.routes.oneshot(request);
         let Some(response) = with_timeout(timeout, future).await else {

@@ -1,5 +1,6 @@
 //! KV service: ranges, puts, deletes, transactions and compaction.
 
+use bytes::Bytes;
 use fated_core::{
     check::{
         self,
@@ -22,7 +23,8 @@ use super::{
     wrap_if_invalid,
 };
 use crate::api::{
-    large::{self, EncodedMessage},
+    large::{self, EncodedMessage, LargeReadPermit},
+    shares::ClientShare,
     status,
 };
 
@@ -114,14 +116,62 @@ impl CoreService {
         credentials: Credentials,
         request: RangeRequest,
     ) -> Result<ReadResponse<RangeResponse>, Status> {
-        let permit = self.handle.large_reads().wait(&request).await;
-        let permit = permit.map_err(status::from_error)?;
+        if large::may_be_large(&request) {
+            // Boxed, so that the futures of small calls stay small.
+            return Box::pin(self.execute_large_range(credentials, request)).await;
+        }
+        let response = self.read_range(credentials, request).await?;
+        self.encode_range(response, None).await
+    }
+
+    /// Reads a range without a known size. While no memory is free for a large response, the range
+    /// is first read as one page, so that a short list does not wait for other clients to read.
+    async fn execute_large_range(
+        &self,
+        credentials: Credentials,
+        request: RangeRequest,
+    ) -> Result<ReadResponse<RangeResponse>, Status> {
+        let large_reads = self.handle.large_reads();
+        let mut work = self.handle.drain().work();
+        let permit = large_reads.ranges().acquire().await;
+        let mut permit = Some(permit.map_err(status::from_error)?);
+        if !large_reads.unsent().has_space() {
+            let page = RangeRequest {
+                limit: limits::SMALL_READ_KEYS,
+                ..request.clone()
+            };
+            let page = self.read_range(credentials.clone(), page).await?;
+            if is_short_list(&page) {
+                return self.encode_range(page, permit).await;
+            }
+            drop((page, permit, work));
+            permit = (large_reads.wait(&request).await).map_err(status::from_error)?;
+            work = self.handle.drain().work();
+        }
+        let response = self.read_range(credentials, request).await?;
+        let response = self.encode_range(response, permit).await;
+        drop(work);
+        response
+    }
+
+    fn read_range(
+        &self,
+        credentials: Credentials,
+        request: RangeRequest,
+    ) -> impl Future<Output = Result<Response, Status>> {
         let checked = check::range(&request);
-        let response = self.execute(
+        self.execute(
             credentials,
             wrap_if_invalid(checked, Request::Range(request)),
-        );
-        let response = match response.await? {
+        )
+    }
+
+    async fn encode_range(
+        &self,
+        response: Response,
+        permit: Option<LargeReadPermit>,
+    ) -> Result<ReadResponse<RangeResponse>, Status> {
+        let response = match response {
             Response::Range(whole) if large::is_small(&whole) => {
                 return Ok(ReadResponse::Message(whole));
             }
@@ -221,18 +271,38 @@ impl CoreService {
         sender: ChunkSender,
     ) -> Result<(), Status> {
         let permit = self.handle.large_reads().wait(&request).await;
-        let _permit = permit.map_err(status::from_error)?;
+        let permit = permit.map_err(status::from_error)?;
         let response = self.execute(credentials, Request::Range(request)).await?;
         let Response::Range(whole) = response.joined() else {
             return Err(status::unexpected_response());
         };
+        // The chunks wait in encoded form, so that they count as unsent bytes.
+        let mut chunks = Vec::new();
         for chunk in ResponseChunks::new(whole, target_bytes) {
-            if sender.send(Ok(stream_message(chunk))).await.is_err() {
+            chunks.push(Bytes::from(stream_message(chunk).encode_to_vec()));
+            tokio::task::yield_now().await;
+        }
+        let unsent = self.handle.large_reads().unsent();
+        let mut chunks = unsent.hold(&ClientShare::current(), chunks);
+        drop(permit);
+        while let Some(chunk) = chunks.take(usize::MAX)? {
+            let message = RangeStreamResponse::decode(chunk).expect("an encoded chunk decodes");
+            if sender.send(Ok(message)).await.is_err() {
                 break;
             }
         }
         Ok(())
     }
+}
+
+/// Returns true if a page has all keys of its range and is small enough to be sent at any time.
+fn is_short_list(page: &Response) -> bool {
+    let (more, bytes) = match page {
+        Response::Range(whole) => (whole.more, whole.encoded_len()),
+        Response::EncodedRange(encoded) => (encoded.rest.more, encoded.encoded_len()),
+        _ => return false,
+    };
+    !more && bytes <= limits::RANGE_FIRST_BYTES
 }
 
 /// Receives the chunks of a RangeStream.

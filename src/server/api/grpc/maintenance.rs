@@ -1,5 +1,7 @@
 //! Maintenance service: status, alarms, hashes, defragmentation and snapshot downloads.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use fated_core::{
     apply::export::{Export, Layout, raised_cursor, raised_revision},
@@ -18,7 +20,7 @@ use tonic::{Request as Incoming, Status};
 
 use super::{CoreService, GrpcResult, Stream, grpc_response, stream, wrap_if_invalid};
 use crate::{
-    api::{Handle, status},
+    api::{Handle, shares::SharedPermits, status, unsent::stall_error},
     config::{FATED_COMMIT, FATED_VERSION},
 };
 
@@ -99,12 +101,39 @@ struct PinnedSnapshot {
     handle: Handle,
     credentials: Credentials,
     id: SnapshotId,
+    is_closed: bool,
 }
 
 impl Drop for PinnedSnapshot {
     fn drop(&mut self) {
+        if self.is_closed {
+            return;
+        }
+        // The token of the client may have expired meanwhile.
         let close = Request::SnapshotClose { id: self.id };
-        self.handle.call_detached(self.credentials.clone(), close);
+        self.handle.call_detached(Credentials::MEMBER, close);
+    }
+}
+
+/// Sends the messages of a download.
+struct SnapshotSender {
+    messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
+    permits: Arc<SharedPermits>,
+}
+
+impl SnapshotSender {
+    /// Sends the messages. Fails if the client has disconnected or stalls.
+    async fn send(&self, batch: Vec<SnapshotResponse>) -> Result<(), Status> {
+        for message in batch {
+            tokio::select! {
+                biased;
+                sent = self.messages.send(Ok(message)) => {
+                    sent.map_err(|_| status::from_error(ApiError::Canceled))?;
+                }
+                _ = self.permits.queue.stalls(|| Some(0)) => return Err(stall_error()),
+            }
+        }
+        Ok(())
     }
 }
 
@@ -114,38 +143,49 @@ impl CoreService {
         credentials: Credentials,
         messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
     ) -> Result<(), Status> {
+        let permits = Arc::clone(self.handle.large_reads().snapshots());
+        let _permit = permits.acquire().await.map_err(status::from_error)?;
         let opened = self
             .execute(credentials.clone(), Request::SnapshotOpen)
             .await?;
         let Response::SnapshotOpened { id, .. } = opened else {
             return Err(status::unexpected_response());
         };
-        let pinned = PinnedSnapshot {
+        let mut pinned = PinnedSnapshot {
             handle: self.handle.clone(),
             credentials,
             id,
+            is_closed: false,
         };
-        let (marks, _) = self.snapshot_chunk(&pinned, Some(raised_cursor())).await?;
+        let sender = SnapshotSender { messages, permits };
+        let result = self.export(&pinned, &sender).await;
+        // The core must have released the snapshot before the permit admits the next download.
+        let close = Request::SnapshotClose { id };
+        let _ = self.handle.call(Credentials::MEMBER, close).await;
+        pinned.is_closed = true;
+        result
+    }
+
+    async fn export(&self, pinned: &PinnedSnapshot, sender: &SnapshotSender) -> Result<(), Status> {
+        let (marks, _) = self.snapshot_chunk(pinned, Some(raised_cursor())).await?;
         let raised = raised_revision(&marks);
         let raised = raised.map_err(|error| Status::data_loss(error.to_string()))?;
         // The file begins with the position of its last page, so the snapshot is read twice.
         let mut dry_run = Download::new(0, String::new());
         let measure = Export::measuring(raised);
         let (layout, _) = self
-            .export_pass(&pinned, measure, &mut dry_run, &messages)
+            .export_pass(pinned, measure, &mut dry_run, sender)
             .await?;
         let version = self.handle.limits().storage_version();
         let mut download = Download::new(layout.bytes(), version);
         let export = Export::writing(layout, raised);
         let (_, rest) = self
-            .export_pass(&pinned, export, &mut download, &messages)
+            .export_pass(pinned, export, &mut download, sender)
             .await?;
         download.digest.update(&rest);
-        let last = download.split(rest, true);
-        download.send(last, &messages).await;
-        // Fails only if the client has disconnected.
-        let _ = messages.send(Ok(download.checksum())).await;
-        Ok(())
+        let mut last = download.split(rest, true);
+        last.push(download.checksum());
+        sender.send(last).await
     }
 
     /// Passes the whole pinned snapshot to an export and sends the parts of the file as they are
@@ -155,7 +195,7 @@ impl CoreService {
         pinned: &PinnedSnapshot,
         mut export: Export,
         download: &mut Download,
-        messages: &mpsc::Sender<Result<SnapshotResponse, Status>>,
+        sender: &SnapshotSender,
     ) -> Result<(Layout, Vec<u8>), Status> {
         let mut read = self.snapshot_chunk(pinned, None).await?;
         let mut batch = Vec::new();
@@ -175,7 +215,7 @@ impl CoreService {
                     None => Ok(None),
                 }
             };
-            let send = download.send(batch, messages);
+            let send = sender.send(batch);
             let (exported, prefetch, sent) = tokio::join!(work, prefetch, send);
             // Fails only if the runtime shuts down.
             let (back, digest, ready) =
@@ -183,13 +223,11 @@ impl CoreService {
             (export, download.digest) = (back, digest);
             let ready = ready.map_err(|error| Status::data_loss(error.to_string()))?;
             batch = download.split(ready, false);
-            if !sent {
-                return Err(status::from_error(ApiError::Stopped));
-            }
+            sent?;
             match prefetch? {
                 Some(chunk) => read = chunk,
                 None => {
-                    download.send(batch, messages).await;
+                    sender.send(batch).await?;
                     return Ok(export.finish());
                 }
             }
@@ -254,20 +292,6 @@ impl Download {
             self.message(blob)
         };
         blobs.into_iter().map(message).collect()
-    }
-
-    /// Sends the messages. Returns false if the client has disconnected.
-    async fn send(
-        &self,
-        batch: Vec<SnapshotResponse>,
-        messages: &mpsc::Sender<Result<SnapshotResponse, Status>>,
-    ) -> bool {
-        for message in batch {
-            if messages.send(Ok(message)).await.is_err() {
-                return false;
-            }
-        }
-        true
     }
 
     fn checksum(self) -> SnapshotResponse {

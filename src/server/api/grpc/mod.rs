@@ -221,7 +221,7 @@ where
 {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     let trace_context = Context::current();
-    tokio::spawn(async move {
+    tokio::spawn(super::shares::ClientShare::current().during(async move {
         tokio::select! {
             result = work(sender.clone()).with_context(trace_context) => {
                 if let Err(error) = result {
@@ -231,11 +231,12 @@ where
             }
             () = sender.closed() => {}
         }
-    });
+    }));
     Outgoing::new(Stream::new(receiver))
 }
 
 pub use self::fast::FastPathPlan;
+pub(super) use self::unary::response as unary_response;
 
 /// Extracts the expected kind of response from an answer of the core.
 macro_rules! message {

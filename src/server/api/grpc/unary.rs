@@ -34,7 +34,7 @@ fn frame_with_length(message: &impl Message, length: usize) -> Bytes {
 }
 
 /// Returns a gRPC response with this body.
-pub(super) fn response(body: Body) -> http::Response<Body> {
+pub fn response(body: Body) -> http::Response<Body> {
     let mut response = http::Response::new(body);
     *response.version_mut() = Version::HTTP_2;
     let kind = HeaderValue::from_static("application/grpc");

@@ -67,6 +67,12 @@ pub fn path_of(method: &str) -> Option<String> {
     Some(format!("/v3/{path}"))
 }
 
+/// Returns all paths of a method without their prefix `/v3/`.
+pub fn suffixes_of(method: &str) -> impl Iterator<Item = &'static str> {
+    let paths = PATHS.iter().filter(move |(_, name)| *name == method);
+    paths.map(|(path, _)| *path)
+}
+
 /// Returns the method for a path.
 pub fn find(path: &str) -> Option<MethodDescriptor> {
     let below = path.strip_prefix("/v3/")?;

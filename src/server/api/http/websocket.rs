@@ -1,31 +1,45 @@
 //! WebSocket interface of the gateway, for streams in browsers. Messages from the client form the
 //! request body, and each line of the response is sent as a message.
 //!
+//! A line that arrives in pieces is sent as the fragments of one message.
+//!
 //! Invariants: at most one message is queued in each direction. The call ends when the connection
 //! is closed.
 
-use std::pin::pin;
+use std::{pin::pin, sync::Arc};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::{body::Frame, upgrade::Upgraded};
+use hyper::{
+    body::{Body as _, Frame},
+    upgrade::Upgraded,
+};
 use hyper_util::rt::TokioIo;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
-        Message, Utf8Bytes,
+        Message,
         handshake::derive_accept_key,
-        protocol::{Role, WebSocketConfig},
+        protocol::{
+            Role, WebSocketConfig,
+            frame::{
+                Frame as Fragment,
+                coding::{Data, OpCode},
+            },
+        },
     },
 };
 use tonic::body::Body;
 
 use super::{TEXT, gateway, page};
-use crate::api::grpc::GrpcServices;
+use crate::api::{
+    bodies, client::RemoteClient, grpc::GrpcServices, response_permits::call_kind,
+    shares::ClientShare,
+};
 
 const BEARER: &str = "Bearer";
 const VERSION: &str = "13";
@@ -76,8 +90,8 @@ where
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, bearer);
     }
     let upgraded = hyper::upgrade::on(&mut request);
-    let (uri, token) = (request.uri().clone(), token(request.headers()));
-    tokio::spawn(async move {
+    let head = call_head(&request);
+    tokio::spawn(ClientShare::current().during(async move {
         let Ok(upgraded) = upgraded.await else {
             return; // The client has disconnected before the upgrade.
         };
@@ -85,9 +99,23 @@ where
         let config = WebSocketConfig::default().max_message_size(Some(JSON_FACTOR * bytes_max));
         let socket = TokioIo::new(upgraded);
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-        serve_socket(services, socket, uri, token, stop).await;
-    });
+        serve_socket(services, socket, head, stop).await;
+    }));
     response
+}
+
+/// Returns the head of the gateway's request: the URI, the token and the client of the upgrade.
+fn call_head<B>(upgrade: &Request<B>) -> Request<()> {
+    let mut head = Request::new(());
+    *head.method_mut() = Method::POST;
+    *head.uri_mut() = upgrade.uri().clone();
+    if let Some(token) = token(upgrade.headers()) {
+        head.headers_mut().insert(header::AUTHORIZATION, token);
+    }
+    if let Some(client) = upgrade.extensions().get::<Arc<RemoteClient>>() {
+        head.extensions_mut().insert(Arc::clone(client));
+    }
+    head
 }
 
 /// Returns the value of `Sec-WebSocket-Accept`, or `None` for an invalid request.
@@ -124,14 +152,13 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 async fn serve_socket(
     services: GrpcServices,
     mut socket: WebSocket,
-    uri: Uri,
-    token: Option<HeaderValue>,
+    head: Request<()>,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut ready = services.handle().readiness();
     let (sender, pieces) = mpsc::channel(1);
-    let (lines, mut responses) = mpsc::channel(1);
-    let mut call_future = pin!(call(services, uri, token, pieces, lines));
+    let (fragments, mut responses) = mpsc::channel(1);
+    let mut call_future = pin!(call(services, head, pieces, fragments));
     let mut running = true;
     let mut piece: Option<Bytes> = None;
     loop {
@@ -150,9 +177,9 @@ async fn serve_socket(
                 Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return,
             },
-            line = responses.recv() => match line {
-                Some(line) => {
-                    if socket.send(Message::Text(line)).await.is_err() {
+            fragment = responses.recv() => match fragment {
+                Some(fragment) => {
+                    if socket.send(Message::Frame(fragment)).await.is_err() {
                         return;
                     }
                 }
@@ -175,48 +202,34 @@ async fn stopped(stop: &mut watch::Receiver<bool>, ready: &mut watch::Receiver<b
 /// Makes the call and forwards the lines of the response.
 async fn call(
     services: GrpcServices,
-    uri: Uri,
-    token: Option<HeaderValue>,
+    head: Request<()>,
     pieces: mpsc::Receiver<Bytes>,
-    lines: mpsc::Sender<Utf8Bytes>,
+    fragments: mpsc::Sender<Fragment>,
 ) {
     let pieces = ReceiverStream::new(pieces);
     let pieces = pieces.map(|piece| Ok::<_, std::convert::Infallible>(Frame::data(piece)));
-    let mut request = Request::new(Body::new(StreamBody::new(pieces)));
-    *request.method_mut() = Method::POST;
-    *request.uri_mut() = uri;
-    if let Some(token) = token {
-        request.headers_mut().insert(header::AUTHORIZATION, token);
-    }
-    let mut body = match gateway::call(services, request).await {
+    let (kind, handle) = (call_kind(head.uri()), services.handle().clone());
+    let request = head.map(|()| Body::new(StreamBody::new(pieces)));
+    let body = match gateway::call(services, request).await {
         Ok(response) => response.into_body(),
-        Err(status) => {
-            send(&lines, gateway::status_json(&status).to_string().into()).await;
-            return;
-        }
+        Err(status) => Body::new(gateway::status_json(&status).to_string()),
     };
-    let mut buffer = BytesMut::new();
+    let mut body = bodies::track_response(body, kind, &ClientShare::current(), &handle);
+    let mut opcode = Data::Text;
     while let Some(Ok(frame)) = body.frame().await {
-        if let Ok(data) = frame.into_data() {
-            buffer.extend_from_slice(&data);
-        }
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line = buffer.split_to(end + 1).freeze();
-            if !send(&lines, line.slice(..end)).await {
-                return;
+        let mut data = frame.into_data().unwrap_or_default();
+        while !data.is_empty() {
+            let end = data.iter().position(|byte| *byte == b'\n');
+            let piece = data.split_to(end.map_or(data.len(), |end| end + 1));
+            let piece = piece.slice(..end.unwrap_or(piece.len()));
+            // The response of a unary call has no newline.
+            let is_last = end.is_some() || body.is_end_stream();
+            let fragment = Fragment::message(piece, OpCode::Data(opcode), is_last);
+            if fragments.send(fragment).await.is_err() {
+                return; // The client has disconnected.
             }
+            opcode = if is_last { Data::Text } else { Data::Continue };
         }
-    }
-    if !buffer.is_empty() {
-        send(&lines, buffer.freeze()).await;
-    }
-}
-
-/// Sends a line. Returns false if the client has disconnected.
-async fn send(lines: &mpsc::Sender<Utf8Bytes>, line: Bytes) -> bool {
-    match Utf8Bytes::try_from(line) {
-        Ok(line) => lines.send(line).await.is_ok(),
-        Err(_) => false, // JSON is always valid UTF-8
     }
 }
 

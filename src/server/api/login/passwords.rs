@@ -3,7 +3,7 @@
 //!
 //! Invariants: the cache holds only salted digests of a password and its stored hash, with a salt
 //! that is random for each process. At most `QUEUE_LENGTH_MAX` operations wait. Further ones are
-//! rejected.
+//! rejected. Each connection has one operation in the queue, so connections are served in rotation.
 
 use std::{
     collections::BTreeSet,
@@ -16,10 +16,13 @@ use std::{
 
 use fated_core::kernel::ApiError;
 use sha2::{Digest, Sha256};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tonic::Status;
 
-use crate::api::status;
+use crate::api::{
+    shares::{ClientShare, SharedResource},
+    status,
+};
 
 /// Maximum number of waiting operations.
 const QUEUE_LENGTH_MAX: usize = 1000;
@@ -68,9 +71,8 @@ impl PasswordHasher {
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
         }
         let cost = self.cost;
-        let hashed = self
-            .run_on_worker(move || bcrypt::hash_with_result(password, cost))
-            .await?;
+        let work = move || bcrypt::hash_with_result(password, cost);
+        let (hashed, _) = self.run_on_worker(queue_permit().await, work).await?;
         let parts = hashed.map_err(|error| Status::unknown(error.to_string()))?;
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
@@ -79,14 +81,19 @@ impl PasswordHasher {
     /// not exist.
     pub async fn verify(&self, password: String, stored: Option<&[u8]>) -> Result<bool, Status> {
         let cache_key = stored.map(|stored| self.cache_key(&password, stored));
-        if cache_key.is_some_and(|cache_key| self.cache().contains(&cache_key)) {
+        let is_cached = || cache_key.is_some_and(|cache_key| self.cache().contains(&cache_key));
+        if is_cached() {
+            return Ok(true);
+        }
+        let permit = queue_permit().await;
+        // An earlier call of the connection may have verified the same password.
+        if is_cached() {
             return Ok(true);
         }
         let hash = stored.map_or(UNKNOWN_USER_HASH.as_bytes(), |stored| stored);
         let hash = String::from_utf8_lossy(hash).into_owned();
-        let compared = self
-            .run_on_worker(move || bcrypt::verify(password, &hash))
-            .await?;
+        let work = move || bcrypt::verify(password, &hash);
+        let (compared, _permit) = self.run_on_worker(permit, work).await?;
         // An invalid hash matches no password.
         let verified = compared.unwrap_or(false);
         match cache_key {
@@ -114,15 +121,18 @@ impl PasswordHasher {
         self.verified.lock().expect("lock is not poisoned")
     }
 
+    /// Runs `work` on the thread. The permit stays with the operation even if its call is
+    /// cancelled, and is returned with the result.
     async fn run_on_worker<T: Send + 'static>(
         &self,
+        permit: OwnedSemaphorePermit,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<(T, OwnedSemaphorePermit), Status> {
         let (sender, done) = oneshot::channel();
         let work: HashJob = Box::new(move || {
             // Skip the work if the request was dropped.
             if !sender.is_closed() {
-                let _ = sender.send(work());
+                let _ = sender.send((work(), permit));
             }
         });
         let waits = self.work.get_or_init(spawn_worker).try_send(work);
@@ -130,6 +140,12 @@ impl PasswordHasher {
         done.await
             .map_err(|_| status::from_error(ApiError::Stopped))
     }
+}
+
+/// Waits until the connection of the current call has no operation in the queue.
+async fn queue_permit() -> OwnedSemaphorePermit {
+    let share = ClientShare::current();
+    share.acquire(SharedResource::PasswordHash).await
 }
 
 /// Starts the thread, which ends when the sender is dropped. If it cannot be started, all requests
@@ -144,6 +160,9 @@ fn spawn_worker() -> SyncSender<HashJob> {
 #[cfg(test)]
 mod tests {
     use std::time::Instant;
+
+    use futures_util::FutureExt;
+    use tokio::task::coop::unconstrained;
 
     use super::*;
 
@@ -165,6 +184,23 @@ mod tests {
         let other = passwords.hash("other".to_owned()).await.unwrap();
         let stored = Some(other.as_bytes());
         assert!(!passwords.verify("secret".to_owned(), stored).await.unwrap());
+    }
+
+    /// Goal: a connection with more logins than the queue holds delays another one by one operation
+    /// at most. Method: its calls are polled only once, so only what they have queued runs.
+    #[tokio::test]
+    async fn one_connection_cannot_fill_the_queue() {
+        let passwords = PasswordHasher::new(4);
+        let hash = passwords.hash("secret".to_owned()).await.unwrap();
+        let (greedy, stored) = (ClientShare::new(), Some(hash.as_bytes()));
+        let mut calls = Vec::new();
+        for _ in 0..2 * QUEUE_LENGTH_MAX {
+            let call = unconstrained(passwords.verify("wrong".to_owned(), stored));
+            let mut call = Box::pin(greedy.clone().during(call));
+            assert!(!matches!(call.as_mut().now_or_never(), Some(Err(_))));
+            calls.push(call);
+        }
+        assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
     }
 
     #[tokio::test]

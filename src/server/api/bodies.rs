@@ -1,0 +1,231 @@
+//! Bodies of the calls on the slow path that end by themselves, for gRPC, the gateway and the v2
+//! API alike.
+//!
+//! A request body has a deadline for a sender that stalls. A large response counts as unsent bytes,
+//! however it was encoded. Both report their progress to an orderly stop.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fated_core::kernel::limits;
+use futures_util::{StreamExt, stream::unfold};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use tokio::time::timeout;
+use tonic::{Status, body::Body};
+
+use super::{
+    Handle,
+    drain::{DrainHold, TRANSFER_BYTES_MIN, Transfer},
+    response_permits::{CallKind, PermitSlot},
+    shares::{ClientShare, IDLE_TIMEOUT},
+    unsent::UnsentResponse,
+};
+
+/// Time without request data after which a call returns its response permit.
+const PERMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size from which a buffer of a unary response counts as unsent bytes.
+pub(super) const HELD_BYTES_MIN: usize = limits::RANGE_FIRST_BYTES;
+/// Bytes of one piece of such a buffer.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// Wraps the body of a request. While its sender stalls, `permit` is available to other calls.
+pub(super) fn track_request(
+    body: Body,
+    kind: CallKind,
+    share: &ClientShare,
+    permit: Option<PermitSlot>,
+) -> Body {
+    if !kind.is_finite() || body.is_end_stream() {
+        return body;
+    }
+    let upload = Upload {
+        body,
+        permit,
+        transfer: Transfer::request(&share.activity),
+    };
+    Body::new(StreamBody::new(unfold(upload, Upload::next).fuse()))
+}
+
+/// State of a request body.
+struct Upload {
+    body: Body,
+    permit: Option<PermitSlot>,
+    transfer: Transfer,
+}
+
+impl Upload {
+    async fn next(mut self) -> Option<(Result<Frame<Bytes>, Status>, Self)> {
+        let frame = match timeout(PERMIT_IDLE_TIMEOUT, self.body.frame()).await {
+            Ok(frame) => frame?,
+            Err(_) => self.next_without_permit().await?,
+        };
+        if let Some(data) = frame.as_ref().ok().and_then(Frame::data_ref) {
+            self.transfer.advance(data.len());
+        }
+        Some((frame, self))
+    }
+
+    async fn next_without_permit(&mut self) -> Option<Result<Frame<Bytes>, Status>> {
+        drop(self.permit.as_ref().and_then(PermitSlot::take));
+        let Ok(frame) = timeout(IDLE_TIMEOUT, self.body.frame()).await else {
+            let seconds = IDLE_TIMEOUT.as_secs();
+            let text = format!("the client sent no data of its request for {seconds} s");
+            return Some(Err(Status::deadline_exceeded(text)));
+        };
+        if let Some(permit) = &self.permit {
+            permit.fill().await;
+        }
+        frame
+    }
+}
+
+/// Wraps the body of a response.
+pub(super) fn track_response(
+    body: Body,
+    kind: CallKind,
+    share: &Arc<ClientShare>,
+    handle: &Handle,
+) -> Body {
+    let is_small = |bytes| bytes < TRANSFER_BYTES_MIN as u64;
+    if !kind.is_finite() || body.size_hint().exact().is_some_and(is_small) {
+        return body;
+    }
+    Body::new(TrackedResponse {
+        body,
+        kind,
+        held: None,
+        transfer: Transfer::response(&share.activity),
+        work: None,
+        _hold: handle.drain().hold(),
+        share: Arc::clone(share),
+        handle: handle.clone(),
+    })
+}
+
+/// Response body that moves large buffers into the budget of unsent bytes.
+struct TrackedResponse {
+    body: Body,
+    kind: CallKind,
+    /// Rest of the last buffer of `body`. Never empty.
+    held: Option<UnsentResponse>,
+    transfer: Transfer,
+    /// Set while the body waits for this process and not for the client.
+    work: Option<DrainHold>,
+    _hold: DrainHold,
+    share: Arc<ClientShare>,
+    handle: Handle,
+}
+
+impl HttpBody for TrackedResponse {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        loop {
+            if let Some(held) = &mut this.held {
+                let piece = held.take(PIECE_BYTES)?.expect("bytes are left");
+                this.held.take_if(|held| held.left() == 0);
+                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            }
+            let polled = Pin::new(&mut this.body).poll_frame(cx);
+            let is_working = polled.is_pending() && this.kind == CallKind::Download;
+            this.work = is_working.then(|| this.handle.drain().work());
+            let data = match ready!(polled).map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => data,
+                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
+                None => return Poll::Ready(None),
+            };
+            // A download holds only one message, so its client may pause.
+            if data.len() < HELD_BYTES_MIN || this.kind == CallKind::Download {
+                this.transfer.advance(data.len());
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            let budget = this.handle.large_reads().unsent();
+            this.held = Some(budget.hold(&this.share, vec![data]));
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.held.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let held = self.held.as_ref().map_or(0, UnsentResponse::left) as u64;
+        let exact = self.body.size_hint().exact();
+        exact.map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + held))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use http_body_util::Full;
+    use tokio::sync::mpsc;
+    use tokio_stream::wrappers::UnboundedReceiverStream;
+
+    use super::*;
+    use crate::api::{
+        ApiLimits,
+        response_permits::{PermitClass, ResponsePermits},
+    };
+
+    const UNARY: CallKind = CallKind::Unary(PermitClass::Data);
+
+    fn handle() -> Handle {
+        Handle::new(mpsc::unbounded_channel().0, ApiLimits::default())
+    }
+
+    /// Goal: a page that was built as one buffer counts as unsent bytes until it is taken, and
+    /// arrives whole with its length.
+    #[tokio::test]
+    async fn large_pages_count_as_unsent_bytes() {
+        let share = ClientShare::new();
+        let page: Bytes = (0..HELD_BYTES_MIN + 5).map(|at| at as u8).collect();
+        let body = Body::new(Full::new(page.clone()));
+        let mut body = track_response(body, UNARY, &share, &handle());
+        assert_eq!(body.size_hint().exact(), Some(page.len() as u64));
+        let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert_eq!(share.unsent.bytes(), page.len() - first.len());
+        assert!(!body.is_end_stream());
+        let rest = body.collect().await.unwrap().to_bytes();
+        assert!([first, rest].concat() == page);
+        assert_eq!(share.unsent.bytes(), 0);
+    }
+
+    /// Goal: a call whose sender stalls leaves its permit to the next call, and receives no further
+    /// data until it has a permit again.
+    #[tokio::test]
+    async fn a_stalled_sender_returns_its_permit() {
+        let (permits, handle) = (ResponsePermits::default(), handle());
+        let slot = || PermitSlot::new(&permits, PermitClass::Data, &handle);
+        let slots: Vec<_> = (0..limits::CLIENT_RESPONSES_MAX).map(|_| slot()).collect();
+        for slot in &slots {
+            slot.fill().await;
+        }
+        let (sender, frames) = mpsc::unbounded_channel::<Result<_, Status>>();
+        let body = Body::new(StreamBody::new(UnboundedReceiverStream::new(frames)));
+        let mut body = track_request(body, UNARY, &ClientShare::new(), Some(slots[0].clone()));
+        let next = slot();
+        tokio::select! {
+            _ = body.frame() => panic!("nothing was sent"),
+            () = next.fill() => {}
+        }
+        sender.send(Ok(Frame::data(Bytes::from("late")))).unwrap();
+        assert!(body.frame().now_or_never().is_none());
+        drop(next);
+        let data = body.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert_eq!(data, "late");
+        assert!(slots[0].take().is_some());
+    }
+}
