@@ -467,11 +467,11 @@ impl TlsContext {
         &self,
         socket: MovableSocket,
     ) -> Result<(TlsStream<MovableSocket>, String, Option<PeerCertificate>), HandshakeError> {
-        if let Some(reply) = plaintext::reply_to(&socket).await {
+        if let Some(version) = plaintext::detect(&socket).await {
             tokio::spawn(async move {
                 let mut socket = socket;
                 // The client may have closed the connection.
-                if socket.write_all(&reply).await.is_ok() {
+                if plaintext::reject(&mut socket, version).await.is_ok() {
                     drain_rejected_socket(socket).await;
                 }
             });

@@ -5,6 +5,7 @@ mod certificates;
 mod clients;
 mod crowd;
 mod members;
+mod protocols;
 mod reload;
 mod tools;
 pub mod users;
