@@ -16,6 +16,7 @@ mod early;
 mod errors;
 mod flood;
 mod gateway;
+mod http1;
 mod junk;
 mod level;
 mod model;

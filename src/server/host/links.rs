@@ -17,7 +17,7 @@ use std::{
     net::IpAddr,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -28,10 +28,11 @@ use fated_core::{
     host::wire::absent_reason,
     kernel::{ClusterId, Event, LinkId, LinkOp, MemberId, limits},
 };
+use fated_net::Socket;
 use fated_tls::Tls;
 use serde_json::json;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     sync::{
         Semaphore,
         mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
@@ -71,6 +72,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 pub type MemberListSource =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Option<Bytes>> + Send>> + Send + Sync>;
 
+/// Serves an HTTP request on a peer port. Returns true if its path exists.
+pub(crate) type PeerHttpServer =
+    Box<dyn Fn(Box<dyn Socket>) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
+
 /// Identity and timeouts of this member for its links.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkIdentity {
@@ -99,6 +104,7 @@ struct LinkRegistry {
     tls: Option<Tls>,
     events: UnboundedSender<Event>,
     directory: MemberListSource,
+    http_server: OnceLock<PeerHttpServer>,
     log: Log,
     metrics: Metrics,
     rejections: RepeatLimiter,
@@ -160,6 +166,7 @@ impl Links {
             tls,
             events,
             directory,
+            http_server: OnceLock::new(),
             log,
             metrics,
             rejections: RepeatLimiter::default(),
@@ -173,6 +180,11 @@ impl Links {
             registry,
             acceptors,
         }
+    }
+
+    /// Passes connections that begin with an HTTP request to `server`.
+    pub(crate) fn set_http_server(&self, server: PeerHttpServer) {
+        let _ = self.registry.http_server.set(server);
     }
 
     /// Closes the listeners, and the links once their queued frames are sent. The other members
@@ -375,6 +387,16 @@ async fn accept_handshake(
     mut socket: PeerSocket,
 ) -> Result<Option<(PeerSocket, MemberId)>, String> {
     let identity = &registry.identity;
+    // Methods of HTTP are upper case, and the handshake begins in lower case.
+    if let Some(serve) = registry.http_server.get()
+        && first.is_ascii_uppercase()
+    {
+        let reader = AsyncReadExt::chain(std::io::Cursor::new([first]), socket.reader);
+        return match serve(Box::new(tokio::io::join(reader, socket.writer))).await {
+            true => Ok(None),
+            false => Err("the remote end uses HTTP and not fated's peer protocol".to_owned()),
+        };
+    }
     let received = wire::read_handshake(first, &mut socket.reader).await?;
     let answer = Handshake::reply(received, identity.cluster, identity.member);
     if received == DecodedHandshake::Handshake(Handshake::INQUIRY) {

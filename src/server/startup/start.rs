@@ -25,6 +25,7 @@ use crate::{
         Handle, dispatch_v2_events,
         drain::relay_signal,
         expire_v2_nodes,
+        http::peer,
         metrics::{ApiMetrics, FEATURES, FeatureGate, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},
     },
@@ -170,6 +171,7 @@ async fn run_member(
         log.clone(),
         metrics.clone(),
     );
+    serve_peer_pages(&links, handle.clone());
     let responder = Box::new(ApiResponder {
         handle: handle.clone(),
         log: log.clone(),
@@ -283,6 +285,13 @@ fn directory(handle: Handle) -> MemberListSource {
             }
         })
     })
+}
+
+/// Makes the peer ports answer HTTP requests.
+fn serve_peer_pages(links: &Links, handle: Handle) {
+    links.set_http_server(Box::new(move |socket| {
+        Box::pin(peer::serve(handle.clone(), socket))
+    }));
 }
 
 /// Returns the most important settings for the log.

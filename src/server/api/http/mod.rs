@@ -10,6 +10,7 @@ pub(crate) mod health;
 pub(crate) mod json;
 pub(crate) mod level;
 pub(crate) mod paths;
+pub(crate) mod peer;
 mod proxy;
 pub(crate) mod redirect;
 pub(crate) mod router;
