@@ -1,7 +1,12 @@
 //! Permissions of a user to read and write keys: the union of the grants of its roles.
 //!
-//! Invariant: merged ranges are sorted and neither touch nor overlap. A request is therefore
-//! covered by a single range or not at all, and a lookup is a binary search.
+//! The grants of each role are merged once and shared by its users, so that the memory and the time
+//! for a change do not grow with grants times users.
+//!
+//! Invariant: the merged ranges of a role are sorted and neither touch nor overlap. A lookup is
+//! therefore a binary search in each role.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use fated_proto::authpb::{Permission, permission::Type};
@@ -12,6 +17,12 @@ const OPEN_END: &[u8] = b"\0";
 /// Merged permissions of a user.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Permissions {
+    roles: Vec<Arc<RoleRanges>>,
+}
+
+/// Merged grants of one role.
+#[derive(PartialEq, Eq, Debug)]
+struct RoleRanges {
     read: PermittedRanges,
     write: PermittedRanges,
 }
@@ -33,20 +44,35 @@ impl Permissions {
                 Err(_) => {}
             }
         }
-        Self {
+        let ranges = RoleRanges {
             read: PermittedRanges::merged(read),
             write: PermittedRanges::merged(write),
-        }
+        };
+        let roles = vec![Arc::new(ranges)];
+        Self { roles }
+    }
+
+    /// Returns the union of these permissions, which shares their ranges.
+    pub(super) fn union<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
+        let roles = parts.flat_map(|part| &part.roles).cloned().collect();
+        Self { roles }
+    }
+
+    /// Returns true if both consist of the same allocations.
+    #[cfg(test)]
+    pub(super) fn shares_ranges(&self, other: &Self) -> bool {
+        let others = other.roles.iter().map(Arc::as_ptr);
+        self.roles.iter().map(Arc::as_ptr).eq(others)
     }
 
     /// Returns true if all keys of a request may be read.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.read.covers(key, range_end)
+        covers(self.roles.iter().map(|role| &role.read), key, range_end)
     }
 
     /// Returns true if all keys of a request may be written.
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.write.covers(key, range_end)
+        covers(self.roles.iter().map(|role| &role.write), key, range_end)
     }
 }
 
@@ -109,19 +135,37 @@ impl PermittedRanges {
         Self(merged)
     }
 
-    /// Returns true if one range covers every key of a request. As in etcd, a single key and a
-    /// range whose end is not greater than its start both need only the permission for their first
-    /// key.
-    fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+    /// Returns the range that contains a key.
+    fn find(&self, key: &[u8]) -> Option<&PermittedRange> {
         let after = self.0.partition_point(|range| range.from[..] <= *key);
-        let Some(range) = after.checked_sub(1).map(|at| &self.0[at]) else {
+        let range = &self.0[after.checked_sub(1)?];
+        let contains = range.end.as_ref().is_none_or(|end| *key < end[..]);
+        contains.then_some(range)
+    }
+}
+
+/// Returns true if the ranges of all roles together cover every key of a request. As in etcd, a
+/// single key and a range whose end is not greater than its start both need only the permission for
+/// their first key.
+fn covers<'a>(
+    roles: impl Iterator<Item = &'a PermittedRanges> + Clone,
+    key: &'a [u8],
+    range_end: &[u8],
+) -> bool {
+    // First key that is not yet known to be covered.
+    let mut next = key;
+    loop {
+        let mut has_advanced = false;
+        for ranges in roles.clone() {
+            match ranges.find(next).map(|range| &range.end) {
+                None => {}
+                Some(None) => return true,
+                Some(Some(end)) if range_end != OPEN_END && *range_end <= end[..] => return true,
+                Some(Some(end)) => (next, has_advanced) = (&end[..], true),
+            }
+        }
+        if !has_advanced {
             return false;
-        };
-        let Some(end) = &range.end else { return true };
-        match range_end {
-            OPEN_END => false,
-            range_end if range_end <= key => key < &end[..],
-            range_end => range_end <= &end[..],
         }
     }
 }

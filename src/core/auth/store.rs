@@ -83,6 +83,8 @@ pub struct AuthStore {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
+    /// Merged grants of each role.
+    role_permissions: BTreeMap<String, Permissions>,
     tokens: BTreeMap<TokenDigest, Token>,
     /// Tokens, keyed by the index of the entry that issued them.
     logins: BTreeMap<LogIndex, TokenDigest>,
@@ -99,6 +101,7 @@ impl AuthStore {
             revision: 1,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
+            role_permissions: BTreeMap::new(),
             tokens: BTreeMap::new(),
             logins: BTreeMap::new(),
             written: None,
@@ -108,12 +111,12 @@ impl AuthStore {
         })?;
         scan(view, Bucket::AuthRoles, |key, value| {
             let role = Role::decode(value).ok()?;
-            store.roles.insert(text(key)?, role);
+            store.insert_role(text(key)?, role);
             Some(())
         })?;
         scan(view, Bucket::AuthUsers, |key, value| {
             let stored = authpb::User::decode(value).ok()?;
-            let permissions = merged(&store.roles, &stored);
+            let permissions = merged(&store.role_permissions, &stored);
             let user = User {
                 stored,
                 permissions,
@@ -364,6 +367,7 @@ impl AuthStore {
             return Err(ApiError::InvalidAuthMgmt);
         }
         self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
+        self.role_permissions.remove(name);
         self.delete(view, Bucket::AuthRoles, name.as_bytes());
         for mut stored in self.stored_with(name) {
             stored.roles.retain(|own| own != name);
@@ -475,7 +479,7 @@ impl AuthStore {
     }
 
     fn put_user<B: Backend>(&mut self, view: &mut View<B>, stored: authpb::User) {
-        let permissions = merged(&self.roles, &stored);
+        let permissions = merged(&self.role_permissions, &stored);
 
         let name = text(&stored.name).expect("names are valid UTF-8");
         let record = stored.encode_to_vec().into();
@@ -490,11 +494,17 @@ impl AuthStore {
     fn put_role<B: Backend>(&mut self, view: &mut View<B>, name: &str, role: Role) {
         let record = role.encode_to_vec().into();
         self.put(view, Bucket::AuthRoles, name.as_bytes(), record);
-        self.roles.insert(name.to_owned(), role);
-        let roles = &self.roles;
+        self.insert_role(name.to_owned(), role);
+        let roles = &self.role_permissions;
         for user in self.users.values_mut().filter(|user| user.has_role(name)) {
             user.permissions = merged(roles, &user.stored);
         }
+    }
+
+    fn insert_role(&mut self, name: String, role: Role) {
+        let permissions = Permissions::merged(role.key_permission.iter());
+        self.role_permissions.insert(name.clone(), permissions);
+        self.roles.insert(name, role);
     }
 
     fn increment_revision<B: Backend>(&mut self, view: &mut View<B>) {
@@ -545,9 +555,8 @@ impl AuthStore {
 }
 
 /// Returns the merged permissions of a user's roles. Missing roles, such as `root`, add none.
-fn merged(roles: &BTreeMap<String, Role>, user: &authpb::User) -> Permissions {
-    let own = user.roles.iter().filter_map(|role| roles.get(role));
-    Permissions::merged(own.flat_map(|role| &role.key_permission))
+fn merged(roles: &BTreeMap<String, Permissions>, user: &authpb::User) -> Permissions {
+    Permissions::union(user.roles.iter().filter_map(|role| roles.get(role)))
 }
 
 fn token_key(digest: &TokenDigest) -> Vec<u8> {

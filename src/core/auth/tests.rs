@@ -34,8 +34,8 @@ fn line(key: &str, range_end: &str) -> (Vec<u8>, Vec<u8>) {
     (from, end)
 }
 
-/// Goal: merged permissions cover a request exactly if every part of it is granted. Method: splits
-/// the key space at all bounds that occur and checks each part separately.
+/// Goal: permissions cover a request exactly if every part of it is granted by any role. Method:
+/// splits the key space at all bounds that occur and checks each part separately.
 #[test]
 fn merged_ranges_cover_what_their_union_covers() {
     const KEYS: [&str; 9] = ["a", "a\0", "aa", "ab", "b", "b\0", "ba", "c", "d"];
@@ -46,7 +46,7 @@ fn merged_ranges_cover_what_their_union_covers() {
         choices[usize::try_from(at).unwrap()]
     };
     let mut covered = 0;
-    for _ in 0..20_000 {
+    for round in 0..20_000 {
         let grants: Vec<(&str, &str)> = (0..4)
             .map(|_| (pick(&KEYS), pick(&ENDS)))
             .filter(|(key, end)| end.is_empty() || *end == "\0" || key < end)
@@ -55,7 +55,9 @@ fn merged_ranges_cover_what_their_union_covers() {
             .iter()
             .map(|(key, end)| grant(Type::Read, key, end))
             .collect();
-        let permissions = Permissions::merged(stored.iter());
+        let roles = stored.chunks(1 + round % 4);
+        let roles: Vec<_> = roles.map(|it| Permissions::merged(it.iter())).collect();
+        let permissions = Permissions::union(roles.iter());
         let (key, range_end) = (pick(&KEYS), pick(&ENDS));
         let (from, end) = line(key, range_end);
         // A range whose end is not greater than its start needs only its first key.
@@ -199,4 +201,17 @@ fn a_user_without_password_cannot_log_in() {
     let revision = store.revision();
     let refused = store.login(&mut view, login("c", 1, revision), LogIndex::new(1));
     assert_eq!(refused, Err(ApiError::AuthFailed));
+}
+
+/// Goal: users hold no copy of the grants of a role, after a change of it and after a reload.
+#[test]
+fn users_share_the_ranges_of_a_role() {
+    let (mut store, mut view) = initial_store();
+    store.grant_role(&mut view, ROOT, "r").unwrap();
+    let permission = Some(grant(Type::Write, "m", "n"));
+    store.grant_permission(&mut view, "r", permission).unwrap();
+    for store in [AuthStore::load(&view).unwrap(), store] {
+        let [first, second] = ["a", ROOT].map(|name| store.user(name).unwrap().permissions());
+        assert!(first.may_write(b"m", b"") && first.shares_ranges(second));
+    }
 }
