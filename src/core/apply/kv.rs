@@ -370,6 +370,8 @@ pub(crate) fn build_range_response(request: &RangeRequest, result: RangeResult) 
     let (mut answer, keys) =
         response_without_records(request, kvs.len(), result.count, result.revision);
     kvs.truncate(keys);
+    // A waiting response must not hold memory for the records that were removed.
+    kvs.shrink_to(2 * keys);
     if request.keys_only {
         kvs.iter_mut().for_each(strip_value);
     }

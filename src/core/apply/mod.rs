@@ -21,6 +21,7 @@ mod inspect;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod order;
+mod ranked;
 pub(crate) mod reads;
 pub(crate) mod result;
 pub(crate) mod txn;

@@ -49,21 +49,21 @@ pub fn filter(kvs: &mut Vec<KeyValue>, request: &RangeRequest) {
     if !has_filters(request) {
         return;
     }
+    kvs.retain(|kv| passes_filters(request, kv.mod_revision, kv.create_revision));
+}
+
+/// Returns true if the revision filters admit a key with these revisions.
+pub(super) fn passes_filters(request: &RangeRequest, modified: i64, created: i64) -> bool {
     let within = |value: i64, low: i64, high: i64| {
         let high_in = value < high || (value == high && !mutant!("highest-revision-left-out"));
         (low == 0 || value >= low) && (high == 0 || high_in)
     };
-    kvs.retain(|kv| {
-        within(
-            kv.mod_revision,
-            request.min_mod_revision,
-            request.max_mod_revision,
-        ) && within(
-            kv.create_revision,
+    within(modified, request.min_mod_revision, request.max_mod_revision)
+        && within(
+            created,
             request.min_create_revision,
             request.max_create_revision,
         )
-    });
 }
 
 /// Sorts the records as requested. Equal elements stay in key order, also when descending.

@@ -21,6 +21,7 @@ mod index;
 mod key;
 mod key_index;
 mod prefixes;
+mod ranked;
 mod read;
 mod read_many;
 mod record;

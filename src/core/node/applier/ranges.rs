@@ -186,6 +186,11 @@ impl<B: Backend> Applier<B> {
         request: RangeRequest,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
+        if let Some(response) = self.machine.ranked_range(&request) {
+            let result = split_error(response)?.map(Response::Range);
+            self.reply_to_range(call, result, cx);
+            return Ok(());
+        }
         let first = self.ranges.first;
         let begin = || {
             let mut walk = self.machine.range_walk(&request)?;
