@@ -106,6 +106,26 @@ impl EventBatch {
         Ok(taken)
     }
 
+    /// Returns the number of positions after which the previous values reach `bytes_max`. Counts
+    /// whole revisions, at least one.
+    pub fn count_within(
+        &mut self,
+        positions: &[usize],
+        bytes_max: usize,
+        store: &dyn History,
+    ) -> Result<usize, DiskError> {
+        let (mut bytes, mut revision) = (0, 0);
+        for (count, position) in positions.iter().enumerate() {
+            let item = &mut self.items[*position];
+            if item.revision != revision && count > 0 && bytes >= bytes_max {
+                return Ok(count);
+            }
+            revision = item.revision;
+            bytes += item.with_prev(store)?.1 - item.bytes;
+        }
+        Ok(positions.len())
+    }
+
     /// Returns a response with these events that all watches with the same options share, and its
     /// size for this watch. Returns `None` if the response has to be split for this watch.
     pub fn shared(
@@ -141,11 +161,7 @@ impl EventBatch {
             });
         }
         let known = self.shared.as_ref().expect("the value was set above");
-        let bytes = known.bytes
-            + match id.get() {
-                0 => 0, // protobuf omits zero values
-                id => int64::encoded_len(WATCH_ID_TAG, &id),
-            };
+        let bytes = known.bytes + watch_id_bytes(id);
         if watcher.fragment && bytes >= fragment_bytes {
             return Ok(None);
         }
@@ -175,7 +191,7 @@ impl BatchEvent {
 
     /// Returns the key of the event.
     pub fn key(&self) -> &[u8] {
-        &self.event.kv.as_ref().expect("an event has a key").key
+        event_key(&self.event)
     }
 
     fn with_prev(&mut self, store: &dyn History) -> Result<&(Event, usize), DiskError> {
@@ -192,6 +208,19 @@ impl BatchEvent {
             self.with_prev = Some((event, bytes));
         }
         Ok(self.with_prev.as_ref().expect("the value was set above"))
+    }
+}
+
+/// Returns the key of an event.
+pub(super) fn event_key(event: &Event) -> &[u8] {
+    &event.kv.as_ref().expect("an event has a key").key
+}
+
+/// Returns the encoded size of a watch id in a response.
+pub(super) fn watch_id_bytes(id: WatchId) -> usize {
+    match id.get() {
+        0 => 0, // protobuf omits zero values
+        id => int64::encoded_len(WATCH_ID_TAG, &id),
     }
 }
 

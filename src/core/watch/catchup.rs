@@ -8,23 +8,29 @@
 
 use std::cmp::max;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
+
+use fated_proto::mvccpb::Event;
 
 use super::History;
 use super::batch::EventBatch;
 use super::hub::Hub;
+use super::large::{EventSelection, SharedFragments};
 use super::stream::ControlResponse;
 use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
 
-/// Window of history, in memory for one slice.
-struct HistoryWindow {
+/// Window of history, in memory for one slice. A large revision is a window of its own.
+#[derive(Debug)]
+pub(super) struct HistoryWindow {
     /// First revision of the window.
-    from: i64,
+    pub from: i64,
     /// First revision after the window.
-    end: i64,
-    batch: EventBatch,
+    pub end: i64,
+    pub batch: EventBatch,
+    /// Small shared responses that were built in this slice.
+    pub built: BTreeMap<EventSelection, SharedFragments>,
     /// Positions in the batch, sorted by key and then by revision.
     by_key: Vec<usize>,
 }
@@ -54,11 +60,20 @@ impl Hub {
                 Some(window) => window,
                 none => none.insert(self.read_window(next, store)?),
             };
-            if (window.from..window.end).contains(&next) {
+            if !(window.from..window.end).contains(&next) {
+                skipped.entry(watch.stream).or_insert(watch.id);
+            } else if !self.large.is_large(window) {
                 examined += self.serve(*watch, next, window, store)?;
+            } else if let Some(work) = self.send_selection(*watch, window, true, store)? {
+                self.advance(*watch, window.end);
+                examined += work;
             } else {
+                self.wait_for_memory(watch.stream);
                 skipped.entry(watch.stream).or_insert(watch.id);
             }
+        }
+        if let Some(window) = window {
+            self.large.maybe_cache(window, store);
         }
         self.advance_catch_up_cursors(&picked, &skipped);
         Ok(self.needs_catch_up())
@@ -112,7 +127,7 @@ impl Hub {
         self.respond(watch.stream, answer);
     }
 
-    fn read_window(&self, from: i64, store: &dyn History) -> Result<HistoryWindow, DiskError> {
+    fn read_window(&mut self, from: i64, store: &dyn History) -> Result<HistoryWindow, DiskError> {
         assert!(
             from <= self.revision,
             "catch-up must not start after the hub's revision"
@@ -121,34 +136,35 @@ impl Hub {
             from >= self.compact_revision,
             "catch-up must not read compacted revisions"
         );
+        if let Some(window) = self.large.take_cached(from, store) {
+            return Ok(window);
+        }
+        let cached = self.large.cached_revision().filter(|cached| *cached > from);
+        let to = cached.map_or(self.revision, |cached| cached - 1);
         let (revisions_max, bytes_max) =
             (self.settings.catchup_revisions, self.settings.catchup_bytes);
-        let (revisions, end) = store.events(from, self.revision, revisions_max, bytes_max)?;
+        let (revisions, mut end) = store.events(from, to, revisions_max, bytes_max)?;
         assert!(end > from, "reading history makes progress");
         assert!(
             end <= self.revision + 1,
             "the store reads no further than requested"
         );
-        let batch = EventBatch::new(
-            revisions
-                .iter()
-                .map(|(revision, events)| (*revision, &events[..])),
-        );
-        let items = batch.items();
-        assert!(items.first().is_none_or(|first| first.revision >= from));
-        assert!(items.last().is_none_or(|last| last.revision < end));
-        let mut by_key: Vec<usize> = (0..items.len()).collect();
-        by_key.sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
-        Ok(HistoryWindow {
-            from,
-            end,
-            batch,
-            by_key,
-        })
+        let revisions = revisions.iter().map(|(at, events)| (*at, &events[..]));
+        let is_large = |(_, events): &(i64, &[Event])| events.len() > self.large.small_events_max;
+        if let Some((at, events)) = revisions.clone().find(is_large) {
+            let large = HistoryWindow::new(at, at + 1, [(at, events)]);
+            if at == from {
+                return Ok(large);
+            }
+            self.large.maybe_cache(large, store);
+            end = at;
+        }
+        let revisions = revisions.take_while(|(at, _)| *at < end);
+        Ok(HistoryWindow::new(from, end, revisions))
     }
 
-    /// Sends a watch its events of the window and moves the watch to the end of the window. Returns
-    /// the number of events that were checked.
+    /// Sends a watch its events of the window, or only the first revisions if their previous values
+    /// are large. Returns the number of events that were checked.
     fn serve(
         &mut self,
         watch: WatchKey,
@@ -164,9 +180,24 @@ impl Hub {
             let item = &items[*position];
             item.revision >= next && watcher.matches(&item.event)
         });
+        let mut end = window.end;
+        if watcher.prev_kv {
+            let (batch, bytes_max) = (&mut window.batch, self.settings.catchup_bytes);
+            let count = batch.count_within(&positions, bytes_max, store)?;
+            end = positions
+                .get(count)
+                .map_or(end, |rest| batch.items()[*rest].revision);
+            positions.truncate(count);
+        }
         if !positions.is_empty() {
             self.send_events(watch, &mut window.batch, &positions, store)?;
         }
+        self.advance(watch, end);
+        Ok(examined)
+    }
+
+    /// Records that a watch has received its events before the revision `end`.
+    fn advance(&mut self, watch: WatchKey, end: i64) {
         let stream = self
             .streams
             .get_mut(&watch.stream)
@@ -175,16 +206,15 @@ impl Hub {
             .watches
             .get_mut(&watch.id)
             .expect("the entry was found above");
-        if window.end > self.revision {
-            watcher.position = WatchPosition::Synced { from: window.end };
+        if end > self.revision {
+            watcher.position = WatchPosition::Synced { from: end };
             stream.behind.remove(&watch.id);
             self.synced.insert(&watcher.span, watch);
             self.caught_up += 1;
         } else {
-            watcher.position = WatchPosition::Behind { next: window.end };
+            watcher.position = WatchPosition::Behind { next: end };
         }
         self.update_ready(watch.stream);
-        Ok(examined)
     }
 
     /// Advances the cursor of each visited stream, and the stream with which the next slice begins.
@@ -215,8 +245,36 @@ impl Hub {
 }
 
 impl HistoryWindow {
+    /// Creates a window with the events of the revisions in `from..end`.
+    pub fn new<'a>(
+        from: i64,
+        end: i64,
+        revisions: impl IntoIterator<Item = (i64, &'a [Event])>,
+    ) -> Self {
+        let batch = EventBatch::new(revisions.into_iter());
+        let items = batch.items();
+        assert!(items.first().is_none_or(|first| first.revision >= from));
+        assert!(items.last().is_none_or(|last| last.revision < end));
+        let mut by_key: Vec<usize> = (0..items.len()).collect();
+        by_key.sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
+        Self {
+            from,
+            end,
+            batch,
+            built: BTreeMap::new(),
+            by_key,
+        }
+    }
+
     /// Returns the positions of the events on these keys, in revision order.
-    fn positions(&self, span: &WatchSpan) -> Vec<usize> {
+    pub fn positions(&self, span: &WatchSpan) -> Vec<usize> {
+        let mut positions = self.by_key[self.key_range(span)].to_vec();
+        positions.sort_unstable();
+        positions
+    }
+
+    /// Returns the place of the events on these keys in key order.
+    pub fn key_range(&self, span: &WatchSpan) -> Range<usize> {
         let key = |position: &usize| self.batch.items()[*position].key();
         let (start, end) = match span {
             WatchSpan::Key(key) => (key, Bound::Included(key)),
@@ -236,8 +294,6 @@ impl HistoryWindow {
             }
             Bound::Unbounded => true,
         });
-        let mut positions = self.by_key[low..high].to_vec();
-        positions.sort_unstable();
-        positions
+        low..high
     }
 }

@@ -53,6 +53,15 @@ impl WatcherGroup {
         self.ranges.visit(key, on_match);
     }
 
+    /// Returns the watches on any of these sorted and distinct keys, in order and each once.
+    pub fn matching(&self, keys: &[&[u8]]) -> Vec<WatchKey> {
+        let single = keys.iter().filter_map(|key| self.keys.get(*key));
+        let mut watches: Vec<WatchKey> = single.flatten().copied().collect();
+        self.ranges.collect_matching(keys, &mut watches);
+        watches.sort_unstable();
+        watches
+    }
+
     /// Asserts the invariants of the structure. Returns the number of watches.
     pub fn check(&self) -> usize {
         assert!(self.keys.values().all(|watches| !watches.is_empty()));

@@ -21,6 +21,7 @@ use super::{
     History, HubSettings,
     batch::{EventBatch, responses},
     group::WatcherGroup,
+    large::LargeRevisions,
     stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
     watcher::{WatchKey, WatchPosition, WatchSpan, Watcher},
 };
@@ -51,11 +52,12 @@ pub struct Hub {
     pub(super) output: HubOutput,
     pub(super) events_sent: u64,
     pub(super) caught_up: u64,
+    pub(super) large: LargeRevisions,
     fell_behind: u64,
     set_back: u64,
     ticks: BTreeSet<(Instant, StreamId)>,
     /// Header for shared responses, except for its revision.
-    shared_header: rpc::ResponseHeader,
+    pub(super) shared_header: rpc::ResponseHeader,
 }
 
 /// Counters of the hub for metrics.
@@ -95,6 +97,7 @@ impl Hub {
             output: HubOutput::default(),
             events_sent: 0,
             caught_up: 0,
+            large: LargeRevisions::default(),
             fell_behind: 0,
             set_back: 0,
             ticks: BTreeSet::new(),
@@ -129,6 +132,7 @@ impl Hub {
         }
         let ticked = self.ticks.remove(&(closed.tick_at, stream));
         assert!(ticked, "every stream has its tick");
+        self.release_large(stream, u64::MAX);
         self.ready.remove(&stream);
     }
 
@@ -169,6 +173,7 @@ impl Hub {
     pub fn credit(&mut self, stream: StreamId, bytes: u64) {
         if let Some(found) = self.streams.get_mut(&stream) {
             found.credit(bytes, &self.settings, &mut self.output);
+            self.release_large(stream, bytes);
             self.update_ready(stream);
         }
     }
@@ -195,12 +200,18 @@ impl Hub {
         if self.streams.is_empty() {
             return Ok(());
         }
+        if events.len() > self.large.small_events_max {
+            return self.fan_out(events, store);
+        }
         let mut batch = EventBatch::new([(revision, events)].into_iter());
         batch.shared_header = self.shared_header;
         let mut hits = Vec::new();
         for (position, item) in batch.items().iter().enumerate() {
             self.synced
                 .visit(item.key(), &mut |watch| hits.push((watch, position)));
+            if hits.len() > self.settings.catchup_events && events.len() > 1 {
+                return self.fan_out(events, store);
+            }
         }
         hits.sort_unstable();
         // A single matching watch gets a separate response.
@@ -357,6 +368,7 @@ impl Hub {
 
     /// Asserts the hub's invariants.
     pub fn check(&self) {
+        self.large.check();
         let counters = self.counters();
         assert_eq!(
             self.synced.check(),
@@ -470,7 +482,8 @@ impl Hub {
             stream.notified.insert(watch.id);
         }
         stream.key_bytes += span.bytes();
-        let watcher = Watcher::new(request, span, position, progress_floor);
+        let mut watcher = Watcher::new(request, span, position, progress_floor);
+        watcher.header_revision = revision;
         let replaced = stream.watches.insert(watch.id, watcher);
         assert!(replaced.is_none(), "the id was free");
     }
@@ -532,12 +545,7 @@ impl Hub {
             return Ok(());
         }
         if blocked {
-            self.synced.remove(&watcher.span, watch);
-            watcher.position = WatchPosition::Behind {
-                next: self.revision,
-            };
-            stream.behind.insert(watch.id);
-            self.fell_behind += 1;
+            self.fall_behind(watch);
             return Ok(());
         }
         if many {
@@ -560,6 +568,17 @@ impl Hub {
         Ok(())
     }
 
+    /// Makes a synced watch read the hub's revision from the history.
+    pub(super) fn fall_behind(&mut self, watch: WatchKey) {
+        let stream = self.streams.get_mut(&watch.stream).expect("it is open");
+        let watcher = stream.watches.get_mut(&watch.id).expect("it exists");
+        self.synced.remove(&watcher.span, watch);
+        let next = self.revision;
+        watcher.position = WatchPosition::Behind { next };
+        stream.behind.insert(watch.id);
+        self.fell_behind += 1;
+    }
+
     /// Sends events of a batch to a watch whose stream is not blocked.
     pub(super) fn send_events(
         &mut self,
@@ -577,7 +596,7 @@ impl Hub {
             .watches
             .get_mut(&watch.id)
             .expect("the caller checked that the entry exists");
-        watcher.busy = true;
+        (watcher.busy, watcher.header_revision) = (true, self.revision);
         let fragment_bytes = watcher.fragment.then_some(self.settings.fragment_bytes);
         let events = batch.take(positions, watcher, store)?;
         self.events_sent += events.len() as u64;
@@ -637,7 +656,8 @@ impl Hub {
         }
     }
 
-    fn end(&mut self, stream: StreamId, error: ApiError) {
+    /// Closes a stream and sends the error to its client.
+    pub(super) fn end(&mut self, stream: StreamId, error: ApiError) {
         self.close(stream);
         self.output.items.push((stream, StreamItem::End(error)));
     }

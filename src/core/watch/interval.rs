@@ -49,6 +49,11 @@ impl IntervalTree {
         visit(self.root.as_deref(), key, on_match);
     }
 
+    /// Appends each watch whose range contains any of these sorted keys.
+    pub fn collect_matching(&self, keys: &[&[u8]], watches: &mut Vec<WatchKey>) {
+        collect_matching(self.root.as_deref(), keys, watches);
+    }
+
     /// Asserts order, balance and reach. Returns the number of watches.
     pub fn check(&self) -> usize {
         check(self.root.as_deref())
@@ -201,6 +206,19 @@ fn visit(tree: Option<&IntervalNode>, key: &[u8], on_match: &mut dyn FnMut(Watch
         }
         visit(node.right.as_deref(), key, on_match);
     }
+}
+
+fn collect_matching(tree: Option<&IntervalNode>, keys: &[&[u8]], watches: &mut Vec<WatchKey>) {
+    let Some(node) = tree.filter(|node| keys.first().is_some_and(|key| node.end_max.is_after(key)))
+    else {
+        return;
+    };
+    collect_matching(node.left.as_deref(), keys, watches);
+    let keys = &keys[keys.partition_point(|key| **key < node.start[..])..];
+    if keys.first().is_some_and(|key| node.end.is_after(key)) {
+        watches.extend(&node.watches);
+    }
+    collect_matching(node.right.as_deref(), keys, watches);
 }
 
 fn check(tree: Option<&IntervalNode>) -> usize {

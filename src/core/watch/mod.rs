@@ -11,7 +11,7 @@
 //!   `limits::WATCHES_PER_STREAM_MAX` watches, `HubSettings::key_bytes_max` bytes of keys, and less
 //!   than `HubSettings::window_bytes` of unacknowledged data plus one batch for one watch;
 //! - all streams together: `HubSettings::windows_bytes_max`, plus `HubSettings::window_bytes_min`
-//!   for each stream.
+//!   for each stream. The module `large` limits the batches of revisions with many events.
 //!
 //! Invariants:
 //! - Every watch has a revision `next`. All its events before `next` were sent, in order and once.
@@ -25,6 +25,7 @@ mod catchup;
 mod group;
 mod hub;
 mod interval;
+mod large;
 mod stream;
 mod watcher;
 
@@ -36,6 +37,7 @@ mod tests;
 use std::time::Duration;
 
 pub use hub::{Hub, HubCounters};
+pub(crate) use large::SWEEP_INTERVAL;
 
 use fated_proto::mvccpb::{Event, KeyValue};
 
@@ -43,6 +45,11 @@ use crate::{
     bound,
     kernel::{DiskError, limits},
 };
+
+/// Filter that the API layer adds to a create request if the signed token of its stream has
+/// expired. The rejection then has its place in the order of the stream's responses.
+#[doc(hidden)]
+pub const EXPIRED_TOKEN_FILTER: i32 = i32::MIN;
 
 /// Events of whole revisions in order, and the first revision after them.
 pub type Replay = (Vec<(i64, Vec<Event>)>, i64);

@@ -52,6 +52,8 @@ pub(super) struct HubStream {
     pub tick_at: Instant,
     /// Size of the keys and range ends of all watches, in bytes.
     pub key_bytes: usize,
+    /// Whether catch-up waits for the budget of large responses.
+    pub waits_for_memory: bool,
     id: StreamId,
     next_id: i64,
     in_flight: u64,
@@ -184,6 +186,7 @@ impl HubStream {
             require_leader,
             tick_at,
             key_bytes: 0,
+            waits_for_memory: false,
             id,
             next_id: 0,
             in_flight: 0,
@@ -225,7 +228,7 @@ impl HubStream {
 
     /// Returns true if catch-up can serve the stream.
     pub fn is_ready(&self) -> bool {
-        !self.blocked && !self.behind.is_empty()
+        !self.blocked && !self.behind.is_empty() && !self.waits_for_memory
     }
 
     /// Returns the number of pending responses.

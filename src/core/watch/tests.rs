@@ -13,6 +13,7 @@ use crate::kernel::{ApiError, Credentials, Entropy, Instant, StreamId, StreamIte
 
 mod driven;
 mod flow;
+mod large;
 
 const A: StreamId = StreamId::new(1);
 const B: StreamId = StreamId::new(2);

@@ -112,6 +112,9 @@ pub(super) struct Watcher {
     pub progress_notify: bool,
     /// Whether the watch received events since the last progress tick. The next tick then skips it.
     pub busy: bool,
+    /// Highest revision in the header of a response that was sent while the watch could be behind.
+    /// A response that was built with a lower one is not reused for this watch.
+    pub header_revision: i64,
     no_put: bool,
     no_delete: bool,
 }
@@ -134,9 +137,15 @@ impl Watcher {
             fragment: request.fragment,
             progress_notify: request.progress_notify,
             busy: false,
+            header_revision: 0,
             no_put: has(FilterType::Noput),
             no_delete: has(FilterType::Nodelete),
         }
+    }
+
+    /// Returns the options that determine the responses for given events.
+    pub fn options(&self) -> [bool; 4] {
+        [self.prev_kv, self.fragment, self.no_put, self.no_delete]
     }
 
     /// Returns true if the event passes the filters of the watch.

@@ -259,14 +259,18 @@ fn write(log: &mut EventLog, keys: [u8; 5]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig::with_cases(384))]
 
     #[test]
     fn watches_receive_exactly_the_matching_events(
         settings in settings(),
+        large in prop::option::of((0..3_usize, 1..4000_u64)),
         steps in prop::collection::vec(steps(), 0..160),
     ) {
-        let fixture = HubFixture::new(settings);
+        let mut fixture = HubFixture::new(settings);
+        if let Some(limits) = large {
+            (fixture.hub.large.small_events_max, fixture.hub.large.bytes_max) = limits;
+        }
         let mut driven = CheckedHub { fixture, clients: BTreeMap::new() };
         driven.step(WatchStep::Open(1));
         for step in steps {

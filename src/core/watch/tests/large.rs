@@ -1,0 +1,204 @@
+//! Tests the work and memory of revisions with many events for many watches.
+
+use std::{cell::Cell, collections::BTreeSet, sync::Arc};
+
+use fated_proto::mvccpb::KeyValue;
+
+use super::*;
+use crate::{
+    kernel::DiskError,
+    watch::{Replay, large::STALLED_SWEEPS_MAX},
+};
+
+const KEYS: usize = 100;
+
+/// Store that counts the reads of the hub.
+struct CountingLog<'a> {
+    log: &'a EventLog,
+    replays: Cell<usize>,
+    lookups: Cell<usize>,
+}
+
+impl History for CountingLog<'_> {
+    fn revision(&self) -> i64 {
+        self.log.revision()
+    }
+
+    fn compact_revision(&self) -> i64 {
+        self.log.compact_revision()
+    }
+
+    fn at(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, DiskError> {
+        self.lookups.set(self.lookups.get() + 1);
+        self.log.at(key, revision)
+    }
+
+    fn events(&self, from: i64, to: i64, count: usize, bytes: usize) -> Result<Replay, DiskError> {
+        self.replays.set(self.replays.get() + 1);
+        self.log.events(from, to, count, bytes)
+    }
+}
+
+/// Returns a hub with `KEYS` keys at revision 2, for which that many events are large.
+fn filled_hub(streams: u64) -> HubFixture {
+    let mut fixture = HubFixture::new(HubSettings {
+        window_bytes: 20_000,
+        catchup_events: KEYS,
+        ..HubSettings::default()
+    });
+    fixture.hub.large.small_events_max = 10;
+    let keys = keys();
+    fixture.write(&keys.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
+    (1..=streams).for_each(|stream| fixture.open(StreamId::new(stream)));
+    fixture
+}
+
+fn keys() -> Vec<String> {
+    (0..KEYS).map(|number| format!("k{number:03}")).collect()
+}
+
+fn delete_all(fixture: &mut HubFixture) {
+    let keys = keys();
+    fixture.write(&[], &keys.iter().map(String::as_str).collect::<Vec<_>>());
+}
+
+/// Creates a watch of all keys apart from the first `skipped`, and consumes the confirmation.
+fn watch(fixture: &mut HubFixture, stream: u64, skipped: u64, base: rpc::WatchCreateRequest) {
+    let request = rpc::WatchCreateRequest {
+        key: format!("k{skipped:03}").into(),
+        range_end: "l".into(),
+        ..base
+    };
+    fixture.create(StreamId::new(stream), request);
+    fixture.take();
+    fixture.hub.credit(StreamId::new(stream), u64::MAX);
+}
+
+/// Returns the shared responses in the output.
+fn take_shared(hub: &mut Hub) -> Vec<(StreamId, Arc<rpc::WatchResponse>)> {
+    let shared = |(stream, item)| match item {
+        StreamItem::Shared { response, .. } => (stream, response),
+        other => panic!("{other:?}"),
+    };
+    hub.take_output().into_iter().map(shared).collect()
+}
+
+/// Goal: synced and late watches, on one stream and on many, cause one read of the revision and one
+/// response for each set of options.
+#[test]
+fn watches_share_a_large_revision() {
+    for (streams, is_late) in [(1, false), (40, false), (1, true), (40, true)] {
+        let mut fixture = filled_hub(streams);
+        if is_late {
+            delete_all(&mut fixture);
+        }
+        for number in 0..40 {
+            let base = rpc::WatchCreateRequest {
+                prev_kv: number % 2 == 1,
+                start_revision: 3,
+                ..Default::default()
+            };
+            watch(&mut fixture, 1 + number % streams, 0, base);
+        }
+        if !is_late {
+            delete_all(&mut fixture);
+        }
+        let store = CountingLog {
+            log: &fixture.log,
+            replays: Cell::new(0),
+            lookups: Cell::new(0),
+        };
+        let mut sent = Vec::new();
+        for _ in 0..100 {
+            for (stream, response) in take_shared(&mut fixture.hub) {
+                fixture.hub.credit(stream, u64::MAX);
+                sent.push(response);
+            }
+            fixture.hub.catch_up(&store).unwrap();
+            fixture.hub.check();
+        }
+        assert_eq!(sent.len(), 40);
+        assert!(sent.iter().all(|response| response.events.len() == KEYS));
+        let with_prev = sent.iter().filter(|it| it.events[0].prev_kv.is_some());
+        assert_eq!(with_prev.count(), 20);
+        assert_eq!(
+            sent.iter().map(Arc::as_ptr).collect::<BTreeSet<_>>().len(),
+            2
+        );
+        assert_eq!(store.replays.get(), usize::from(is_late));
+        assert!(store.lookups.get() <= KEYS);
+        fixture.hub.sweep();
+        fixture.hub.sweep();
+        assert!(!fixture.hub.needs_sweep(), "all memory is freed");
+    }
+}
+
+/// Goal: watches that cannot share responses cause a limited amount of work in each step.
+#[test]
+fn different_ranges_are_served_in_slices() {
+    let mut fixture = filled_hub(40);
+    (1..=40).for_each(|stream| watch(&mut fixture, stream, stream, Default::default()));
+    delete_all(&mut fixture);
+    let mut served = 0;
+    for _ in 0..40 {
+        let sent = take_shared(&mut fixture.hub);
+        let mut copied = 0;
+        for (stream, response) in &sent {
+            assert_eq!(response.events.len() as u64, KEYS as u64 - stream.get());
+            copied += response.events.len();
+        }
+        assert!(copied < 4 * KEYS, "{copied}");
+        served += sent.len();
+        fixture.slice();
+    }
+    assert_eq!(served, 40);
+}
+
+/// Goal: clients that do not read hold a limited amount of memory, and delay others only until
+/// their streams are ended. A client that reads slowly is not ended.
+#[test]
+fn stalled_streams_give_up_the_budget() {
+    let mut fixture = filled_hub(3);
+    fixture.hub.large.bytes_max = 60_000;
+    (1..=3).for_each(|stream| watch(&mut fixture, stream, stream, Default::default()));
+    delete_all(&mut fixture);
+    fixture.catch_up();
+    let streams = |hub: &mut Hub| take_shared(hub).into_iter().map(|(stream, _)| stream);
+    assert!(streams(&mut fixture.hub).eq([A, B]));
+    for _ in 0..=STALLED_SWEEPS_MAX {
+        assert!(!fixture.hub.needs_catch_up() && fixture.take().is_empty());
+        fixture.hub.credit(B, 1);
+        fixture.hub.sweep();
+    }
+    let ended = fixture.hub.take_output();
+    assert_eq!(ended, [(A, StreamItem::End(ApiError::Timeout))]);
+    fixture.catch_up();
+    assert!(streams(&mut fixture.hub).eq([StreamId::new(3)]));
+    (0..=STALLED_SWEEPS_MAX).for_each(|_| fixture.hub.sweep());
+    assert!(fixture.take().is_empty(), "no stream waits for memory");
+}
+
+/// Goal: previous values count towards the size of a catch-up batch.
+#[test]
+fn previous_values_limit_a_catch_up_batch() {
+    let mut fixture = filled_hub(1);
+    fixture.hub.settings.catchup_bytes = 200;
+    for key in keys() {
+        fixture.write(&[], &[&key]);
+    }
+    let base = rpc::WatchCreateRequest {
+        prev_kv: true,
+        start_revision: 3,
+        ..Default::default()
+    };
+    watch(&mut fixture, 1, 0, base);
+    let mut received = 0;
+    while received < KEYS {
+        fixture.slice();
+        let events = fixture.take_events().len();
+        // A deletion takes 12 bytes, and 23 more with its previous value.
+        assert!((1..=9).contains(&events), "{events}");
+        fixture.hub.credit(A, u64::MAX);
+        received += events;
+    }
+}
