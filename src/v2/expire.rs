@@ -2,6 +2,10 @@
 //!
 //! An expiration record is only a hint. It may remain after its node was removed together with a
 //! directory, so the expiration time of the current node decides.
+//!
+//! Invariant: no node prevents the expiry of others. After a failure that depends on the data, the
+//! exchange handles one record at a time, then omits the previous value from the event, and finally
+//! skips the record. It returns that failure when no other record is due.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +21,7 @@ use super::{
     exchange::{lookup_ops, range_at, range_op, reads, txn_response},
     layout,
     tree::{self, Lookup, TreeView},
-    write::ChangeBatch,
+    write::{ChangeBatch, EVENTS_BYTES_MAX},
 };
 
 /// Maximum number of nodes that one transaction expires. Each takes five operations.
@@ -30,8 +34,24 @@ pub struct ExpiryExchange {
     /// Latest expiration time to handle, in nanoseconds since 1970.
     until: i64,
     history: u64,
+    /// First key of the expiration records that are not skipped.
+    from: Bytes,
+    /// Failure of the last record that was skipped.
+    skipped: Option<ExchangeError>,
+    size: BatchSize,
+    /// Keys of the expiration records that were listed last.
+    listed: Vec<Bytes>,
+    /// Time and path of each of `listed`.
     due: Vec<(i64, Path)>,
     stage: ExpiryStage,
+}
+
+/// Content of the next transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum BatchSize {
+    Many,
+    One,
+    OneWithoutValue,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +71,10 @@ impl ExpiryExchange {
             now,
             until,
             history: limits::V2_EVENTS_MAX,
+            from: Bytes::from_static(layout::EXPIRATIONS.as_bytes()),
+            skipped: None,
+            size: BatchSize::Many,
+            listed: Vec::new(),
             due: Vec::new(),
             stage: ExpiryStage::Listing,
         }
@@ -68,11 +92,14 @@ impl ExpiryExchange {
     }
 
     fn expiration_records(&self) -> RequestOp {
-        let (key, range_end) = layout::expirations_until(self.until);
+        let (_, range_end) = layout::expirations_until(self.until);
         range_op(RangeRequest {
-            key,
+            key: self.from.clone(),
             range_end,
-            limit: EXPIRATIONS_PER_TXN_MAX,
+            limit: match self.size {
+                BatchSize::Many => EXPIRATIONS_PER_TXN_MAX,
+                BatchSize::One | BatchSize::OneWithoutValue => 1,
+            },
             keys_only: true,
             serializable: true,
             ..RangeRequest::default()
@@ -85,12 +112,14 @@ impl ExpiryExchange {
         &mut self,
         expiration_records: &RangeResponse,
     ) -> Result<ExchangeStep<Option<u64>>, ExchangeError> {
-        let due = expiration_records.kvs.iter().map(|kv| {
-            layout::expiration_of(&kv.key).ok_or_else(|| ExchangeError::Damaged(kv.key.clone()))
+        let keys = expiration_records.kvs.iter().map(|kv| kv.key.clone());
+        self.listed = keys.collect();
+        let due = self.listed.iter().map(|key| {
+            layout::expiration_of(key).ok_or_else(|| ExchangeError::Damaged(key.clone()))
         });
         let due: Vec<(i64, Path)> = due.collect::<Result<_, _>>()?;
         if due.is_empty() {
-            return Ok(ExchangeStep::End(Ok(None)));
+            return Ok(ExchangeStep::End(self.skipped.take().map_or(Ok(None), Err)));
         }
         self.due = due;
         self.stage = ExpiryStage::Reading;
@@ -103,11 +132,7 @@ impl ExpiryExchange {
         let lookups = self.lookups();
         let expiration_records = range_at(&mut txn, lookups.len() + 1);
         let known = expiration_records.kvs.iter().map(|kv| &kv.key);
-        let due_keys = self
-            .due
-            .iter()
-            .map(|(time, path)| layout::expiration(*time, path));
-        if !due_keys.eq(known.cloned()) {
+        if !known.eq(&self.listed) {
             return self.lookup(&expiration_records);
         }
         let view = TreeView::read(&lookups, &mut txn)?;
@@ -121,9 +146,13 @@ impl ExpiryExchange {
 
     fn end(&mut self, view: &TreeView) -> ExchangeStep<Option<u64>> {
         let mut batch = ChangeBatch::new(view, self.history);
+        batch.omits_values = self.size == BatchSize::OneWithoutValue;
         let mut expired: Vec<&Path> = Vec::new();
-        for (time, path) in &self.due {
-            batch.remove(layout::expiration(*time, path));
+        for (key, (time, path)) in self.listed.iter().zip(&self.due) {
+            if batch.bytes >= EVENTS_BYTES_MAX {
+                break;
+            }
+            batch.remove(key.clone());
             let ends = |node: &&Node| node.expiration.is_some_and(|at| at.max(0) == *time);
             let node = view.nodes.get(path).and_then(Option::as_ref);
             let Some(node) = node.filter(ends) else {
@@ -145,6 +174,25 @@ impl ExpiryExchange {
             ..RangeRequest::default()
         })]))
     }
+
+    /// Continues with less data if the failure depends on the records or nodes.
+    fn on_failure(&mut self, failure: ExchangeError) -> ExchangeStep<Option<u64>> {
+        let is_too_large = failure == ExchangeError::Store(ApiError::RequestTooLarge);
+        let is_damaged = matches!(&failure, ExchangeError::Damaged(key) if key != layout::HEAD);
+        let Some(first) = self.listed.first().filter(|_| is_too_large || is_damaged) else {
+            return ExchangeStep::End(Err(failure));
+        };
+        self.size = match self.size {
+            BatchSize::Many => BatchSize::One,
+            BatchSize::One if is_too_large => BatchSize::OneWithoutValue,
+            BatchSize::One | BatchSize::OneWithoutValue => {
+                self.from = [&first[..], &[0]].concat().into();
+                self.skipped = Some(failure);
+                BatchSize::Many
+            }
+        };
+        self.list()
+    }
 }
 
 impl Exchange for ExpiryExchange {
@@ -156,7 +204,7 @@ impl Exchange for ExpiryExchange {
         };
         let mut txn = match txn_response(reply) {
             Ok(txn) => txn,
-            Err(failure) => return ExchangeStep::End(Err(failure)),
+            Err(failure) => return self.on_failure(failure),
         };
         let turn = match self.stage {
             ExpiryStage::Listing => self.lookup(&range_at(&mut txn, 0)),
@@ -166,6 +214,6 @@ impl Exchange for ExpiryExchange {
             }
             ExpiryStage::Writing(_) => Ok(self.list()),
         };
-        turn.unwrap_or_else(|failure| ExchangeStep::End(Err(failure)))
+        turn.unwrap_or_else(|failure| self.on_failure(failure))
     }
 }

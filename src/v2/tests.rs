@@ -19,6 +19,8 @@ use prost::Message;
 
 use super::*;
 
+mod sizes;
+
 const NOW: i64 = 1_800_000_000_000_000_000;
 const SECOND: i64 = 1_000_000_000;
 
@@ -26,6 +28,8 @@ const SECOND: i64 = 1_000_000_000;
 struct TestStore {
     revision: i64,
     pairs: BTreeMap<Bytes, (Bytes, i64)>,
+    /// Size limit of transactions that write.
+    request_bytes_max: Option<usize>,
 }
 
 impl TestStore {
@@ -42,6 +46,10 @@ impl TestStore {
             other => panic!("{other:?}"),
         };
         check::txn(&txn, limits::TXN_OPS_MAX)?;
+        let is_too_large = |max| !txn.compare.is_empty() && txn.encoded_len() > max;
+        if self.request_bytes_max.is_some_and(is_too_large) {
+            return Err(ApiError::RequestTooLarge);
+        }
         let holds = txn.compare.iter().all(|compare| {
             let revision = self.pairs.get(&compare.key).map_or(0, |pair| pair.1);
             compare.target_union == Some(TargetUnion::ModRevision(revision))
@@ -434,4 +442,17 @@ fn a_name_in_order_may_be_taken() {
         written.event.node.unwrap().path,
         format!("/q/{}", layout::in_order(3))
     );
+}
+
+/// Goal: the core checks the permission for events, also if a client waits only for new ones.
+#[test]
+fn every_wait_reads_the_events() {
+    let mut wait = WaitExchange::new(Path::default(), true, 0);
+    let ExchangeStep::Ask(Request::Txn(txn)) = wait.turn(None) else {
+        panic!("a wait begins with a read");
+    };
+    assert!(txn.success.iter().any(|op| matches!(
+        &op.request,
+        Some(request_op::Request::RequestRange(it)) if it.key.starts_with(layout::EVENTS.as_bytes())
+    )));
 }

@@ -122,11 +122,13 @@ impl WaitExchange {
 
     fn begin(&mut self) -> ExchangeStep<WaitResult> {
         (self.index, self.revision) = (0, 0);
-        let mut ops = vec![get(Bytes::from_static(layout::HEAD.as_bytes()), true)];
-        if self.since > 0 {
-            ops.push(range_op(self.page(self.since)));
-        }
-        ExchangeStep::Ask(reads(ops))
+        let head = get(Bytes::from_static(layout::HEAD.as_bytes()), true);
+        // A wait for new events reads an empty page, so that the core checks the permission.
+        let from = match self.since {
+            0 => u64::MAX,
+            since => since,
+        };
+        ExchangeStep::Ask(reads(vec![head, range_op(self.page(from))]))
     }
 
     fn on_first_page(

@@ -6,6 +6,9 @@
 //! nodes. If all writes would be rejected, a linearizable read confirms the errors first. If the
 //! comparison fails, the same transaction reads the current state, so a lost race costs one round
 //! trip. In each race, one writer succeeds.
+//!
+//! A node that was stored can always be refreshed and removed. If such a transaction is too large,
+//! it is repeated without the values in the stored event and without the reads for a lost race.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +24,7 @@ use fated_proto::{
 use prost::Message;
 
 use super::{
-    Error, Exchange, ExchangeStep, Path, Write, WriteKind,
+    Error, Exchange, ExchangeError, ExchangeStep, Path, Write, WriteKind,
     exchange::{lookup_ops, mod_revision_equals, reads, txn_response},
     layout,
     tree::{Lookup, TreeChange, TreeView},
@@ -30,7 +33,7 @@ use super::{
 /// Maximum number of reads for the writes of a transaction. The first write is exempt.
 const LOOKUPS_MAX: usize = 100;
 /// Size of the events in bytes from which a transaction accepts no further write.
-const EVENTS_BYTES_MAX: usize = 128 * 1024;
+pub(super) const EVENTS_BYTES_MAX: usize = 128 * 1024;
 /// Number of operations that a change may need in addition to one for each part of its path.
 const OPERATIONS_PER_CHANGE: usize = 6;
 
@@ -45,6 +48,8 @@ pub struct WriteExchange {
     /// Nodes with the names that `CreateInOrder` generated in the last round.
     names: Vec<Lookup>,
     stage: WriteStage,
+    /// Whether the transaction was too large and is reduced to the minimum.
+    is_minimal: bool,
 }
 
 #[derive(Debug)]
@@ -85,6 +90,7 @@ impl WriteExchange {
             history: limits::V2_EVENTS_MAX,
             lookups,
             names: Vec::new(),
+            is_minimal: false,
             stage: WriteStage::Reading {
                 linearizable: false,
             },
@@ -96,6 +102,19 @@ impl WriteExchange {
     #[must_use]
     pub fn with_history(self, history: u64) -> Self {
         Self { history, ..self }
+    }
+
+    /// Returns true if there is a single write, and it stores no new value.
+    fn only_refreshes_or_removes(&self) -> bool {
+        let [write] = &self.writes[..] else {
+            return false;
+        };
+        let kind = &write.kind;
+        write.refresh
+            || matches!(
+                kind,
+                WriteKind::Delete { .. } | WriteKind::CompareAndDelete(_)
+            )
     }
 
     fn all_lookups(&self) -> Vec<Lookup> {
@@ -114,6 +133,7 @@ impl WriteExchange {
         linearizable: bool,
     ) -> ExchangeStep<Vec<Result<WriteResult, Error>>> {
         let mut batch = ChangeBatch::new(&view, self.history);
+        batch.omits_values = self.is_minimal;
         let mut results = Vec::new();
         self.names.clear();
         for write in &self.writes {
@@ -134,7 +154,10 @@ impl WriteExchange {
             }
         }
         if batch.changes > 0 {
-            let on_conflict = lookup_ops(&self.all_lookups(), false);
+            let on_conflict = match self.is_minimal {
+                true => Vec::new(),
+                false => lookup_ops(&self.all_lookups(), false),
+            };
             self.stage = WriteStage::Writing(results);
             return ExchangeStep::Ask(batch.txn(on_conflict));
         }
@@ -154,6 +177,12 @@ impl Exchange for WriteExchange {
         };
         let mut txn = match txn_response(reply) {
             Ok(txn) => txn,
+            Err(ExchangeError::Store(ApiError::RequestTooLarge))
+                if !self.is_minimal && self.only_refreshes_or_removes() =>
+            {
+                self.is_minimal = true;
+                return self.read(false);
+            }
             Err(failure) => return ExchangeStep::End(Err(failure)),
         };
         let linearizable = match &mut self.stage {
@@ -161,6 +190,7 @@ impl Exchange for WriteExchange {
             WriteStage::Writing(results) if txn.succeeded => {
                 return ExchangeStep::End(Ok(std::mem::take(results)));
             }
+            WriteStage::Writing(_) if self.is_minimal => return self.read(true),
             WriteStage::Writing(_) => true,
         };
         match TreeView::read(&self.all_lookups(), &mut txn) {
@@ -186,7 +216,9 @@ pub(super) struct ChangeBatch {
     absent: Vec<Path>,
     /// Number of changes. `bytes` is the total size of their events.
     pub changes: usize,
-    bytes: usize,
+    pub bytes: usize,
+    /// Whether events are stored without values.
+    pub omits_values: bool,
 }
 
 impl ChangeBatch {
@@ -202,6 +234,7 @@ impl ChangeBatch {
             absent: Vec::new(),
             changes: 0,
             bytes: 0,
+            omits_values: false,
         }
     }
 
@@ -228,7 +261,14 @@ impl ChangeBatch {
         self.index += 1;
         self.changes += 1;
         self.absent.extend(change.absent.clone());
-        let event = change.event.encode_to_vec();
+        let mut event = change.event.clone();
+        if self.omits_values {
+            let shown = event.node.iter_mut().chain(&mut event.prev_node);
+            shown
+                .flat_map(|it| &mut it.node)
+                .for_each(|node| node.value = None);
+        }
+        let event = event.encode_to_vec();
         self.bytes += event.len();
         self.puts.insert(layout::event(self.index), event.into());
         if let Some(old) = self.index.checked_sub(self.history).filter(|old| *old > 0) {

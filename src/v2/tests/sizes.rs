@@ -1,0 +1,96 @@
+//! Tests that expiry, refreshes and removals work whatever the stored data.
+
+use fated_proto::fated::v2::Shown;
+
+use super::*;
+
+/// Stores a node with a value of this size that expires after one second.
+fn set_expiring(store: &mut TestStore, path: &str, bytes: usize) {
+    let write = Write {
+        value: vec![b'v'; bytes].into(),
+        expiration: Some(NOW + SECOND),
+        ..write(path, SET)
+    };
+    store.make(write).unwrap();
+}
+
+/// Runs the expiry until no record is due. Returns the number of expired nodes and the last result.
+fn expire_all(store: &mut TestStore) -> (u64, Result<Option<u64>, ExchangeError>) {
+    let mut expired = 0;
+    for _ in 0..100 {
+        match store.run(ExpiryExchange::new(NOW + SECOND, NOW + SECOND)) {
+            Ok(Some(count)) => expired += count,
+            end => return (expired, end),
+        }
+    }
+    panic!("the expiry does not end");
+}
+
+fn last_previous_value(store: &TestStore) -> Option<Bytes> {
+    let (from, end) = layout::events_from(0);
+    let (_, (event, _)) = store.pairs.range(from..end).next_back().unwrap();
+    let event = Event::decode(event.clone()).unwrap();
+    event.prev_node.unwrap().node.unwrap().value
+}
+
+/// Goal: nodes that expire together do so in transactions within the limit. Their events keep the
+/// previous value unless the limit was lowered after they were written.
+#[test]
+fn large_nodes_expire_within_the_request_limit() {
+    for (bytes, limit, keeps_value) in [
+        (600_000, limits::REQUEST_BYTES_MAX, true),
+        (4000, 10_000, true),
+        (4000, 1000, false),
+    ] {
+        let mut store = TestStore::default();
+        (0..5).for_each(|number| set_expiring(&mut store, &format!("/k{number}"), bytes));
+        store.request_bytes_max = Some(limit);
+        assert_eq!(expire_all(&mut store), (5, Ok(None)));
+        assert_eq!(last_previous_value(&store).is_some(), keeps_value);
+    }
+}
+
+/// Goal: a record that cannot be handled is reported, and later nodes expire.
+#[test]
+fn no_record_stops_the_expiry_of_others() {
+    let damaged_record = Bytes::from(format!("{}0", layout::EXPIRATIONS));
+    let damaged_node = layout::node(&Path::clean(b"/a"));
+    for (key, expired) in [(damaged_record, 2), (damaged_node, 1)] {
+        let mut store = TestStore::default();
+        set_expiring(&mut store, "/a", 1);
+        set_expiring(&mut store, "/b", 1);
+        store.pairs.insert(key.clone(), (vec![0xff].into(), 1));
+        let failure = ExchangeError::Damaged(key);
+        assert_eq!(expire_all(&mut store), (expired, Err(failure)));
+    }
+    let mut store = TestStore::default();
+    set_expiring(&mut store, &"a".repeat(1000), 1);
+    set_expiring(&mut store, "/b", 1);
+    store.request_bytes_max = Some(1000);
+    let failure = ExchangeError::Store(ApiError::RequestTooLarge);
+    assert_eq!(expire_all(&mut store), (1, Err(failure)));
+}
+
+#[test]
+fn a_stored_node_can_be_refreshed_and_removed() {
+    let mut store = TestStore {
+        request_bytes_max: Some(10_000),
+        ..TestStore::default()
+    };
+    set_expiring(&mut store, "/k", 4500);
+    let value_bytes = |shown: Option<Shown>| shown.unwrap().node.unwrap().value.unwrap().len();
+    for kind in [SET, WriteKind::Update] {
+        let refresh = Write {
+            value: Bytes::new(),
+            expiration: Some(NOW + 9 * SECOND),
+            refresh: true,
+            ..write("/k", kind)
+        };
+        assert_eq!(value_bytes(store.make(refresh).unwrap().event.node), 4500);
+    }
+    assert_eq!(expire_all(&mut store), (0, Ok(None)));
+    store.request_bytes_max = Some(1000);
+    let delete = WriteKind::CompareAndDelete(Condition::default());
+    let removed = store.write("/k", delete).unwrap();
+    assert_eq!(value_bytes(removed.event.prev_node), 4500);
+}
