@@ -526,6 +526,11 @@ impl Proxy {
         let part = u64::try_from(interval.as_millis() / 10).unwrap_or(1).max(1);
         let more = Duration::from_millis(self.entropy.below(part));
         self.sync_at = Some(out.now.after(interval.saturating_add(more)));
+        if let Err(error) = &result {
+            let fields = vec![("error", error.text().to_owned())];
+            let message = "failed to read the member list; keeping the current endpoints";
+            out.log(LogLevel::Warn, message, fields);
+        }
         let Ok(Response::MemberList(list)) = result else {
             return;
         };

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_core::kernel::{Credentials, Instant, StreamId, TokenDigest, WatchId};
+use fated_core::kernel::{Credentials, Instant, StreamId, TokenDigest, WatchId, limits};
 use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::StepOutput};
@@ -20,6 +20,9 @@ use super::{ProxyEffect, endpoints::Endpoints, grpc_proxy::StepOutput};
 /// Interval at which idle sources request their progress, so that another member can continue from
 /// there after a compaction.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time after the creation of a watch at a member in which new watches of clients without a token
+/// join it unchecked. Equals the age limit of cached reads.
+const ANONYMOUS_JOIN_PERIOD: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -50,6 +53,8 @@ pub(super) struct WatchSource {
     /// Whether all events that existed at its creation are delivered.
     pub synced: bool,
     pub watches: BTreeSet<WatchKey>,
+    /// Time at which a member has last accepted a watch of this topic.
+    authorized_at: Instant,
     endpoint: usize,
     parts: Vec<WatchResponse>,
     failures: u32,
@@ -87,10 +92,23 @@ impl WatchSources {
     /// Returns a source that a watch starting at revision `next` can join. `next` is 0 for a watch
     /// that starts now. A source whose start is after the `current` revision cannot serve it,
     /// because it omits earlier events.
-    pub fn find(&self, topic: &WatchTopic, next: i64, current: i64) -> Option<StreamId> {
+    ///
+    /// `new_at` is the current time if no member has authorized the watch yet. It then needs a
+    /// source whose creation is pending, which is merged with the others afterwards.
+    pub fn find(
+        &self,
+        topic: &WatchTopic,
+        (next, current): (i64, i64),
+        new_at: Option<Instant>,
+    ) -> Option<StreamId> {
         let known = self.by_topic.get(topic)?;
         let fits = |source: &&StreamId| {
             let source = &self.all[*source];
+            let is_recent = |now: Instant| now.since(source.authorized_at) < ANONYMOUS_JOIN_PERIOD;
+            let is_authorized = new_at.is_none_or(|now| topic.token.is_none() && is_recent(now));
+            if source.serving && !is_authorized {
+                return false;
+            }
             match next {
                 0 => source.next == 0 || (source.synced && source.next <= current + 1),
                 next => source.next > 0 && source.next <= next,
@@ -120,6 +138,7 @@ impl WatchSources {
             serving: false,
             synced: next == 0,
             watches: BTreeSet::new(),
+            authorized_at: Instant::ZERO,
             endpoint: endpoints.current(),
             parts: Vec::new(),
             failures: 0,
@@ -237,6 +256,7 @@ impl WatchSources {
         let ended = self.close(last, out)?;
         let stays = self.at(first);
         stays.watches.extend(ended.watches.iter().copied());
+        stays.authorized_at = stays.authorized_at.max(ended.authorized_at);
         Some((first, ended))
     }
 
@@ -272,8 +292,9 @@ impl WatchSource {
     }
 
     /// Records that the member has created the watch at this revision.
-    pub fn on_created(&mut self, revision: i64) {
+    pub fn on_created(&mut self, revision: i64, now: Instant) {
         self.serving = true;
+        self.authorized_at = now;
         self.failures = 0;
         if self.next == 0 {
             self.next = revision + 1;

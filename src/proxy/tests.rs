@@ -631,3 +631,38 @@ fn a_stream_that_requires_a_leader_ends_with_the_last_one() {
     let closed = tried.step(vec![ProxyEvent::Client(Event::StreamClosed { stream })]);
     assert_eq!(leader_effects(&closed), ["unwatch 0"]);
 }
+
+/// Goal: a member authorizes a new watch even if an equal one is open, and they share a source
+/// afterwards. Without a token, a verdict is reused for a second.
+#[test]
+fn a_member_authorizes_new_watches() {
+    let token = Identity::Token(TokenDigest::new([1; 16]));
+    for (identity, pause) in [(token, 0), (Identity::Anonymous, 1000)] {
+        let mut tried = TestProxy::new(settings());
+        let mut watch = |stream, response| {
+            tried.wait(pause);
+            tried.step(vec![ProxyEvent::Client(Event::StreamOpened {
+                stream: StreamId::new(stream),
+                credentials: Credentials {
+                    identity: identity.clone(),
+                    ..Credentials::default()
+                },
+            })]);
+            let [(source, 0)] = opened(&tried.request(stream, create(0)))[..] else {
+                panic!("the watch must reach a member");
+            };
+            tried.watch_event(source, response);
+            assert_eq!(tried.proxy.sources(), 1);
+            source
+        };
+        let source = watch(1, created(5));
+        watch(2, created(5));
+        let rejected = WatchResponse {
+            canceled: true,
+            ..created(5)
+        };
+        watch(3, rejected);
+        let delivered = delivered(tried.watch_event(source, events(&[6])));
+        assert_eq!(delivered, [(1, vec![6]), (2, vec![6])]);
+    }
+}

@@ -224,8 +224,9 @@ impl ProxyWatches {
             .watches
             .get_mut(&key.1)
             .expect("the caller checked that the entry exists");
-        let current = out.header.revision;
-        let id = match self.sources.find(&watch.topic, watch.next, current) {
+        let revisions = (watch.next, out.header.revision);
+        let new_at = (!watch.created_sent).then_some(out.now);
+        let id = match self.sources.find(&watch.topic, revisions, new_at) {
             Some(source) => source,
             None => {
                 let credentials = stream.credentials.clone();
@@ -339,7 +340,7 @@ impl ProxyWatches {
             return self.resume_deferred(endpoints, out);
         }
         if response.created {
-            source.on_created(revision);
+            source.on_created(revision, out.now);
             let synced = source.synced;
             let watches: Vec<WatchKey> = source.watches.iter().copied().collect();
             watches
@@ -400,6 +401,8 @@ impl ProxyWatches {
         let next = source.next;
         let watches: Vec<WatchKey> = source.watches.iter().copied().collect();
         self.joined += watches.len().saturating_sub(1) as u64;
+        // Watches with the same start and the same filters share their responses.
+        let mut selections: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for key in watches {
             let stream = self
                 .streams
@@ -416,40 +419,28 @@ impl ProxyWatches {
                 self.sources.leave(id, key, out);
                 continue;
             }
-            let whole = watch.next <= first && !watch.no_put && !watch.no_delete;
-            let matching_events = match whole {
-                true => None,
-                false => Some(matching_events(&parts, watch)),
+            let selection = (watch.next.max(first), watch.no_put, watch.no_delete);
+            let responses: &Vec<_> = match selection == (first, false, false) {
+                true => &parts,
+                false => selections.entry(selection).or_insert_with(|| {
+                    matching_events(&parts, watch)
+                        .into_iter()
+                        .map(sized)
+                        .collect()
+                }),
             };
             watch.next = watch.next.max(next);
-            if matching_events
-                .as_ref()
-                .is_none_or(|matching_events| !matching_events.is_empty())
-            {
+            if !responses.is_empty() {
                 watch.sent_revision = next - 1;
             }
-            match matching_events {
-                None => {
-                    for (response, bytes) in &parts {
-                        self.count(key.0, *bytes);
-                        let (response, bytes) = (Arc::clone(response), *bytes);
-                        let watch = key.1;
-                        out.stream(
-                            key.0,
-                            StreamItem::Shared {
-                                watch,
-                                response,
-                                bytes,
-                            },
-                        );
-                    }
-                }
-                Some(responses) => {
-                    for mut response in responses {
-                        response.watch_id = key.1.get();
-                        self.send(key.0, response, out);
-                    }
-                }
+            for (response, bytes) in responses {
+                self.count(key.0, *bytes);
+                let item = StreamItem::Shared {
+                    watch: key.1,
+                    response: Arc::clone(response),
+                    bytes: *bytes,
+                };
+                out.stream(key.0, item);
             }
         }
     }
