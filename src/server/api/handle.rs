@@ -25,6 +25,7 @@ use super::{
     audit::AuditLog,
     drain::ClientDrain,
     http::v2,
+    internal::InternalRequests,
     large::LargeReadPermits,
     limits::ApiLimits,
     login::Authenticator,
@@ -76,6 +77,7 @@ struct CommonState {
     logins: Authenticator,
     upstream: OnceLock<Arc<dyn UpstreamMembers>>,
     v2: v2::V2State,
+    internal: InternalRequests,
     drain: ClientDrain,
 }
 
@@ -173,6 +175,7 @@ impl Handle {
             log_level: OnceLock::new(),
             upstream: OnceLock::new(),
             v2: v2::V2State::default(),
+            internal: InternalRequests::default(),
             drain: ClientDrain::default(),
         };
         let shared = Arc::new(HandleInner {
@@ -218,6 +221,11 @@ impl Handle {
     #[doc(hidden)]
     pub fn drain(&self) -> &ClientDrain {
         &self.shared.common.drain
+    }
+
+    /// Returns the state for requests that the API layer creates itself.
+    pub(crate) fn internal(&self) -> &InternalRequests {
+        &self.shared.common.internal
     }
 
     /// Returns the state of the v2 API.
@@ -406,6 +414,8 @@ impl Handle {
                 StreamItem::Shared { response, .. } => {
                     self.instruments().watch().on_queued(response)
                 }
+                // The core ends a stalled stream in order to free its responses.
+                StreamItem::End(ApiError::Timeout) => queue.discard(self.instruments().watch()),
                 StreamItem::End(_) => {}
             }
             queue.send(item, &mut table.shared);

@@ -14,6 +14,7 @@ pub(crate) mod fuzz;
 pub(crate) mod grpc;
 pub(crate) mod handle;
 pub(crate) mod http;
+mod internal;
 pub(crate) mod large;
 mod limits;
 mod lingering;

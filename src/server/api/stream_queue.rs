@@ -1,8 +1,8 @@
 //! Queue of the responses that the core has sent on a watch stream and that its connection has not
 //! yet taken.
 //!
-//! Responses are encoded when they are taken. A response for several watches is encoded once, apart
-//! from the watch ID.
+//! Responses are encoded when they are taken. A small response for several watches is encoded once,
+//! apart from the watch ID. A large one is encoded in pieces, so that no stream holds a copy of it.
 //!
 //! Invariants: the core limits the size of the queue, because it sends at most one flow-control
 //! window ahead. Nothing follows an `End`.
@@ -24,7 +24,7 @@ use prost::{
 };
 use tonic::Status;
 
-use super::status;
+use super::{metrics::WatchMetrics, status};
 
 /// Target size of one piece in bytes. The last response in a piece may exceed it.
 pub(super) const PIECE_BYTES: usize = 32 * 1024;
@@ -34,6 +34,7 @@ const SHARED_BYTES_MAX: u64 = 16 * 1024;
 /// Field numbers of `WatchResponse`.
 const HEADER_TAG: u32 = 1;
 const WATCH_ID_TAG: u32 = 2;
+const EVENTS_TAG: u32 = 11;
 
 /// Queue of one watch stream.
 #[derive(Debug)]
@@ -53,7 +54,52 @@ pub(super) struct StreamBacklog {
 pub(super) enum QueuedItem {
     Response(Box<rpc::WatchResponse>, u64),
     Shared(WatchId, Arc<SharedResponse>, u64),
+    Large(LargeResponse),
     End(Status),
+}
+
+/// A large response for several watches, and the part of it that one stream has taken.
+#[derive(Debug)]
+pub(super) struct LargeResponse {
+    watch: WatchId,
+    response: Arc<rpc::WatchResponse>,
+    /// Size in the core's flow control that is not credited yet.
+    bytes: u64,
+    /// Number of events that are encoded.
+    events_taken: usize,
+}
+
+impl LargeResponse {
+    /// Appends the next events, at least one, until `out` holds `PIECE_BYTES`. Returns the credit
+    /// for them if more events follow.
+    fn put(&mut self, out: &mut BytesMut) -> Option<u64> {
+        let (response, start) = (&*self.response, out.len());
+        if self.events_taken == 0 {
+            let head = rpc::WatchResponse {
+                watch_id: self.watch.get(),
+                cancel_reason: response.cancel_reason.clone(),
+                events: Vec::new(),
+                ..*response
+            };
+            let events_bytes = message::encoded_len_repeated(EVENTS_TAG, &response.events);
+            framing::put_prefix(out, head.encoded_len() + events_bytes);
+            head.encode(out).expect("a growing buffer has space");
+        }
+        for event in &response.events[self.events_taken..] {
+            message::encode(EVENTS_TAG, event, out);
+            self.events_taken += 1;
+            if out.len() >= PIECE_BYTES {
+                break;
+            }
+        }
+        if self.events_taken == response.events.len() {
+            return None;
+        }
+        // The core regards a response as freed with its last byte of credit.
+        let credit = ((out.len() - start) as u64).min(self.bytes - 1);
+        self.bytes -= credit;
+        Some(credit)
+    }
 }
 
 /// A response that is sent to several watches.
@@ -71,6 +117,7 @@ impl QueuedItem {
         match self {
             Self::Response(response, bytes) => Some((response, *bytes)),
             Self::Shared(_, shared, bytes) => Some((&shared.response, *bytes)),
+            Self::Large(large) => Some((&large.response, large.bytes)),
             Self::End(_) => None,
         }
     }
@@ -83,13 +130,17 @@ impl QueuedItem {
                 watch_id: watch.get(),
                 ..(*shared.response).clone()
             }),
+            Self::Large(large) => Some(rpc::WatchResponse {
+                watch_id: large.watch.get(),
+                ..(*large.response).clone()
+            }),
             Self::End(_) => None,
         }
     }
 
     /// Appends the item as a gRPC message. `following` is the number of items that follow in the
-    /// queue and may be as large.
-    pub fn put(&self, following: usize, out: &mut BytesMut) {
+    /// queue and may be as large. If only a part was appended, returns the credit for that part.
+    pub fn put(&mut self, following: usize, out: &mut BytesMut) -> Option<u64> {
         match self {
             Self::Response(response, _) => {
                 let bytes = response.encoded_len();
@@ -98,8 +149,10 @@ impl QueuedItem {
                 response.encode(out).expect("a growing buffer has space");
             }
             Self::Shared(watch, shared, _) => shared.put(*watch, following, out),
+            Self::Large(large) => return large.put(out),
             Self::End(_) => {}
         }
+        None
     }
 }
 
@@ -162,9 +215,16 @@ impl StreamQueue {
     /// watches.
     pub fn send(&self, item: StreamItem, shared: &mut Option<Arc<SharedResponse>>) {
         let queued = match item {
-            StreamItem::Shared { bytes, .. } if bytes > SHARED_BYTES_MAX => {
-                return self.send(item.single(), shared);
-            }
+            StreamItem::Shared {
+                watch,
+                response,
+                bytes,
+            } if bytes > SHARED_BYTES_MAX => QueuedItem::Large(LargeResponse {
+                watch,
+                response,
+                bytes,
+                events_taken: 0,
+            }),
             StreamItem::Watch { response, bytes } => QueuedItem::Response(response, bytes),
             StreamItem::Shared {
                 watch,
@@ -193,6 +253,14 @@ impl StreamQueue {
         backlog.items.push_back(queued);
         if let Some(reader) = backlog.reader.take() {
             reader.wake();
+        }
+    }
+
+    /// Removes the waiting items, also one that was taken in part.
+    pub fn discard(&self, metrics: &WatchMetrics) {
+        let items = std::mem::take(&mut self.lock().items);
+        for (response, _) in items.iter().filter_map(QueuedItem::response) {
+            metrics.on_dropped(response);
         }
     }
 

@@ -69,6 +69,14 @@ impl StreamRequests {
     }
 }
 
+/// Result of taking one item from the queue.
+enum ItemProgress {
+    /// The whole item was taken. Contains whether another one may follow.
+    Complete(bool),
+    /// A part of the item was taken. Contains the credit for it.
+    Partial(u64),
+}
+
 /// Receives the responses of one watch stream. Dropping it closes the stream.
 #[derive(Debug)]
 pub struct StreamItems {
@@ -79,12 +87,12 @@ pub struct StreamItems {
 }
 
 impl StreamItems {
-    /// Takes items from the queue while `each` returns true, and credits their bytes back to the
+    /// Takes items from the queue while `each` accepts more, and credits their bytes back to the
     /// core.
     fn poll_take(
         &mut self,
         cx: &mut Context<'_>,
-        mut each: impl FnMut(&QueuedItem, usize) -> bool,
+        mut each: impl FnMut(&mut QueuedItem, usize) -> ItemProgress,
     ) -> Poll<Option<Result<(), Status>>> {
         if self.ended {
             return Poll::Ready(None);
@@ -98,7 +106,8 @@ impl StreamItems {
             self.ended = true;
             return match backlog.items.pop_front() {
                 Some(QueuedItem::End(status)) => Poll::Ready(Some(Err(status))),
-                Some(QueuedItem::Response(..) | QueuedItem::Shared(..)) | None => {
+                Some(QueuedItem::Response(..) | QueuedItem::Shared(..) | QueuedItem::Large(_))
+                | None => {
                     unreachable!("the first item is an End")
                 }
             };
@@ -107,14 +116,25 @@ impl StreamItems {
         let mut taken = metrics.start_batch(backlog.since.elapsed());
         let mut credit = 0;
         let mut has_capacity = true;
-        while has_capacity && let Some(queued) = backlog.items.pop_front() {
-            let Some((response, bytes)) = queued.response() else {
-                backlog.items.push_front(queued);
-                break;
-            };
-            taken.add(response);
-            credit += bytes;
-            has_capacity = each(&queued, backlog.items.len());
+        while has_capacity && let Some(mut queued) = backlog.items.pop_front() {
+            let progress = each(&mut queued, backlog.items.len());
+            match (progress, queued.response()) {
+                (ItemProgress::Complete(more), Some((response, bytes))) => {
+                    taken.add(response);
+                    credit += bytes;
+                    has_capacity = more;
+                }
+                (ItemProgress::Partial(bytes), _) => {
+                    credit += bytes;
+                    backlog.items.push_front(queued);
+                    break;
+                }
+                // The end of the stream is taken by the next call.
+                (ItemProgress::Complete(_), None) => {
+                    backlog.items.push_front(queued);
+                    break;
+                }
+            }
         }
         drop(backlog);
         taken.end();
@@ -126,15 +146,15 @@ impl StreamItems {
     }
 
     /// Appends waiting responses as gRPC messages until `out` holds `PIECE_BYTES`. Returns `None`
-    /// after the end of the stream.
+    /// after the end of the stream. The last message may continue in the next piece.
     pub fn poll_piece(
         &mut self,
         out: &mut BytesMut,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<(), Status>>> {
-        self.poll_take(cx, |queued, following| {
-            queued.put(following, out);
-            out.len() < PIECE_BYTES
+        self.poll_take(cx, |queued, following| match queued.put(following, out) {
+            None => ItemProgress::Complete(out.len() < PIECE_BYTES),
+            Some(credit) => ItemProgress::Partial(credit),
         })
     }
 }
@@ -146,7 +166,7 @@ impl Stream for StreamItems {
         let mut next = None;
         let taken = self.poll_take(cx, |queued, _| {
             next = queued.to_response();
-            false
+            ItemProgress::Complete(false)
         });
         Poll::Ready(match ready!(taken) {
             Some(Ok(())) => next.map(Ok),
@@ -159,10 +179,7 @@ impl Stream for StreamItems {
 impl Drop for StreamItems {
     fn drop(&mut self) {
         self.shared.close_stream(self.stream);
-        let backlog = std::mem::take(&mut self.queue.lock().items);
-        for (response, _) in backlog.iter().filter_map(QueuedItem::response) {
-            self.shared.instruments().watch().on_dropped(response);
-        }
+        self.queue.discard(self.shared.instruments().watch());
     }
 }
 

@@ -14,7 +14,7 @@ pub mod links;
 pub(crate) mod load;
 pub mod log;
 pub mod metrics;
-mod repeat_limiter;
+pub(crate) mod repeat_limiter;
 mod rotate;
 pub(crate) mod seed;
 pub mod signal;

@@ -13,13 +13,13 @@ const TEXTS_MAX: usize = 64;
 
 /// Limits how often the same text is logged.
 #[derive(Default, Debug)]
-pub(super) struct RepeatLimiter {
+pub(crate) struct RepeatLimiter {
     logged: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl RepeatLimiter {
     /// Returns true if the text was not logged within the last minute, and counts it as logged.
-    pub(super) fn is_due(&self, text: &str, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, text: &str, now: Instant) -> bool {
         let mut logged = self.logged.lock().expect("the lock is not poisoned");
         let recent = |at: &Instant| now.saturating_duration_since(*at) < REPEAT_INTERVAL;
         if logged.get(text).is_some_and(recent) {

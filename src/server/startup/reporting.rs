@@ -1,6 +1,6 @@
 //! Reports of a running server: slow requests, traces, the audit log and changes of the log level.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
 use serde_json::json;
@@ -16,6 +16,7 @@ use crate::{
     host::{
         clock::Clock,
         log::{Log, timestamp},
+        repeat_limiter::RepeatLimiter,
     },
 };
 
@@ -38,6 +39,13 @@ pub(crate) fn start(
     handle
         .instruments()
         .set_disconnect_callback(Box::new(on_disconnect));
+    let (failure_log, repeats) = (log.clone(), RepeatLimiter::default());
+    let on_failure = move |message: &str, error: &str| {
+        if repeats.is_due(&format!("{message}: {error}"), Instant::now()) {
+            failure_log.warn(message, &[("error", json!(error))]);
+        }
+    };
+    handle.internal().set_failure_callback(Box::new(on_failure));
     let level_log = log.clone();
     handle.on_log_level_change(move |level| set_level(&level_log, level));
     if let Some(tracing) = &settings.tracing {

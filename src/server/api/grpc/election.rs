@@ -62,8 +62,8 @@ impl Election for CoreService {
     }
 
     async fn observe(&self, incoming: Incoming<LeaderRequest>) -> GrpcResult<Self::ObserveStream> {
-        let credentials = self.credentials(&incoming)?;
-        let mut leader_loss = LeaderLoss::new(&self.handle, &credentials);
+        let credentials = self.cached_credentials(&incoming)?;
+        let mut leader_loss = LeaderLoss::new(&self.handle, &credentials.current());
         let client = RecipeClient::new(self.handle.clone(), credentials);
         let name = incoming.into_inner().name;
         Ok(stream(move |leaders| async move {
@@ -113,11 +113,13 @@ async fn campaign(
     let rev = recipe::create_revision(&response)?;
     let cleanup = client.delete_on_drop(&key, rev);
     let before = recipe::first_read(&response.responses, 0);
-    if before.is_some_and(|before| before.value != value) {
-        proclaim(client, &key, rev, &value, lease).await?;
-    }
-    client.wait_for_predecessors(&prefix, rev - 1).await?;
-    cleanup.disarm();
+    let wait = async {
+        if before.is_some_and(|before| before.value != value) {
+            proclaim(client, &key, rev, &value, lease).await?;
+        }
+        client.wait_for_predecessors(&prefix, rev - 1).await
+    };
+    cleanup.finish(wait.await).await?;
     session.keep();
     Ok(CampaignResponse {
         header: response.header,
@@ -158,7 +160,7 @@ async fn leader(
 ) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Status> {
     let prefix = recipe::prefix(name);
     let request = recipe::by_creation(&prefix, SortOrder::Ascend);
-    let response = client.range(request).await?;
+    let response = client.scan(request).await?;
     Ok((response.header, response.kvs.into_iter().next()))
 }
 

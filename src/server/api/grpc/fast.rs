@@ -23,16 +23,18 @@ use super::{
 use crate::api::{
     client::RemoteClient,
     large::EncodedMessage,
+    login::CachedCredentials,
     metrics::{CallMetrics, FastPathMetrics},
     response_permits::{self, PermitClass, ResponsePermit, ResponsePermits},
     status,
 };
 
-/// Properties of a call on the fast path, read from its headers.
+/// Properties of a call on the fast path, read from its headers. A connection reuses the plan for
+/// all calls that repeat the header block.
 #[derive(Debug)]
 pub struct FastPathPlan {
     action: FastPathMethod,
-    credentials: Credentials,
+    credentials: CachedCredentials,
     timeout: Option<Duration>,
     metrics: FastPathMetrics,
 }
@@ -73,7 +75,7 @@ impl GrpcServices {
         let logins = self.api.handle.logins();
         Some(FastPathPlan {
             action,
-            credentials: logins.credentials(&header.headers, client).ok()?,
+            credentials: logins.cached_credentials(&header.headers, client).ok()?,
             timeout: grpc_timeout(&header.headers),
             metrics: self.rpcs().fast_path(path, &header.headers)?,
         })
@@ -131,7 +133,7 @@ impl GrpcServices {
         let Ok(call) = call else { return Err(message) };
         let call_metrics = plan.metrics.begin(message.len());
         let (api, credentials, timeout) =
-            (self.api.clone(), plan.credentials.clone(), plan.timeout);
+            (self.api.clone(), plan.credentials.current(), plan.timeout);
         let permits = permits.clone();
         Ok(async move {
             let future = async {

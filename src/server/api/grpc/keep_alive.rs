@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use fated_core::kernel::{ApiError, CallId, Credentials, Request, Response};
+use fated_core::kernel::{ApiError, CallId, Request, Response};
 use fated_http2::{
     ResponseSink, StreamCloser, StreamHandler,
     framing::{self, put_prefix},
@@ -20,6 +20,7 @@ use tonic_prost::ProstCodec;
 use crate::api::{
     Handle,
     handle::{CallResult, StreamRegistration},
+    login::CachedCredentials,
     metrics::CallMetrics,
     status,
 };
@@ -28,7 +29,7 @@ use crate::api::{
 #[derive(Debug)]
 pub(super) struct KeepAliveHandler {
     handle: Handle,
-    credentials: Credentials,
+    credentials: CachedCredentials,
     call_metrics: CallMetrics,
     bytes_max: usize,
     /// Running call, and the lease that it renews.
@@ -65,7 +66,7 @@ impl KeepAliveHandler {
     /// Creates a stream that uses these credentials.
     pub fn new(
         handle: Handle,
-        credentials: Credentials,
+        credentials: CachedCredentials,
         call_metrics: CallMetrics,
         bytes_max: usize,
     ) -> Self {
@@ -113,7 +114,7 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
     fn begin(&mut self, end: Arc<dyn StreamCloser<ApiError>>) {
         self.registration = self
             .handle
-            .register_stream(end, self.credentials.require_leader);
+            .register_stream(end, self.credentials.current().require_leader);
     }
 
     fn fail(&mut self, error: ApiError) -> HeaderMap {
@@ -137,7 +138,7 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
         let listener = Arc::clone(listener);
         let result = self
             .handle
-            .call_with_sink(self.credentials.clone(), request, listener);
+            .call_with_sink(self.credentials.current(), request, listener);
         self.call = Some(result.map_err(|error| self.end_with(&status::from_error(error)))?);
         Ok(())
     }

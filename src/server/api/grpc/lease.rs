@@ -1,7 +1,7 @@
 //! Lease service: grants, revocations and keep-alives.
 
 use bytes::Bytes;
-use fated_core::kernel::{Credentials, Request};
+use fated_core::kernel::Request;
 use fated_http2::framing;
 use fated_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -19,7 +19,7 @@ use super::{
     leader_loss::LeaderLoss,
     unary::{self, BodyOverride},
 };
-use crate::api::status;
+use crate::api::{login::CachedCredentials, status};
 
 #[tonic::async_trait]
 impl Lease for CoreService {
@@ -43,9 +43,9 @@ impl Lease for CoreService {
         &self,
         incoming: Incoming<Streaming<LeaseKeepAliveRequest>>,
     ) -> GrpcResult<Self::LeaseKeepAliveStream> {
-        let credentials = self.credentials(&incoming)?;
+        let credentials = self.cached_credentials(&incoming)?;
         let keep_alives = KeepAliveStream {
-            leader_loss: LeaderLoss::new(&self.handle, &credentials),
+            leader_loss: LeaderLoss::new(&self.handle, &credentials.current()),
             credentials,
             api: self.clone(),
             inbound: incoming.into_inner(),
@@ -76,7 +76,7 @@ impl Lease for CoreService {
 /// State of a keep-alive stream on the slow path, from the JSON gateway or with tracing.
 struct KeepAliveStream {
     api: CoreService,
-    credentials: Credentials,
+    credentials: CachedCredentials,
     inbound: Streaming<LeaseKeepAliveRequest>,
     leader_loss: LeaderLoss,
     ended: bool,
@@ -112,7 +112,7 @@ impl KeepAliveStream {
 /// Receives and answers the next message. Returns `None` if the client has sent its last one.
 async fn renew_next(
     api: &CoreService,
-    credentials: &Credentials,
+    credentials: &CachedCredentials,
     inbound: &mut Streaming<LeaseKeepAliveRequest>,
 ) -> Result<Option<LeaseKeepAliveResponse>, Status> {
     let received = inbound.message().await;
@@ -122,6 +122,6 @@ async fn renew_next(
     };
     let id = request.id;
     let call = Request::LeaseKeepAlive(request);
-    let response = api.handle.call(credentials.clone(), call).await;
+    let response = api.handle.call(credentials.current(), call).await;
     keep_alive::to_response(response, id).map(Some)
 }

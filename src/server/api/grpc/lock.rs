@@ -47,27 +47,37 @@ async fn acquire(client: &RecipeClient, request: LockRequest) -> Result<LockResp
     let lease = session.lease;
     let prefix = recipe::prefix(&request.name);
     let key = recipe::lease_key(&prefix, lease);
-    let owner = || recipe::read(recipe::by_creation(&prefix, SortOrder::Ascend));
+    // The transaction only counts the waiters, because its cost would otherwise grow with them.
+    let count = || recipe::read(recipe::count(&prefix));
     let put = recipe::put(&key, &bytes::Bytes::new(), lease);
     let response = client
         .txn(TxnRequest {
             compare: vec![recipe::created_at(&key, 0)],
-            success: vec![put, owner()],
-            failure: vec![recipe::read(recipe::get(&key)), owner()],
+            success: vec![put, count()],
+            failure: vec![recipe::read(recipe::get(&key)), count()],
         })
         .await?;
     let created = recipe::create_revision(&response)?;
-    let holder = recipe::first_read(&response.responses, 1);
-    if holder.is_none_or(|holder| holder.create_revision == created) {
+    let keys = recipe::range_at(&response.responses, 1);
+    let mut holds = keys.ok_or_else(status::unexpected_response)?.count == 1;
+    if !holds && !response.succeeded {
+        // The key is that of an earlier call. A failure must not release a lock that it holds.
+        let oldest = recipe::by_creation(&prefix, SortOrder::Ascend);
+        let oldest = client.scan(oldest).await?.kvs;
+        holds = oldest.iter().any(|kv| kv.create_revision == created);
+    }
+    if holds {
         session.keep();
         let header = response.header;
         return Ok(LockResponse { header, key });
     }
     let cleanup = client.delete_on_drop(&key, created);
-    client.wait_for_predecessors(&prefix, created - 1).await?;
-    // The lease may have expired while waiting, which has deleted the key.
-    let own = client.range(recipe::get(&key)).await?;
-    cleanup.disarm();
+    let wait = async {
+        client.wait_for_predecessors(&prefix, created - 1).await?;
+        // The lease may have expired while waiting, which has deleted the key.
+        client.range(recipe::get(&key)).await
+    };
+    let own = cleanup.finish(wait.await).await?;
     if own.kvs.is_empty() {
         return Err(Status::unknown("mutex: session is expired"));
     }

@@ -37,7 +37,7 @@ use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use super::{Handle, client::RemoteClient, metrics::RpcMetrics, status};
+use super::{Handle, client::RemoteClient, login::CachedCredentials, metrics::RpcMetrics, status};
 
 /// Names of all services, used to distinguish an unknown method from an unknown service.
 const SERVICE_NAMES: &[&str] = &[
@@ -178,11 +178,16 @@ impl CoreService {
 
     /// Returns the credentials of a request.
     fn credentials<T>(&self, incoming: &Incoming<T>) -> Result<Credentials, Status> {
+        Ok(self.cached_credentials(incoming)?.current())
+    }
+
+    /// Returns the credentials for the requests of a stream.
+    fn cached_credentials<T>(&self, incoming: &Incoming<T>) -> Result<CachedCredentials, Status> {
         let headers = incoming.metadata().as_ref();
         let logins = self.handle.logins();
         match incoming.extensions().get::<Arc<RemoteClient>>() {
-            Some(client) => logins.credentials(headers, client),
-            None => logins.credentials(headers, &RemoteClient::default()),
+            Some(client) => logins.cached_credentials(headers, client),
+            None => logins.cached_credentials(headers, &RemoteClient::default()),
         }
     }
 

@@ -7,12 +7,13 @@
 //!
 //! Invariant: a call that ends before it has acquired the lock or leadership requests the deletion
 //! of its key, unless the member is stopping. The client then repeats the call at another member
-//! with the same key, and a late deletion would release a lock that the client holds.
+//! with the same key, and a late deletion would release a lock that the client holds. For the same
+//! reason, a failed deletion is logged and not repeated.
 
 use bytes::{Bytes, BytesMut};
 use fated_core::{
     check,
-    kernel::{ApiError, Credentials, Request, Response},
+    kernel::{ApiError, Credentials, Identity, Request, Response},
 };
 use fated_proto::{
     etcdserverpb::{
@@ -25,6 +26,7 @@ use fated_proto::{
     },
     mvccpb::{KeyValue, event::EventType},
 };
+use tokio::{runtime::Handle as Runtime, task::JoinHandle};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 
@@ -32,26 +34,30 @@ use super::no_space;
 use crate::api::{
     Handle,
     drain::HoldSuspension,
+    login::CachedCredentials,
     status,
     streams::{StreamItems, StreamRequests},
 };
 
 /// TTL of the lease for a caller that provides none. It is never renewed.
 const SESSION_SECONDS: i64 = 60;
+/// Log message for a cleanup request that has failed.
+const CLEANUP_FAILED: &str =
+    "cannot remove the key or lease of a failed Lock or Election call; it ends with the lease";
 
 /// Sends requests to the core on behalf of one caller.
 #[derive(Clone, Debug)]
 pub(super) struct RecipeClient {
     handle: Handle,
-    credentials: Credentials,
+    credentials: CachedCredentials,
 }
 
 impl RecipeClient {
     /// Creates a client with the credentials of the caller.
-    pub fn new(handle: Handle, credentials: Credentials) -> Self {
+    pub fn new(handle: Handle, credentials: impl Into<CachedCredentials>) -> Self {
         Self {
             handle,
-            credentials,
+            credentials: credentials.into(),
         }
     }
 
@@ -96,9 +102,15 @@ impl RecipeClient {
         }
     }
 
+    /// Executes a request of `by_creation`, which examines all keys of a lock or an election.
+    pub async fn scan(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let _permit = self.handle.internal().scan_permit().await;
+        self.range(request).await
+    }
+
     /// Sends any other request.
     pub async fn execute(&self, request: Request) -> Result<Response, Status> {
-        let response = self.handle.call(self.credentials.clone(), request).await;
+        let response = self.handle.call(self.credentials.current(), request).await;
         if matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }
@@ -116,7 +128,7 @@ impl RecipeClient {
                 max_create_revision: created_max,
                 ..by_creation(prefix, SortOrder::Descend)
             };
-            let response = self.range(request).await?;
+            let response = self.scan(request).await?;
             let Some(before) = response.kvs.into_iter().next() else {
                 return Ok(());
             };
@@ -144,7 +156,7 @@ impl RecipeClient {
         // elections.
         let credentials = Credentials {
             require_leader: false,
-            ..self.credentials.clone()
+            ..self.credentials.current()
         };
         let (requests, items) = self.handle.open_stream(credentials).map_err(to_status)?;
         let create = WatchCreateRequest {
@@ -223,19 +235,54 @@ impl CleanupGuard {
     pub fn disarm(mut self) {
         self.request = None;
     }
+
+    /// Disarms the guard if the wait has succeeded. Otherwise sends the cleanup request.
+    pub async fn finish<T>(mut self, waited: Result<T, Status>) -> Result<T, Status> {
+        let Err(status) = &waited else {
+            self.disarm();
+            return waited;
+        };
+        // Clients repeat the call at once after these errors, with a new token and the same key.
+        let is_repeated = [ApiError::InvalidAuthToken, ApiError::AuthOldRevision]
+            .iter()
+            .any(|error| error.text() == status.message());
+        if let Some(task) = self.send_request().filter(|_| is_repeated) {
+            // Fails only if the runtime stops.
+            let _ = task.await;
+        }
+        waited
+    }
+
+    /// Sends the cleanup request. Returns the task that waits for its result.
+    fn send_request(&mut self) -> Option<JoinHandle<()>> {
+        let (request, handle) = (self.request.take()?, self.client.handle.clone());
+        // A lease that was granted for this call is not used by a repeated call.
+        let is_private = matches!(request, Request::LeaseRevoke(_));
+        if handle.drain().has_started() && !is_private {
+            return None;
+        }
+        let runtime = Runtime::try_current().ok()?;
+        let mut credentials = self.client.credentials.current();
+        // The caller had the permission to write the key, but its token may have expired during the
+        // wait. A proxy has no permissions of its own.
+        if !is_private && handle.upstream().is_none() {
+            credentials.identity = Identity::Member;
+        }
+        let response = self.client.handle.call(credentials, request);
+        Some(runtime.spawn(async move {
+            match response.await {
+                Ok(_) | Err(ApiError::Stopped | ApiError::LeaseNotFound) => {}
+                Err(error) => handle
+                    .internal()
+                    .report_failure(CLEANUP_FAILED, error.text()),
+            }
+        }))
+    }
 }
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        // A lease that was granted for this call is not used by a repeated call.
-        let is_private = matches!(self.request, Some(Request::LeaseRevoke(_)));
-        if self.client.handle.drain().has_started() && !is_private {
-            return;
-        }
-        if let Some(request) = self.request.take() {
-            let credentials = self.client.credentials.clone();
-            self.client.handle.call_detached(credentials, request);
-        }
+        self.send_request();
     }
 }
 
@@ -287,6 +334,16 @@ pub(super) fn by_creation(prefix: &Bytes, order: SortOrder) -> RangeRequest {
         limit: 1,
         sort_order: order as i32,
         sort_target: SortTarget::Create as i32,
+        ..Default::default()
+    }
+}
+
+/// Returns a request for the number of keys with a prefix.
+pub(super) fn count(prefix: &Bytes) -> RangeRequest {
+    RangeRequest {
+        key: prefix.clone(),
+        range_end: prefix_end(prefix),
+        count_only: true,
         ..Default::default()
     }
 }
@@ -345,8 +402,13 @@ fn op(request: request_op::Request) -> RequestOp {
 
 /// Returns the first key read by the operation with index `index`.
 pub(super) fn first_read(responses: &[ResponseOp], index: usize) -> Option<&KeyValue> {
+    range_at(responses, index)?.kvs.first()
+}
+
+/// Returns the response to the read with index `index`.
+pub(super) fn range_at(responses: &[ResponseOp], index: usize) -> Option<&RangeResponse> {
     match responses.get(index)?.response.as_ref()? {
-        response_op::Response::ResponseRange(range) => range.kvs.first(),
+        response_op::Response::ResponseRange(range) => Some(range),
         response_op::Response::ResponsePut(_)
         | response_op::Response::ResponseDeleteRange(_)
         | response_op::Response::ResponseTxn(_) => None,

@@ -32,7 +32,9 @@ use crate::api::{
     serve::{ClientListener, ClientService},
 };
 
+mod credentials;
 mod keep_alive;
+mod recipes;
 
 type Events = mpsc::UnboundedReceiver<Event>;
 

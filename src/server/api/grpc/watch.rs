@@ -1,6 +1,6 @@
 //! Watch service. Each client stream corresponds to one stream of the core.
 
-use fated_core::kernel::ApiError;
+use fated_core::{kernel::ApiError, watch::EXPIRED_TOKEN_FILTER};
 use fated_proto::etcdserverpb::{
     WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch,
 };
@@ -10,6 +10,7 @@ use tonic::{Code, Request as Incoming, Status, Streaming};
 
 use super::{CoreService, GrpcResult, unary::BodyOverride};
 use crate::api::{
+    login::CachedCredentials,
     metrics::RpcMetrics,
     status,
     streams::{StreamBody, StreamRequests},
@@ -24,14 +25,15 @@ impl Watch for CoreService {
         &self,
         incoming: Incoming<Streaming<WatchRequest>>,
     ) -> GrpcResult<Self::WatchStream> {
-        let credentials = self.credentials(&incoming)?;
-        let opened = self.handle.open_stream(credentials);
+        let credentials = self.cached_credentials(&incoming)?;
+        let opened = self.handle.open_stream(credentials.current());
         let (requests, items) = opened.map_err(status::from_error)?;
         let rpcs = self.handle.instruments().rpcs().clone();
         let trace_context = Context::current();
         tokio::spawn(forward(
             incoming.into_inner(),
             requests,
+            credentials,
             rpcs,
             trace_context,
         ));
@@ -45,14 +47,18 @@ impl Watch for CoreService {
 async fn forward(
     mut inbound: Streaming<WatchRequest>,
     requests: StreamRequests,
+    credentials: CachedCredentials,
     rpcs: RpcMetrics,
     trace_context: Context,
 ) {
     loop {
         match inbound.message().await {
-            Ok(Some(request)) => {
-                if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            Ok(Some(mut request)) => {
+                if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
                     trace::watch(&trace_context, create);
+                    if credentials.is_expired() {
+                        create.filters.push(EXPIRED_TOKEN_FILTER);
+                    }
                 }
                 requests.send(request);
             }

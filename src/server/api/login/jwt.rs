@@ -45,11 +45,22 @@ impl Eq for Signer {}
 
 /// Claims of a verified token.
 #[derive(Clone, Debug)]
-struct Claims {
+pub(super) struct Claims {
     identity: Identity,
     /// Period of validity in seconds since 1970.
     from: f64,
     until: f64,
+}
+
+impl Claims {
+    /// Returns the identity of the token's user, or `Identity::Forged` outside of the period of
+    /// validity.
+    pub(super) fn identity(&self) -> Identity {
+        match (self.from..self.until).contains(&now()) {
+            true => self.identity.clone(),
+            false => Identity::Forged,
+        }
+    }
 }
 
 /// No private key is available.
@@ -103,19 +114,15 @@ impl Signer {
 
     /// Returns the identity of the token's user, or `Identity::Forged` if the token is invalid.
     pub fn identity(&self, token: &str) -> Identity {
+        let claims = self.claims(token);
+        claims.map_or(Identity::Forged, |claims| claims.identity())
+    }
+
+    /// Returns the claims of a token with a valid signature, even if it has expired.
+    pub(super) fn claims(&self, token: &str) -> Option<Claims> {
         let digest = Sha256::digest(token.as_bytes()).into();
         let known = self.verified().get(&digest).cloned();
-        let claims = match known {
-            Some(claims) => claims,
-            None => match self.verify(token) {
-                Some(claims) => self.cache_claims(digest, claims),
-                None => return Identity::Forged,
-            },
-        };
-        match (claims.from..claims.until).contains(&now()) {
-            true => claims.identity,
-            false => Identity::Forged,
-        }
+        known.or_else(|| Some(self.cache_claims(digest, self.verify(token)?)))
     }
 
     fn verify(&self, token: &str) -> Option<Claims> {

@@ -1,7 +1,8 @@
 //! Authenticates clients by password, by token or by certificate.
 //!
 //! Invariants: the core receives only password hashes and token digests, never passwords or tokens.
-//! A slow authentication delays no other client.
+//! A slow authentication delays no other client. Credentials that serve more than one request are
+//! stored as `CachedCredentials`.
 
 #[cfg(any(test, feature = "fuzz"))]
 pub(super) mod fuzz;
@@ -19,7 +20,7 @@ use http::HeaderMap;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use self::passwords::PasswordHasher;
+use self::{jwt::Claims, passwords::PasswordHasher};
 pub use self::{jwt::Signer, token_store::TokenStore};
 use fated_core::kernel::{ApiError, Credentials, Identity, TokenDigest};
 
@@ -47,6 +48,44 @@ pub struct Authenticator {
     by_certificate: bool,
     /// Store for the tokens of clients, used by a proxy.
     token_store: OnceLock<Arc<TokenStore>>,
+}
+
+/// Credentials for several requests: the calls that repeat a header block, or the messages of a
+/// stream. The core checks tokens, users and roles for each request, but it has no wall clock. The
+/// period of validity of a signed token is therefore checked here.
+#[derive(Clone, Debug)]
+pub(crate) struct CachedCredentials {
+    credentials: Credentials,
+    /// Claims of a signed token. They replace the identity in `credentials`.
+    claims: Option<Claims>,
+}
+
+impl CachedCredentials {
+    /// Returns the credentials for a request that is made now.
+    pub(crate) fn current(&self) -> Credentials {
+        let mut credentials = self.credentials.clone();
+        if let Some(claims) = &self.claims {
+            credentials.identity = claims.identity();
+        }
+        credentials
+    }
+
+    /// Returns true if the client has a signed token outside of its period of validity.
+    pub(crate) fn is_expired(&self) -> bool {
+        let claims = self.claims.as_ref();
+        claims.is_some_and(|claims| claims.identity() == Identity::Forged)
+    }
+}
+
+impl From<Credentials> for CachedCredentials {
+    /// Wraps credentials that do not expire.
+    fn from(credentials: Credentials) -> Self {
+        let claims = None;
+        Self {
+            credentials,
+            claims,
+        }
+    }
 }
 
 /// Last token issued to a user.
@@ -187,6 +226,15 @@ impl Authenticator {
         headers: &HeaderMap,
         client: &RemoteClient,
     ) -> Result<Credentials, Status> {
+        Ok(self.cached_credentials(headers, client)?.current())
+    }
+
+    /// Reads credentials for several requests from headers and their connection.
+    pub(crate) fn cached_credentials(
+        &self,
+        headers: &HeaderMap,
+        client: &RemoteClient,
+    ) -> Result<CachedCredentials, Status> {
         if let Some(version) = headers.get("client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
@@ -195,18 +243,28 @@ impl Authenticator {
         let token = headers
             .get("token")
             .or_else(|| headers.get("authorization"));
-        let identity = match token.map(|value| std::str::from_utf8(value.as_bytes())) {
-            None => self.certificate_identity(client),
-            Some(Err(_)) => Identity::Forged,
-            Some(Ok(text)) => self.token_identity(text.strip_prefix("Bearer ").unwrap_or(text)),
+        let (identity, claims) = match token.map(|value| std::str::from_utf8(value.as_bytes())) {
+            None => (self.certificate_identity(client), None),
+            Some(Err(_)) => (Identity::Forged, None),
+            Some(Ok(text)) => {
+                let token = text.strip_prefix("Bearer ").unwrap_or(text);
+                match &self.signer {
+                    Some(signer) => (Identity::Forged, signer.claims(token)),
+                    None => (self.token_identity(token), None),
+                }
+            }
         };
         let require_leader = headers
             .get("hasleader")
             .is_some_and(|value| value.as_bytes() == b"true");
-        Ok(Credentials {
+        let credentials = Credentials {
             identity,
             require_leader,
             origin: client.origin.clone(),
+        };
+        Ok(CachedCredentials {
+            credentials,
+            claims,
         })
     }
 

@@ -230,3 +230,51 @@ async fn new_items_wake_a_waiting_body() {
         Some(Event::StreamClosed { .. })
     ));
 }
+
+/// Queues a large shared response for watch 3. Returns it and its size in the flow control.
+fn queue_large(handle: &Handle, stream: StreamId) -> (Arc<rpc::WatchResponse>, u64) {
+    let mut large = response(&[7; 100]);
+    large.events = vec![large.events[0].clone(); 2000];
+    large.fragment = true;
+    let (response, bytes) = (Arc::new(large), 1_000_000);
+    let item = StreamItem::Shared {
+        watch: WatchId::new(3),
+        response: Arc::clone(&response),
+        bytes,
+    };
+    handle.stream_item(stream, item);
+    (response, bytes)
+}
+
+/// Goal: a stream holds no copy of a large shared response, and each piece is credited.
+#[tokio::test]
+async fn a_large_shared_response_is_encoded_in_pieces() {
+    let (handle, mut events) = handle();
+    let (stream, mut items) = opened(&handle, &mut events);
+    let (large, mut uncredited) = queue_large(&handle, stream);
+    let mut cx = Context::from_waker(Waker::noop());
+    let (mut encoded, mut piece) = (Vec::new(), BytesMut::new());
+    while uncredited > 0 {
+        assert_eq!(Arc::strong_count(&large), 2);
+        assert!(items.poll_piece(&mut piece, &mut cx).is_ready());
+        assert!(piece.len() < PIECE_BYTES + 200, "{}", piece.len());
+        encoded.extend_from_slice(&piece.split());
+        match events.try_recv() {
+            Ok(Event::StreamCredit { bytes, .. }) if bytes > 0 => uncredited -= bytes,
+            other => panic!("{other:?}"),
+        }
+    }
+    let mut expected = Arc::into_inner(large).expect("the last credit frees the response");
+    expected.watch_id = 3;
+    assert_eq!(messages(&encoded), [expected]);
+}
+
+#[tokio::test]
+async fn the_end_of_a_stalled_stream_frees_its_responses() {
+    let (handle, mut events) = handle();
+    let (stream, mut items) = opened(&handle, &mut events);
+    let (large, _) = queue_large(&handle, stream);
+    handle.stream_item(stream, StreamItem::End(ApiError::Timeout));
+    assert_eq!(Arc::strong_count(&large), 1);
+    assert!(matches!(take(&mut items), Poll::Ready(Some(Err(_)))));
+}

@@ -7,10 +7,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
+use bytes::Bytes;
 use fated_core::kernel::Credentials;
 use fated_proto::{
     etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request},
@@ -23,6 +24,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 
+use super::json;
 use crate::api::Handle;
 
 /// Maximum number of events in the queue of one listener.
@@ -36,6 +38,15 @@ pub(super) struct IndexedEvent {
     pub event: Event,
     pub index: u64,
     pub revision: i64,
+    json: OnceLock<Bytes>,
+}
+
+impl IndexedEvent {
+    /// Returns the event as JSON. All clients share the text, because a value can be large.
+    pub fn json(&self) -> Bytes {
+        let text = self.json.get_or_init(|| json::event(&self.event, true));
+        text.clone()
+    }
 }
 
 /// Registered listeners of this member.
@@ -119,6 +130,7 @@ impl EventDispatcher {
             index: v2::index_of(&event),
             revision: kv.mod_revision,
             event,
+            json: OnceLock::new(),
         });
         let mut listeners = self.lock();
         let send = |at_path: &mut BTreeMap<u64, Subscriber>, is_above: bool| {

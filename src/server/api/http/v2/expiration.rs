@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use fated_core::kernel::Credentials;
+use fated_core::kernel::{ApiError, Credentials};
 use fated_v2::ExpiryExchange;
 
-use super::{health, now, run};
+use super::{ExchangeError, health, now, run, to_v2_error};
 use crate::api::Handle;
 
 /// Interval between two checks. Same as in etcd.
@@ -34,14 +34,23 @@ pub async fn expire_v2_nodes(handle: Handle) {
             true => 0,
             false => EXPIRATION_GRACE_NANOS,
         };
-        // Repeat until no expired node is left or the core returns an error.
-        while let Ok(Some(ended)) = expire_nodes(&handle, grace).await {
-            handle.v2().counts.record_expired(ended);
+        loop {
+            match expire_nodes(&handle, grace).await {
+                Ok(Some(ended)) => handle.v2().counts.record_expired(ended),
+                Ok(None) | Err(ExchangeError::Store(ApiError::Stopped)) => break,
+                Err(failure) => {
+                    let cause = to_v2_error(failure).cause;
+                    let message = "cannot remove expired keys of the v2 API; retrying";
+                    let error = cause.escape_ascii().to_string();
+                    handle.internal().report_failure(message, &error);
+                    break;
+                }
+            }
         }
     }
 }
 
-async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, super::ExchangeError> {
+async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, ExchangeError> {
     let _guard = handle.v2().writes.txn_lock.lock().await;
     let now = now();
     let mut expiring = ExpiryExchange::new(now.saturating_sub(grace), now);

@@ -7,7 +7,7 @@ use std::{convert::Infallible, sync::Arc};
 
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, Request, Response as CoreResponse};
-use fated_proto::{etcdserverpb::RangeRequest, fated::v2::Event};
+use fated_proto::etcdserverpb::RangeRequest;
 use fated_v2::{EventMatch, Path, WaitExchange, WaitResult, layout};
 use http::Response;
 use http_body_util::StreamBody;
@@ -77,7 +77,7 @@ impl LongPoll {
     ) {
         loop {
             let resubscribe = match &waited.event {
-                Some(event) => self.send_event(event).await,
+                Some(event) => self.send_event(json::event(event, true)).await,
                 None => {
                     self.listen(&mut subscription, &waiting, &mut waited.next)
                         .await
@@ -97,8 +97,8 @@ impl LongPoll {
     }
 
     /// Sends an event. Returns true if the client expects more events.
-    async fn send_event(&self, event: &Event) -> bool {
-        let line = Frame::data(json::event(event, true));
+    async fn send_event(&self, json: Bytes) -> bool {
+        let line = Frame::data(json);
         self.lines.send(Ok(line)).await.is_ok() && self.stream
     }
 
@@ -120,7 +120,7 @@ impl LongPoll {
                 EventMatch::Matches => true,
                 EventMatch::IfThere => self.existed_at(indexed.revision - 1).await,
             };
-            if matches && !self.send_event(&indexed.event).await {
+            if matches && !self.send_event(indexed.json()).await {
                 return false;
             }
         }

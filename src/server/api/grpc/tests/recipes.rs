@@ -1,0 +1,63 @@
+//! Tests the requests that the Lock service creates.
+
+use fated_core::kernel::Identity;
+use fated_proto::{
+    etcdserverpb::{request_op, response_op},
+    v3lockpb::{LockRequest, lock_client::LockClient},
+};
+use tokio::task::JoinHandle;
+
+use super::*;
+
+/// Starts a Lock call, and replies to its transaction that other keys exist.
+async fn start_waiter(fixture: &mut Fixture) -> JoinHandle<tonic::Status> {
+    let mut client = LockClient::new(fixture.channel().await);
+    let request = LockRequest {
+        name: Bytes::from_static(b"m"),
+        lease: 7,
+    };
+    let waiter = tokio::spawn(async move { client.lock(request).await.unwrap_err() });
+    let (call, _, Request::Txn(txn)) = next_call(&mut fixture.events).await else {
+        panic!("a lock begins with a transaction");
+    };
+    for op in txn.success.iter().chain(&txn.failure) {
+        if let Some(request_op::Request::RequestRange(range)) = &op.request {
+            assert!(range.count_only || range.range_end.is_empty(), "{range:?}");
+        }
+    }
+    let count = response_op::Response::ResponseRange(rpc::RangeResponse {
+        count: 2,
+        ..Default::default()
+    });
+    let responses = [None, Some(count)].map(|response| rpc::ResponseOp { response });
+    let response = rpc::TxnResponse {
+        header: header(5),
+        succeeded: true,
+        responses: responses.to_vec(),
+    };
+    fixture.handle.reply(call, Ok(Response::Txn(response)));
+    waiter
+}
+
+/// Goal: the key of a waiter whose token has expired is deleted before the call fails, and a
+/// failure of that deletion is reported.
+#[tokio::test]
+async fn a_waiter_with_an_expired_token_leaves_no_key() {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let (sender, mut failures) = mpsc::unbounded_channel();
+    let report = move |_: &str, error: &str| sender.send(error.to_owned()).unwrap();
+    let internal = fixture.handle.internal();
+    internal.set_failure_callback(Box::new(report));
+    let waiter = start_waiter(&mut fixture).await;
+    let (call, _, _) = next_call(&mut fixture.events).await;
+    fixture.handle.reply(call, Err(ApiError::InvalidAuthToken));
+    let (call, credentials, request) = next_call(&mut fixture.events).await;
+    let delete = super::super::recipe::delete_txn(&Bytes::from_static(b"m/7"), 5);
+    assert_eq!(request, Request::Txn(delete));
+    assert_eq!(credentials.identity, Identity::Member);
+    fixture.handle.reply(call, Err(ApiError::TooManyRequests));
+    let status = waiter.await.unwrap();
+    assert_eq!(status.message(), ApiError::InvalidAuthToken.text());
+    let reported = failures.try_recv();
+    assert_eq!(reported.unwrap(), ApiError::TooManyRequests.text());
+}
