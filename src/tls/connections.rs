@@ -1,4 +1,4 @@
-//! Tracks connections with a peer certificate, and closes them when it is revoked.
+//! Tracks connections with a peer certificate, and closes them when it is revoked or expired.
 
 use std::{
     pin::Pin,
@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::{files::RevokedSerials, verifier::PeerCertificate};
+use super::verifier::PeerCertificate;
 
 /// Minimum number of entries before those of closed connections are removed.
 const PRUNE_ENTRIES_MIN: usize = 64;
@@ -74,15 +74,18 @@ impl ConnectionRegistry {
         RevocationSignal::Pending(receiver)
     }
 
-    /// Closes the connections with revoked certificates. Returns their certificates and remote
+    /// Closes the connections with invalid certificates. Returns their certificates and remote
     /// addresses.
-    pub fn close_revoked(&self, revoked: &RevokedSerials) -> Vec<(PeerCertificate, String)> {
+    pub fn close_invalid(
+        &self,
+        is_invalid: impl Fn(&PeerCertificate) -> bool,
+    ) -> Vec<(PeerCertificate, String)> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let all = std::mem::take(&mut table.entries);
         let (closing, remaining) = all
             .into_iter()
             .filter(|entry| !entry.signal.is_closed())
-            .partition(|entry| revoked.find(&entry.peer.serials).is_some());
+            .partition(|entry| is_invalid(&entry.peer));
         table.entries = remaining;
         drop(table);
         let closing: Vec<ConnectionEntry> = closing;

@@ -10,7 +10,7 @@ use std::{
 use rustls::{
     ClientConfig, ServerConfig,
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, ServerName},
+    pki_types::{CertificateDer, ServerName, UnixTime},
     server::NoServerSessionStorage,
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -30,7 +30,7 @@ use super::{
     system,
     thread::HandshakeThread,
     trust::TrustStore,
-    verifier::CertificateVerifier,
+    verifier::{CertificateVerifier, PeerCertificate},
 };
 
 /// Interval of the checks for changed files. Unusable content is reported at the second check.
@@ -218,7 +218,7 @@ impl TlsContext {
         result.clone()
     }
 
-    /// Loads changed files, and closes connections with revoked certificates.
+    /// Loads changed files, and closes connections with revoked or expired certificates.
     fn reload(&self) {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         if let Err(reason) = renew(&self.settings, &self.report) {
@@ -227,6 +227,12 @@ impl TlsContext {
         }
         let changed = files.reload(&self.report);
         self.warn_about_expiry(&mut files);
+        // Links between members stay open, so that an overdue renewal does not stop the cluster.
+        if self.party == TrafficKind::Clients && self.settings.can_serve() {
+            let now = UnixTime::now().as_secs();
+            let message = "closed a connection whose certificate has expired";
+            self.close_connections(message, |peer| peer.not_after < now);
+        }
         if !changed {
             return;
         }
@@ -236,7 +242,8 @@ impl TlsContext {
                 let mut slot = self.current.write().unwrap_or_else(PoisonError::into_inner);
                 *slot = Arc::new(current);
                 drop(slot);
-                self.close_revoked_connections(&revoked);
+                let message = "closed a connection whose certificate was revoked";
+                self.close_connections(message, |peer| revoked.find(&peer.serials).is_some());
             }
             Err(reason) => {
                 let fields = [("error", json!(reason))];
@@ -246,14 +253,13 @@ impl TlsContext {
         }
     }
 
-    fn close_revoked_connections(&self, revoked: &RevokedSerials) {
-        for (peer, from) in self.connections.close_revoked(revoked) {
+    fn close_connections(&self, message: &str, is_invalid: impl Fn(&PeerCertificate) -> bool) {
+        for (peer, from) in self.connections.close_invalid(is_invalid) {
             let fields = [
                 ("remote-addr", json!(from)),
                 ("common-name", json!(peer.certificate.common_name)),
                 ("serial", json!(peer.certificate.serial)),
             ];
-            let message = "closed a connection whose certificate was revoked";
             self.report.warn(message, &fields);
         }
     }

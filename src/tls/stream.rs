@@ -64,7 +64,7 @@ impl AsyncRead for Stream {
         if let Some(revocation) = &mut this.revocation
             && revocation.poll_must_close(cx)
         {
-            let reason = "the certificate of the other side was revoked";
+            let reason = "the certificate of the other side was revoked or has expired";
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
                 reason,

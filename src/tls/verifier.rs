@@ -25,6 +25,8 @@ pub struct PeerCertificate {
     pub certificate: Arc<ClientCertificate>,
     /// Serial numbers of the certificate and of the other certificates in the message.
     pub serials: Vec<Vec<u8>>,
+    /// End of the validity of the first of these certificates that expires, in seconds since 1970.
+    pub not_after: u64,
 }
 
 tokio::task_local! {
@@ -74,7 +76,13 @@ impl CertificateVerifier {
             .map(parse)
             .collect::<Result<Vec<_>, _>>()?;
         let chain = iter::once(&parsed).chain(&intermediates);
+        // A message may contain expired certificates that are not part of the verified chain.
+        let ends = chain
+            .clone()
+            .map(|entry| entry.validity().not_after.timestamp());
+        let ends = ends.filter_map(|end| u64::try_from(end).ok());
         let peer = PeerCertificate {
+            not_after: ends.filter(|end| *end >= now.as_secs()).min().unwrap_or(0),
             certificate: Arc::new(ClientCertificate::from_x509(&parsed)),
             serials: chain
                 .map(|entry| serial(entry.raw_serial()).to_vec())

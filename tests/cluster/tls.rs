@@ -4,6 +4,7 @@ mod both;
 mod certificates;
 mod clients;
 mod crowd;
+mod expiry;
 mod members;
 mod protocols;
 mod reload;

@@ -82,8 +82,15 @@ impl Users {
         }
     }
 
-    /// Returns true if the identity has all rights of the demand.
+    /// Returns true if a member accepts a call of the identity with this demand.
     pub fn allow(&self, identity: &Identity, demand: &Demand) -> bool {
+        let is_stale =
+            matches!(identity, Identity::Signed { revision, .. } if *revision < self.revision);
+        !(self.enabled && is_stale) && self.has_rights(identity, demand)
+    }
+
+    /// Returns true if the identity has all rights of the demand.
+    fn has_rights(&self, identity: &Identity, demand: &Demand) -> bool {
         if !self.enabled {
             return true;
         }
@@ -162,7 +169,8 @@ impl Users {
             | Body::ClusterVersion(_)
             | Body::MembersSettled(_) => None,
         };
-        demand.is_none_or(|demand| self.allow(&fated_core::apply::identity_of(command), &demand))
+        let identity = fated_core::apply::identity_of(command);
+        demand.is_none_or(|demand| self.has_rights(&identity, &demand))
     }
 
     /// Executes a committed command of the auth API. Returns true if it changed anything.

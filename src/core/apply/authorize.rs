@@ -63,6 +63,11 @@ impl<B: Backend> StateMachine<B> {
         let Authorization::User(caller) = self.authorization(identity)? else {
             return Ok(());
         };
+        // The user of a stale token may have been deleted or may have a new password. Commands in
+        // the log are not checked this way, because members of all versions must agree on them.
+        if caller.stale && !matches!(request, Request::Auth(AuthRequest::Status(_))) {
+            return Err(ApiError::AuthOldRevision);
+        }
         match access {
             Access::Public => Ok(()),
             Access::User => caller.require_user(),

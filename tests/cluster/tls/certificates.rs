@@ -30,6 +30,8 @@ pub struct CertificateOptions<'a> {
     pub hosts: &'a [&'a str],
     /// Start and end of its validity, in days from now.
     pub days: (i32, i32),
+    /// Time from now until its expiry. Replaces the end in `days`.
+    pub lifetime: Option<Duration>,
     pub serial: u64,
     /// Whether it is marked as a CA, a common mistake.
     pub is_ca: bool,
@@ -41,6 +43,7 @@ impl Default for CertificateOptions<'_> {
             common_name: "somebody",
             hosts: HOSTS,
             days: (-1, 30),
+            lifetime: None,
             serial: 1000,
             is_ca: false,
         }
@@ -96,7 +99,8 @@ impl Authority {
         params.serial_number = Some(SerialNumber::from(options.serial));
         let epoch = date_time_ymd(1970, 1, 1);
         params.not_before = epoch + in_days(options.days.0);
-        params.not_after = epoch + in_days(options.days.1);
+        let end = options.lifetime.map(|lifetime| in_days(0) + lifetime);
+        params.not_after = epoch + end.unwrap_or_else(|| in_days(options.days.1));
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
